@@ -8,3 +8,4 @@ pub mod agent;
 pub mod cli;
 mod error;
 mod run;
+mod sudo;

@@ -342,8 +342,10 @@ fn without_the_privileges_it_says_so() {
     let binary = folder.path().join("ossc-agent");
     std::fs::copy(env!("CARGO_BIN_EXE_ossc-agent"), &binary).unwrap();
     let nobody = 65534;
-    let output =
-        Command::new(binary).args(["trace", "--path", "/bin/sh"]).uid(nobody).gid(nobody).output().unwrap();
+    let mut trace = Command::new(binary);
+    // Without sudo.
+    trace.env("PATH", folder.path());
+    let output = trace.args(["trace", "--path", "/bin/sh"]).uid(nobody).gid(nobody).output().unwrap();
     let errors = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(5), "{errors}");
     assert!(errors.contains("cannot load the eBPF programs; they need Linux"), "{errors}");

@@ -184,11 +184,11 @@ pub(super) fn of_system(action: &'static str, source: io::Error, log_on_stderr: 
 /// Reports why a trace failed, on standard error, which is also the trace's log.
 pub(super) fn of_trace(error: &ossc_trace::Error) -> Exit {
     print_error(error_chain(error));
-    Exit(match error {
-        ossc_trace::Error::Command { .. } => 127,
-        error if error.is_unsupported() => 5,
-        error if error.is_usage() => 2,
-        _ => 1,
+    Exit(match error.class() {
+        ossc_trace::Class::Program => 127,
+        ossc_trace::Class::Unsupported => 5,
+        ossc_trace::Class::Usage => 2,
+        ossc_trace::Class::Other => 1,
     })
 }
 

@@ -21,6 +21,7 @@ use crate::run::preload::library::LdPreload;
 use crate::run::role::{self, Role};
 use crate::run::strategy::Privileges;
 use crate::run::{oom_watcher, readahead, ready, seeder, sidecar, sudo, url_version};
+use crate::sudo::Task;
 use ossc_base::error_chain;
 use ossc_config::{AccessFlags, ChosenVersion, Config, Environment, Flags, Log, Subcommand};
 use ossc_load::{Destination, Error as LoadError};
@@ -28,7 +29,7 @@ use ossc_status::Terminal;
 use ossc_sys::log_file::LogFile;
 use ossc_sys::privileges;
 
-pub(super) use hints::{suggest_for, suggest_without_privileges};
+pub(super) use hints::{shell_words, suggest_for, suggest_without_privileges};
 
 /// Arguments of `ossc-agent run`.
 #[derive(Debug, Args)]
@@ -261,10 +262,17 @@ fn start_log(config: &Config, flags: &Flags, role: Option<Role>) -> Result<Optio
 
 /// `ossc-agent elevate`.
 pub(super) fn elevate() -> Exit {
-    let failed = |source| {
-        exit::of_system("start the agent with the settings of `ossc-agent run --sudo`", source, false)
+    let served = match crate::sudo::connect() {
+        Ok(Some((Task::Run, socket))) => sudo::elevate(socket),
+        Ok(Some((Task::Trace, socket))) => super::trace::serve(socket),
+        Ok(None) => Ok(()),
+        Err(error) => Err(error),
     };
-    sudo::elevate().map_or_else(failed, |()| Exit::SUCCESS)
+
+    match served {
+        Ok(()) => Exit::SUCCESS,
+        Err(source) => exit::of_system("take over the task of the process that started sudo", source, false),
+    }
 }
 
 /// Whether the caller named the model in a setting, so that a mistake in the settings is the caller's to correct.

@@ -1,24 +1,31 @@
 //! `ossc-agent trace`: parses the arguments, runs the trace and sets the exit status. The work is in `ossc_trace`.
 
+mod hints;
+
 use std::ffi::OsString;
-use std::io::{BufWriter, IsTerminal, stderr, stdout};
+use std::io::{self, IsTerminal, stdout};
+use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
 use super::message::{print_message, print_result};
 use super::{Exit, exit, logging};
+use crate::sudo::{self, Elevated, Task};
+use ossc_base::error_chain;
 use ossc_bpf::{FaultProbeMode, ReadProbeMode};
 use ossc_config::{LogFormat, LogLevel};
 use ossc_sys::command::shell_status;
-use ossc_trace::{Config, Format};
+use ossc_sys::privileges::{self, Capability};
+use ossc_trace::{Config, Format, Tracer};
 
 /// Arguments of `ossc-agent trace`.
 ///
-/// Shows where the time of a start goes, until the program is ready or ends. With --path, it also lists which bytes of
-/// these files are read or mapped, until Ctrl-C, the end of the program or of the duration. Without --pid, --cgroup or a
-/// PROGRAM, the accesses of all processes are shown. The exit status is that of PROGRAM, else 0; 2 for wrong arguments; 5
-/// if the kernel or the privileges do not allow eBPF.
+/// Shows where the time of a start goes, until the program is ready or exits. Without root, it asks sudo for the probes
+/// alone, and PROGRAM runs as you. With --path, it also lists which bytes of these files are read or mapped, until
+/// Ctrl-C, the exit of the program or the end of the duration. Without --pid, --cgroup or a PROGRAM, it shows the
+/// accesses of all processes. The exit status is that of PROGRAM, or else 0. It is 2 for wrong arguments, and 5 if the
+/// kernel or the privileges do not allow eBPF.
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("target").args(["pids", "cgroups", "command"]).multiple(true))]
 #[command(group = clap::ArgGroup::new("traced").args(["command", "pids", "cgroups", "paths"]).multiple(true).required(true))]
@@ -35,12 +42,16 @@ pub(super) struct Trace {
     #[arg(long = "path", value_name = "DIR|FILE")]
     paths: Vec<PathBuf>,
 
-    /// The program is ready when this shell command succeeds [default: when it has accessed weights and listens on a TCP port]
+    /// The program is ready when this shell command succeeds [default: when the health route of a known engine succeeds]
     #[arg(long, value_name = "COMMAND", requires = "target")]
     ready: Option<OsString>,
 
-    /// Instead, read ahead the own files of PROGRAM as `run` does, and list them with the bytes that it has used; needs no root
-    #[arg(long, requires = "command", conflicts_with_all = ["pids", "cgroups", "paths", "ready", "duration", "output", "format", "top", "reads"])]
+    /// After PROGRAM exits, keep tracing the processes that it leaves behind, such as a daemon
+    #[arg(long, requires = "command")]
+    follow: bool,
+
+    /// Instead, read ahead PROGRAM's own files as `run` does, and list how many of their bytes it used; needs no root
+    #[arg(long, requires = "command", conflicts_with_all = ["pids", "cgroups", "paths", "ready", "follow", "duration", "output", "format", "top", "reads"])]
     start: bool,
 
     /// End after this many seconds
@@ -67,7 +78,7 @@ pub(super) struct Trace {
     #[arg(long, value_name = "HOW", default_value = "auto", hide = true)]
     faults: FaultProbeMode,
 
-    /// Program to start and trace; it goes on running after the trace, and its exit status is returned
+    /// Program to start and trace; it keeps running after the trace, and its exit status is returned
     #[arg(trailing_var_arg = true, value_name = "PROGRAM")]
     command: Vec<OsString>,
 }
@@ -75,31 +86,30 @@ pub(super) struct Trace {
 impl Trace {
     /// Runs the trace.
     pub(super) fn run(self) -> Exit {
-        // Users wait for trace lines, so only problems of the probes are logged.
-        logging::start_on_stderr(LogLevel::Warn, LogFormat::Human);
+        start_logging();
         if self.start {
-            let program =
-                self.command.first().map(|word| word.to_string_lossy().into_owned()).unwrap_or_default();
             return match trace_start(&self.command) {
                 Ok(status) => Exit::of_program(shell_status(status)),
-                Err(source) => exit::report(&crate::agent::Error::Command { program, source }, true),
+                Err(source) => {
+                    let name = self.command.into_iter().next().unwrap_or_default();
+                    let program = name.to_string_lossy().into_owned();
+                    exit::report(&crate::agent::Error::Command { program, source }, true)
+                }
             };
         }
 
-        if self.output.is_none()
-            && matches!(self.format, Format::Perfetto | Format::Html)
-            && stdout().is_terminal()
-        {
-            print_message("this format cannot be shown in a terminal; add --output FILE");
+        let is_on_terminal = self.output.is_none() && stdout().is_terminal();
+        if is_on_terminal && matches!(self.format, Format::Perfetto | Format::Html) {
+            print_message("this format cannot be shown in a terminal; hint: add --output FILE");
             return Exit::USAGE;
         }
 
-        let is_table = self.format == Format::Text && self.output.is_none() && stdout().is_terminal();
         let config = Config {
-            top: self.top && is_table,
+            top: self.top && is_on_terminal && self.format == Format::Text,
             pids: self.pids,
             cgroups: self.cgroups,
             command: self.command,
+            follow: self.follow,
             paths: self.paths,
             ready: self.ready,
             duration: self.duration,
@@ -108,19 +118,64 @@ impl Trace {
             reads: self.reads,
             faults: self.faults,
         };
-        match ossc_trace::run(&config, &mut BufWriter::new(stdout().lock()), &mut stderr()) {
-            Ok(status) => status.map_or(Exit::SUCCESS, Exit::of_program),
+        hints::before_trace(&config);
+
+        let outcome = match elevate_if_needed() {
+            Some(Elevated { mut process, socket }) => {
+                let outcome = ossc_trace::run(&config, Tracer::Connected(socket));
+                // The tracer exits when its socket closes. It has reported any failure through that.
+                process.wait().ok();
+                outcome
+            }
+            None => ossc_trace::run(&config, Tracer::InProcess),
+        };
+
+        match outcome {
+            Ok(outcome) => {
+                hints::after_trace(&config, outcome);
+                outcome.status.map_or(Exit::SUCCESS, Exit::of_program)
+            }
             Err(error) => exit::of_trace(&error),
         }
     }
 }
 
+/// Runs the probes in `ossc-agent elevate`, for the `trace` at the other end of `socket`.
+pub(super) fn serve(socket: UnixStream) -> io::Result<()> {
+    start_logging();
+    ossc_trace::serve(socket)
+}
+
+fn start_logging() {
+    // Users wait for the lines of the trace, so only problems are logged.
+    logging::start_on_stderr(LogLevel::Warn, LogFormat::Human);
+}
+
+/// Starts the tracer through sudo, if this process may not load eBPF programs itself.
+///
+/// If that fails, the trace is tried without privileges, and its error says which ones it needs.
+fn elevate_if_needed() -> Option<Elevated> {
+    let has_probes = privileges::has(Capability::CAP_BPF) && privileges::has(Capability::CAP_PERFMON);
+    let is_administrator = privileges::has(Capability::CAP_SYS_ADMIN);
+    if has_probes || is_administrator || !sudo::can_provide(Capability::CAP_SYS_ADMIN) {
+        return None;
+    }
+
+    match sudo::start(Task::Trace) {
+        Ok(elevated) => Some(elevated),
+        Err(failure) => {
+            print_message(format_args!("cannot run the probes as root: {}", error_chain(&failure)));
+            None
+        }
+    }
+}
+
 /// Runs `trace --start`. The table is printed when the start is over.
-fn trace_start(words: &[OsString]) -> std::io::Result<ExitStatus> {
-    let (program, arguments) = words.split_first().ok_or(std::io::ErrorKind::NotFound)?;
+fn trace_start(words: &[OsString]) -> io::Result<ExitStatus> {
+    let (program, arguments) = words.split_first().ok_or(io::ErrorKind::NotFound)?;
     if crate::run::readahead::start_records().is_none() {
         print_message(
-            "nothing is read ahead or recorded: set HOME or XDG_STATE_HOME to a folder of this user",
+            "nothing is read ahead or recorded; hint: set HOME or XDG_STATE_HOME to a folder of this user",
         );
     }
 
@@ -132,7 +187,7 @@ fn trace_start(words: &[OsString]) -> std::io::Result<ExitStatus> {
         print_result(report.summary);
     });
     if let Err(error) = observed {
-        print_message(ossc_base::error_chain(&error));
+        print_message(error_chain(&error));
     }
 
     child.wait()

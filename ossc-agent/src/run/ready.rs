@@ -1,16 +1,20 @@
-//! Says how long the program of `run` took until it was ready.
+//! Logs how long the program of `run` took until it was ready.
 //!
-//! The timer is a process beside the program. It needs no privileges, and changes nothing in the program: `sample` looks at /proc,
-//! `wait_mark` tells it when the program waits for the model, and `bytecode` whether Python had to compile. "Ready" means the same
-//! as for `trace` (docs/reference/trace.md). A program that ends first gets no line, because its terminal shows the next prompt.
+//! The timer runs beside the program, and needs no privileges. [`sample`] and [`ports`] poll /proc, [`wait_mark`] tells
+//! it when the program waits for the model, and [`bytecode`] whether Python had to compile. [`Readiness`] decides, as
+//! it does for `trace`. A program that exits first gets no line, because its terminal already shows the next prompt.
+//!
+//! Each kind of poll has its own [`Pace`], so a program with many processes is polled less often.
 
 mod bytecode;
+mod ports;
 mod sample;
 pub(super) mod wait_mark;
 
-use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use self::ports::Ports;
 use self::sample::Sample;
 use self::wait_mark::Wait;
 use super::role::{Role, spawn_beside};
@@ -19,133 +23,243 @@ use ossc_config::Config;
 use ossc_sys::process::monotonic_ns;
 use ossc_sys::process_tree::ProcessTree;
 use ossc_sys::procfs;
+use ossc_trace::pace::Pace;
+use ossc_trace::readiness::{Activity, Guess, Readiness, State};
 
-/// Interval of looks at the waits, and at whether the program has ended. Its caller may wait for the standard error.
+/// How often to check whether the program has exited. Its caller may be waiting for standard error to close.
 const TICK: Duration = Duration::from_millis(20);
-/// Bounds of the interval of samples, which otherwise take a fiftieth of the time. [`IDLE_TIME`] must have several.
-const MIN_INTERVAL: Duration = Duration::from_millis(100);
-const MAX_INTERVAL: Duration = Duration::from_millis(400);
-/// A program that has listened before it had its weights is ready when it has been idle for so long.
-const IDLE_TIME: Duration = Duration::from_secs(2);
-/// A program that has worked for so long is no server.
+/// Minimum pause between two polls of the program's files and threads, or of its ports.
+const MIN_PAUSE: Duration = Duration::from_millis(100);
+/// Maximum pause between two polls of the ports. It bounds the error of the reported time.
+const MAX_PORT_PAUSE: Duration = Duration::from_millis(300);
+/// A program that has worked for this long is not a server.
 const MAX_START: Duration = Duration::from_secs(3600);
-/// The first port that the kernel chooses by itself (`ip_local_port_range`, ip(7)). NCCL and Gloo listen on such ports.
-const FIRST_EPHEMERAL_PORT: u16 = 32768;
 
 /// Starts the timer of this process, which is about to become the program. Without it, only the line is missing.
 pub(super) fn start_timer() {
     spawn_beside(Role::Timer(std::process::id()), None).ok();
 }
 
-/// The work of the timer for the process `program`. Returns `None` if that has not become ready.
+/// The work of the timer for the process `program`.
 pub(crate) fn report(config: &Config, program: u32) -> Option<()> {
-    let began: u64 = std::env::var(BEGAN_VARIABLE).ok()?.parse().ok()?;
-    let elapsed = || Duration::from_nanos(monotonic_ns().saturating_sub(began));
+    let began_ns: u64 = std::env::var(BEGAN_VARIABLE).ok()?.parse().ok()?;
     // The models of a hub's cache may share their blobs.
     let folder = config.hub_cache.as_ref().and_then(|cache| cache.folder.parent()).unwrap_or(config.folder());
     let folder = std::path::absolute(folder).ok()?;
-    // Otherwise its file system could not be unmounted.
+
+    // Otherwise the file system of the working directory could not be unmounted. A failure affects nothing else.
     std::env::set_current_dir("/").ok();
-    let (mut tree, mut readiness) = (ProcessTree::new(program), Readiness::default());
-    let (mut sample, mut sample_at) = (Sample::default(), Duration::ZERO);
-    // Until now, the launcher has listed or downloaded the model.
-    let (mut now, mut waited, mut is_counted) = (elapsed(), elapsed(), true);
-    let (took, port) = loop {
-        std::thread::sleep(TICK);
-        let before = std::mem::replace(&mut now, elapsed());
-        (procfs::is_alive(program) && now.saturating_sub(waited) < MAX_START).then_some(())?;
-        if sample.is_waiting || sample.members.iter().any(|pid| Wait::Model.is_marked(*pid)) {
-            waited += now - before;
-            readiness.busy_at = now;
-        }
-        is_counted &= !Wait::Unknown.is_marked(program);
-        if now >= sample_at {
-            sample = Sample::take(tree.poll(), &folder, readiness.early_ports.is_some());
-            sample_at = now + ((elapsed() - now) * 50).clamp(MIN_INTERVAL, MAX_INTERVAL);
-            if let Some(ready) = readiness.update(now, &sample) {
-                break ready;
-            }
-        }
-    };
-    let wait = format!(", and has waited {:.1} s of that for the model", waited.min(took).as_secs_f64());
-    tracing::info!(
-        target: RUN_TARGET,
-        event = "program_ready",
-        "ready after {:.1} s: the program listens on port {port}{}{}",
-        took.as_secs_f64(),
-        if is_counted { &wait } else { "" },
-        bytecode::advice(&sample.members, SystemTime::now() - elapsed()).unwrap_or_default()
-    );
+    Timer::new(&folder, program, began_ns).run();
     Some(())
 }
 
-/// Decides from the samples of a program when it is ready.
-#[derive(Default)]
-struct Readiness {
-    /// The ports on which the program listened when it first had its weights. `None` before that.
-    early_ports: Option<BTreeSet<u16>>,
-    /// When the program has last worked, or waited for its model.
-    busy_at: Duration,
-    /// Facts of the last sample. A look at a header or the timer of an idle server is over before the next one.
-    had_open_weights: bool,
-    was_active: bool,
+/// Whether a health route has confirmed that the program is ready.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Certainty {
+    Confirmed,
+    Guessed,
 }
 
-impl Readiness {
-    /// Takes the sample of the time `now`. Returns since when the program is ready, and its port.
-    fn update(&mut self, now: Duration, sample: &Sample) -> Option<(Duration, u16)> {
-        let twice = |last: &mut bool, fact: bool| std::mem::replace(last, fact) && fact;
-        let has_weights = twice(&mut self.had_open_weights, sample.has_open_weights) || sample.maps_weights;
-        if twice(&mut self.was_active, sample.is_active)
-            || self.early_ports.is_none()
-            || sample.ports.is_empty()
-        {
-            self.busy_at = now;
-        }
-        self.early_ports = self.early_ports.take().or_else(|| has_weights.then(|| sample.ports.clone()));
-        match sample.ports.difference(self.early_ports.as_ref()?).next() {
-            Some(&port) if port < FIRST_EPHEMERAL_PORT => Some((now, port)),
-            _ => Some((self.busy_at, *sample.ports.first()?)).filter(|_| now - self.busy_at >= IDLE_TIME),
+/// Observes one program. Times count from the start of `run`.
+struct Timer {
+    program: u32,
+    /// The folder of the model.
+    folder: PathBuf,
+    /// When `run` started, by `CLOCK_MONOTONIC`.
+    began_ns: u64,
+
+    tree: ProcessTree,
+    sample: Sample,
+    sample_pace: Pace,
+    ports: Ports,
+    port_pace: Pace,
+    /// Whether a downloader has marked a process as waiting for the model.
+    is_marked: bool,
+    mark_pace: Pace,
+
+    activity: Activity,
+    readiness: Readiness,
+    /// How long the program has waited for the model.
+    waited: Duration,
+    /// False once the program has waited in a way that cannot be measured.
+    is_wait_known: bool,
+    /// The port of the last line that reported a guess.
+    guessed_port: Option<u16>,
+}
+
+impl Timer {
+    fn new(folder: &Path, program: u32, began_ns: u64) -> Self {
+        let now = elapsed_since(began_ns);
+        Self {
+            program,
+            folder: folder.to_owned(),
+            began_ns,
+            tree: ProcessTree::new(program),
+            sample: Sample::default(),
+            sample_pace: Pace::new(100, MIN_PAUSE..=Duration::MAX),
+            ports: Ports::default(),
+            port_pace: Pace::new(200, MIN_PAUSE..=MAX_PORT_PAUSE),
+            is_marked: false,
+            mark_pace: Pace::new(400, Duration::ZERO..=Duration::MAX),
+            activity: Activity { now, ..Activity::default() },
+            readiness: Readiness::new(began_ns),
+            // Until now, the launcher has listed or downloaded the model.
+            waited: now,
+            is_wait_known: true,
+            guessed_port: None,
         }
     }
+
+    /// Polls until the program is ready or exits.
+    fn run(mut self) {
+        loop {
+            std::thread::sleep(TICK);
+            if !procfs::is_alive(self.program) || self.activity.now.saturating_sub(self.waited) >= MAX_START {
+                return;
+            }
+
+            self.advance_clock();
+            if self.port_pace.is_due() {
+                self.poll_ports();
+            }
+            if self.sample_pace.is_due() {
+                self.take_sample();
+            }
+
+            match self.readiness.poll(&self.activity) {
+                State::Starting => {}
+                State::Listening(guess) => self.log_guess(guess),
+                State::Settled(guess) => return self.log_guess(guess),
+                State::Ready { port, at, .. } => return self.log(at, port, Certainty::Confirmed),
+                State::TimedOut => return,
+            }
+        }
+    }
+
+    /// Sets the current time, and counts the last tick if the program is waiting for the model.
+    fn advance_clock(&mut self) {
+        if self.mark_pace.is_due() {
+            self.mark_pace.run(|| {
+                self.is_marked = self.sample.members.iter().any(|pid| Wait::Model.is_marked(*pid));
+                self.is_wait_known &= !Wait::Unknown.is_marked(self.program);
+            });
+        }
+
+        let now = elapsed_since(self.began_ns);
+        let before = std::mem::replace(&mut self.activity.now, now);
+        if self.is_marked || self.sample.is_waiting {
+            self.waited += now - before;
+            self.activity.idle = now..now;
+        }
+    }
+
+    fn poll_ports(&mut self) {
+        let new_sockets = self.port_pace.run(|| self.ports.new_sockets(self.program));
+        if new_sockets.is_empty() {
+            return;
+        }
+
+        // The listening process may be newer than the last sample.
+        let members = sample::members_of(self.tree.poll());
+        let now = self.activity.now;
+        for (pid, port) in ports::owned_by(&members, new_sockets) {
+            self.readiness.record_listen(pid, port, now);
+            self.activity.idle = now..now;
+        }
+    }
+
+    fn take_sample(&mut self) {
+        let had_weights = self.activity.weights_at.is_some();
+        let sample = self.sample_pace.run(|| Sample::take(self.tree.poll(), &self.folder, had_weights));
+        let previous = std::mem::replace(&mut self.sample, sample);
+
+        record_sample(&mut self.activity, &previous, &self.sample);
+    }
+
+    /// Logs a guess, once for each port.
+    fn log_guess(&mut self, guess: Guess) {
+        if self.guessed_port.replace(guess.port) != Some(guess.port) {
+            self.log(guess.idle_since.unwrap_or(guess.listens_at), guess.port, Certainty::Guessed);
+        }
+    }
+
+    fn log(&self, took: Duration, port: u16, certainty: Certainty) {
+        let doubt = match certainty {
+            Certainty::Confirmed => "",
+            Certainty::Guessed => " (unconfirmed)",
+        };
+        let wait = if self.is_wait_known {
+            format!(", and has waited {:.1} s of that for the model", self.waited.min(took).as_secs_f64())
+        } else {
+            String::new()
+        };
+        let began = SystemTime::now() - elapsed_since(self.began_ns);
+        let advice = bytecode::advice(&self.sample.members, began).unwrap_or_default();
+
+        tracing::info!(
+            target: RUN_TARGET,
+            event = "program_ready",
+            "ready after {:.1} s{doubt}: the program listens on port {port}{wait}{advice}",
+            took.as_secs_f64(),
+        );
+    }
+}
+
+/// Updates the time of the weights and the idle period.
+///
+/// An open file or a running thread counts only if two consecutive samples show it. A look at a header, or the timer of
+/// an idle server, is over sooner.
+fn record_sample(activity: &mut Activity, previous: &Sample, sample: &Sample) {
+    let now = activity.now;
+    let has_weights = sample.maps_weights || (previous.has_open_weights && sample.has_open_weights);
+    if has_weights && activity.weights_at.is_none() {
+        activity.weights_at = Some(now);
+        activity.idle.start = now;
+    }
+
+    if previous.is_active && sample.is_active {
+        activity.idle.start = now;
+    }
+    activity.idle.end = now;
+}
+
+fn elapsed_since(began_ns: u64) -> Duration {
+    Duration::from_nanos(monotonic_ns().saturating_sub(began_ns))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// The second and the port of a program that has one word for each second: it is **a**ctive, has weights **o**pen or
-    /// **m**apped, and listens as a **s**erver or for **n**ccl.
-    fn ready(seconds: &str) -> Option<(u64, u16)> {
-        let mut readiness = Readiness::default();
-        let update = |(second, word): (u64, &str)| {
-            let ports = [('s', 8000), ('n', 40_000)].into_iter().filter(|it| word.contains(it.0));
+    /// The second of the weights and that since which the program is idle. Each word is the sample of one second: the
+    /// program is **a**ctive, or has weights **o**pen or **m**apped.
+    fn play(seconds: &str) -> (Option<u64>, u64) {
+        let mut activity = Activity::default();
+        let mut previous = Sample::default();
+
+        for (second, word) in (0..).zip(seconds.split(' ')) {
             let sample = Sample {
                 is_active: word.contains('a'),
                 has_open_weights: word.contains('o'),
                 maps_weights: word.contains('m'),
-                ports: ports.map(|(_, port)| port).collect(),
                 ..Sample::default()
             };
-            readiness.update(Duration::from_secs(second), &sample)
-        };
-        (0..).zip(seconds.split(' ')).find_map(update).map(|(took, port)| (took.as_secs(), port))
+            activity.now = Duration::from_secs(second);
+            record_sample(&mut activity, &previous, &sample);
+            previous = sample;
+        }
+        (activity.weights_at.map(|at| at.as_secs()), activity.idle.start.as_secs())
     }
 
     #[test]
-    fn a_program_is_ready_when_it_has_its_weights_and_listens() {
-        for (seconds, expected, why) in [
-            ("a am a as", Some((3, 8000)), "vLLM"),
-            ("a ao ao a as", Some((4, 8000)), "a loader that reads"),
-            ("an amn an an ans", Some((4, 8000)), "a port of PyTorch before the weights"),
-            ("a am an an an ans", Some((5, 8000)), "a port of NCCL after the weights"),
-            ("as ams as as s s", Some((3, 8000)), "llama-server"),
-            ("as ams as s as", Some((2, 8000)), "a timer of an idle server"),
-            ("am - - - n n", Some((3, 40_000)), "a server on any free port"),
-            ("as aos as s s s", None, "a look at a header"),
-            ("am - - - -", None, "no server"),
+    fn a_single_sample_proves_only_a_mapping() {
+        for (seconds, expected, case) in [
+            ("a am a a - -", (Some(1), 3), "a loader that maps"),
+            ("a ao ao a - -", (Some(2), 3), "a loader that reads"),
+            ("a am a - a -", (Some(1), 2), "a timer of an idle server"),
+            ("a ao a - - -", (None, 2), "a look at a header"),
         ] {
-            assert_eq!(ready(seconds), expected, "{why}");
+            assert_eq!(play(seconds), expected, "{case}");
         }
     }
 }

@@ -1,24 +1,16 @@
 //! `run --sudo`: starts the agent through sudo, and the program without it.
 //!
-//! The command sudo gets only the path of this program and the word `elevate`, so its treatment of the environment does not matter. Arguments,
-//! environment and umask follow through a Unix socket, because sudo may log the standard input (`log_input`, sudoers(5)). That pipe
-//! carries the name of the socket. The agent writes a line when the files are visible. It ends when the pipe closes,
-//! which the kernel does if this process is killed.
-//!
-//! sudo stops its whole process group a second time after Ctrl-Z, so it gets a group of its own. There it cannot ask for a
-//! password: a first call without a request does that. sudo forgets the password before the program starts.
+//! [`crate::sudo`] starts the process. Arguments, environment and umask follow through its socket. The agent writes a
+//! line when the files are visible. It exits when its standard input closes, as it does if this process is killed.
 
 use std::env;
 use std::ffi::OsString;
 use std::fs::File;
-use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
-use std::os::fd::AsFd;
-use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, Command, ExitStatus};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -26,7 +18,7 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::{Mode, umask};
 use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
-use nix::unistd::{Pid, geteuid};
+use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
 use super::abandoned_load::{ShownFiles, withdraw_abandoned_load};
@@ -34,13 +26,14 @@ use super::role::Role;
 use crate::agent::dependents::{Evidence, has_joined_program, join_load};
 use crate::agent::{READY_LINE, RUN_VARIABLES};
 use crate::error::Error;
+pub(crate) use crate::sudo::Failure;
+use crate::sudo::{self, Elevated, Task};
 use ossc_config::{Config, HubClient};
 use ossc_sys::command::{ChildProcess, OnParentDeath, shell_status};
 use ossc_sys::file::FileSystem;
-use ossc_sys::privileges::{self, Capability};
-use ossc_sys::process::find_program;
-use ossc_sys::signals::{Signals, defer_interrupt};
-use ossc_sys::{systemd, unix_socket};
+use ossc_sys::privileges::Capability;
+use ossc_sys::signals::Signals;
+use ossc_sys::systemd;
 
 /// Longest request. Arguments and environment have at most 6 MiB together (execve(2)), and JSON takes 4 bytes for each.
 const MAX_REQUEST_BYTES: u64 = 32 << 20;
@@ -68,32 +61,11 @@ impl Request {
         Self { arguments: env::args_os().skip(1).collect(), environment, umask: mask.bits() }
     }
 
-    /// Sends the request to the first process of root that connects to an abstract socket (unix(7)). Returns its name.
-    fn offer(&self) -> io::Result<String> {
-        let name = format!("ossc-run-{:016x}", RandomState::new().hash_one(std::process::id()));
-        let listener = UnixListener::bind_addr(&SocketAddr::from_abstract_name(&name)?)?;
-        let request = serde_json::to_vec(self)?;
-        let is_root = |peer: &UnixStream| unix_socket::peer_uid(peer.as_fd()).is_ok_and(|user| user == 0);
-        let send = move || listener.incoming().map_while(Result::ok).find(is_root)?.write_all(&request).ok();
-        std::thread::Builder::new().spawn(send)?;
-        Ok(name)
-    }
-
-    fn receive(name: &str) -> io::Result<Self> {
-        let socket = UnixStream::connect_addr(&SocketAddr::from_abstract_name(name)?)?;
+    fn receive(socket: UnixStream) -> io::Result<Self> {
         // The error of the parser may quote a key.
         serde_json::from_reader(BufReader::new(socket.take(MAX_REQUEST_BYTES)))
             .map_err(|_| io::ErrorKind::InvalidData.into())
     }
-}
-
-/// Why there is no elevated agent.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum Failure {
-    #[error("cannot start sudo")]
-    Start(#[from] io::Error),
-    #[error("sudo or the process that it started exited with status {0}")]
-    Exited(u8),
 }
 
 /// An agent that holds the readers of the model.
@@ -102,26 +74,11 @@ pub(crate) struct ElevatedAgent(Child);
 impl ElevatedAgent {
     /// Starts the agent, and waits until the files are visible. sudo may ask for a password on the terminal.
     pub(crate) fn start() -> Result<Self, Failure> {
-        let started = Self::start_through_sudo();
-        // sudo remembers a password for the whole terminal, so the program could become root.
-        Command::new("sudo").arg("-k").stdin(Stdio::null()).status()?;
-        started
-    }
+        let Elevated { process: mut sudo, mut socket } = sudo::start(Task::Run)?;
+        let request = serde_json::to_vec(&Request::of_process()).map_err(io::Error::from)?;
+        let is_sent = socket.write_all(&request).is_ok();
+        drop(socket);
 
-    fn start_through_sudo() -> Result<Self, Failure> {
-        let program = env::current_exe()?;
-        let mut login = Command::new("sudo");
-        login.arg("--").arg(&program).arg("elevate").stdin(Stdio::null()).stdout(Stdio::null());
-        // After Ctrl-C at its prompt, sudo can turn the echo on again only while this process keeps the terminal.
-        let login = defer_interrupt(|| login.status())?;
-        if !login.success() {
-            return Err(Failure::Exited(shell_status(login)));
-        }
-        let socket = Request::of_process().offer()? + "\n";
-        let mut command = Command::new("sudo");
-        command.args(["-n", "--"]).arg(program).arg("elevate").process_group(0);
-        let mut sudo = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let is_sent = sudo.stdin.as_mut().is_some_and(|pipe| pipe.write_all(socket.as_bytes()).is_ok());
         if let Some(mut output) = sudo.stdout.take().filter(|_| is_sent).map(BufReader::new) {
             // Other lines are those of `--audit-path -`.
             let mut line = Vec::new();
@@ -230,13 +187,10 @@ impl ElevatedAgent {
 
 /// The end of a message about what only an agent can do. It names `--sudo` only where that can work.
 pub(crate) fn advice(config: &Config) -> &'static str {
-    let has_sudo =
-        find_program("sudo".as_ref(), &env::var_os("PATH").unwrap_or_default(), "".as_ref()).is_some();
     let existing =
         config.files.model_dir.ancestors().find_map(|path| File::open(path).and_then(FileSystem::of).ok());
     let can_hold_readers = config.in_memory || !matches!(existing, Some(FileSystem::Other(_)));
-    if has_sudo && can_hold_readers && privileges::may_gain(Capability::CAP_SYS_ADMIN) && !geteuid().is_root()
-    {
+    if can_hold_readers && sudo::can_provide(Capability::CAP_SYS_ADMIN) {
         "if you may use sudo, add --sudo to start it during the download"
     } else {
         "readers cannot wait in the kernel here"
@@ -252,16 +206,10 @@ fn continue_if_stopped(sudo: Pid) {
     }
 }
 
-/// `ossc-agent elevate`: executes this program again with the settings of the launcher. Without a request, does nothing.
-pub(crate) fn elevate() -> io::Result<()> {
-    let mut socket = String::new();
-    let read = io::stdin().lock().take(MAX_REQUEST_BYTES).read_line(&mut socket);
-    if matches!(read, Ok(0)) {
-        return Ok(());
-    }
+/// In `ossc-agent elevate`: executes this program again with the settings of the launcher.
+pub(crate) fn elevate(socket: UnixStream) -> io::Result<()> {
     let execute = || -> io::Result<io::Error> {
-        read?;
-        let request = Request::receive(socket.trim_end())?;
+        let request = Request::receive(socket)?;
         umask(Mode::from_bits_truncate(request.umask));
         let mut command = Command::new(env::current_exe()?);
         // New entries of a hub's cache belong to this user.

@@ -32,6 +32,8 @@ mod sidecar;
 mod signals;
 mod sudo;
 mod trace;
+mod trace_ready;
+mod trace_sudo;
 mod url_cache;
 mod url_versions;
 mod urls;

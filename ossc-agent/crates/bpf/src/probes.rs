@@ -104,6 +104,12 @@ impl Probes {
         lock(&self.watched).insert(inode, id.0, 0).map_err(|source| Error::Watch { file: id, source })
     }
 
+    /// Whether the file behind this descriptor is watched.
+    #[must_use]
+    pub fn is_watched(&self, file: impl AsFd) -> bool {
+        inode::of(file.as_fd()).is_ok_and(|inode| lock(&self.watched).get(&inode, 0).is_ok())
+    }
+
     /// Whether [`MAX_WATCHED_FILES`] files are watched, so that the probes ignore further weights.
     #[must_use]
     pub fn is_at_file_limit(&self) -> bool {

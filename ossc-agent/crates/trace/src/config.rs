@@ -4,33 +4,43 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use ossc_bpf::{FaultProbeMode, ReadProbeMode};
 
 /// What to trace, and where to write the trace.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Config {
     /// Processes that are traced, with all their descendants.
     pub pids: Vec<u32>,
     /// Directories of the cgroup v2 tree whose processes are traced.
+    #[serde(with = "paths_as_bytes")]
     pub cgroups: Vec<PathBuf>,
     /// Program to start and trace, if not empty. Without any target, all processes are traced.
     pub command: Vec<OsString>,
+    /// Whether the trace continues after the program exits, for the processes that it leaves behind.
+    pub follow: bool,
     /// Files, and directories whose files are traced with those of all directories below. Without any, the weights
     /// that the targets open are traced.
+    #[serde(with = "paths_as_bytes")]
     pub paths: Vec<PathBuf>,
     /// Shell command that succeeds when the program is ready.
     pub ready: Option<OsString>,
     /// Time after which the trace ends.
     pub duration: Option<Duration>,
-    /// File for the trace, instead of standard output.
+    /// File for the trace, instead of standard output. The tracer receives only its descriptor.
+    #[serde(skip)]
     pub output: Option<PathBuf>,
     /// Output format.
+    #[serde(with = "value_name")]
     pub format: Format,
     /// Whether to show a live table instead of lines, which needs a terminal.
     pub top: bool,
     /// How reads are observed.
+    #[serde(with = "value_name")]
     pub reads: ReadProbeMode,
     /// How page faults are observed.
+    #[serde(with = "value_name")]
     pub faults: FaultProbeMode,
 }
 
@@ -53,4 +63,38 @@ pub enum Format {
     Perfetto,
     /// An HTML page with the timeline of the start, and a plot of offset against time
     Html,
+}
+
+/// Serializes paths as bytes. serde's own form refuses those that are not UTF-8.
+mod paths_as_bytes {
+    use std::ffi::OsString;
+    use std::path::PathBuf;
+
+    use serde::{Deserialize as _, Deserializer, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(paths: &[PathBuf], serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(paths.iter().map(|path| path.as_os_str()))
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<PathBuf>, D::Error> {
+        let paths = Vec::<OsString>::deserialize(deserializer)?;
+        Ok(paths.into_iter().map(PathBuf::from).collect())
+    }
+}
+
+/// Serializes the value of an option by its name on the command line.
+mod value_name {
+    use clap::ValueEnum;
+    use serde::{Deserialize as _, Deserializer, Serializer, de, ser};
+
+    pub(super) fn serialize<S: Serializer>(value: &impl ValueEnum, serializer: S) -> Result<S::Ok, S::Error> {
+        let value = value.to_possible_value().ok_or_else(|| ser::Error::custom("the value has no name"))?;
+        serializer.serialize_str(value.get_name())
+    }
+
+    pub(super) fn deserialize<'de, T: ValueEnum, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<T, D::Error> {
+        T::from_str(&String::deserialize(deserializer)?, false).map_err(de::Error::custom)
+    }
 }

@@ -3,6 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
+use serde::{Deserialize, Serialize};
+
 use ossc_bpf::MAX_WATCHED_FILES;
 
 /// A trace that failed.
@@ -14,12 +16,12 @@ pub enum Error {
     Path { path: PathBuf, source: io::Error },
     /// The paths hold nothing to trace.
     #[error(
-        "no regular file is at or below the given paths, so there is nothing to trace; to trace weights that appear later, name a PROGRAM, --pid or --cgroup"
+        "nothing to trace: the given paths contain no regular file; hint: to trace weights that appear later, name a PROGRAM, --pid or --cgroup"
     )]
     NoFiles,
     /// The paths hold more files than the probes can watch.
     #[error(
-        "cannot trace {}: a trace is limited to {MAX_WATCHED_FILES} files; name fewer files or a smaller folder with --path",
+        "cannot trace {}: a trace is limited to {MAX_WATCHED_FILES} files; hint: name fewer files or a smaller folder with --path",
         path.display()
     )]
     TooManyFiles { path: PathBuf },
@@ -33,32 +35,47 @@ pub enum Error {
     #[error("cannot start {program}")]
     Command { program: String, source: io::Error },
     /// The trace cannot be written.
-    #[error("cannot write the trace to {}", path.display())]
-    Output { path: PathBuf, source: io::Error },
+    #[error("cannot write the trace to {name}")]
+    Output { name: String, source: io::Error },
+    /// The tracer has reported one of the other errors.
+    #[error("{message}")]
+    Tracer { message: String, class: Class },
+    /// The tracer has exited without a result.
+    #[error("the trace is incomplete: the process that runs the probes has exited")]
+    TracerExited,
+    /// The caller's side has exited, so the tracer stops, too.
+    #[error("the process that requested the trace has exited")]
+    CallerExited,
     /// The operating system refused something that should always work.
     #[error(transparent)]
     System(#[from] ossc_sys::Error),
 }
 
-impl Error {
-    /// Whether the kernel or the privileges do not allow eBPF.
-    #[must_use]
-    pub fn is_unsupported(&self) -> bool {
-        match self {
-            Self::Probes(error) => error.is_unsupported(),
-            Self::NoProbes { .. } => true,
-            _ => false,
-        }
-    }
+/// The kind of a failure, which determines the exit status.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Class {
+    /// An argument of the command line is wrong.
+    Usage,
+    /// The kernel or the privileges do not allow eBPF.
+    Unsupported,
+    /// The program cannot be started.
+    Program,
+    /// Any other failure.
+    Other,
+}
 
-    /// Whether an argument of the command line is wrong.
+impl Error {
+    /// The kind of this failure.
     #[must_use]
-    pub fn is_usage(&self) -> bool {
+    pub fn class(&self) -> Class {
         match self {
-            Self::Path { .. } | Self::NoFiles | Self::TooManyFiles { .. } => true,
-            Self::Output { source, .. } => source.kind() == io::ErrorKind::NotFound,
-            Self::Probes(error) => !error.is_unsupported(),
-            Self::NoProbes { .. } | Self::Command { .. } | Self::System(_) => false,
+            Self::Probes(error) if error.is_unsupported() => Class::Unsupported,
+            Self::NoProbes { .. } => Class::Unsupported,
+            Self::Path { .. } | Self::NoFiles | Self::TooManyFiles { .. } | Self::Probes(_) => Class::Usage,
+            Self::Output { source, .. } if source.kind() == io::ErrorKind::NotFound => Class::Usage,
+            Self::Command { .. } => Class::Program,
+            Self::Tracer { class, .. } => *class,
+            Self::Output { .. } | Self::TracerExited | Self::CallerExited | Self::System(_) => Class::Other,
         }
     }
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use nix::libc::O_PATH;
 
-use super::Error;
+use super::error::Error;
 use ossc_bpf::MAX_WATCHED_FILES;
 use ossc_modeldir::STATE_DIR;
 use ossc_sys::file_tree::FileTree;
@@ -100,6 +100,16 @@ pub(super) fn is_below(path: &Path, paths: &[PathBuf]) -> bool {
 
     let Ok(path) = std::path::absolute(path) else { return false };
     path.ancestors().any(|ancestor| roots.contains(&resolve(ancestor)))
+}
+
+/// The usual suffix of a file with these first bytes, if they are those of weights.
+pub(super) fn suffix_of_format(first_bytes: &[u8]) -> Option<&'static str> {
+    match first_bytes {
+        [b'G', b'G', b'U', b'F', ..] => Some(".gguf"),
+        // The length of the header as a 64-bit number in little-endian order, and then its JSON.
+        [_, _, _, _, 0, 0, 0, 0, b'{', b'"', ..] => Some(".safetensors"),
+        _ => None,
+    }
 }
 
 #[cfg(test)]

@@ -207,6 +207,18 @@ impl Recorder {
         Some(self.add_file(TracedFile { path: path.into(), size, through_process }))
     }
 
+    /// Adds weights that the probes did not find, and returns the id with which to watch them.
+    pub(super) fn add_found_weights(&mut self, file: TracedFile, is_mapped: bool) -> Option<FileId> {
+        let id = FileId(self.add_file(file).try_into().ok()?);
+        self.weights.insert(id, id);
+
+        // The probes have missed the mapping, which is the first access to weights.
+        if is_mapped {
+            self.timeline.access_weights(self.timeline.now_ns());
+        }
+        Some(id)
+    }
+
     /// The processes that may be loading the traced files, and the folders that they may be loading into.
     pub(super) fn possible_loads(&self) -> (Vec<u32>, BTreeSet<PathBuf>) {
         let weights = self.weights.values().filter_map(|file| self.files[file.index()].0.path.parent());

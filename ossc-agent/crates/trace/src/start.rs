@@ -122,9 +122,9 @@ pub(super) struct Wait {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum End {
-    /// The program began to listen after it accessed weights.
+    /// The program listens, and its health route succeeded, or it became idle at once.
     Listens,
-    /// The program became idle. It listened before it accessed weights, or on a port that the kernel chose.
+    /// The program listened, continued to work, and then became idle.
     Idle,
     /// The command of `--ready` succeeded.
     Command,
@@ -134,13 +134,24 @@ pub(super) enum End {
     Stopped,
 }
 
+/// What is known about a program as a server.
+#[derive(Debug, Clone, Copy, Default, Serialize)]
+pub(super) struct Server {
+    pub(super) port: Option<u16>,
+    /// When it began to listen, if it seemed ready afterwards and no health route has confirmed that.
+    pub(super) listens_ns: Option<u64>,
+    /// The route that has confirmed that it is ready.
+    pub(super) health_route: Option<&'static str>,
+}
+
 /// Where the time of a start went.
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Start {
     pub(super) begin_ns: u64,
     pub(super) duration_ns: u64,
     pub(super) end: End,
-    pub(super) port: Option<u64>,
+    #[serde(flatten)]
+    pub(super) server: Server,
     /// The first access to weights.
     pub(super) weights_ns: Option<u64>,
     #[serde(rename = "rows_ns")]
@@ -169,17 +180,28 @@ impl Start {
     /// The first sentence: how long the start took, and how its end is known.
     pub(super) fn headline(&self) -> String {
         let time = seconds(self.duration_ns);
-        let port = match self.port {
+        let port = match self.server.port {
             Some(port) if port > 0 => format!("port {port}"),
             _ => "a port".into(),
         };
+        let listens_after = self.server.listens_ns.map(|at_ns| seconds(at_ns.saturating_sub(self.begin_ns)));
 
-        match self.end {
-            End::Listens => format!("Ready after {time}: it listens on {port}."),
-            End::Idle => format!("Ready after {time}: it listens on {port}, and has been idle since."),
-            End::Command => format!("Ready after {time}: the command of --ready succeeds."),
-            End::Exited => format!("Ended after {time}."),
-            End::Stopped => format!("Not ready after {time}, when the trace ended."),
+        match (self.end, self.server.health_route, listens_after) {
+            (End::Listens, Some(route), _) => {
+                format!("Ready after {time}: it listens on {port}, and {route} succeeds.")
+            }
+            (End::Listens, None, _) => format!("Ready after {time} (unconfirmed): it listens on {port}."),
+            (End::Idle, ..) => {
+                format!("Ready after {time} (unconfirmed): it listens on {port}, and has been idle since.")
+            }
+            (End::Command, ..) => format!("Ready after {time}: the command of --ready succeeds."),
+            (End::Exited, ..) => format!("Ended after {time}."),
+            (End::Stopped, _, Some(listens_after)) => {
+                format!(
+                    "Listens on {port} after {listens_after}, and was not idle when the trace ended after {time}."
+                )
+            }
+            (End::Stopped, _, None) => format!("Not ready after {time}, when the trace ended."),
         }
     }
 

@@ -5,7 +5,7 @@ use std::io::Read as _;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use super::files::TracedFile;
+use super::files::{self, TracedFile};
 use super::format_writer::TraceInfo;
 use super::summary::FileSummary;
 use ossc_base::FileId;
@@ -54,7 +54,8 @@ fn read_header(file: &TracedFile) -> Option<Vec<Tensor>> {
     let mut prefix = Vec::new();
     let mut more = 64 << 10;
     while (&opened).take(more).read_to_end(&mut prefix).ok()? > 0 {
-        match header_and_tensors(&file.path.to_string_lossy(), &prefix) {
+        let name = file.path.to_string_lossy();
+        match header_and_tensors(files::suffix_of_format(&prefix).unwrap_or(&name), &prefix) {
             Err(HeaderError::NeedMore(length)) => more = length,
             Err(_) => return None,
             Ok((_, tensors)) => return Some(tensors),

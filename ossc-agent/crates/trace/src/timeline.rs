@@ -6,8 +6,10 @@
 //! may hold a lock. Threads of ossc itself count as asleep.
 
 use std::collections::{HashMap, HashSet};
+use std::time::Duration;
 
-use super::start::{End, Interval, Process, Python, Row, Start, Times};
+use super::readiness::Activity;
+use super::start::{End, Interval, Process, Python, Row, Server, Start, Times};
 use ossc_bpf::{Step, ThreadEvent, ThreadState};
 
 /// How the names of ossc's processes begin.
@@ -21,16 +23,22 @@ const PROCESSES_MAX: usize = 4096;
 /// Longest time of computing between the opening of two modules that counts as an import. Loading PyTorch's libraries
 /// takes less.
 const IMPORT_MAX_NS: u64 = 1000 * MS;
-/// A program that is already listening counts as ready after it stays idle for this long.
-const IDLE_NS: u64 = 2000 * MS;
-/// Time of work within [`IDLE_NS`] that is allowed, as for timers and health checks.
+/// The allowance of [`IDLE_WORK_NS`] is renewed at this interval.
+const IDLE_WINDOW_NS: u64 = 2000 * MS;
+/// How long an idle program may work within [`IDLE_WINDOW_NS`], as for timers and health checks.
 const IDLE_WORK_NS: u64 = 40 * MS;
 /// Other threads may outlast the main thread by this time without delaying the start's end. The workers of LLVM's and
 /// Intel's OpenMP spin for 200 ms after their last job (the default of `KMP_BLOCKTIME`).
 const SPIN_NS: u64 = 250 * MS;
 
-/// Ports that people choose. The kernel chooses higher ones (`ip_local_port_range`, ip(7)), as for NCCL and Gloo.
-const CHOSEN_PORTS: std::ops::Range<u64> = 1..32768;
+/// A process of the program began to listen on a TCP port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Listen {
+    pub(super) pid: u32,
+    /// 0 if the kernel chose it in listen(2).
+    pub(super) port: u16,
+    pub(super) at_ns: u64,
+}
 
 /// The times of one process, or of all.
 #[derive(Debug, Default)]
@@ -97,13 +105,14 @@ impl Lane {
 #[derive(Debug, Default)]
 struct IdlePeriod {
     since_ns: u64,
-    /// How long the program worked within the period.
+    /// When the current window began, and how long the program has worked in it.
+    window_ns: u64,
     work_ns: u64,
 }
 
 impl IdlePeriod {
     fn since(since_ns: u64) -> Self {
-        Self { since_ns, work_ns: 0 }
+        Self { since_ns, window_ns: since_ns, work_ns: 0 }
     }
 }
 
@@ -129,10 +138,8 @@ pub(super) struct Timeline {
     compilers: HashSet<u32>,
     /// Before the first access to weights, and afterwards.
     python: [Python; 2],
-    /// Whether ports tell when the program is ready.
-    watches_ports: bool,
-    /// The last of the [`CHOSEN_PORTS`] on which the program began to listen, or else its first port.
-    port: Option<u64>,
+    /// Those that have not been taken yet.
+    listens: Vec<Listen>,
     idle: IdlePeriod,
     /// The last end of an interval at which the main thread of a process was awake.
     main_awake_ns: u64,
@@ -140,10 +147,6 @@ pub(super) struct Timeline {
 }
 
 impl Timeline {
-    pub(super) fn new(watches_ports: bool) -> Self {
-        Self { watches_ports, ..Self::default() }
-    }
-
     /// Records an event that happened at `at_ns`.
     pub(super) fn record(&mut self, event: &ThreadEvent, at_ns: u64) {
         if self.begin_ns.is_none() {
@@ -155,8 +158,8 @@ impl Timeline {
 
         match event.step {
             Step::State(state, name) => self.set_state(event, state, &name),
-            Step::Listens(port) if self.watches_ports && !self.is_ossc(event.pid) => {
-                self.record_listen(port, at_ns);
+            Step::Listens(port) if !self.is_ossc(event.pid) && self.is_running_at(at_ns) => {
+                self.record_listen(Listen { pid: event.pid, port: port.try_into().unwrap_or(0), at_ns });
             }
             Step::OpensBytecode => self.count_python(event.tid),
             Step::LacksBytecode => {
@@ -167,18 +170,29 @@ impl Timeline {
         }
     }
 
-    /// Records that the program listens on a port, which may end the start.
-    fn record_listen(&mut self, port: u64, at_ns: u64) {
+    fn record_listen(&mut self, listen: Listen) {
         self.cut();
         self.idle = IdlePeriod::since(self.cut_ns);
+        self.listens.push(listen);
+    }
 
-        let is_chosen = CHOSEN_PORTS.contains(&port);
-        if self.port.is_none() || (is_chosen && self.is_running_at(at_ns)) {
-            self.port = Some(port);
+    /// Takes the ports on which the program began to listen since the last call.
+    pub(super) fn take_listens(&mut self) -> Vec<Listen> {
+        std::mem::take(&mut self.listens)
+    }
+
+    /// The facts that tell whether the program is ready at `now_ns`.
+    pub(super) fn activity(&self, now_ns: u64) -> Activity {
+        Activity {
+            now: Duration::from_nanos(now_ns),
+            weights_at: self.weights_ns.map(Duration::from_nanos),
+            idle: Duration::from_nanos(self.idle.since_ns)..Duration::from_nanos(self.cut_ns),
         }
-        if is_chosen && self.weights_ns.is_some() {
-            self.end(at_ns, End::Listens);
-        }
+    }
+
+    /// The time up to which all events are counted.
+    pub(super) fn now_ns(&self) -> u64 {
+        self.program.counted_ns
     }
 
     /// Records that the program accesses weights.
@@ -194,8 +208,12 @@ impl Timeline {
 
     /// Ends the start, unless it ended earlier. Events up to that time are still recorded.
     pub(super) fn end(&mut self, at_ns: u64, end: End) {
-        // Only the end of an interval can lie in the time that is counted already.
-        let at_ns = if end == End::Idle { at_ns } else { at_ns.max(self.program.counted_ns) };
+        self.end_in_retrospect(at_ns.max(self.program.counted_ns), end);
+    }
+
+    /// The same for a time that is counted already. It must be the end of an interval, as the beginning of an idle
+    /// period is.
+    pub(super) fn end_in_retrospect(&mut self, at_ns: u64, end: End) {
         if self.is_running_at(at_ns) {
             self.end = Some((at_ns, end));
         }
@@ -209,6 +227,11 @@ impl Timeline {
     /// Whether a live process is one of ossc's.
     pub(super) fn is_ossc(&self, pid: u32) -> bool {
         self.indexes.get(&pid).is_some_and(|index| self.processes[*index].0.is_ossc)
+    }
+
+    /// The live processes of the program.
+    pub(super) fn program_pids(&self) -> Vec<u32> {
+        self.indexes.keys().copied().filter(|pid| !self.is_ossc(*pid)).collect()
     }
 
     /// The live processes of ossc.
@@ -262,8 +285,7 @@ impl Timeline {
         self.cut_ns = now_ns;
     }
 
-    /// Restarts the idle period if the program was busy in the interval that ends at `now_ns`. Otherwise ends the start
-    /// if the program listens, accessed weights, and stayed idle for long enough.
+    /// Restarts the idle period if the program was busy in the interval that ends at `now_ns`.
     fn update_idle_period(&mut self, now_ns: u64, busy_ns: u64) {
         self.idle.work_ns += busy_ns;
 
@@ -272,8 +294,9 @@ impl Timeline {
             let may_spin = now_ns - self.main_awake_ns <= SPIN_NS;
             let since_ns = if may_spin { self.main_awake_ns.max(self.idle.since_ns) } else { now_ns };
             self.idle = IdlePeriod::since(since_ns);
-        } else if self.port.is_some() && self.weights_ns.is_some() && now_ns - self.idle.since_ns >= IDLE_NS {
-            self.end(self.idle.since_ns, End::Idle);
+        } else if now_ns - self.idle.window_ns >= IDLE_WINDOW_NS {
+            self.idle.window_ns = now_ns;
+            self.idle.work_ns = 0;
         }
     }
 
@@ -357,7 +380,7 @@ impl Timeline {
             begin_ns,
             duration_ns: program.duration_ns,
             end,
-            port: self.port,
+            server: Server::default(),
             weights_ns: self.weights_ns,
             times: program.times,
             python: self.python,
@@ -379,8 +402,8 @@ mod tests {
     }
 
     /// A step has milliseconds and a thread, whose last digit is its process. `None` accesses weights.
-    fn start(steps: &[(u64, u32, Option<Step>)], end_ms: u64) -> Start {
-        let mut timeline = Timeline::new(true);
+    fn play(steps: &[(u64, u32, Option<Step>)], end_ms: u64) -> Timeline {
+        let mut timeline = Timeline::default();
         for (ms, tid, step) in steps.iter().cloned() {
             match step {
                 Some(step) => timeline.record(&ThreadEvent { pid: tid % 10, tid, at_ns: 0, step }, ms * MS),
@@ -388,6 +411,11 @@ mod tests {
             }
         }
         timeline.advance(end_ms * MS);
+        timeline
+    }
+
+    fn start(steps: &[(u64, u32, Option<Step>)], end_ms: u64) -> Start {
+        let mut timeline = play(steps, end_ms);
         timeline.end(end_ms * MS, End::Exited);
         timeline.finish().unwrap()
     }
@@ -428,28 +456,31 @@ mod tests {
             (160, 2, Some(Step::Listens(80))),
         ];
         assert_eq!(ms(&start(&steps[1..], 400).times), [0, 0, 0, 50, 0, 350]);
+        assert_eq!(play(&steps, 400).take_listens(), []);
         let start = start(&steps, 400);
         assert_eq!((ms(&start.times), start.end), ([100, 0, 0, 50, 0, 250], End::Exited));
         assert_eq!(start.processes.len(), 1);
     }
 
     #[test]
-    fn a_program_is_ready_when_it_listens_with_weights_or_then_idles() {
-        let (runs, listens) = ((0, 1, state(Running, "a")), Some(Step::Listens(80)));
-        let ready = |steps: &[_]| {
-            let start = start(steps, 9000);
-            assert_eq!(start.times.total(), start.duration_ns);
-            (start.end, start.duration_ns / MS)
-        };
-        assert_eq!(ready(&[runs.clone(), (10, 1, None), (700, 1, listens.clone())]), (End::Listens, 700));
-        assert_eq!(
-            ready(&[runs.clone(), (10, 1, None), (700, 1, Some(Step::Listens(40_000)))]).0,
-            End::Exited
-        );
-        let early = [runs, (5, 1, listens), (10, 1, None), (700, 1, state(Asleep, "a"))];
-        assert_eq!(ready(&early), (End::Idle, 700));
-        assert_eq!(ready(&early[..3]), (End::Exited, 9000));
-        assert_eq!(ready(&[&early[..2], &early[3..]].concat()), (End::Exited, 9000));
+    fn an_idle_period_allows_timers_and_restarts_with_work_or_a_port() {
+        let idle_since_ms = |steps: &[_]| play(steps, 30_000).activity(0).idle.start.as_millis();
+        let mut steps = vec![(0, 1, state(Running, "a")), (10, 1, None), (700, 1, state(Asleep, "a"))];
+        assert_eq!(idle_since_ms(&steps), 700);
+
+        for second in 1..20 {
+            steps.push((second * 1000, 1, state(Running, "a")));
+            steps.push((second * 1000 + 4, 1, state(Asleep, "a")));
+        }
+        assert_eq!(idle_since_ms(&steps), 700);
+
+        steps.push((21_000, 1, Some(Step::Listens(80))));
+        assert_eq!(idle_since_ms(&steps), 21_000);
+        assert_eq!(play(&steps, 30_000).take_listens(), [Listen { pid: 1, port: 80, at_ns: 21_000 * MS }]);
+
+        steps.push((22_000, 1, state(Running, "a")));
+        steps.push((23_000, 1, state(Asleep, "a")));
+        assert!((22_900..23_100).contains(&idle_since_ms(&steps)));
     }
 
     #[test]
@@ -464,7 +495,9 @@ mod tests {
                 (worker_ms, 11, state(Asleep, "a")),
             ];
             steps.sort_by_key(|step| step.0);
-            let start = start(&steps, 9000);
+            let mut timeline = play(&steps, 9000);
+            timeline.end_in_retrospect(timeline.idle.since_ns, End::Idle);
+            let start = timeline.finish().unwrap();
             assert_eq!((start.end, start.times.total()), (End::Idle, ready_ms * MS));
         }
     }

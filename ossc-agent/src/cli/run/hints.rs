@@ -100,7 +100,7 @@ pub(super) fn suggest_for_missing_program(error: &Error, arguments: &[OsString])
 }
 
 /// The words as a shell reads them back, without secrets.
-fn shell_words(words: &[OsString]) -> String {
+pub(in crate::cli) fn shell_words(words: &[OsString]) -> String {
     let is_plain = |letter: char| letter.is_alphanumeric() || "-_./:=@,+%".contains(letter);
     let mut follows_secret_option = false;
     let quote = |word: &OsString| {

@@ -1,14 +1,15 @@
 //! Lets a downloader tell the timer that a process waits for the model.
 //!
-//! The mark is a read lock of one byte of the folder /proc/PID (fcntl(2), "Open file description locks"). It needs no channel
-//! between the two, so any downloader can set it. It never blocks, and ends with its descriptor, also after a kill.
+//! The mark is a read lock on one byte of the folder /proc/PID (fcntl(2), "Open file description locks"). It needs no
+//! channel between the two, so any downloader can set it. It never blocks, and it disappears when its descriptor is
+//! closed, also after a kill.
 
 use std::fs::File;
 
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc::{F_RDLCK, F_UNLCK, F_WRLCK, c_int, c_short, flock};
 
-/// What a mark says of a process. The value is the offset of its byte.
+/// What a mark says about a process. The value is the offset of its byte.
 #[derive(Clone, Copy)]
 pub(crate) enum Wait {
     /// The process waits for bytes of its model.
@@ -21,14 +22,16 @@ impl Wait {
     /// Marks the process until the result is dropped.
     pub(crate) fn mark(self, pid: u32) -> Option<File> {
         let folder = File::open(format!("/proc/{pid}")).ok()?;
-        fcntl(&folder, FcntlArg::F_OFD_SETLK(&self.lock(F_RDLCK)?)).ok().map(|_| folder)
+        fcntl(&folder, FcntlArg::F_OFD_SETLK(&self.lock(F_RDLCK)?)).ok()?;
+        Some(folder)
     }
 
     pub(super) fn is_marked(self, pid: u32) -> bool {
-        let conflict = File::open(format!("/proc/{pid}")).ok().zip(self.lock(F_WRLCK));
-        conflict.is_some_and(|(folder, mut lock)| {
-            fcntl(&folder, FcntlArg::F_OFD_GETLK(&mut lock)).is_ok() && c_int::from(lock.l_type) != F_UNLCK
-        })
+        let Ok(folder) = File::open(format!("/proc/{pid}")) else { return false };
+        let Some(mut lock) = self.lock(F_WRLCK) else { return false };
+
+        // The kernel replaces `lock` by one that conflicts with it, if there is any.
+        fcntl(&folder, FcntlArg::F_OFD_GETLK(&mut lock)).is_ok() && c_int::from(lock.l_type) != F_UNLCK
     }
 
     fn lock(self, kind: c_int) -> Option<flock> {

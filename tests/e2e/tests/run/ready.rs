@@ -11,6 +11,7 @@ use e2e::python;
 use e2e::scratch::run;
 
 use super::machine::{Machine, expect_way, wait_for_line};
+use super::trace_ready::WARMING_SERVER;
 
 /// How long the store withholds the second file from a server that waits. An idle server would be ready before that.
 const STALL: Duration = Duration::from_secs(3);
@@ -110,5 +111,76 @@ fn the_line_omits_the_wait_at_the_locks_of_another_run_slow() -> anyhow::Result<
     let line = second.wait_for("program_ready")?;
     ensure!(!line.line().contains("waited"), "{}", line.line());
     [first, second].into_iter().try_for_each(|running| running.terminate().map(drop))?;
+    machine.wait_until_idle()
+}
+
+/// Starts the server that warms up for 4 s under this name. Returns the line of `run`, and the server's output.
+fn line_of_warming_server(name: &str) -> anyhow::Result<(String, String)> {
+    let machine = Machine::with_bucket()?;
+    machine.install(name, &format!("#!{}\n{WARMING_SERVER}", python::interpreter()?.display()))?;
+    let start = machine.run().env("PORT", "0").env("DETACHED", "1").arg("--ld-preload=off");
+    let script = format!(r#"WEIGHTS=$(ls "$MODEL_DIR"/*.bin | head -n 1) exec {name}"#);
+
+    let running = start.command(["sh", "-c", &script]).spawn()?;
+    let line = running.wait_for("program_ready")?.str_field("message").to_owned();
+    let output = running.terminate()?.output;
+    machine.wait_until_idle()?;
+    Ok((line, output))
+}
+
+#[test]
+fn the_line_waits_for_the_health_route_of_a_known_engine() -> anyhow::Result<()> {
+    let (line, output) = line_of_warming_server("llama-server")?;
+
+    let took: f64 = line.split(' ').nth(2).context("no time")?.parse()?;
+    ensure!(took > 4.0 && output.contains("ready ") && !line.contains("unconfirmed"), "{line}\n{output}");
+    Ok(())
+}
+
+#[test]
+fn the_line_of_an_unknown_server_is_unconfirmed_slow() -> anyhow::Result<()> {
+    let (line, output) = line_of_warming_server("unknown")?;
+
+    ensure!(
+        line.contains("(unconfirmed): the program listens") && !output.contains("asked"),
+        "{line}\n{output}"
+    );
+    Ok(())
+}
+
+#[test]
+fn the_timer_of_a_large_batch_job_takes_little_of_a_cpu_slow() -> anyhow::Result<()> {
+    const JOB: &str = "import glob, mmap, os, threading, time
+file = open(glob.glob(os.environ['MODEL_DIR'] + '/*.bin')[0], 'rb')
+weights = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)
+is_worker = any(os.fork() == 0 for _ in range(16))
+files = [open('/dev/null') for _ in range(200)]
+for _ in range(30):
+    threading.Thread(target=time.sleep, args=(600,), daemon=True).start()
+parent = os.getppid()
+if not is_worker:
+    print('working', flush=True)
+while os.getppid() == parent:
+    time.sleep(0.5)";
+    const MEASURED: Duration = Duration::from_secs(6);
+
+    let machine = Machine::with_bucket()?;
+    machine.install("job", &format!("#!{}\n{JOB}", python::interpreter()?.display()))?;
+    let running = machine.run().arg("--ld-preload=off").command(["job"]).spawn()?;
+    wait_for_line(&running, "working")?;
+
+    let timer = *machine.processes("timer")?.first().context("no timer")?;
+    let cpu_time = || -> anyhow::Result<Duration> {
+        let schedstat = fs::read_to_string(format!("/proc/{timer}/schedstat"))?;
+        Ok(Duration::from_nanos(schedstat.split(' ').next().unwrap_or_default().parse()?))
+    };
+    // The timer adapts its pauses after two polls.
+    std::thread::sleep(Duration::from_secs(2));
+    let before = cpu_time()?;
+    std::thread::sleep(MEASURED);
+    let used = cpu_time()? - before;
+
+    running.terminate()?;
+    ensure!(used < MEASURED / 20, "the timer has used {used:?} in {MEASURED:?}");
     machine.wait_until_idle()
 }

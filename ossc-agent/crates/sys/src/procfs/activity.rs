@@ -1,7 +1,8 @@
-//! Reads from /proc whether a thread is busy, and which TCP ports are listening.
+//! Reads from /proc whether a thread is busy, and which files and ports are open.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader};
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use super::{field, read};
@@ -19,9 +20,26 @@ pub fn activity(tid: u32) -> Option<String> {
     is_active.then(|| read(tid, "wchan").unwrap_or_default())
 }
 
+/// A file descriptor of a process.
+#[derive(Debug)]
+pub struct OpenFile {
+    /// Its link in /proc/PID/fd.
+    pub link: PathBuf,
+    /// The target of that link: a path, or a text such as `socket:[4711]`.
+    pub target: PathBuf,
+}
+
+/// The file descriptors of a process. The list is empty if they cannot be read.
+#[must_use]
+pub fn open_files(pid: u32) -> Vec<OpenFile> {
+    let entries = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+    let links = entries.map(|entry| entry.path());
+    links.filter_map(|link| Some(OpenFile { target: fs::read_link(&link).ok()?, link })).collect()
+}
+
 /// The listening TCP sockets in the network namespace of a process: the target of their links in /proc/PID/fd, and
-/// their port.
-pub fn tcp_listeners(pid: u32) -> impl Iterator<Item = (PathBuf, u16)> {
+/// their address.
+pub fn tcp_listeners(pid: u32) -> impl Iterator<Item = (PathBuf, SocketAddr)> {
     let tables =
         ["tcp", "tcp6"].into_iter().flat_map(move |name| File::open(format!("/proc/{pid}/net/{name}")));
     // Listeners come before the connections (Documentation/networking/proc_net_tcp.rst).
@@ -30,9 +48,9 @@ pub fn tcp_listeners(pid: u32) -> impl Iterator<Item = (PathBuf, u16)> {
 }
 
 /// Parses `SLOT: ADDRESS:PORT REMOTE STATE QUEUES TIMER RETRIES USER PROBES INODE ...`.
-fn parse_listener(line: &str) -> Option<(PathBuf, u16)> {
+fn parse_listener(line: &str) -> Option<(PathBuf, SocketAddr)> {
     let mut fields = line.split_whitespace();
-    let (_address, port) = fields.nth(1)?.split_once(':')?;
+    let (address, port) = fields.nth(1)?.split_once(':')?;
     let port = u16::from_str_radix(port, 16).ok()?;
 
     let state = fields.nth(1)?;
@@ -41,7 +59,20 @@ fn parse_listener(line: &str) -> Option<(PathBuf, u16)> {
     }
 
     let inode = fields.nth(5)?;
-    Some((format!("socket:[{}]", inode).into(), port))
+    Some((format!("socket:[{}]", inode).into(), SocketAddr::new(parse_address(address)?, port)))
+}
+
+/// Parses an address that is printed as hexadecimal 32-bit words in the byte order of this machine.
+fn parse_address(text: &str) -> Option<IpAddr> {
+    let mut bytes = Vec::new();
+    for start in (0..text.len()).step_by(8) {
+        bytes.extend(u32::from_str_radix(text.get(start..start + 8)?, 16).ok()?.to_ne_bytes());
+    }
+
+    match <[u8; 4]>::try_from(bytes) {
+        Ok(version_4) => Some(version_4.into()),
+        Err(bytes) => Some(<[u8; 16]>::try_from(bytes).ok()?.into()),
+    }
 }
 
 #[cfg(test)]
@@ -51,15 +82,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_listener_has_its_port_and_a_connection_is_none() {
+    fn a_listener_has_its_address_and_a_connection_is_none() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let connection = TcpStream::connect(address).unwrap();
-        let port_of = |path: PathBuf| {
+        let address_of = |path: PathBuf| {
             let link = path.read_link().unwrap();
-            tcp_listeners(std::process::id()).find(|(known, _)| *known == link).map(|(_, port)| port)
+            tcp_listeners(std::process::id()).find(|(known, _)| *known == link).map(|(_, address)| address)
         };
-        assert_eq!(port_of(crate::procfs::fd_path(&listener)), Some(address.port()));
-        assert_eq!(port_of(crate::procfs::fd_path(&connection)), None);
+        assert_eq!(address_of(crate::procfs::fd_path(&listener)), Some(address));
+        assert_eq!(address_of(crate::procfs::fd_path(&connection)), None);
     }
 }

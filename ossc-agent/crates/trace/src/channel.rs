@@ -1,0 +1,130 @@
+//! The messages between the two sides of a trace, and the socket that carries them.
+//!
+//! The caller's side ([`run`](super::run)) sends requests, and the [`tracer`](super::tracer) replies. A message is its
+//! length and its JSON. File descriptors are attached to the length (unix(7), `SCM_RIGHTS`).
+
+use std::io::{self, ErrorKind, Read as _, Write as _};
+use std::marker::PhantomData;
+use std::net::Shutdown;
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+
+use super::config::Config;
+use super::error::Class;
+use ossc_sys::unix_socket;
+
+/// Maximum length of a message. Arguments take at most 6 MiB (execve(2)), and JSON needs 4 bytes for each.
+const MAX_MESSAGE_BYTES: u32 = 32 << 20;
+
+/// A request to the tracer, in the order in which they are sent. The first three are answered with [`Reply::Done`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Request {
+    /// Attach the probes.
+    Attach(Box<Config>),
+    /// Begin the trace. It is written to the first descriptor, and the summary to the second one, if there is one.
+    Begin {
+        /// The name of the first descriptor in error messages.
+        output_name: String,
+    },
+    /// Trace this process, which is about to execute the program. It is sent only if there is a program.
+    Watch(u32),
+    /// The program has exited.
+    ProgramExited,
+    /// The command of `--ready` has succeeded.
+    CommandSucceeded,
+    /// A signal ends the trace.
+    Stop,
+}
+
+/// A message of the tracer.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Reply {
+    /// The request is carried out.
+    Done,
+    /// The trace and its summary are written. This is the last message.
+    Finished {
+        /// Whether the trace ended with the program, although descendants of it were still running.
+        left_processes: bool,
+    },
+    /// The trace has failed. This is the last message.
+    Failed { message: String, class: Class },
+}
+
+/// A message, and the descriptors that came with it.
+pub(super) type Received<T> = (T, Vec<OwnedFd>);
+
+/// One end of the socket. Dropping it ends the other end's stream of messages.
+pub(super) struct Channel<Outgoing, Incoming> {
+    socket: UnixStream,
+    incoming: UnboundedReceiver<Received<Incoming>>,
+    outgoing: PhantomData<Outgoing>,
+}
+
+impl<Outgoing: Serialize, Incoming: DeserializeOwned + Send + 'static> Channel<Outgoing, Incoming> {
+    /// Starts a thread that reads the socket.
+    pub(super) fn new(socket: UnixStream) -> io::Result<Self> {
+        let (sender, incoming) = unbounded_channel();
+        let reader = socket.try_clone()?;
+        let forward =
+            move || while read_message(&reader).is_ok_and(|message| sender.send(message).is_ok()) {};
+        std::thread::Builder::new().name("ossc-channel".into()).spawn(forward)?;
+
+        Ok(Self { socket, incoming, outgoing: PhantomData })
+    }
+
+    /// Sends a message. If the other side has exited, the message is lost, and [`Self::receive`] reports that.
+    pub(super) fn send(&self, message: &Outgoing, descriptors: &[BorrowedFd<'_>]) {
+        if write_message(&self.socket, message, descriptors).is_err() {
+            self.close();
+        }
+    }
+
+    /// The next message, or `None` if the other side has exited. Cancel safe.
+    pub(super) async fn receive(&mut self) -> Option<Received<Incoming>> {
+        self.incoming.recv().await
+    }
+
+    /// The same for a thread without an event loop.
+    pub(super) fn receive_blocking(&mut self) -> Option<Received<Incoming>> {
+        self.incoming.blocking_recv()
+    }
+}
+
+impl<Outgoing, Incoming> Channel<Outgoing, Incoming> {
+    fn close(&self) {
+        // This fails if the other side has closed the socket first.
+        self.socket.shutdown(Shutdown::Both).ok();
+    }
+}
+
+impl<Outgoing, Incoming> Drop for Channel<Outgoing, Incoming> {
+    fn drop(&mut self) {
+        self.close();
+    }
+}
+
+fn write_message(
+    mut socket: &UnixStream,
+    message: &impl Serialize,
+    descriptors: &[BorrowedFd<'_>],
+) -> io::Result<()> {
+    let json = serde_json::to_vec(message)?;
+    let length = u32::try_from(json.len()).map_err(|_| ErrorKind::InvalidInput)?;
+
+    unix_socket::send(socket.as_fd(), &length.to_ne_bytes(), descriptors, true)?;
+    socket.write_all(&json)
+}
+
+fn read_message<T: DeserializeOwned>(mut socket: &UnixStream) -> io::Result<Received<T>> {
+    let mut length = [0; size_of::<u32>()];
+    let (received, descriptors) = unix_socket::receive(socket.as_fd(), &mut length)?;
+    socket.read_exact(&mut length[received..])?;
+
+    let mut json = Vec::new();
+    socket.take(u32::from_ne_bytes(length).min(MAX_MESSAGE_BYTES).into()).read_to_end(&mut json)?;
+    Ok((serde_json::from_slice(&json)?, descriptors))
+}

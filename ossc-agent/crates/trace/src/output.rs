@@ -1,0 +1,102 @@
+//! Writes a trace in the requested format to the descriptors that the caller has opened.
+
+use std::fs::File;
+use std::io::{self, BufWriter, Write};
+
+use super::config::{Config, Format};
+use super::error::Error;
+use super::format_writer::{FormatWriter, TraceInfo};
+use super::recorder::Batch;
+use super::summary::Summary;
+use super::{html, json, perfetto, text};
+
+/// A writer with the data that it needs, and its outputs.
+pub(super) struct TraceOutput {
+    format_writer: Box<dyn FormatWriter>,
+    pub(super) info: TraceInfo,
+    out: BufWriter<File>,
+    /// The name of `out` in error messages.
+    name: String,
+    /// Where the summary is written, unless it is part of the trace.
+    summary_out: Option<BufWriter<File>>,
+}
+
+impl TraceOutput {
+    /// Writes the header of the trace to `out`.
+    pub(super) fn begin(
+        config: &Config,
+        info: TraceInfo,
+        name: String,
+        out: File,
+        summary_out: Option<File>,
+    ) -> Result<Self, Error> {
+        let format_writer = writer_for(config, &info);
+        let out = BufWriter::new(out);
+        let mut output =
+            Self { format_writer, info, out, name, summary_out: summary_out.map(BufWriter::new) };
+
+        output.emit(|writer, info, out| writer.begin(info, out))?;
+        Ok(output)
+    }
+
+    /// Writes new files, threads and accesses.
+    pub(super) fn write(&mut self, batch: &Batch) -> Result<(), Error> {
+        let first_new_file = self.info.files.len();
+        self.info.add_files(batch.files.iter().cloned());
+        self.info.threads.extend(batch.threads.iter().map(|thread| (thread.tid, thread.clone())));
+
+        self.emit(|writer, info, out| {
+            for (index, file) in (first_new_file..).zip(&batch.files) {
+                writer.file(index, file, out)?;
+            }
+            for thread in &batch.threads {
+                writer.thread(thread, out)?;
+            }
+            for line in &batch.accesses {
+                writer.access(info, line, out)?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Redraws the table of `--top`.
+    pub(super) fn redraw(&mut self, summary: &Summary) -> Result<(), Error> {
+        self.emit(|writer, info, out| writer.redraw(info, summary, out))
+    }
+
+    /// Writes the end of the trace.
+    pub(super) fn end(&mut self, summary: &Summary) -> Result<(), Error> {
+        self.emit(|writer, info, out| writer.end(info, summary, out))
+    }
+
+    /// Writes the summary for people, unless it is part of the trace.
+    pub(super) fn write_summary(&mut self, summary: &Summary) {
+        if let Some(out) = &mut self.summary_out
+            && let Err(error) = text::write_summary(&self.info, summary, out).and_then(|()| out.flush())
+        {
+            tracing::debug!(event = "trace_summary_failed", %error, "cannot write the summary of the trace");
+        }
+    }
+
+    /// Lets the format write, and flushes the output.
+    fn emit(
+        &mut self,
+        write: impl FnOnce(&mut dyn FormatWriter, &TraceInfo, &mut dyn Write) -> io::Result<()>,
+    ) -> Result<(), Error> {
+        let written = write(&mut *self.format_writer, &self.info, &mut self.out);
+        written
+            .and_then(|()| self.out.flush())
+            .map_err(|source| Error::Output { name: self.name.clone(), source })
+    }
+}
+
+/// The writer for a format.
+fn writer_for(config: &Config, info: &TraceInfo) -> Box<dyn FormatWriter> {
+    match config.format {
+        Format::Text if config.top => Box::new(text::Top::default()),
+        Format::Text => Box::new(text::Text),
+        Format::Json => Box::new(json::Json),
+        Format::Perfetto => Box::new(perfetto::Perfetto::default()),
+        Format::Html => Box::new(html::Html::new(info)),
+    }
+}

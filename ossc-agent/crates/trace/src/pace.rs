@@ -1,0 +1,67 @@
+//! Limits the CPU time that polling /proc takes.
+//!
+//! The cost of a poll grows with the processes, threads and open files of the program. The pause after each poll grows
+//! with it, so the share of a CPU stays the same.
+
+use std::ops::RangeInclusive;
+use std::time::{Duration, Instant};
+
+/// The schedule of one kind of poll.
+#[derive(Debug)]
+pub struct Pace {
+    /// How many times longer a pause is than its poll.
+    ratio: u32,
+    pauses: RangeInclusive<Duration>,
+    last_cost: Duration,
+    due: Instant,
+}
+
+impl Pace {
+    /// A schedule whose pauses take `ratio` times as long as the polls, within the bounds of `pauses`.
+    #[must_use]
+    pub fn new(ratio: u32, pauses: RangeInclusive<Duration>) -> Self {
+        Self { ratio, pauses, last_cost: Duration::ZERO, due: Instant::now() }
+    }
+
+    /// The time until the next poll.
+    #[must_use]
+    pub fn remaining(&self) -> Duration {
+        self.due.saturating_duration_since(Instant::now())
+    }
+
+    /// Whether it is time for the next poll.
+    #[must_use]
+    pub fn is_due(&self) -> bool {
+        self.remaining().is_zero()
+    }
+
+    /// Runs a poll, and schedules the next one.
+    pub fn run<T>(&mut self, poll: impl FnOnce() -> T) -> T {
+        let began = Instant::now();
+        let result = poll();
+
+        self.due = Instant::now() + self.pause_after(began.elapsed());
+        result
+    }
+
+    fn pause_after(&mut self, cost: Duration) -> Duration {
+        // A single slow poll was probably preempted, so the cheaper one of the last two counts.
+        let previous_cost = std::mem::replace(&mut self.last_cost, cost);
+        let pause = cost.min(previous_cost) * self.ratio;
+        pause.clamp(*self.pauses.start(), *self.pauses.end())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pauses_grow_with_the_cost_but_not_after_one_slow_poll() {
+        let ms = Duration::from_millis;
+        let mut pace = Pace::new(100, ms(100)..=ms(5000));
+
+        let pauses = [0, 2, 90, 2, 30, 30, 90, 90].map(|cost| pace.pause_after(ms(cost)).as_millis());
+        assert_eq!(pauses, [100, 100, 200, 200, 200, 3000, 3000, 5000]);
+    }
+}

@@ -1,0 +1,299 @@
+//! The rule that says whether a program is ready. The module is pure.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use super::engine::Owner;
+use super::health::Health;
+
+/// Ports that people choose. The kernel chooses higher ones (`ip_local_port_range`, ip(7)), as for NCCL and Gloo.
+const CHOSEN_PORTS: Range<u16> = 1..32768;
+/// How long a new port waits for the answer of a health route, which may be on a port that opens next.
+const ANSWER_TIME: Duration = Duration::from_secs(1);
+/// A program that listens on a chosen port may be ready after it stays idle for this long.
+const IDLE_TIME: Duration = Duration::from_secs(2);
+/// The same for a port that the kernel chose, which is rarely a server's.
+const IDLE_TIME_ON_OTHER_PORT: Duration = Duration::from_secs(10);
+/// After this much idle time, a guess is final. A shorter pause may be a wait for a lock or a GPU.
+const SETTLE_TIME: Duration = Duration::from_secs(20);
+/// How long to wait for a guess to become final. A server that has clients is never idle for long.
+const GUESS_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long to wait for a health route to succeed, or for the port of a server.
+const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// What the caller has observed of the program.
+#[derive(Debug, Clone, Default)]
+pub struct Activity {
+    /// The current time.
+    pub now: Duration,
+    /// When the program first accessed weights.
+    pub weights_at: Option<Duration>,
+    /// The current idle period. It restarts when the program works, listens on a new port, or first accesses weights.
+    pub idle: Range<Duration>,
+}
+
+/// What is known about the readiness of a program.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum State {
+    /// Nothing suggests that it is ready, or its health route denies it.
+    Starting,
+    /// It listens and may be ready, but may also still be warming up.
+    Listening(Guess),
+    /// It listens, and has been idle for so long that its start is over. This is final.
+    Settled(Guess),
+    /// Its health route has confirmed that it is ready. This is final.
+    Ready {
+        /// The port of the server.
+        port: u16,
+        /// When the route succeeded.
+        at: Duration,
+        /// The path of the route.
+        route: &'static str,
+    },
+    /// It has listened for too long without a decision. This is final.
+    TimedOut,
+}
+
+/// When a program without a known health route seems to have become ready.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Guess {
+    /// The port that is most likely the server's.
+    pub port: u16,
+    /// When the program began to listen on it.
+    pub listens_at: Duration,
+    /// Since when the program is idle, if that is long enough to count.
+    pub idle_since: Option<Duration>,
+}
+
+/// A TCP port on which the program began to listen.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Port {
+    /// 0 if the kernel chose it in listen(2).
+    pub(super) number: u16,
+    since: Duration,
+    owner: Owner,
+    pub(super) health: Health,
+}
+
+impl Port {
+    pub(super) fn new(number: u16, since: Duration, owner: Owner) -> Self {
+        Self { number, since, owner, health: Health::Unknown }
+    }
+
+    fn is_chosen(&self) -> bool {
+        CHOSEN_PORTS.contains(&self.number)
+    }
+
+    /// Whether clients might connect to this port.
+    fn may_serve(&self) -> bool {
+        self.owner != Owner::Worker && self.health != Health::Closed
+    }
+}
+
+/// The state that the rule keeps between two polls.
+#[derive(Debug, Default)]
+pub(super) struct Decision {
+    /// The port that is most likely the server's.
+    pub(super) port: Option<u16>,
+    /// When the program first seemed ready, by its ports and idle time alone. The timeouts count from here.
+    first_sign_at: Option<Duration>,
+}
+
+impl Decision {
+    /// `ports` are in the order in which they were opened.
+    pub(super) fn decide(&mut self, ports: &[Port], activity: &Activity) -> State {
+        let server_port = server_port(ports);
+        self.port = server_port.map(|port| port.number);
+        if self.first_sign_at.is_none() && ports.iter().any(|port| seems_ready(port, activity)) {
+            self.first_sign_at = Some(activity.now);
+        }
+
+        let is_denied = ports.iter().any(|port| port.health == Health::Starting);
+        let is_pending = ports.iter().any(|port| port.health == Health::Pending);
+        let port = match server_port {
+            Some(port) if !is_denied => port,
+            _ if self.has_waited(LONG_TIMEOUT, activity) => return State::TimedOut,
+            _ => return State::Starting,
+        };
+
+        if !is_pending && let Some((at, route)) = confirmation(ports, activity) {
+            return State::Ready { port: port.number, at, route };
+        }
+
+        // The program may open the port of its server long after another one.
+        let has_listened_long = port.is_chosen() && activity.now >= port.since + GUESS_TIMEOUT;
+        let timeout = if has_listened_long { GUESS_TIMEOUT } else { LONG_TIMEOUT };
+        match guess(port, activity) {
+            Some(guess) if !is_pending && idle_time(activity) >= SETTLE_TIME => State::Settled(guess),
+            _ if self.has_waited(timeout, activity) => State::TimedOut,
+            Some(guess) => State::Listening(guess),
+            None => State::Starting,
+        }
+    }
+
+    fn has_waited(&self, timeout: Duration, activity: &Activity) -> bool {
+        self.first_sign_at.is_some_and(|at| activity.now >= at + timeout)
+    }
+}
+
+/// The port that is most likely the server's. Ollama's and llama.cpp's routers have a chosen port, and the children
+/// that load the models have other ones.
+fn server_port(ports: &[Port]) -> Option<&Port> {
+    let candidates = || ports.iter().filter(|port| port.may_serve());
+    let is_api = |port: &Port| matches!(port.owner, Owner::Api(_));
+
+    candidates()
+        .find(|port| port.is_chosen() && is_api(port))
+        .or_else(|| candidates().rfind(|port| port.is_chosen()))
+        .or_else(|| candidates().find(|port| is_api(port)))
+        .or_else(|| candidates().next())
+}
+
+/// When the last health route succeeded, and its path.
+fn confirmation(ports: &[Port], activity: &Activity) -> Option<(Duration, &'static str)> {
+    let confirm = |port: &Port| {
+        let (Owner::Api(engine), Health::Ready(at)) = (port.owner, port.health) else { return None };
+        if engine.runs_without_model && activity.weights_at.is_none() {
+            return None;
+        }
+        Some((at, engine.route))
+    };
+    ports.iter().filter_map(confirm).max()
+}
+
+/// Guesses from the port and the idle time, for a program that has accessed weights.
+fn guess(port: &Port, activity: &Activity) -> Option<Guess> {
+    activity.weights_at?;
+
+    let required = if port.is_chosen() { IDLE_TIME } else { IDLE_TIME_ON_OTHER_PORT };
+    let idle_since = (idle_time(activity) >= required).then_some(activity.idle.start);
+    let is_unanswered = is_opened_after_weights(port, activity) && activity.now >= port.since + ANSWER_TIME;
+
+    let guess = Guess { port: port.number, listens_at: port.since, idle_since };
+    (idle_since.is_some() || is_unanswered).then_some(guess)
+}
+
+fn seems_ready(port: &Port, activity: &Activity) -> bool {
+    let is_idle_with_weights = activity.weights_at.is_some() && idle_time(activity) >= IDLE_TIME;
+    is_idle_with_weights || is_opened_after_weights(port, activity)
+}
+
+/// Whether this is a chosen port that was opened after the first access to weights, as most servers do.
+fn is_opened_after_weights(port: &Port, activity: &Activity) -> bool {
+    port.is_chosen() && activity.weights_at.is_some_and(|at| at < port.since)
+}
+
+fn idle_time(activity: &Activity) -> Duration {
+    activity.idle.end.saturating_sub(activity.idle.start)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::engine::{LLAMA_SERVER, VLLM};
+    use super::*;
+
+    /// Plays a start, and returns the second of each change of the state.
+    ///
+    /// Each word is one second, or as many as follow a `*`. In it, the program is **a**ctive, accesses **w**eights, or
+    /// begins to listen as an unknown **s**erver, for **n**ccl, as a worker with **g**loo, as **v**LLM or as
+    /// **l**lama-server. The health route of the last port answers **y**es or **d**enies, or the port is **c**losed.
+    fn play(script: &str) -> String {
+        let mut decision = Decision::default();
+        let mut activity = Activity::default();
+        let mut ports = Vec::new();
+        let mut changes = vec![(0, "starting".to_owned())];
+
+        let seconds = script.split(' ').flat_map(|word| {
+            let (letters, count) = word.split_once('*').unwrap_or((word, "1"));
+            std::iter::repeat_n(letters, count.parse().unwrap())
+        });
+        for (second, letters) in (0..).zip(seconds) {
+            activity.now = Duration::from_secs(second);
+            activity.idle.end = activity.now;
+            for letter in letters.chars() {
+                apply(letter, &mut ports, &mut activity);
+            }
+
+            let state = describe(decision.decide(&ports, &activity));
+            if changes.last().unwrap().1 != state {
+                changes.push((second, state));
+            }
+        }
+
+        let changes: Vec<_> =
+            changes[1..].iter().map(|(second, state)| format!("{second}: {state}")).collect();
+        changes.join(", ")
+    }
+
+    fn apply(letter: char, ports: &mut Vec<Port>, activity: &mut Activity) {
+        let now = activity.now;
+        let api = |engine| Port { health: Health::Pending, ..Port::new(8080, now, Owner::Api(engine)) };
+        match letter {
+            'w' => activity.weights_at = Some(now),
+            's' => ports.push(Port::new(8000, now, Owner::Other)),
+            'n' => ports.push(Port::new(40_000, now, Owner::Other)),
+            'g' => ports.push(Port::new(29_500, now, Owner::Worker)),
+            'v' => ports.push(api(&VLLM)),
+            'l' => ports.push(api(&LLAMA_SERVER)),
+            'y' => ports.last_mut().unwrap().health = Health::Ready(now),
+            'd' => ports.last_mut().unwrap().health = Health::Starting,
+            'c' => ports.last_mut().unwrap().health = Health::Closed,
+            _ => {}
+        }
+
+        if "awsngvl".contains(letter) {
+            activity.idle.start = now;
+        }
+    }
+
+    fn describe(state: State) -> String {
+        let since = |guess: Guess| guess.idle_since.unwrap_or(guess.listens_at).as_secs();
+        match state {
+            State::Starting => "starting".into(),
+            State::Listening(guess) => format!("{} listens since {}", guess.port, since(guess)),
+            State::Settled(guess) => format!("{} settled at {}", guess.port, since(guess)),
+            State::Ready { port, at, .. } => format!("{port} ready at {}", at.as_secs()),
+            State::TimedOut => "timeout".into(),
+        }
+    }
+
+    #[test]
+    fn a_known_engine_is_ready_when_its_route_says_so() {
+        for (script, expected, case) in [
+            ("a w a vy", "3: 8080 ready at 3", "it listens last"),
+            ("a vy", "1: 8080 ready at 1", "it streams its weights"),
+            ("ld w -*60 y", "62: 8080 ready at 62", "it waits for a lock"),
+            ("w vd -*60 y", "62: 8080 ready at 62", "it listens before its warm-up"),
+            ("w g -*60 vy", "62: 8080 ready at 62", "a worker listens"),
+            ("w vy s", "1: 8080 ready at 1", "a second port for metrics"),
+            ("ly -*30 ld w y", "33: 8080 ready at 33", "a router starts a child"),
+            ("ld w c -*60", "", "it fails to load"),
+            ("ld w -*3700", "3603: timeout", "it hangs"),
+            ("w v -*25 y", "2: 8080 listens since 1, 27: 8080 ready at 27", "it accepts connections late"),
+        ] {
+            assert_eq!(play(script), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn any_other_program_only_listens() {
+        for (script, expected, case) in [
+            ("a w a s -*20", "4: 8000 listens since 3, 23: 8000 settled at 3", "it listens last"),
+            ("s w a -*20", "4: 8000 listens since 2, 22: 8000 settled at 2", "it listens first"),
+            ("n w -*6 s -", "9: 8000 listens since 8", "a port of NCCL, and a lock"),
+            ("w n a s -", "4: 8000 listens since 3", "a port of NCCL after the weights"),
+            ("w n -*20", "11: 40000 listens since 1, 21: 40000 settled at 1", "any free port"),
+            (
+                "w s -*14 a -*20",
+                "2: 8000 listens since 1, 18: 8000 listens since 16, 36: 8000 settled at 16",
+                "it listens before its warm-up",
+            ),
+            ("w s a*400", "2: 8000 listens since 1, 301: timeout", "it has clients at once"),
+            ("s -*4000", "", "no weights"),
+            ("w -*4000", "", "no server"),
+            ("n w a*4000", "", "a batch job"),
+        ] {
+            assert_eq!(play(script), expected, "{case}");
+        }
+    }
+}

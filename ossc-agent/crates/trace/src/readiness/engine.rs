@@ -1,0 +1,205 @@
+//! Recognizes the inference servers whose health routes are known, by their command lines.
+//!
+//! A request goes only to the port of such a server's HTTP API. The other ports of a program speak protocols such as
+//! Gloo's, whose servers may fail on unexpected bytes.
+
+use ossc_sys::procfs;
+
+/// An inference server.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Engine {
+    /// The first words of its command lines. A Python interpreter and its options may precede them.
+    commands: &'static [&'static [&'static str]],
+    api_port: ApiPort,
+    /// The path of its health route.
+    pub(super) route: &'static str,
+    pub(super) while_starting: WhileStarting,
+    /// Whether the route may also succeed before any model is loaded.
+    pub(super) runs_without_model: bool,
+}
+
+/// Which port serves the HTTP API.
+#[derive(Debug, PartialEq, Eq)]
+enum ApiPort {
+    /// The server listens on no other port.
+    Any,
+    /// The value of this option, or else the default.
+    Option { name: &'static str, default: u16 },
+}
+
+/// How the health route answers until the server is ready. Afterwards, it answers with status 200.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum WhileStarting {
+    /// With this HTTP status.
+    Status(u16),
+    /// With status 200, too, but the `status` in the JSON is not that of a ready runner.
+    RunnerStatus,
+}
+
+static ENGINES: [&Engine; 6] = [&LLAMA_SERVER, &VLLM, &SGLANG, &TGI, &TRITON, &OLLAMA_RUNNER];
+
+/// It listens before it loads. Without a model, it routes requests to children that load one each.
+pub(super) static LLAMA_SERVER: Engine = Engine {
+    commands: &[&["llama-server"]],
+    api_port: ApiPort::Any,
+    route: "/health",
+    while_starting: WhileStarting::Status(503),
+    runs_without_model: true,
+};
+
+/// It listens after its warm-up (vllm/entrypoints/serve/instrumentator/health.py).
+pub(super) static VLLM: Engine = Engine {
+    commands: &[&["vllm", "serve"], &["vllm.entrypoints.openai.api_server"]],
+    api_port: ApiPort::Option { name: "--port", default: 8000 },
+    route: "/health",
+    while_starting: WhileStarting::Status(503),
+    runs_without_model: false,
+};
+
+/// It listens before its warm-up. The first successful request generates a token, and takes a second
+/// (python/sglang/srt/entrypoints/http_server.py).
+static SGLANG: Engine = Engine {
+    commands: &[&["sglang", "serve"], &["sglang.launch_server"]],
+    api_port: ApiPort::Option { name: "--port", default: 30000 },
+    route: "/health",
+    while_starting: WhileStarting::Status(503),
+    runs_without_model: false,
+};
+
+/// The launcher passes `--port` to the router, whose first check runs the model once (backends/v3/src/backend.rs).
+static TGI: Engine = Engine {
+    commands: &[&["text-generation-router"], &["text-generation-launcher"]],
+    api_port: ApiPort::Option { name: "--port", default: 3000 },
+    route: "/health",
+    while_starting: WhileStarting::Status(503),
+    runs_without_model: false,
+};
+
+/// `HandleServerHealth` in src/http_server.cc.
+static TRITON: Engine = Engine {
+    commands: &[&["tritonserver"]],
+    api_port: ApiPort::Option { name: "--http-port", default: 8000 },
+    route: "/v2/health/ready",
+    while_starting: WhileStarting::Status(400),
+    runs_without_model: false,
+};
+
+/// `ollama serve` has no health route, but it starts a runner for each model (llm/server.go).
+static OLLAMA_RUNNER: Engine = Engine {
+    commands: &[&["ollama", "runner"]],
+    api_port: ApiPort::Any,
+    route: "/health",
+    while_starting: WhileStarting::RunnerStatus,
+    runs_without_model: true,
+};
+
+/// Who listens on a port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Owner {
+    /// The HTTP API of a known engine.
+    Api(&'static Engine),
+    /// A child of a known engine, on a port that is not for clients.
+    Worker,
+    /// Any other server.
+    Other,
+}
+
+impl Owner {
+    /// Looks at the command lines of the listening process and its ancestors.
+    pub(super) fn of_port(pid: u32, port: u16) -> Self {
+        let lineage = std::iter::successors(Some(pid), |pid| procfs::parent_pid(*pid).ok());
+        Self::of_command_lines(lineage.map(command_line), port)
+    }
+
+    /// `command_lines` begins with that of the listening process, and continues with its ancestors.
+    fn of_command_lines(command_lines: impl Iterator<Item = Vec<String>>, port: u16) -> Self {
+        for (generation, words) in command_lines.enumerate() {
+            let Some(engine) = ENGINES.into_iter().find(|engine| engine.is_started_by(&words)) else {
+                continue;
+            };
+            let is_listener = generation == 0;
+
+            // With several API servers, vLLM's children listen on a socket of their parent.
+            let is_api = match engine.api_port {
+                ApiPort::Any => is_listener,
+                ApiPort::Option { name, default } => port == port_option(&words, name).unwrap_or(default),
+            };
+
+            return match (is_api, is_listener) {
+                (true, _) => Self::Api(engine),
+                // A configuration file may have chosen the port.
+                (false, true) => Self::Other,
+                (false, false) => Self::Worker,
+            };
+        }
+        Self::Other
+    }
+}
+
+impl Engine {
+    fn is_started_by(&self, command_line: &[String]) -> bool {
+        let mut words = command_line.iter().map(|word| file_name(word)).peekable();
+        if words.next_if(|word| word.starts_with("python")).is_some() {
+            while words.next_if(|word| word.starts_with('-')).is_some() {}
+        }
+
+        let words: Vec<_> = words.take(2).collect();
+        self.commands.iter().any(|command| words.starts_with(command))
+    }
+}
+
+/// The arguments of a process. They are empty if it has exited.
+fn command_line(pid: u32) -> Vec<String> {
+    let bytes = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    String::from_utf8_lossy(&bytes).split_terminator('\0').map(str::to_owned).collect()
+}
+
+fn file_name(path: &str) -> &str {
+    path.rsplit_once('/').map_or(path, |(_, name)| name)
+}
+
+/// The last value of an option, given as `NAME VALUE` or `NAME=VALUE`.
+fn port_option(words: &[String], name: &str) -> Option<u16> {
+    let parts: Vec<_> = words.iter().flat_map(|word| word.splitn(2, '=')).collect();
+    let option = parts.windows(2).rfind(|pair| pair[0] == name)?;
+    option[1].parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `lineage` separates the command lines of the listener and its ancestors by ` < `.
+    fn owner(lineage: &str, port: u16) -> &'static str {
+        let words = |line: &str| line.split(' ').map(str::to_owned).collect();
+        match Owner::of_command_lines(lineage.split(" < ").map(words), port) {
+            Owner::Api(engine) => engine.commands[0][0],
+            Owner::Worker => "worker",
+            Owner::Other => "other",
+        }
+    }
+
+    #[test]
+    fn only_the_api_port_of_a_known_engine_is_asked() {
+        for (lineage, port, expected) in [
+            ("/opt/llama-server -m a.gguf < bash", 40_000, "llama-server"),
+            ("node tool.js < llama-server", 8080, "worker"),
+            ("/env/bin/python3.12 /env/bin/vllm serve m", 8000, "vllm"),
+            ("python -u -m vllm.entrypoints.openai.api_server --port 1 --port=9", 9, "vllm"),
+            ("python vllm serve m --port 9", 8000, "other"),
+            ("VLLM::APIServer_0 < python vllm serve m", 8000, "vllm"),
+            ("VLLM::Worker < VLLM::EngineCore < python vllm serve m", 29_500, "worker"),
+            ("python vllm bench throughput", 8000, "other"),
+            ("python3 -m sglang.launch_server --model-path m", 30_000, "sglang"),
+            ("text-generation-router --port 80 < text-generation-launcher", 80, "text-generation-router"),
+            ("python text-generation-server serve < text-generation-launcher", 29_500, "worker"),
+            ("tritonserver --http-port=9000", 9000, "tritonserver"),
+            ("tritonserver", 8001, "other"),
+            ("/usr/bin/ollama runner --port 41000 < ollama serve", 41_000, "ollama"),
+            ("ollama serve", 11_434, "other"),
+            ("python app.py --port 8000 --like vllm serve", 8000, "other"),
+        ] {
+            assert_eq!(owner(lineage, port), expected, "{lineage}");
+        }
+    }
+}

@@ -1,0 +1,374 @@
+//! The privileged side of a trace: it runs the probes, and writes what they record.
+//!
+//! It obeys the requests of the caller's side ([`run`](super::run)). The probes start first, then the program. A loop
+//! then writes the recorded accesses until the program is ready or exits, a signal arrives, or the duration is over.
+//! The probes stop before the last line is written, so that no recorded access is missing.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::time::{MissedTickBehavior, interval, sleep};
+
+use super::arrivals::Arrivals;
+use super::channel::{Channel, Reply, Request};
+use super::config::{Config, Format};
+use super::error::Error;
+use super::files::{self, TracedFile};
+use super::format_writer::TraceInfo;
+use super::output::TraceOutput;
+use super::recorder::Recorder;
+use super::start::{End, Start};
+use super::start_end::StartEnd;
+use super::summary::Summary;
+use super::timeline::OSSC_PREFIX;
+use super::{load_poller, recorder, tensors, weights_finder};
+use ossc_base::{error_chain, lock};
+use ossc_bpf::{MAX_WATCHED_FILES, PermissionMarks, ProbeEvent, Probes};
+use ossc_sys::process::monotonic_ns;
+use ossc_sys::process_tree::ProcessTree;
+use ossc_sys::procfs;
+
+/// Interval between two batches of lines, short enough to feel live.
+const TICK: Duration = Duration::from_millis(100);
+
+/// Interval between two drawings of the table, long enough to read it.
+const REDRAW_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Maximum delay until an event of the probes reaches the recorder, in nanoseconds.
+const EVENT_DELAY_NS: u64 = 500_000_000;
+
+/// Serves one trace for the process at the other end of `socket`, and sends it the result. Returns early if that
+/// process exits.
+///
+/// # Errors
+/// If a thread or the event loop cannot be started.
+pub fn serve(socket: UnixStream) -> io::Result<()> {
+    let runtime = ossc_sys::wait::event_loop()?;
+    let mut caller = Channel::new(socket)?;
+
+    let reply = match runtime.block_on(trace(&mut caller)) {
+        Ok(reply) => reply,
+        Err(error) => Reply::Failed { message: error_chain(&error), class: error.class() },
+    };
+    caller.send(&reply, &[]);
+
+    // A thread may be blocked on a file of the program.
+    runtime.shutdown_background();
+    Ok(())
+}
+
+async fn trace(caller: &mut Channel<Reply, Request>) -> Result<Reply, Error> {
+    let Some((Request::Attach(config), _)) = caller.receive().await else { return Err(Error::CallerExited) };
+    let files = files::collect_files(&config.paths, config.has_target())?;
+
+    let mut recorder = Recorder::new(&files, recorder::resolve_thread);
+    recorder.paths.clone_from(&config.paths);
+    let recorder = Arc::new(Mutex::new(recorder));
+    let probes = start_probes(&config, &files, &recorder)?;
+    caller.send(&Reply::Done, &[]);
+
+    let output = begin(caller, &config, files, &recorder).await?;
+    let start_end = config.ready.is_none().then(|| StartEnd::new(output.info.start_ns));
+    caller.send(&Reply::Done, &[]);
+
+    if !config.command.is_empty() {
+        let Some((Request::Watch(pid), _)) = caller.receive().await else { return Err(Error::CallerExited) };
+        watch_program(&probes, pid);
+        caller.send(&Reply::Done, &[]);
+    }
+
+    let mut session = Session { config: &config, recorder: &recorder, output, start_end };
+    let mut arrivals = Arrivals::new();
+    let start_ns = session.output.info.start_ns;
+    let ended = tokio::select! {
+        ended = session.record(caller, &probes) => ended,
+        never = poll_beside(&config, &recorder, &probes, start_ns, &mut arrivals) => match never {},
+    };
+
+    session.output.info.arrivals = arrivals;
+    session.finish(ended, probes)
+}
+
+/// Receives the outputs from the caller, starts the clock of the trace, and writes its header.
+async fn begin(
+    caller: &mut Channel<Reply, Request>,
+    config: &Config,
+    files: Vec<TracedFile>,
+    recorder: &Mutex<Recorder>,
+) -> Result<TraceOutput, Error> {
+    let Some((Request::Begin { output_name }, descriptors)) = caller.receive().await else {
+        return Err(Error::CallerExited);
+    };
+    let mut outputs = descriptors.into_iter().map(File::from);
+    let out = outputs.next().ok_or(Error::CallerExited)?;
+
+    let awaits_ossc = config.pids.iter().copied().any(is_run_before_program);
+    lock(recorder).timeline.awaits_ossc = awaits_ossc;
+
+    // The trace begins only here, because attaching the eBPF programs takes a few hundred milliseconds.
+    let start_ns = monotonic_ns();
+    let started = jiff::Timestamp::now().to_string();
+    lock(recorder).start(start_ns);
+
+    let info = TraceInfo { has_paths: !config.paths.is_empty(), ..TraceInfo::new(files, started, start_ns) };
+    TraceOutput::begin(config, info, output_name, out, outputs.next())
+}
+
+/// Makes the program a target of the probes.
+fn watch_program(probes: &Probes, pid: u32) {
+    if let Err(error) = probes.add_pid(pid) {
+        tracing::warn!(
+            event = "command_not_traced",
+            pid,
+            error = error_chain(&error),
+            "cannot trace the command; it runs without being traced"
+        );
+    }
+}
+
+/// Polls for what the probes do not report: the progress of a load, and weights without a known suffix.
+async fn poll_beside(
+    config: &Config,
+    recorder: &Mutex<Recorder>,
+    probes: &Probes,
+    start_ns: u64,
+    arrivals: &mut Arrivals,
+) -> std::convert::Infallible {
+    let follow_load = async {
+        // Only these formats include the arrivals.
+        if matches!(config.format, Format::Html | Format::Json) {
+            load_poller::follow(recorder, &config.paths, start_ns, arrivals).await;
+        }
+    };
+    let find_weights = async {
+        if config.paths.is_empty() {
+            weights_finder::follow(recorder, probes).await;
+        }
+    };
+
+    tokio::join!(follow_load, find_weights);
+    std::future::pending().await
+}
+
+/// A trace that has begun.
+struct Session<'a> {
+    config: &'a Config,
+    recorder: &'a Mutex<Recorder>,
+    output: TraceOutput,
+    /// `None` if the command of `--ready` decides.
+    start_end: Option<StartEnd>,
+}
+
+impl Session<'_> {
+    /// Writes the recorded accesses until the trace ends. Returns how the start ends, unless it has ended earlier.
+    async fn record(&mut self, caller: &mut Channel<Reply, Request>, probes: &Probes) -> Result<End, Error> {
+        let config = self.config;
+        let mut tick = interval(TICK);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let mut redraw = interval(REDRAW_INTERVAL);
+        redraw.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let mut time_limit = std::pin::pin!(sleep(config.duration.unwrap_or(Duration::MAX)));
+
+        let targets = Targets::of(config);
+        let mut is_program_running = !config.command.is_empty();
+
+        loop {
+            tokio::select! {
+                biased;
+                request = caller.receive() => match request {
+                    Some((Request::ProgramExited, _)) if config.follow => is_program_running = false,
+                    Some((Request::ProgramExited, _)) => return Ok(End::Exited),
+                    Some((Request::CommandSucceeded, _)) => return Ok(End::Command),
+                    Some((Request::Stop, _)) => return Ok(End::Stopped),
+                    _ => return Err(Error::CallerExited),
+                },
+                () = &mut time_limit => return Ok(End::Stopped),
+                _ = tick.tick() => {
+                    let is_starting = self.advance()?;
+                    if config.has_target() && !is_program_running && targets.are_gone(probes) {
+                        return Ok(End::Exited);
+                    }
+                    // The accesses to named files are traced beyond the start.
+                    if !is_starting && config.paths.is_empty() {
+                        return Ok(End::Stopped);
+                    }
+                }
+                _ = redraw.tick(), if config.top => {
+                    let summary = self.summary(probes.dropped(), self.elapsed_ns());
+                    self.output.redraw(&summary)?;
+                }
+            }
+        }
+    }
+
+    /// Writes the new lines, and advances the timeline. Returns whether the start continues.
+    fn advance(&mut self) -> Result<bool, Error> {
+        let batch = lock(self.recorder).take(monotonic_ns());
+        self.output.write(&batch)?;
+
+        let now_ns = self.elapsed_ns();
+        lock(self.recorder).timeline.advance(now_ns.saturating_sub(EVENT_DELAY_NS));
+        match &mut self.start_end {
+            Some(start_end) => start_end.poll(self.recorder, now_ns),
+            // Nothing else takes them.
+            None => drop(lock(self.recorder).timeline.take_listens()),
+        }
+
+        Ok(lock(self.recorder).timeline.is_running_at(u64::MAX))
+    }
+
+    /// Stops the probes, and writes the rest of the trace and its summary.
+    fn finish(mut self, ended: Result<End, Error>, probes: Probes) -> Result<Reply, Error> {
+        if let Err(Error::CallerExited) = ended {
+            return Err(Error::CallerExited);
+        }
+
+        let duration_ns = self.elapsed_ns();
+        if let Some(start_end) = &mut self.start_end {
+            start_end.conclude(self.recorder, duration_ns);
+        }
+        let end = ended.as_ref().copied().unwrap_or(End::Stopped);
+        lock(self.recorder).timeline.end(duration_ns, end);
+
+        let dropped = probes.dropped();
+        let blind_spots = blind_spots(&probes);
+        if self.config.has_target() && probes.is_at_file_limit() {
+            tracing::warn!(
+                event = "trace_file_limit_reached",
+                limit = MAX_WATCHED_FILES,
+                "the trace has reached its limit of files; any weights that the program has opened after that are missing"
+            );
+        }
+
+        // Dropping the probes delivers their remaining events to the recorder.
+        drop(probes);
+        let batch = lock(self.recorder).take(u64::MAX);
+        let written = ended.and_then(|_| self.output.write(&batch));
+
+        let descendants = lock(self.recorder).timeline.program_pids();
+        let mut summary = Summary { blind_spots, ..self.summary(dropped, duration_ns) };
+        self.output.info.tensors = tensors::read(&self.output.info.files, &summary.files);
+        summary.start = self.take_start();
+
+        match written.and_then(|()| self.output.end(&summary)) {
+            // The reader of the output closed it.
+            Err(Error::Output { source, .. }) if source.kind() == io::ErrorKind::BrokenPipe => {}
+            other => other?,
+        }
+        self.output.write_summary(&summary);
+
+        let has_exited = summary.start.is_some_and(|start| start.end == End::Exited);
+        Ok(Reply::Finished { left_processes: has_exited && descendants.into_iter().any(procfs::is_alive) })
+    }
+
+    /// Takes the explanation of the start out of the recorder.
+    fn take_start(&self) -> Option<Start> {
+        let waits = lock(self.recorder).waits.longest(&self.output.info);
+        let server = self.start_end.as_ref().map(StartEnd::server).unwrap_or_default();
+
+        let timeline = std::mem::take(&mut lock(self.recorder).timeline);
+        timeline.finish().map(|start| Start { waits, server, ..start })
+    }
+
+    fn summary(&self, dropped: u64, duration_ns: u64) -> Summary {
+        Summary { duration_ns, dropped, ..lock(self.recorder).summary() }
+    }
+
+    fn elapsed_ns(&self) -> u64 {
+        monotonic_ns().saturating_sub(self.output.info.start_ns)
+    }
+}
+
+/// The processes and cgroups that are traced.
+struct Targets<'a> {
+    /// Each cgroup with its inode. Each start of a service creates a new cgroup of the same name, and the probes know
+    /// only the old one.
+    cgroups: Vec<(&'a Path, u64)>,
+}
+
+impl<'a> Targets<'a> {
+    fn of(config: &'a Config) -> Self {
+        let cgroups = config.cgroups.iter().filter_map(|path| Some((path.as_path(), inode_of(path)?)));
+        Self { cgroups: cgroups.collect() }
+    }
+
+    /// Whether all processes have exited, and all cgroups were removed.
+    fn are_gone(&self, probes: &Probes) -> bool {
+        !probes.has_live_pid() && self.cgroups.iter().all(|(path, inode)| inode_of(path) != Some(*inode))
+    }
+}
+
+fn inode_of(path: &Path) -> Option<u64> {
+    path.metadata().map(|metadata| metadata.ino()).ok()
+}
+
+/// Whether a process is an `ossc-agent run` that has yet to start its program.
+fn is_run_before_program(pid: u32) -> bool {
+    let is_ossc = |pid: &u32| procfs::name_of(*pid).is_ok_and(|name| name.starts_with(OSSC_PREFIX));
+    let arguments = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    arguments.split(|byte| *byte == 0).nth(1).is_some_and(|word| word == b"run")
+        && ProcessTree::new(pid).poll().iter().all(is_ossc)
+}
+
+/// Starts the probes for these files, and connects them to the recorder.
+fn start_probes(
+    config: &Config,
+    files: &[TracedFile],
+    recorder: &Arc<Mutex<Recorder>>,
+) -> Result<Probes, Error> {
+    let starts = config.has_target();
+    let targets = if starts {
+        ossc_bpf::Targets::Selected { pids: config.pids.clone(), cgroups: config.cgroups.clone() }
+    } else {
+        ossc_bpf::Targets::AllProcesses
+    };
+
+    let recorder = Arc::clone(recorder);
+    let sink = move |event| match event {
+        ProbeEvent::Access(access) => lock(&recorder).record(access),
+        ProbeEvent::Stall(stall) => lock(&recorder).record_stall(&stall),
+        ProbeEvent::Thread(event) => lock(&recorder).record_step(&event),
+        ProbeEvent::Holes(_) => {}
+    };
+
+    // One descriptor at a time, because the usual limit is 1024. An error recurs when the file is watched.
+    let handles = files.iter().filter_map(|file| file.open_path().ok());
+    // Files that are found later may be behind a gate, or on a tmpfs.
+    let stalls = files.is_empty() || PermissionMarks::find().contains_any(handles);
+    let probe_config = ossc_bpf::Config {
+        targets,
+        late_cgroups: 0,
+        reads: config.reads,
+        faults: config.faults,
+        mappings: true,
+        stalls,
+        starts,
+    };
+    let probes = Probes::start(&probe_config, sink)?;
+
+    if probes.summary().attached.is_empty() {
+        let why = probes.summary().missing.first().map(|missing| missing.reason.clone());
+        return Err(Error::NoProbes { why: why.unwrap_or_default() });
+    }
+
+    for (index, file) in (0..).zip(files) {
+        probes.watch(file.open_path()?, ossc_base::FileId(index))?;
+    }
+    probes.find_mappings();
+    probes.summary().log();
+    Ok(probes)
+}
+
+/// What this machine does not show, a sentence each.
+fn blind_spots(probes: &Probes) -> Vec<String> {
+    let missing = &probes.summary().missing;
+    missing
+        .iter()
+        .map(|missing| format!("{} ({}: {})", missing.consequence, missing.feature, missing.reason))
+        .collect()
+}

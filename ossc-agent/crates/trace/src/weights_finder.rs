@@ -1,0 +1,126 @@
+//! Finds weights by their first bytes, for files whose names do not reveal them.
+//!
+//! The probes recognize weights by their suffix, which Ollama's blobs lack. This module polls the files that the
+//! program has opened or mapped. It misses their first accesses, and files that are closed again between two polls.
+
+use std::collections::HashSet;
+use std::fs::{File, OpenOptions};
+use std::io::Read as _;
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::time::Duration;
+
+use nix::libc::{O_PATH, S_IWUSR};
+use tokio::task::spawn_blocking;
+
+use super::files::{self, TracedFile};
+use super::pace::Pace;
+use super::recorder::Recorder;
+use ossc_base::lock;
+use ossc_bpf::Probes;
+use ossc_sys::procfs;
+
+/// Smaller files are not examined.
+const MIN_BYTES: u64 = 1 << 20;
+/// Polling takes at most this fraction of a CPU.
+const PAUSE_RATIO: u32 = 200;
+const MIN_PAUSE: Duration = Duration::from_millis(100);
+
+/// A large file that the program uses.
+struct Candidate {
+    file: TracedFile,
+    /// Identifies the file, but cannot read it.
+    handle: File,
+    is_mapped: bool,
+}
+
+/// Lists each file of the program once.
+struct Scanner {
+    seen: HashSet<PathBuf>,
+    pace: Pace,
+}
+
+/// Polls the program's files, and adds the weights among them to the trace. Returns only if a thread fails.
+///
+/// The file system calls run on other threads, because a gate or a stuck mount can block them.
+pub(super) async fn follow(recorder: &Mutex<Recorder>, probes: &Probes) -> Option<()> {
+    let mut scanner =
+        Scanner { seen: HashSet::new(), pace: Pace::new(PAUSE_RATIO, MIN_PAUSE..=Duration::MAX) };
+    loop {
+        tokio::time::sleep(scanner.pace.remaining()).await;
+
+        let pids = lock(recorder).timeline.program_pids();
+        let scan = move || {
+            let candidates = scanner.pace.run(|| new_files(&pids, &mut scanner.seen));
+            (scanner, candidates)
+        };
+        let candidates;
+        (scanner, candidates) = spawn_blocking(scan).await.ok()?;
+
+        for Candidate { file, handle, is_mapped } in candidates {
+            // A hub's blob has no suffix either, but the program has opened it through a link that has one.
+            if probes.is_watched(&handle) {
+                continue;
+            }
+
+            let path = procfs::fd_path(&handle);
+            if spawn_blocking(move || starts_like_weights(&path)).await.ok()? {
+                let id = lock(recorder).add_found_weights(file, is_mapped)?;
+                // This fails only at the limit of files, of which the end of the trace warns.
+                probes.watch(&handle, id).ok();
+                probes.find_mappings();
+            }
+        }
+    }
+}
+
+/// The large files of these processes that are not in `seen`. Adds all that it examines to that set.
+fn new_files(pids: &[u32], seen: &mut HashSet<PathBuf>) -> Vec<Candidate> {
+    let mut candidates = Vec::new();
+    for &pid in pids {
+        for path in procfs::mapped_paths(pid) {
+            if !is_library(&path) && seen.insert(path.clone()) {
+                candidates.extend(examine(pid, path).map(|found| Candidate { is_mapped: true, ..found }));
+            }
+        }
+
+        for procfs::OpenFile { link, target } in procfs::open_files(pid) {
+            if target.is_absolute() && !seen.contains(&target) && !is_open_for_writing(&link) {
+                seen.insert(target.clone());
+                candidates.extend(examine(pid, target));
+            }
+        }
+    }
+    candidates
+}
+
+/// Returns the file at this path of a process, if it is large enough for weights.
+fn examine(pid: u32, path: PathBuf) -> Option<Candidate> {
+    let through_process = PathBuf::from(format!("/proc/{pid}/root{}", path.display()));
+    let handle = OpenOptions::new().read(true).custom_flags(O_PATH).open(&through_process).ok()?;
+
+    let metadata = handle.metadata().ok()?;
+    if !metadata.is_file() || metadata.len() < MIN_BYTES {
+        return None;
+    }
+
+    let file = TracedFile { path, size: metadata.len(), through_process: Some(through_process) };
+    Some(Candidate { file, handle, is_mapped: false })
+}
+
+fn is_library(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    name.ends_with(".so") || name.contains(".so.")
+}
+
+/// Whether a link in /proc/PID/fd is that of a file that is being written, such as a download (proc_pid_fd(5)).
+fn is_open_for_writing(link: &Path) -> bool {
+    link.symlink_metadata().is_ok_and(|metadata| metadata.permissions().mode() & S_IWUSR != 0)
+}
+
+fn starts_like_weights(path: &Path) -> bool {
+    let mut first_bytes = [0; 16];
+    let read = File::open(path).and_then(|mut file| file.read_exact(&mut first_bytes));
+    read.is_ok() && files::suffix_of_format(&first_bytes).is_some()
+}

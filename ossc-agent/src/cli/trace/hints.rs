@@ -1,0 +1,93 @@
+//! Names the command that works when `trace` would measure something else than the user's start.
+
+use std::ffi::OsString;
+use std::path::Path;
+
+use nix::unistd::geteuid;
+
+use crate::cli::message::print_message;
+use crate::cli::run::shell_words;
+use ossc_config::Environment;
+use ossc_trace::{Config, Outcome};
+
+/// Clients whose containers are started by a daemon.
+const CONTAINER_CLIENTS: [&str; 2] = ["docker", "nerdctl"];
+/// The slice that the hint proposes for a container. Both cgroup drivers of Docker accept this name.
+const SLICE: &str = "inference.slice";
+
+/// Warns if the program will not be the one that the user wants to measure.
+pub(super) fn before_trace(config: &Config) {
+    if config.cgroups.is_empty()
+        && let Some(line) = line_for_container(&config.command)
+    {
+        print_message(format_args!(
+            "the trace will miss the container, because a daemon starts it; hint: trace its cgroup: {line}"
+        ));
+    } else if !config.command.is_empty() && is_root_through_sudo() {
+        print_message(format_args!(
+            "the program starts as root, with the environment that sudo leaves, so this may not be your usual start; \
+             hint: omit sudo, which is then asked for the probes alone: ossc-agent trace -- {}",
+            shell_words(&config.command)
+        ));
+    }
+}
+
+/// Warns if the program has become a daemon.
+pub(super) fn after_trace(config: &Config, outcome: Outcome) {
+    if outcome.left_processes && !config.command.is_empty() {
+        print_message(format_args!(
+            "the trace ended with the program, which left processes running; hint: to trace those, too: \
+             ossc-agent trace --follow -- {}",
+            shell_words(&config.command)
+        ));
+    }
+}
+
+fn is_root_through_sudo() -> bool {
+    geteuid().is_root() && Environment::from_process().get("SUDO_UID").is_some_and(|user| user != "0")
+}
+
+/// The line that traces the container of a command such as `docker run`, or `None` for any other command.
+fn line_for_container(command: &[OsString]) -> Option<String> {
+    let is_client = |word: &OsString| {
+        Path::new(word).file_name().is_some_and(|name| CONTAINER_CLIENTS.iter().any(|client| name == *client))
+    };
+
+    let client = command.iter().position(is_client)?;
+    let options = match &command[client + 1..] {
+        [run, ..] if run == "run" => client + 2,
+        [container, run, ..] if container == "container" && run == "run" => client + 3,
+        _ => return None,
+    };
+
+    let mut words = command.to_vec();
+    words.insert(options, format!("--cgroup-parent={SLICE}").into());
+    Some(format!(
+        "sudo systemctl start {SLICE} && ossc-agent trace --cgroup /sys/fs/cgroup/{SLICE} --follow -- {}",
+        shell_words(&words)
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_new_container_gets_a_cgroup() {
+        let line =
+            |command: &str| line_for_container(&Vec::from_iter(command.split(' ').map(OsString::from)));
+
+        for (command, traced) in [
+            ("docker run -d vllm", "docker run --cgroup-parent=inference.slice -d vllm"),
+            (
+                "sudo /bin/nerdctl container run a",
+                "sudo /bin/nerdctl container run --cgroup-parent=inference.slice a",
+            ),
+        ] {
+            assert_eq!(line(command).unwrap().split_once(" -- ").unwrap().1, traced);
+        }
+        for command in ["docker", "docker ps", "ossc-agent run vllm serve docker"] {
+            assert_eq!(line(command), None, "{command}");
+        }
+    }
+}

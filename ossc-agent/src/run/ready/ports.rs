@@ -1,0 +1,47 @@
+//! Finds the TCP ports on which a program begins to listen.
+//!
+//! Reading the kernel's table of listeners costs the same for any program. The descriptors of its processes are
+//! searched only when that table has a new entry.
+
+use std::collections::{HashMap, HashSet};
+use std::path::PathBuf;
+
+use ossc_sys::procfs;
+
+/// Listening sockets: the port of each, by the target of its links in /proc/PID/fd.
+type Sockets = HashMap<PathBuf, u16>;
+
+/// The listening sockets of the last poll, of all programs.
+#[derive(Default)]
+pub(super) struct Ports {
+    known: HashSet<PathBuf>,
+}
+
+impl Ports {
+    /// The sockets in the network namespace of `program` that began to listen since the last call.
+    pub(super) fn new_sockets(&mut self, program: u32) -> Sockets {
+        let listeners = procfs::tcp_listeners(program);
+        let mut sockets: Sockets = listeners.map(|(socket, address)| (socket, address.port())).collect();
+
+        let previous = std::mem::replace(&mut self.known, sockets.keys().cloned().collect());
+        sockets.retain(|socket, _| !previous.contains(socket));
+        sockets
+    }
+}
+
+/// The process and the port of each of these sockets that one of `processes` has open.
+pub(super) fn owned_by(processes: &[u32], mut sockets: Sockets) -> Vec<(u32, u16)> {
+    let mut owned = Vec::new();
+    for &pid in processes {
+        if sockets.is_empty() {
+            break;
+        }
+
+        for file in procfs::open_files(pid) {
+            if let Some(port) = sockets.remove(&file.target) {
+                owned.push((pid, port));
+            }
+        }
+    }
+    owned
+}

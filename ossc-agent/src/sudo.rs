@@ -1,0 +1,139 @@
+//! Starts `ossc-agent elevate` through sudo, and connects to it.
+//!
+//! `run --sudo` and `trace` need root for a part of their work, but start the user's program themselves. sudo receives
+//! only the path of this program and the word `elevate`, so its treatment of the environment does not matter. The
+//! settings follow through a Unix socket, because sudo may log the standard input (`log_input`, sudoers(5)). That pipe
+//! carries only the task and the name of the socket.
+//!
+//! sudo stops its whole process group a second time after Ctrl-Z, so it runs in a group of its own. There it cannot ask
+//! for a password, so a first call without a task does that. sudo forgets the password before the program starts.
+
+use std::env;
+use std::hash::{BuildHasher as _, RandomState};
+use std::io::{self, BufRead as _, ErrorKind, Read as _, Write as _};
+use std::os::fd::AsFd as _;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
+use std::os::unix::process::CommandExt as _;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use nix::unistd::geteuid;
+
+use ossc_sys::command::shell_status;
+use ossc_sys::privileges::{self, Capability};
+use ossc_sys::process::find_program;
+use ossc_sys::signals::defer_interrupt;
+use ossc_sys::unix_socket;
+
+/// How often to poll for the connection of the elevated process, and for the exit of sudo.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Maximum length of the line on standard input.
+const MAX_LINE_BYTES: u64 = 256;
+
+/// What the elevated process does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Task {
+    /// It loads the model of `run --sudo`.
+    Run,
+    /// It runs the probes of `trace`.
+    Trace,
+}
+
+impl Task {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Run => "run",
+            Self::Trace => "trace",
+        }
+    }
+}
+
+/// Why there is no elevated process.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Failure {
+    #[error("cannot start sudo")]
+    Start(#[from] io::Error),
+    #[error("sudo or the process that it started exited with status {0}")]
+    Exited(u8),
+}
+
+/// A process that runs as root.
+#[derive(Debug)]
+pub(crate) struct Elevated {
+    /// sudo itself. Its standard input and output are pipes.
+    pub(crate) process: Child,
+    /// The connection to the elevated process.
+    pub(crate) socket: UnixStream,
+}
+
+/// Whether sudo is installed, and could give this process a capability that it needs.
+pub(crate) fn can_provide(capability: Capability) -> bool {
+    let path = env::var_os("PATH").unwrap_or_default();
+    let is_installed = find_program("sudo".as_ref(), &path, "".as_ref()).is_some();
+    is_installed && privileges::may_gain(capability) && !geteuid().is_root()
+}
+
+/// Starts the elevated process, and waits until it connects. sudo may ask for a password on the terminal.
+pub(crate) fn start(task: Task) -> Result<Elevated, Failure> {
+    let started = log_in().and_then(|()| spawn(task));
+
+    // sudo remembers a password for the whole terminal, so the user's program could become root.
+    Command::new("sudo").arg("-k").stdin(Stdio::null()).status()?;
+    started
+}
+
+/// Lets sudo ask for the password, in the foreground.
+fn log_in() -> Result<(), Failure> {
+    let mut login = Command::new("sudo");
+    login.arg("--").arg(env::current_exe()?).arg("elevate").stdin(Stdio::null()).stdout(Stdio::null());
+
+    // After Ctrl-C at its prompt, sudo can turn the echo on again only while this process keeps the terminal.
+    let status = defer_interrupt(|| login.status())?;
+    if status.success() { Ok(()) } else { Err(Failure::Exited(shell_status(status))) }
+}
+
+fn spawn(task: Task) -> Result<Elevated, Failure> {
+    let name = format!("ossc-{}-{:016x}", task.name(), RandomState::new().hash_one(std::process::id()));
+    let listener = UnixListener::bind_addr(&SocketAddr::from_abstract_name(&name)?)?;
+    listener.set_nonblocking(true)?;
+
+    let mut command = Command::new("sudo");
+    command.args(["-n", "--"]).arg(env::current_exe()?).arg("elevate").process_group(0);
+    let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+    if let Some(pipe) = &mut process.stdin {
+        // The write fails if sudo has exited, which the loop reports.
+        pipe.write_all(format!("{} {name}\n", task.name()).as_bytes()).ok();
+    }
+
+    loop {
+        match listener.accept() {
+            // Any user can connect to an abstract socket (unix(7)).
+            Ok((socket, _)) if unix_socket::peer_uid(socket.as_fd())? == 0 => {
+                return Ok(Elevated { process, socket });
+            }
+            Ok(_) => {}
+            Err(error) if error.kind() == ErrorKind::WouldBlock => std::thread::sleep(POLL_INTERVAL),
+            Err(error) => return Err(error.into()),
+        }
+
+        if let Some(status) = process.try_wait()? {
+            return Err(Failure::Exited(shell_status(status)));
+        }
+    }
+}
+
+/// In `ossc-agent elevate`: connects to the process that started sudo. Returns `None` for the call that only logs in.
+pub(crate) fn connect() -> io::Result<Option<(Task, UnixStream)>> {
+    let mut line = String::new();
+    if io::stdin().lock().take(MAX_LINE_BYTES).read_line(&mut line)? == 0 {
+        return Ok(None);
+    }
+
+    let (task_name, socket_name) = line.trim_end().split_once(' ').ok_or(ErrorKind::InvalidData)?;
+    let task = [Task::Run, Task::Trace].into_iter().find(|task| task.name() == task_name);
+    let task = task.ok_or(ErrorKind::InvalidData)?;
+
+    let socket = UnixStream::connect_addr(&SocketAddr::from_abstract_name(socket_name)?)?;
+    Ok(Some((task, socket)))
+}
