@@ -31,6 +31,8 @@ const ENGINE: &str = r#"#!/bin/sh -e
 echo reading
 setpriv --reuid=65534 --regid=65534 --clear-groups cat $(ls -r "$2"/*) > /dev/null
 "#;
+/// Makes sudo ignore `-E`, as that of Ubuntu 25.10 and newer does.
+const SUDO_WITHOUT_E: &str = r#"sudo() { test "$1" != -E || shift; command sudo "$@"; }"#;
 /// Starts and stops the command of the packaged unit, with only the variables of its file.
 const SYSTEMCTL: &str = r#"#!/bin/sh -e
 case "$*" in
@@ -125,7 +127,8 @@ impl Machine {
         let enter =
             r#"echo $$ > "$0/cgroup.procs"; mount --bind "$0" /sys/fs/cgroup; exec bash -ec "$1" 2>&1"#;
         let mut shell = Command::new("unshare");
-        shell.args(["--mount", "sh", "-ec", enter]).arg(&self.cgroup.0).arg(self.filled_in(script));
+        shell.args(["--mount", "sh", "-ec", enter]).arg(&self.cgroup.0);
+        shell.arg(format!("{SUDO_WITHOUT_E}\n{}", self.filled_in(script)));
         shell.env_clear().env("PATH", "/usr/local/bin:/usr/bin:/bin").current_dir(self.disk.path());
         let mut shell = Process::spawn(shell.stdin(Stdio::null()).stdout(Stdio::piped()))?;
         let output = EventLog::read_from(shell.child().stdout.take().context("no output")?);
@@ -200,6 +203,26 @@ fn the_commands_of_the_readmes_start_the_service_slow() -> anyhow::Result<()> {
             let block = blocks(readme, &["systemctl enable"])?;
             let lines = Vec::from_iter(block.lines().filter(|line| !line.contains("--pid")));
             machine.load(&format!("{}\nsudo systemctl stop ossc-agent", lines.join("\n")))?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn the_line_of_the_readmes_with_a_pid_loads_the_model_slow() -> anyhow::Result<()> {
+    run_in_own_thread(|| {
+        let machine = Machine::new()?;
+        for readme in READMES {
+            let block = blocks(readme, &["--pid 4711"])?.replace("4711", "$$ --exit-when-complete");
+            let lines = block.lines().filter(|line| line.starts_with("export ") || line.contains("--pid"));
+
+            fs::remove_dir_all(MODEL_DIR).ok();
+            machine.shell(&Vec::from_iter(lines).join("\n"), |_| Ok(()))?;
+
+            let origin = machine.site.origin();
+            for (file, target) in origin.files().iter().zip(origin.targets(MODEL_DIR.as_ref())) {
+                target.verify_file(file.size)?;
+            }
         }
         Ok(())
     })
