@@ -122,7 +122,7 @@ pub(super) struct Wait {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum End {
-    /// The program listens, and its health route succeeded, or it became idle at once.
+    /// The program listens, and its health route succeeded, or listening was the last step of its start.
     Listens,
     /// The program listened, continued to work, and then became idle.
     Idle,

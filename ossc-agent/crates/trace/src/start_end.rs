@@ -102,7 +102,8 @@ impl StartEnd {
 
     fn end_at_guess(&mut self, recorder: &Mutex<Recorder>, guess: Guess) {
         let Some(idle_since) = guess.idle_since else { return };
-        let end = if idle_since <= guess.listens_at + NO_WARM_UP { End::Listens } else { End::Idle };
+        let listened_last = guess.had_weights && idle_since <= guess.listens_at + NO_WARM_UP;
+        let end = if listened_last { End::Listens } else { End::Idle };
 
         self.server =
             Server { port: Some(guess.port), listens_ns: Some(nanos(guess.listens_at)), health_route: None };

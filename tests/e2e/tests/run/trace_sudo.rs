@@ -78,7 +78,7 @@ fn only_the_probes_run_as_root() -> anyhow::Result<()> {
 
     let identity = fs::read_to_string(home.path("identity"))?;
     ensure!(identity.as_bytes() == alone.stdout, "{identity}\n{alone:?}");
-    ensure!(fs::read_to_string(home.path("trace.json"))?.contains(r#""name":"sleep""#), "no child is traced");
+    ensure!(fs::read_to_string(home.path("trace.json"))?.contains(r#""name":"sort""#), "no child is traced");
     for name in ["trace.json", "asked"] {
         ensure!(home.path(name).metadata()?.uid() == user::ID, "{name} is not the caller's");
     }

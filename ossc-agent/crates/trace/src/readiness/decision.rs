@@ -61,6 +61,8 @@ pub struct Guess {
     pub port: u16,
     /// When the program began to listen on it.
     pub listens_at: Duration,
+    /// Whether it had accessed its weights before that, as most servers do.
+    pub had_weights: bool,
     /// Since when the program is idle, if that is long enough to count.
     pub idle_since: Option<Duration>,
 }
@@ -167,9 +169,10 @@ fn guess(port: &Port, activity: &Activity) -> Option<Guess> {
 
     let required = if port.is_chosen() { IDLE_TIME } else { IDLE_TIME_ON_OTHER_PORT };
     let idle_since = (idle_time(activity) >= required).then_some(activity.idle.start);
-    let is_unanswered = is_opened_after_weights(port, activity) && activity.now >= port.since + ANSWER_TIME;
+    let had_weights = is_opened_after_weights(port, activity);
+    let is_unanswered = had_weights && activity.now >= port.since + ANSWER_TIME;
 
-    let guess = Guess { port: port.number, listens_at: port.since, idle_since };
+    let guess = Guess { port: port.number, listens_at: port.since, had_weights, idle_since };
     (idle_since.is_some() || is_unanswered).then_some(guess)
 }
 
@@ -178,7 +181,7 @@ fn seems_ready(port: &Port, activity: &Activity) -> bool {
     is_idle_with_weights || is_opened_after_weights(port, activity)
 }
 
-/// Whether this is a chosen port that was opened after the first access to weights, as most servers do.
+/// Whether this is a chosen port that was opened after the first access to weights.
 fn is_opened_after_weights(port: &Port, activity: &Activity) -> bool {
     port.is_chosen() && activity.weights_at.is_some_and(|at| at < port.since)
 }
