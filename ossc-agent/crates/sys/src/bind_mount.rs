@@ -5,26 +5,24 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
-use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
+use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::fs::symlink;
 use std::path::Path;
 
-use nix::NixPath as _;
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::waitpid;
 use nix::unistd::{ForkResult, fork, pause, write};
+use rustix::fs::CWD;
+use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 
 use super::selinux::{self, SHARED_LABEL};
 
 /// Name of the directory where the source is mounted when the top level consists of links. The kubelet uses the same
 /// name in ConfigMap volumes.
 pub const DATA: &str = "..data";
-/// Flags from include/uapi/linux/mount.h.
-const OPEN_TREE_CLONE: libc::c_int = 1;
-const MOVE_MOUNT_F_EMPTY_PATH: libc::c_int = 4;
 const NONE: Option<&str> = None;
 
 /// How a mount is kept read-only.
@@ -107,16 +105,7 @@ fn attach(target: &Path, prepare: impl FnOnce() -> io::Result<()> + Send) -> io:
     });
     let tree = built?.map_err(|_| io::Error::other("the thread that mounts panicked"))??;
 
-    let status = target.with_nix_path(|target| {
-        let tree = tree.as_raw_fd();
-        let flags = MOVE_MOUNT_F_EMPTY_PATH;
-        // SAFETY: both paths end with NUL and outlive the call, which only reads them.
-        unsafe {
-            libc::syscall(libc::SYS_move_mount, tree, c"".as_ptr(), libc::AT_FDCWD, target.as_ptr(), flags)
-        }
-    })?;
-    Errno::result(status)?;
-    Ok(())
+    Ok(move_mount(&tree, c"", CWD, target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?)
 }
 
 /// Detaches all mounts at a path. Does nothing if there is none.
@@ -209,15 +198,9 @@ fn lock_flags() -> io::Result<()> {
 
 /// Returns a detached copy of the mounts at and below a path.
 fn clone_tree(path: &Path) -> io::Result<OwnedFd> {
-    let flags = OPEN_TREE_CLONE | libc::O_CLOEXEC | libc::AT_RECURSIVE;
-    let status = path.with_nix_path(|path| {
-        // SAFETY: the path ends with NUL and outlives the call, which only reads it.
-        unsafe { libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, path.as_ptr(), flags) }
-    })?;
-
-    let fd = i32::try_from(Errno::result(status)?).map_err(io::Error::other)?;
-    // SAFETY: the kernel has just returned this descriptor, so it has no other owner.
-    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
+    let flags =
+        OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
+    Ok(open_tree(CWD, path, flags)?)
 }
 
 #[cfg(test)]

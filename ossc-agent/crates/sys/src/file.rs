@@ -7,7 +7,7 @@
 mod device;
 mod write_speed;
 
-use std::ffi::{CStr, CString};
+use std::ffi::CStr;
 use std::fs::{self, File};
 use std::io;
 use std::ops::{Deref, DerefMut};
@@ -23,6 +23,7 @@ use nix::fcntl::{
 use nix::sys::stat::{Mode, fchmod};
 use nix::sys::statfs::{self, FsType};
 use nix::unistd::{Whence, geteuid, lseek};
+use rustix::fs::{AtFlags, StatxFlags, XattrFlags, fsetxattr, getxattr, statx};
 
 use super::pages::page_size;
 use crate::procfs::fd_path;
@@ -213,21 +214,8 @@ impl FileStat {
 /// Fetches a file's metadata from its server. An NFS or FUSE client otherwise caches metadata for up to a minute
 /// (statx(2), nfs(5)).
 pub fn current_metadata(file: &File) -> io::Result<fs::Metadata> {
-    // From include/uapi/linux/fcntl.h and stat.h.
-    const AT_STATX_FORCE_SYNC: libc::c_int = 0x2000;
-    const STATX_BASIC_STATS: libc::c_uint = 0x7ff;
-    /// Size of `struct statx`.
-    const STATX_BYTES: usize = 256;
-
     // This call only refreshes the client's cache.
-    let fd = file.as_raw_fd();
-    let flags = libc::AT_EMPTY_PATH | AT_STATX_FORCE_SYNC;
-    let mut unused = [0_u64; STATX_BYTES / 8];
-    // SAFETY: the descriptor is open, the path is a C string, and the buffer has the size and alignment of the result.
-    let outcome = unsafe {
-        libc::syscall(libc::SYS_statx, fd, c"".as_ptr(), flags, STATX_BASIC_STATS, unused.as_mut_ptr())
-    };
-    Errno::result(outcome)?;
+    statx(file, c"", AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC, StatxFlags::BASIC_STATS)?;
 
     file.metadata()
 }
@@ -332,28 +320,20 @@ pub fn has_hole(file: &File) -> io::Result<bool> {
 
 /// Sets the attribute that marks a file as the agent's own.
 pub fn set_owner_xattr(file: &File, value: &[u8]) -> io::Result<()> {
-    // SAFETY: the name is NUL-terminated, and `value` is valid for the length passed with it.
-    let outcome = unsafe {
-        libc::fsetxattr(file.as_raw_fd(), OWNER_XATTR.as_ptr(), value.as_ptr().cast(), value.len(), 0)
-    };
-    Errno::result(outcome)?;
-    Ok(())
+    Ok(fsetxattr(file, OWNER_XATTR, value, XattrFlags::empty())?)
 }
 
 /// Reads the owner attribute of a file; `None` if the file has none, or one too long to be the agent's. An `O_PATH`
 /// descriptor is enough, so that the file need not be opened and no fanotify watch sees an event.
 pub fn owner_xattr(file: &impl AsFd) -> io::Result<Option<Vec<u8>>> {
-    // getxattr on the magic link reaches the inode itself (open(2), O_PATH).
-    let link = CString::new(fd_path(file).as_os_str().as_encoded_bytes())?;
-    let mut value = [0u8; OWNER_XATTR_MAX];
-    // SAFETY: both names are NUL-terminated, and the kernel writes at most `value.len()` bytes.
-    let outcome = unsafe {
-        libc::getxattr(link.as_ptr(), OWNER_XATTR.as_ptr(), value.as_mut_ptr().cast(), value.len())
-    };
+    use rustix::io::Errno;
 
-    match Errno::result(outcome) {
-        Ok(len) => Ok(value.get(..len.unsigned_abs()).map(<[u8]>::to_vec)),
-        Err(Errno::ENODATA | Errno::ERANGE | Errno::EOPNOTSUPP) => Ok(None),
+    let mut value = [0u8; OWNER_XATTR_MAX];
+
+    // getxattr on the magic link reaches the inode itself (open(2), O_PATH).
+    match getxattr(fd_path(file), OWNER_XATTR, &mut value) {
+        Ok(len) => Ok(value.get(..len).map(<[u8]>::to_vec)),
+        Err(Errno::NODATA | Errno::RANGE | Errno::OPNOTSUPP) => Ok(None),
         Err(error) => Err(error.into()),
     }
 }

@@ -6,29 +6,23 @@
 //! only.
 
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::BorrowedFd;
 
-use nix::errno::Errno;
+use rustix::fs::{AtFlags, StatxFlags, statx};
 
 use super::procfs;
 
-/// `STATX_MNT_ID_UNIQUE` (Linux 6.8): an id that is never reused.
-const STATX_MNT_ID_UNIQUE: libc::c_uint = 0x4000;
+/// `STATX_MNT_ID_UNIQUE` (Linux 6.8): an id that is never reused. rustix has no name for it.
+const MNT_ID_UNIQUE: StatxFlags = StatxFlags::from_bits_retain(0x4000);
 
 /// Id of the mount through which a file was opened. The kernel never reuses it.
 pub fn unique_mount_id(file: BorrowedFd<'_>) -> io::Result<u64> {
-    // SAFETY: all fields are numbers, for which zero is a value.
-    let mut facts: libc::statx = unsafe { std::mem::zeroed() };
-    // SAFETY: an empty path means the descriptor itself, and the kernel fills the one structure it is given.
-    let status = unsafe {
-        libc::statx(file.as_raw_fd(), c"".as_ptr(), libc::AT_EMPTY_PATH, STATX_MNT_ID_UNIQUE, &raw mut facts)
-    };
-    Errno::result(status)?;
+    let status = statx(file, c"", AtFlags::EMPTY_PATH, MNT_ID_UNIQUE)?;
 
-    if facts.stx_mask & STATX_MNT_ID_UNIQUE == 0 {
+    if status.stx_mask & MNT_ID_UNIQUE.bits() == 0 {
         return Err(io::ErrorKind::Unsupported.into());
     }
-    Ok(facts.stx_mnt_id)
+    Ok(status.stx_mnt_id)
 }
 
 /// Whether the mount of a file is in the mount table of process `pid` or of this process. The kernel reuses the ids in

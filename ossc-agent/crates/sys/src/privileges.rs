@@ -15,9 +15,9 @@ use std::{io, ptr};
 
 pub use caps::Capability;
 use caps::{CapSet, CapsHashSet};
-use nix::errno::Errno;
 use nix::sys::prctl;
-use nix::unistd::{Gid, User, getgrouplist};
+use nix::unistd::{self, User, getgrouplist};
+use rustix::thread::{Gid, Uid, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
 use super::process::disable_core_files;
 
@@ -137,19 +137,14 @@ pub fn spawn<T: Send + 'static>(
 pub fn access_files_as(user: u32, group: u32, all_ids: bool) -> io::Result<()> {
     let groups =
         groups_of_ancestor(user).unwrap_or_else(|| groups_of_account(user, group).unwrap_or_default());
+    let groups: Vec<Gid> = groups.into_iter().map(Gid::from_raw_unchecked).collect();
+    let group = Gid::from_raw_unchecked(group);
+    let user = Uid::from_raw_unchecked(user);
 
-    // Use raw system calls, because the wrappers of the C library would change all threads.
-    // SAFETY: the list holds this many groups.
-    let status = unsafe { libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()) };
-    Errno::result(status)?;
-
-    for (call, id) in [(libc::SYS_setresgid, group), (libc::SYS_setresuid, user)] {
-        // -1 leaves an id unchanged (setresuid(2)).
-        let real_and_saved = if all_ids { id } else { u32::MAX };
-        // SAFETY: plain numbers; no memory is touched.
-        let status = unsafe { libc::syscall(call, real_and_saved, id, real_and_saved) };
-        Errno::result(status)?;
-    }
+    // The C library's wrappers would change all threads. `None` leaves the real and the saved id unchanged.
+    set_thread_groups(&groups)?;
+    set_thread_res_gid(all_ids.then_some(group), group, all_ids.then_some(group))?;
+    set_thread_res_uid(all_ids.then_some(user), user, all_ids.then_some(user))?;
 
     // Changing ids resets this flag to `fs.suid_dumpable`, which may let the user trace the thread (prctl(2)).
     Ok(prctl::set_dumpable(false)?)
@@ -160,7 +155,7 @@ fn groups_of_account(user: u32, group: u32) -> Option<Vec<libc::gid_t>> {
     let account = User::from_uid(user.into()).ok()??;
     let name = CString::new(account.name).ok()?;
     let groups = getgrouplist(&name, group.into()).ok()?;
-    Some(groups.into_iter().map(Gid::as_raw).collect())
+    Some(groups.into_iter().map(unistd::Gid::as_raw).collect())
 }
 
 /// The supplementary groups of the nearest ancestor process that runs as `user` (proc_pid_status(5)). They are

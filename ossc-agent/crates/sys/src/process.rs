@@ -12,6 +12,7 @@ use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::{SigHandler, Signal, signal};
+use rustix::process::{nice, setpriority_process};
 
 /// The path of a program, as execvp(3) finds it with this `PATH` and working directory.
 pub fn find_program(name: &Path, folders: &std::ffi::OsStr, directory: &Path) -> Option<PathBuf> {
@@ -92,8 +93,8 @@ pub(crate) fn restore_limits() -> io::Result<()> {
 
 /// Lowers the calling thread's share of a busy CPU to a tenth of that of other threads (nice(2), sched(7)).
 pub fn lower_thread_priority() {
-    // SAFETY: the call takes only a number. After a failure, the thread keeps its priority.
-    unsafe { libc::nice(10) };
+    // Best effort: after a failure, the thread keeps its priority.
+    nice(10).ok();
 }
 
 /// Ignores these signals from now on.
@@ -181,8 +182,8 @@ pub fn monotonic_ns() -> u64 {
 /// feature"), and before starting threads. The process must still be dumpable, because its files in /proc otherwise
 /// belong to root (proc_pid(5)).
 pub fn lower_priority() {
-    // SAFETY: the call takes only numbers.
-    unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, 10) };
+    // Fails only if the priority is already lower.
+    setpriority_process(None, 10).ok();
     // Best effort: the kernel may be built without autogroups.
     std::fs::write("/proc/self/autogroup", "10").ok();
 }

@@ -7,8 +7,7 @@ use std::ffi::CStr;
 use std::path::Path;
 use std::{fs, io};
 
-use nix::NixPath as _;
-use nix::errno::Errno;
+use rustix::fs::{XattrFlags, lgetxattr, lsetxattr};
 
 /// Every container may read such a file, because the label has no categories (container_selinux(8)).
 pub(crate) const SHARED_LABEL: &str = "system_u:object_r:container_file_t:s0";
@@ -34,11 +33,7 @@ fn relabel(path: &Path) -> io::Result<()> {
 /// The label of a file; None without SELinux.
 pub(crate) fn label(path: &Path) -> Option<String> {
     let mut value = [0u8; 256];
-    let length = path.with_nix_path(|path| {
-        // SAFETY: both names end with NUL, and the kernel writes at most `value.len()` bytes.
-        unsafe { libc::lgetxattr(path.as_ptr(), XATTR.as_ptr(), value.as_mut_ptr().cast(), value.len()) }
-    });
-    let length = usize::try_from(length.ok()?).ok()?;
+    let length = lgetxattr(path, XATTR, &mut value).ok()?;
 
     let text = String::from_utf8_lossy(value.get(..length)?);
     let label = text.trim_end_matches('\0').to_owned();
@@ -47,12 +42,7 @@ pub(crate) fn label(path: &Path) -> Option<String> {
 }
 
 fn set_label(path: &Path, label: &str) -> io::Result<()> {
-    let status = path.with_nix_path(|path| {
-        // SAFETY: both names end with NUL, and `label` is valid for the length passed with it.
-        unsafe { libc::lsetxattr(path.as_ptr(), XATTR.as_ptr(), label.as_ptr().cast(), label.len(), 0) }
-    })?;
-    Errno::result(status)?;
-    Ok(())
+    Ok(lsetxattr(path, XATTR, label.as_bytes(), XattrFlags::empty())?)
 }
 
 #[cfg(test)]

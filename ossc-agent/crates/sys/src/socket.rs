@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::sys::socket::{setsockopt, sockopt};
+use rustix::io::ioctl_fionread;
 use socket2::{Domain, Protocol, Socket, Type};
 
 pub use happy_eyeballs::{HappyEyeballs, Remote};
@@ -55,10 +56,7 @@ fn tcp_socket(remote: SocketAddr, source: Option<&Nic>) -> io::Result<TcpStream>
 
 /// Number of bytes that have arrived and were not read yet (FIONREAD, tcp(7)).
 pub fn readable_bytes(socket: &impl AsFd) -> io::Result<usize> {
-    let mut count: libc::c_int = 0;
-    // SAFETY: the kernel writes one int, which `count` is.
-    let outcome = unsafe { libc::ioctl(socket.as_fd().as_raw_fd(), libc::FIONREAD, &raw mut count) };
-    Errno::result(outcome)?;
+    let count = ioctl_fionread(socket)?;
     Ok(usize::try_from(count).unwrap_or(0))
 }
 
