@@ -11,6 +11,7 @@ mod access;
 mod adopt;
 mod layout;
 mod lock;
+mod record;
 mod trust;
 
 use std::collections::{HashMap, HashSet};
@@ -31,6 +32,7 @@ use self::layout::{
     TEMPORARY_SUFFIX, WRONG_SUFFIX, open_directory, read_whole,
 };
 use self::lock::Lock;
+use self::record::{is_aside, read_record};
 use super::dir::{
     all_files, create_in, file_names, open_dir, open_for_reading, open_in, open_path, open_read_write,
     remove_if_exists,
@@ -44,8 +46,8 @@ use super::rollback::Rollback;
 use ossc_sys::file::FileStat;
 
 pub use self::access::Owner;
-pub(super) use self::layout::DATA_MODE;
 pub use self::layout::INCOMING_DIR;
+pub(super) use self::layout::{DATA_MODE, earlier_name, is_earlier};
 pub use self::lock::{LOCK_TIMEOUT, UsageLock, is_locked};
 
 /// A write of one page is never interrupted.
@@ -537,44 +539,6 @@ fn read_records(ready: &File, path: &Path, model: &ModelDir) -> Result<Records> 
         model.own_files().insert(&record.name, record.identity);
     }
     Ok(records)
-}
-
-/// Reads one ready file with its journal, or returns why it cannot be used.
-fn read_record(ready: &File, hash: &str, model_path_len: usize) -> Result<ReadyRecord, String> {
-    let bytes = read_whole(ready, hash).map_err(|error| error.to_string())?;
-    let mut record = ReadyRecord::decode(&bytes, model_path_len).map_err(|error| error.to_string())?;
-    if Some(&*record.name.hash()) != hash.split('.').next() {
-        return Err("it describes another file".to_owned());
-    }
-
-    if record.completion.is_none() {
-        match read_whole(ready, &format!("{hash}{JOURNAL_SUFFIX}")) {
-            Ok(journal) => record.replay(&journal),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => tracing::warn!(
-                event = "journal_read_failed",
-                hash,
-                %error,
-                "cannot read a journal; the blocks that only it records are fetched again"
-            ),
-        }
-    }
-    Ok(record)
-}
-
-/// Name of the data file or ready file of an earlier version.
-pub(super) fn earlier_name(hash: &str) -> String {
-    format!("{hash}{EARLIER_SUFFIX}")
-}
-
-/// Whether a file belongs to an earlier version.
-pub(super) fn is_earlier(name: &str) -> bool {
-    name.ends_with(EARLIER_SUFFIX)
-}
-
-/// Whether a hidden data file is an earlier version that an update kept aside.
-fn is_aside(ready: &File, data_name: &str) -> bool {
-    is_earlier(data_name) && read_record(ready, data_name, 0).is_ok_and(|record| record.is_unlisted)
 }
 
 /// Finds the hidden data file of a name without the lock.

@@ -17,8 +17,8 @@ use nix::fcntl::AtFlags;
 use nix::sys::stat::{FchmodatFlags, Mode, fchmod, fchmodat};
 use nix::unistd::{Gid, Uid, fchownat};
 
-use super::is_aside;
 use super::layout::{DIRECTORY_MODE, LOCK_FILE, SHARED_DIRECTORY_MODE, SHARED_FILE_MODE, TEAM_FILE_MODE};
+use super::record::is_aside;
 use crate::dir::{file_names, open_for_reading, unless_dictated};
 use crate::model_dir::{ModelDir, TEAM_DIRECTORY_MODE};
 use ossc_base::lock;

@@ -46,6 +46,16 @@ pub(super) const LOCK_FILE: &str = "lock";
 /// Suffix of a mark. Releases that know no marks skip it as a temporary file.
 pub(super) const WRONG_SUFFIX: &str = ".wrong.tmp";
 
+/// Name of the data file or ready file of an earlier version.
+pub(crate) fn earlier_name(hash: &str) -> String {
+    format!("{hash}{EARLIER_SUFFIX}")
+}
+
+/// Whether a file belongs to an earlier version.
+pub(crate) fn is_earlier(name: &str) -> bool {
+    name.ends_with(EARLIER_SUFFIX)
+}
+
 pub(super) fn read_whole(ready: &File, name: &str) -> io::Result<Vec<u8>> {
     let file = open_for_reading(ready, name)?;
     let mut bytes = Vec::new();

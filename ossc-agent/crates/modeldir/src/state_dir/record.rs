@@ -1,0 +1,35 @@
+//! Reads the record of one file from the folder `ready/`.
+
+use std::fs::File;
+use std::io;
+
+use super::layout::{JOURNAL_SUFFIX, is_earlier, read_whole};
+use crate::ready_file::ReadyRecord;
+
+/// Reads one ready file with its journal, or returns why it cannot be used.
+pub(super) fn read_record(ready: &File, hash: &str, model_path_len: usize) -> Result<ReadyRecord, String> {
+    let bytes = read_whole(ready, hash).map_err(|error| error.to_string())?;
+    let mut record = ReadyRecord::decode(&bytes, model_path_len).map_err(|error| error.to_string())?;
+    if Some(&*record.name.hash()) != hash.split('.').next() {
+        return Err("it describes another file".to_owned());
+    }
+
+    if record.completion.is_none() {
+        match read_whole(ready, &format!("{hash}{JOURNAL_SUFFIX}")) {
+            Ok(journal) => record.replay(&journal),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => tracing::warn!(
+                event = "journal_read_failed",
+                hash,
+                %error,
+                "cannot read a journal; the blocks that only it records are fetched again"
+            ),
+        }
+    }
+    Ok(record)
+}
+
+/// Whether a hidden data file is an earlier version that an update kept aside.
+pub(super) fn is_aside(ready: &File, data_name: &str) -> bool {
+    is_earlier(data_name) && read_record(ready, data_name, 0).is_ok_and(|record| record.is_unlisted)
+}
