@@ -7,10 +7,8 @@ use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
+use ossc_base::env_vars;
 use ossc_sys::start_state;
-
-/// The environment variable with a JSON list of the unredacted arguments. It is one of Azure's secret variables.
-const VARIABLE: &str = "OSSC_SIGNED_URLS";
 
 /// The argument without its query, if the query contains a shared access signature (SAS).
 fn hidden(word: &str) -> Option<OsString> {
@@ -37,7 +35,10 @@ pub(super) fn hide() {
         && let [name, rest @ ..] = &arguments[..]
     {
         let mut again = Command::new(program);
-        again.arg0(name).args(rest).env(VARIABLE, serde_json::Value::from(signed).to_string());
+        again
+            .arg0(name)
+            .args(rest)
+            .env(env_vars::internal::OSSC_SIGNED_URLS, serde_json::Value::from(signed).to_string());
         drop(start_state::restore(&mut again).exec());
     }
 }
@@ -45,7 +46,8 @@ pub(super) fn hide() {
 /// The arguments with the URLs that [`hide`] removed.
 pub(super) fn restore(mut arguments: Vec<OsString>) -> Vec<OsString> {
     let signed: Vec<String> =
-        serde_json::from_str(&std::env::var(VARIABLE).unwrap_or_default()).unwrap_or_default();
+        serde_json::from_str(&std::env::var(env_vars::internal::OSSC_SIGNED_URLS).unwrap_or_default())
+            .unwrap_or_default();
     for word in signed {
         if let Some(place) = arguments.iter_mut().find(|shown| Some(&**shown) == hidden(&word).as_ref()) {
             *place = word.into();

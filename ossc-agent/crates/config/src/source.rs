@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use super::source_url::{self, SourceUrl};
 use super::{Addressing, Config, Environment, Error, Flags, hub};
-use ossc_base::Nic;
 use ossc_base::text::{escape_control, unquote};
+use ossc_base::{Nic, env_vars};
 use ossc_origin::{AddressingStyle, CredentialSource, KINDS, Kind, OSS, SettingError, Settings};
 
 /// Builds the configuration of one source. `is_profile_flag` is set if the command line names the profile.
@@ -45,8 +45,8 @@ pub(super) fn check(
         },
         request_payer: settings.request_payer,
         query: Vec::new(),
-        include: patterns("OSSC_INCLUDE", &settings.include)?,
-        exclude: patterns("OSSC_EXCLUDE", &settings.exclude)?,
+        include: patterns(env_vars::OSSC_INCLUDE, &settings.include)?,
+        exclude: patterns(env_vars::OSSC_EXCLUDE, &settings.exclude)?,
         proxy: settings.origin_proxy.as_deref().map(ossc_origin::Secret::new),
         proxy_variables: Default::default(),
         ca_file: settings.ca_file.clone(),
@@ -126,7 +126,10 @@ pub fn secret_variables_of(config: &Config) -> Vec<&'static CStr> {
 
 fn secrets_of(is_selected: impl Fn(&Kind) -> bool) -> Vec<&'static CStr> {
     let kind_secrets = KINDS.iter().filter(|kind| is_selected(kind)).flat_map(|kind| kind.secret_variables);
-    kind_secrets.copied().chain([c"OSSC_ORIGIN_PROXY", c"OSSC_PEERS_KEY"]).collect()
+    kind_secrets
+        .copied()
+        .chain([env_vars::secret::OSSC_ORIGIN_PROXY, env_vars::secret::OSSC_PEERS_KEY])
+        .collect()
 }
 
 #[cfg(test)]

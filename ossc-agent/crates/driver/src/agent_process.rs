@@ -22,8 +22,7 @@ use super::Error;
 use super::agent_spec::AgentSpec;
 use super::model_copy::{ModelCopy, write_json};
 use super::node_status::NodeStatus;
-use ossc_base::error_chain;
-use ossc_config::Volume;
+use ossc_base::{env_vars, error_chain};
 use ossc_status::snapshot::Snapshot;
 use ossc_sys::file::ignore_missing;
 use ossc_sys::procfs;
@@ -162,13 +161,13 @@ impl Launch {
         command
             .env_clear()
             .envs(self.source.environment())
-            .env(Volume::VERSION_VARIABLE, &record.content.version);
+            .env(env_vars::internal::OSSC_VOLUME_VERSION, &record.content.version);
         if let Some(folder) = record.subfolder() {
-            command.env(Volume::FOLDER_VARIABLE, folder);
+            command.env(env_vars::internal::OSSC_VOLUME_FOLDER, folder);
         }
         let other_copies: Vec<_> = self.other_copies.iter().map(|path| path.as_os_str()).collect();
-        command.env(Volume::COPIES_VARIABLE, other_copies.join("\n".as_ref()));
-        command.env(Volume::ERROR_FILE_VARIABLE, self.copy.error_file());
+        command.env(env_vars::internal::OSSC_VOLUME_COPIES, other_copies.join("\n".as_ref()));
+        command.env(env_vars::internal::OSSC_VOLUME_ERROR_FILE, self.copy.error_file());
 
         Ok(command)
     }

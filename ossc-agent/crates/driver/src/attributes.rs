@@ -8,17 +8,18 @@ use super::agent_spec::{AgentSpec, Connected, IDENTITY_KEYS};
 use super::hub_layout::HubLayout;
 use super::identity::Identity;
 use super::settings::{Settings, Variables};
+use ossc_base::env_vars;
 use ossc_base::text::{escape_control, parse_bool};
 use ossc_csi::PublishRequest;
-use ossc_origin::{DirectoryAccess, KINDS, Kind, OSS, S3, origin_of};
+use ossc_origin::{KINDS, Kind, OSS, S3, origin_of};
 
 /// Attributes, and the variables of the agent that they become.
 const ATTRIBUTES: [(&str, &str); 5] = [
-    ("from", "OSSC_FROM"),
-    ("endpoint", "OSSC_ENDPOINT"),
-    ("region", "OSSC_REGION"),
-    ("include", "OSSC_INCLUDE"),
-    ("exclude", "OSSC_EXCLUDE"),
+    ("from", env_vars::OSSC_FROM),
+    ("endpoint", env_vars::OSSC_ENDPOINT),
+    ("region", env_vars::OSSC_REGION),
+    ("include", env_vars::OSSC_INCLUDE),
+    ("exclude", env_vars::OSSC_EXCLUDE),
 ];
 /// Keys of the chart's `config` that choose the files of its own models.
 const MODEL_KEYS: [&str; 3] = ["include", "exclude", "offline"];
@@ -138,7 +139,7 @@ impl Volume {
         }
 
         source.env.extend(attributes.variables);
-        let Some(from) = source.env.remove("OSSC_FROM").filter(|from| !from.is_empty()) else {
+        let Some(from) = source.env.remove(env_vars::OSSC_FROM).filter(|from| !from.is_empty()) else {
             return Err(Error::Volume(
                 "the volume has no source; hint: add volumeAttributes: {from: hf://ORG/NAME}".to_owned(),
             ));
@@ -147,7 +148,7 @@ impl Volume {
         let identity = if has_pod_identity { Some(Identity::of(&from, request, settings)?) } else { None };
 
         apply_default_endpoint(&mut source, &from, &settings.endpoint);
-        source.env.insert(DirectoryAccess::ROOTS_VARIABLE.to_owned(), settings.directories.join("\n"));
+        source.env.insert(env_vars::internal::OSSC_VOLUME_ROOTS.to_owned(), settings.directories.join("\n"));
         source.config.insert("from".to_owned(), from.into());
 
         Ok(Self::Inline(Box::new(Inline {
@@ -203,7 +204,10 @@ fn source(secret: &Variables, may_use_identity: bool, settings: &Settings) -> Re
         !MODEL_KEYS.contains(&key.as_str()) && (has_identity || !IDENTITY_KEYS.contains(&key.as_str()))
     });
     env.extend(
-        settings.credentials().into_iter().filter(|(name, _)| has_identity || name == "OSSC_ORIGIN_PROXY"),
+        settings
+            .credentials()
+            .into_iter()
+            .filter(|(name, _)| has_identity || name == env_vars::OSSC_ORIGIN_PROXY),
     );
 
     if !secret.is_empty() && !secret.keys().any(|name| is_key(name)) {

@@ -119,8 +119,6 @@ impl Identity {
                 let key_file = path(&key.to_string());
                 write_json(key_file.as_ref(), &key)?;
                 source.set_for(self.kind, "credentials", "file");
-                // A credentials file in `volumes.env` would take precedence.
-                source.env.remove("OSSC_CREDENTIALS_FILE");
                 vec![("AWS_SHARED_CREDENTIALS_FILE", key_file)]
             }
         };
