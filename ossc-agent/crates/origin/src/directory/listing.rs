@@ -389,7 +389,7 @@ impl Walked {
             chosen.extract_if(.., is_dangling).map(|one| directory.url(&one.object.key)).collect();
         if !names.is_empty() {
             let links = summarize_names(&names, names.len());
-            tracing::warn!(event = "skipped broken links", links, "left out links that lead to no file");
+            tracing::warn!(event = "broken_links_skipped", links, "skipped broken links");
         }
 
         if let Some((key, error)) = chosen.iter().find_map(|one| self.errors.remove_entry(&one.object.key)) {
