@@ -3,7 +3,7 @@
 //! A cell is an entrance, a source, a place, a user and a history (`cell`). It runs on a `node` of its own, with a
 //! `source`. `history` says what happens, `entrance` starts the program, and `oracle` judges what the program and the
 //! commands of ossc report. `table` is the manual's table of starts, which the oracle takes as its rule for a first
-//! start.
+//! start. `storm` uses the same nodes to stop starts at random moments.
 //!
 //! `OSSC_TEST_CELLS=run-url/modelcar,python/update cargo xtask test every_cell` runs the cells that have all values
 //! of one entry. The whole name of a cell selects only that cell.
@@ -17,9 +17,11 @@ mod oracle;
 mod pairwise;
 mod share;
 mod source;
+mod storm;
 mod table;
 mod volume;
 
+use std::fmt::Display;
 use std::sync::Mutex;
 use std::thread;
 use std::time::Instant;
@@ -55,7 +57,7 @@ fn run(mut cells: Vec<Cell>) -> anyhow::Result<()> {
         ensure!(!cells.is_empty(), "{SELECTION}={selection} selects no cell of this test");
     }
 
-    let mut failed = run_in_parallel(&cells)?;
+    let mut failed = run_in_parallel(&cells, history::play)?;
     failed.sort();
 
     let names = failed.join("\n");
@@ -69,13 +71,16 @@ fn run(mut cells: Vec<Cell>) -> anyhow::Result<()> {
 }
 
 /// Runs the cells on [`PARALLEL_CELLS`] threads, and returns the names of those that failed.
-fn run_in_parallel(cells: &[Cell]) -> anyhow::Result<Vec<String>> {
+fn run_in_parallel<C>(cells: &[C], play: fn(C) -> anyhow::Result<()>) -> anyhow::Result<Vec<String>>
+where
+    C: Display + Copy + Send + Sync + 'static,
+{
     let queue = Mutex::new(cells.iter().copied());
     let next_cell = || queue.lock().ok()?.next();
     let work = || {
         let mut failed = Vec::new();
         while let Some(cell) = next_cell() {
-            if !passes(cell) {
+            if !passes(cell, play) {
                 failed.push(cell.to_string());
             }
         }
@@ -90,10 +95,9 @@ fn run_in_parallel(cells: &[Cell]) -> anyhow::Result<Vec<String>> {
 }
 
 /// Runs a cell and prints its result. The cell needs a new thread, which its node moves into new namespaces.
-fn passes(cell: Cell) -> bool {
+fn passes<C: Display + Copy + Send + 'static>(cell: C, play: fn(C) -> anyhow::Result<()>) -> bool {
     let began = Instant::now();
-    let result =
-        thread::spawn(move || history::play(cell)).join().unwrap_or_else(|_| Err(anyhow!("a panic")));
+    let result = thread::spawn(move || play(cell)).join().unwrap_or_else(|_| Err(anyhow!("a panic")));
 
     match &result {
         Ok(()) => println!("ok {cell} in {:.1?}", began.elapsed()),

@@ -39,6 +39,8 @@ const RULES: &[(&str, &[&str])] = &[
     ),
     ("xtask vm 6.12 --test run::numa", &[":sys/src/numa", ":sys/src/mapped_file", ":sys/src/tmpfs"]),
     ("xtask test --release matrix::every_cell", STARTS),
+    ("OSSC_TEST_CASES=192 xtask test --release no_stop_leaves", STOPS),
+    ("xtask test --release the_real_llama_server_starts", STOPS),
     ("OSSC_TEST_CASES=200 xtask test --release updates::sequences", &[":modeldir", ":load"]),
     ("OSSC_TEST_CASES=200 xtask test --release run::preload", &[":preload", "ossc-agent/src/run/preload"]),
     ("xtask test --release llama_server_behind_a_start_script", &[":preload", "ossc-agent/src/run/preload"]),
@@ -70,6 +72,9 @@ const STARTS: &[&str] = &[
     "packaging/python",
     "tests/e2e/tests/matrix",
 ];
+/// What decides what a stopped start leaves behind.
+const STOPS: &[&str] =
+    &[":hub-cache", ":load", ":modeldir", ":preload", "ossc-agent/src/run", "tests/e2e/tests/matrix/storm"];
 /// What holds readers, or decides what they find after a stop.
 const PROTECTION: &[&str] = &[
     ":bpf",

@@ -51,11 +51,8 @@ pub(super) fn wanted_files(cell: Cell) -> impl Iterator<Item = &'static str> {
 /// Does what an administrator does once for the entrance of this cell.
 pub(super) fn prepare(node: &Node, cell: Cell) -> anyhow::Result<()> {
     if cell.entrance == Entrance::Connector {
-        let install = node.ask(User::Root, &["connector", "install", CONNECTOR_LIBRARY])?;
-        ensure!(install.status.success(), "no library");
-
         let expire_seconds = u8::from(cell.history == History::ExpiredFile);
-        node.configure(&json!({"logFormat": "json", "expireTimeSec": expire_seconds}))?;
+        node.install_connector(&json!({"logFormat": "json", "expireTimeSec": expire_seconds}))?;
     }
     Ok(())
 }

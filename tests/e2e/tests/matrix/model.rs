@@ -44,14 +44,19 @@ impl Version {
     }
 }
 
-fn files(version: u64) -> Vec<File> {
-    let file = |name, version: u64, bytes: Vec<u8>| {
+impl File {
+    /// A file that was last changed in the version with this number.
+    pub(super) fn new(name: &'static str, version: u64, bytes: Vec<u8>) -> Self {
         let mut crc = flate2::Crc::new();
         crc.update(&bytes);
-        File { name, bytes, crc32: crc.sum(), modified: 1_600_000_000 + version }
-    };
-    let text = |name, version, value: serde_json::Value| file(name, version, value.to_string().into_bytes());
-    let shard = |at: usize, version| file(SHARDS[at], version, safetensors(at, version));
+        Self { name, bytes, crc32: crc.sum(), modified: 1_600_000_000 + version }
+    }
+}
+
+fn files(version: u64) -> Vec<File> {
+    let text =
+        |name, version, value: serde_json::Value| File::new(name, version, value.to_string().into_bytes());
+    let shard = |at: usize, version| File::new(SHARDS[at], version, safetensors(at, version));
     let tensors = json!({"layers.0": SHARDS[0], "layers.1": SHARDS[1], "layers.2": SHARDS[2]});
 
     vec![

@@ -14,6 +14,7 @@ use e2e::process::{Process, wait_for_exiting};
 use e2e::scratch::{FileSystem, Scratch, run};
 use e2e::{python, user};
 use nix::mount::{MsFlags, mount};
+use nix::unistd::Pid;
 
 use super::cell::{SourceKind, User};
 use super::source::Source;
@@ -125,6 +126,15 @@ impl Node {
         run(Command::new("sh").args(["-ec", &format!("{copy}; {unpack}")]).current_dir(self.disk()))
     }
 
+    /// Mounts the disk again without what was not written to it, as after a power cut. Its journal is committed first,
+    /// so names and sizes are newer than the bytes.
+    pub(super) fn lose_unwritten_data(&self) -> anyhow::Result<()> {
+        let _device = self.disk.device()?;
+        fs::File::create(self.disk().join("commit"))?.sync_all()?;
+        run(Command::new("xfs_io").args(["-x", "-c", "shutdown"]).arg(self.disk()))?;
+        self.disk.mount_again()
+    }
+
     /// Unmounts each tmpfs with a model, as a reboot does.
     pub(super) fn empty_memory(&self) -> anyhow::Result<()> {
         let mounts = fs::read_to_string("/proc/thread-self/mounts")?;
@@ -132,8 +142,11 @@ impl Node {
         points.filter(|point| point.starts_with(self.models())).try_for_each(e2e::scratch::unmount)
     }
 
-    /// Gives the machine the OSS Connector's configuration file.
-    pub(super) fn configure(&self, config: &serde_json::Value) -> anyhow::Result<()> {
+    /// Installs the library of the OSS Connector, and gives the machine this configuration file for it.
+    pub(super) fn install_connector(&self, config: &serde_json::Value) -> anyhow::Result<()> {
+        let install = self.ask(User::Root, &["connector", "install", CONNECTOR_LIBRARY])?;
+        ensure!(install.status.success(), "no library");
+
         fs::create_dir_all("/run/etc/oss-connector")?;
         fs::write("/run/etc/oss-connector/config.json", config.to_string())?;
         Ok(mount(Some("etc"), "/etc", Some("overlay"), MsFlags::empty(), Some("lowerdir=/run/etc:/etc"))?)
@@ -179,6 +192,11 @@ impl Node {
     pub(super) fn transcript(&self) -> String {
         let describe = |(line, log): &(String, EventLog)| format!("$ {line}\n{}", text(&log.snapshot()));
         Vec::from_iter(self.logs.borrow().iter().map(describe)).join("\n")
+    }
+
+    /// The processes of this machine, by their ids.
+    pub(super) fn processes(&self) -> anyhow::Result<Vec<Pid>> {
+        Ok(self.machine.processes()?.into_iter().map(|(pid, _)| pid).collect())
     }
 
     /// Kills the processes of this machine whose names begin with `start`, so that none sees another exit.
@@ -230,10 +248,17 @@ fn install(agent: &Path, package: &Path) -> anyhow::Result<()> {
     symlink(agent, site.join("bin/ossc-agent"))?;
     run(Command::new("cp").arg("-r").arg(package).arg(site.join("ossc_agent")))?;
 
-    let script = format!("#!{} -B\n{}", python::interpreter()?.display(), include_str!("program.py"));
-    fs::write(site.join("program.py"), script)?;
-    fs::set_permissions(site.join("program.py"), Permissions::from_mode(0o755))?;
-    run(Command::new("sh")
-        .args(["-ec", "cp program.py bin/vllm; cp program.py bin/server"])
-        .current_dir(site))
+    install_script("vllm", include_str!("program.py"))?;
+    install_script("server", include_str!("program.py"))
+}
+
+/// Installs a Python script as a program on the machine of this thread.
+pub(super) fn install_script(name: &str, script: &str) -> anyhow::Result<()> {
+    let site = Path::new(SITE);
+    let original = site.join(format!("{name}.py"));
+    fs::write(&original, format!("#!{} -B\n{script}", python::interpreter()?.display()))?;
+    fs::set_permissions(&original, Permissions::from_mode(0o755))?;
+
+    // A child of another thread may have inherited the descriptor that wrote the original, which then gives ETXTBSY.
+    run(Command::new("cp").arg(original).arg(site.join("bin").join(name)))
 }

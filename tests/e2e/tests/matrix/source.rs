@@ -63,7 +63,6 @@ struct Stored {
 impl Source {
     /// Starts a source with the first version.
     pub(super) fn start(kind: SourceKind) -> anyhow::Result<Self> {
-        let repository = |dialect| Config { dialect, bucket: REPOSITORY.to_owned(), ..Config::default() };
         let serve = |config| Server::start(config).map(Backend::Server);
         let backend = match kind {
             SourceKind::Bucket => serve(Config::default())?,
@@ -76,7 +75,16 @@ impl Source {
                 serve(Config { public: true, hub, ..repository(Dialect::Registry) })?
             }
         };
+        Self::with_backend(kind, backend)
+    }
 
+    /// Starts a hub that needs no token, with the first version.
+    pub(super) fn public_hub() -> anyhow::Result<Self> {
+        let config = Config { public: true, ..repository(Dialect::HuggingFace) };
+        Self::with_backend(SourceKind::Hub, Backend::Server(Server::start(config)?))
+    }
+
+    fn with_backend(kind: SourceKind, backend: Backend) -> anyhow::Result<Self> {
         let source = Self { kind, version: Version::One.into(), backend };
         source.publish(Version::One)?;
         Ok(source)
@@ -91,8 +99,13 @@ impl Source {
         }
     }
 
+    /// `None` for a share.
+    pub(super) fn server(&self) -> Option<&Server> {
+        if let Backend::Server(server) = &self.backend { Some(server) } else { None }
+    }
+
     pub(super) fn endpoint(&self) -> Option<String> {
-        if let Backend::Server(server) = &self.backend { Some(server.endpoint()) } else { None }
+        self.server().map(Server::endpoint)
     }
 
     /// The variables with the address and the keys.
@@ -245,6 +258,11 @@ impl Drop for Hold<'_> {
             Self::Share(share) => share.state().release(),
         }
     }
+}
+
+/// The settings of a hub or registry that has the model.
+fn repository(dialect: Dialect) -> Config {
+    Config { dialect, bucket: REPOSITORY.to_owned(), ..Config::default() }
 }
 
 fn files(version: Version) -> Vec<Stored> {

@@ -8,7 +8,7 @@ use anyhow::Context;
 use e2e::scratch::{run, unshare_mount_namespace};
 
 /// Where the processes of a test find the installation, which is in a closed home directory.
-pub(super) const PREFIX: &str = "/mnt";
+pub(crate) const PREFIX: &str = "/mnt";
 
 /// Installs packages beside the other tools of the project, unless they are there, and mounts them for this test. `complete` adds what
 /// conda-forge lacks, and runs again when its `inputs` change.

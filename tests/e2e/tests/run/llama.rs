@@ -32,7 +32,7 @@ pub(super) static ROWS: [Row; 3] = [
 ];
 
 /// Installs llama.cpp beside the other tools of the project, unless it is there, and mounts it for this test.
-pub(super) fn install() -> anyhow::Result<()> {
+pub(crate) fn install() -> anyhow::Result<()> {
     conda::install("llama-cpp", &[PACKAGE], &[], |_| Ok(()))
 }
 
