@@ -50,7 +50,12 @@ const STARTS: [(&str, bool, &str, Kind); 7] = [
     ),
     ("`run` as a user, with a hub's name", false, RUN, Kind::Hub),
     ("`run` as a user, a second start with a cold page cache", false, RUN, Kind::Cold),
-    ("`run` as a user, an update of all shards", false, RUN, Kind::Update),
+    (
+        "`run --in-memory` as a user, an update of all shards",
+        false,
+        "ossc-agent run --in-memory",
+        Kind::Update,
+    ),
     (
         "download first, s5cmd",
         false,
