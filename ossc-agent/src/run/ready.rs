@@ -19,12 +19,14 @@ use self::sample::Sample;
 use self::wait_mark::Wait;
 use super::role::{Role, spawn_beside};
 use crate::agent::{BEGAN_VARIABLE, RUN_TARGET};
+use ossc_base::env_vars::OSSC_READY_COMMAND;
 use ossc_config::Config;
 use ossc_sys::process::monotonic_ns;
 use ossc_sys::process_tree::ProcessTree;
 use ossc_sys::procfs;
 use ossc_trace::pace::Pace;
 use ossc_trace::readiness::{Activity, Guess, Readiness, State};
+use ossc_trace::ready_command::ReadyCommand;
 
 /// How often to check whether the program has exited. Its caller may be waiting for standard error to close.
 const TICK: Duration = Duration::from_millis(20);
@@ -53,11 +55,15 @@ pub(crate) fn report(config: &Config, program: u32) -> Option<()> {
     Some(())
 }
 
-/// Whether a health route has confirmed that the program is ready.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Certainty {
-    Confirmed,
-    Guessed,
+/// Why the program counts as ready.
+#[derive(Debug, Clone, Copy)]
+enum Evidence {
+    /// The health route of the server on this port has succeeded.
+    HealthRoute(u16),
+    /// The program listens on this port, and seems ready.
+    Guess(u16),
+    /// The user's command has succeeded.
+    Command,
 }
 
 /// Observes one program. Times count from the start of `run`.
@@ -79,6 +85,8 @@ struct Timer {
 
     activity: Activity,
     readiness: Readiness,
+    /// The user's own check, which replaces `readiness`.
+    command: Option<ReadyCommand>,
     /// How long the program has waited for the model.
     waited: Duration,
     /// False once the program has waited in a way that cannot be measured.
@@ -90,6 +98,8 @@ struct Timer {
 impl Timer {
     fn new(folder: &Path, program: u32, began_ns: u64) -> Self {
         let now = elapsed_since(began_ns);
+        let command_line = std::env::var_os(OSSC_READY_COMMAND).filter(|line| !line.is_empty());
+
         Self {
             program,
             folder: folder.to_owned(),
@@ -103,6 +113,7 @@ impl Timer {
             mark_pace: Pace::new(400, Duration::ZERO..=Duration::MAX),
             activity: Activity { now, ..Activity::default() },
             readiness: Readiness::new(began_ns),
+            command: command_line.map(|line| ReadyCommand::new(&line, OSSC_READY_COMMAND)),
             // Until now, the launcher has listed or downloaded the model.
             waited: now,
             is_wait_known: true,
@@ -119,18 +130,21 @@ impl Timer {
             }
 
             self.advance_clock();
-            if self.port_pace.is_due() {
+            if self.command.is_none() && self.port_pace.is_due() {
                 self.poll_ports();
             }
             if self.sample_pace.is_due() {
                 self.take_sample();
             }
 
+            if self.command.as_mut().is_some_and(ReadyCommand::poll) {
+                return self.log(self.activity.now, Evidence::Command);
+            }
             match self.readiness.poll(&self.activity) {
                 State::Starting => {}
                 State::Listening(guess) => self.log_guess(guess),
                 State::Settled(guess) => return self.log_guess(guess),
-                State::Ready { port, at, .. } => return self.log(at, port, Certainty::Confirmed),
+                State::Ready { port, at, .. } => return self.log(at, Evidence::HealthRoute(port)),
                 State::TimedOut => return,
             }
         }
@@ -179,14 +193,15 @@ impl Timer {
     /// Logs a guess, once for each port.
     fn log_guess(&mut self, guess: Guess) {
         if self.guessed_port.replace(guess.port) != Some(guess.port) {
-            self.log(guess.idle_since.unwrap_or(guess.listens_at), guess.port, Certainty::Guessed);
+            self.log(guess.idle_since.unwrap_or(guess.listens_at), Evidence::Guess(guess.port));
         }
     }
 
-    fn log(&self, took: Duration, port: u16, certainty: Certainty) {
-        let doubt = match certainty {
-            Certainty::Confirmed => "",
-            Certainty::Guessed => " (unconfirmed)",
+    fn log(&self, took: Duration, evidence: Evidence) {
+        let reason = match evidence {
+            Evidence::HealthRoute(port) => format!(": the program listens on port {port}"),
+            Evidence::Guess(port) => format!(" (unconfirmed): the program listens on port {port}"),
+            Evidence::Command => format!(": the program passes the check of {OSSC_READY_COMMAND}"),
         };
         let wait = if self.is_wait_known {
             format!(", and has waited {:.1} s of that for the model", self.waited.min(took).as_secs_f64())
@@ -199,7 +214,7 @@ impl Timer {
         tracing::info!(
             target: RUN_TARGET,
             event = "program_ready",
-            "ready after {:.1} s{doubt}: the program listens on port {port}{wait}{advice}",
+            "ready after {:.1} s{reason}{wait}{advice}",
             took.as_secs_f64(),
         );
     }

@@ -89,6 +89,9 @@ pub const OSSC_HTTP: &str = "OSSC_HTTP";
 /// Additional host names under which the live page may be requested. Same as `--http-host`.
 pub const OSSC_HTTP_HOST: &str = "OSSC_HTTP_HOST";
 
+/// A shell command that succeeds when the program of `run` is ready. Same as `--ready` of `trace`.
+pub const OSSC_READY_COMMAND: &str = "OSSC_READY_COMMAND";
+
 // Peers.
 
 /// The addresses of other nodes. Same as `--peers`.

@@ -27,7 +27,7 @@ mod perfetto;
 mod plot;
 mod range_set;
 pub mod readiness;
-mod ready_command;
+pub mod ready_command;
 mod recorder;
 mod run;
 mod start;

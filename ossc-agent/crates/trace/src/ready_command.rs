@@ -1,45 +1,60 @@
-//! Runs the shell command of `--ready` until it succeeds.
+//! Retries the user's shell command that succeeds when a program is ready.
 
 use std::ffi::OsStr;
-use std::process::Stdio;
-use std::time::Duration;
+use std::os::unix::process::CommandExt as _;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
-use tokio::process::{Child, Command};
 
 /// Pause before the command is retried.
 const PAUSE: Duration = Duration::from_millis(100);
-/// The shell's `$0`, with which its error messages begin.
-const SHELL_NAME: &str = "ossc-agent trace --ready";
 
-/// A shell that leads a process group. Dropping it while it runs kills the group.
-struct Shell(Child);
+/// A shell command that is retried until it succeeds. Dropping it kills the process group of a running attempt.
+#[derive(Debug)]
+pub struct ReadyCommand {
+    shell: Command,
+    attempt: Option<Child>,
+    retry_at: Instant,
+}
 
-impl Drop for Shell {
-    fn drop(&mut self) {
-        if let Some(pid) = self.0.id() {
-            // The group may be gone already.
-            killpg(Pid::from_raw(pid.cast_signed()), Signal::SIGKILL).ok();
+impl ReadyCommand {
+    /// `setting` names the origin of the command `line`. The shell begins its error messages with it.
+    #[must_use]
+    pub fn new(line: &OsStr, setting: &str) -> Self {
+        let mut shell = Command::new("/bin/sh");
+        shell.arg("-c").arg(line).arg(setting).stdin(Stdio::null()).stdout(Stdio::null()).process_group(0);
+
+        Self { shell, attempt: None, retry_at: Instant::now() }
+    }
+
+    /// Returns whether an attempt has succeeded, and starts the next one when it is due. Does not block.
+    pub fn poll(&mut self) -> bool {
+        if let Some(attempt) = &mut self.attempt {
+            let Some(ended) = attempt.try_wait().transpose() else { return false };
+            self.attempt = None;
+            self.retry_at = Instant::now() + PAUSE;
+            return ended.is_ok_and(|status| status.success());
         }
+
+        if Instant::now() >= self.retry_at {
+            // A shell that cannot be started is a failed attempt.
+            self.attempt = self.shell.spawn().ok();
+            self.retry_at = Instant::now() + PAUSE;
+            // Only the first attempt writes to standard error, which shows a mistyped command once.
+            self.shell.stderr(Stdio::null());
+        }
+        false
     }
 }
 
-/// Repeats a shell command until it succeeds; forever if there is none. Only the first run writes to standard error,
-/// which shows a mistyped command once.
-pub(super) async fn succeeds(line: Option<&OsStr>) {
-    let Some(line) = line else { return std::future::pending().await };
-
-    let mut command = Command::new("/bin/sh");
-    command.arg("-c").arg(line).arg(SHELL_NAME).stdin(Stdio::null()).stdout(Stdio::null()).process_group(0);
-
-    loop {
-        if let Ok(mut shell) = command.spawn().map(Shell)
-            && shell.0.wait().await.is_ok_and(|status| status.success())
-        {
-            return;
+impl Drop for ReadyCommand {
+    fn drop(&mut self) {
+        if let Some(attempt) = &mut self.attempt {
+            // Both calls fail only if the shell is gone already.
+            killpg(Pid::from_raw(attempt.id().cast_signed()), Signal::SIGKILL).ok();
+            attempt.wait().ok();
         }
-        command.stderr(Stdio::null());
-        tokio::time::sleep(PAUSE).await;
     }
 }

@@ -7,15 +7,20 @@ use std::fs::File;
 use std::io;
 use std::os::fd::AsFd as _;
 use std::os::unix::net::UnixStream;
+use std::time::Duration;
 
 use nix::sys::prctl;
 
 use super::channel::{Channel, Reply, Request};
 use super::config::{Config, Format};
 use super::error::Error;
-use super::{ready_command, tracer};
+use super::ready_command::ReadyCommand;
+use super::tracer;
 use ossc_sys::command::{ChildProcess, OnParentDeath, shell_status};
 use ossc_sys::signals::Signals;
+
+/// How often to check whether the command of `--ready` has exited.
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Where the probes run.
 #[derive(Debug)]
@@ -147,7 +152,7 @@ async fn supervise(
     program: &mut Program,
     signals: &mut Signals,
 ) -> Result<Reply, Error> {
-    let mut ready = std::pin::pin!(ready_command::succeeds(config.ready.as_deref()));
+    let mut ready = std::pin::pin!(ready_command_succeeds(config));
     let mut is_ready = false;
 
     loop {
@@ -168,6 +173,16 @@ async fn supervise(
             }
             reply = next_reply(tracer) => return reply,
         }
+    }
+}
+
+/// Waits until the command of `--ready` succeeds. Never returns if there is none.
+async fn ready_command_succeeds(config: &Config) {
+    let Some(line) = &config.ready else { return std::future::pending().await };
+
+    let mut command = ReadyCommand::new(line, "ossc-agent trace --ready");
+    while !command.poll() {
+        tokio::time::sleep(READY_POLL_INTERVAL).await;
     }
 }
 

@@ -187,8 +187,8 @@ impl Start {
         let listens_after = self.server.listens_ns.map(|at_ns| seconds(at_ns.saturating_sub(self.begin_ns)));
 
         match (self.end, self.server.health_route, listens_after) {
-            (End::Listens, Some(route), _) => {
-                format!("Ready after {time}: it listens on {port}, and {route} succeeds.")
+            (End::Listens, Some(_), _) => {
+                format!("Ready after {time}: it listens on {port}, and its health check succeeds.")
             }
             (End::Listens, None, _) => format!("Ready after {time} (unconfirmed): it listens on {port}."),
             (End::Idle, ..) => {

@@ -114,11 +114,13 @@ fn the_line_omits_the_wait_at_the_locks_of_another_run_slow() -> anyhow::Result<
     machine.wait_until_idle()
 }
 
-/// Starts the server that warms up for 4 s under this name. Returns the line of `run`, and the server's output.
-fn line_of_warming_server(name: &str) -> anyhow::Result<(String, String)> {
+/// Starts the server that warms up for 4 s under this name, with this `OSSC_READY_COMMAND`.
+/// Returns the line of `run`, and the server's output.
+fn line_of_warming_server(name: &str, ready_command: &str) -> anyhow::Result<(String, String)> {
     let machine = Machine::with_bucket()?;
     machine.install(name, &format!("#!{}\n{WARMING_SERVER}", python::interpreter()?.display()))?;
     let start = machine.run().env("PORT", "0").env("DETACHED", "1").arg("--ld-preload=off");
+    let start = start.env("OSSC_READY_COMMAND", ready_command);
     let script = format!(r#"WEIGHTS=$(ls "$MODEL_DIR"/*.bin | head -n 1) exec {name}"#);
 
     let running = start.command(["sh", "-c", &script]).spawn()?;
@@ -130,7 +132,7 @@ fn line_of_warming_server(name: &str) -> anyhow::Result<(String, String)> {
 
 #[test]
 fn the_line_waits_for_the_health_route_of_a_known_engine() -> anyhow::Result<()> {
-    let (line, output) = line_of_warming_server("llama-server")?;
+    let (line, output) = line_of_warming_server("llama-server", "")?;
 
     let took: f64 = line.split(' ').nth(2).context("no time")?.parse()?;
     ensure!(took > 4.0 && output.contains("ready ") && !line.contains("unconfirmed"), "{line}\n{output}");
@@ -139,10 +141,23 @@ fn the_line_waits_for_the_health_route_of_a_known_engine() -> anyhow::Result<()>
 
 #[test]
 fn the_line_of_an_unknown_server_is_unconfirmed_slow() -> anyhow::Result<()> {
-    let (line, output) = line_of_warming_server("unknown")?;
+    let (line, output) = line_of_warming_server("unknown", "")?;
 
     ensure!(
         line.contains("(unconfirmed): the program listens") && !output.contains("asked"),
+        "{line}\n{output}"
+    );
+    Ok(())
+}
+
+#[test]
+fn the_users_command_replaces_the_health_route() -> anyhow::Result<()> {
+    let fiftieth_attempt = "echo >> ~/attempts; test $(wc -l < ~/attempts) = 50";
+    let (line, output) = line_of_warming_server("llama-server", fiftieth_attempt)?;
+
+    let took: f64 = line.split(' ').nth(2).context("no time")?.parse()?;
+    ensure!(
+        took > 4.9 && line.contains("OSSC_READY_COMMAND") && !output.contains("asked"),
         "{line}\n{output}"
     );
     Ok(())

@@ -16,9 +16,9 @@ use ossc_base::lock;
 use ossc_sys::process::monotonic_ns;
 use ossc_sys::procfs;
 
-/// Bounds of the pause between two requests, which is a quarter of the time since the first one.
+/// Bounds of the pause between two requests, which is an eighth of the time since the first one.
 const MIN_PAUSE: Duration = Duration::from_millis(50);
-const MAX_PAUSE: Duration = Duration::from_millis(300);
+const MAX_PAUSE: Duration = Duration::from_millis(250);
 /// Timeout of a request. SGLang's check may take 20 s.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The rest of a longer response is ignored.
@@ -82,7 +82,7 @@ impl Poller {
             if health != Health::Starting {
                 return;
             }
-            std::thread::sleep((began.elapsed() / 4).clamp(MIN_PAUSE, MAX_PAUSE));
+            std::thread::sleep((began.elapsed() / 8).clamp(MIN_PAUSE, MAX_PAUSE));
         }
     }
 
