@@ -173,8 +173,8 @@ impl Status {
             }
 
             if texts.is_empty() && is_first {
-                let text = "this user has no running load; hint: --model-dir names another one, and `ossc-agent cache ls` \
-                     lists loaded models";
+                let text = "this user has no running load; hint: --model-dir names another one. For finished loads, \
+                     `ossc-agent cache ls` lists the models of URLs, and `hf cache ls` those of Hugging Face";
                 return exit::with_message(text, Exit::NOT_YET);
             }
             if texts.is_empty() {
