@@ -348,7 +348,7 @@ fn without_the_privileges_it_says_so() {
     let output = trace.args(["trace", "--path", "/bin/sh"]).uid(nobody).gid(nobody).output().unwrap();
     let errors = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(5), "{errors}");
-    assert!(errors.contains("cannot load the eBPF programs; they need Linux"), "{errors}");
+    assert!(errors.contains("cannot load the eBPF programs") && errors.contains("CAP_BPF"), "{errors}");
 }
 
 #[test]

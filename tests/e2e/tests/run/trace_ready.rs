@@ -1,4 +1,4 @@
-//! Tests that `ossc-agent trace` knows when a program is ready, and says when it cannot know.
+//! Tests that `trace` knows when a program is ready, or says that it cannot.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
