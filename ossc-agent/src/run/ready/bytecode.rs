@@ -1,6 +1,6 @@
 //! Finds the packages for which a Python program had no bytecode.
 //!
-//! /proc shows only extension modules, so this module examines the packages that contain them. Python had to compile a
+//! Only extension modules are visible in /proc, so the packages that contain them are examined. Python had to compile a
 //! package if the bytecode of its `__init__.py` is missing, or was written during this start (PEP 3147).
 
 use std::collections::BTreeSet;
