@@ -8,7 +8,7 @@ use std::num::NonZeroU64;
 use super::text::hex;
 
 /// How a digest is calculated.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Algorithm {
     /// Can be combined from the checksums of blocks. All others are calculated from the bytes in order.
     Crc64(Polynomial),
@@ -55,7 +55,7 @@ impl fmt::Display for Algorithm {
 }
 
 /// The expected checksum or hash of an object.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Digest {
     algorithm: Algorithm,
     /// Big endian.
@@ -65,7 +65,7 @@ pub struct Digest {
 }
 
 /// How well the parts of a composite checksum are known.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Certainty {
     /// Bytes with another digest are wrong.
     Known,
@@ -78,7 +78,7 @@ pub enum Certainty {
 }
 
 /// The parts of a composite checksum of S3, which is the digest of the parts' digests.
-#[derive(Debug, Clone, Eq)]
+#[derive(Debug, Clone, Eq, serde::Serialize, serde::Deserialize)]
 struct Parts {
     sizes: PartSizes,
     certainty: Certainty,
@@ -91,7 +91,7 @@ impl PartialEq for Parts {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 enum PartSizes {
     /// Only the last part may be shorter.
     Equal(NonZeroU64),
@@ -234,7 +234,7 @@ impl fmt::Display for Digest {
 /// A checksum is a remainder over GF(2). Appending bytes B to A multiplies A's remainder by x^(8 |B|), and the initial
 /// and the final inversion cancel out, as in zlib's crc32_combine. `sys` computes checksums, `modeldir` combines those
 /// of blocks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 pub enum Polynomial {
     /// CRC-64/XZ (ECMA-182), which OSS sends as `x-oss-hash-crc64ecma`.
     #[default]

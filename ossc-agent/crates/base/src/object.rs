@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use super::digest::{Algorithm, Digest, Polynomial};
 
 /// An object of the model at the version seen when the load started.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Object {
     /// Full key in the bucket, decoded UTF-8.
     pub key: String,
@@ -108,7 +108,7 @@ pub fn version_of(objects: &[Object]) -> String {
 }
 
 /// Index of a source among those of a model, which may be in several buckets.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct SourceId(pub u16);
 
 /// An entity tag as on the wire, quotes included.

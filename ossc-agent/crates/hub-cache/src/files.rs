@@ -58,21 +58,34 @@ impl HubFiles {
         client: &ossc_origin::Client,
         listing: &mut ossc_origin::Listing,
     ) -> Result<Option<Self>> {
-        let Some(cache) = &spec.hub_cache else {
-            choice::exclude_unread(spec, client, listing, None).await?;
-            return Ok(None);
-        };
+        Self::exclude_unread(spec, client, listing).await?;
+        Self::select_missing(spec, client, listing).await
+    }
 
-        let commit = match cache.hub {
-            Hub::HuggingFace => client.commit().await?.unwrap_or_else(|| cache.revision.clone()),
-            Hub::ModelScope => cache.revision.clone(),
-        };
-        let program_client = spec.hub_client();
-        let snapshot = match program_client {
-            HubClient::Locking => Some(paths::snapshot_dir(cache, &commit)),
+    /// The first half of [`Self::select`]: excludes the objects that the program does not read. May read an index.
+    pub async fn exclude_unread(
+        spec: &LoadSpec,
+        client: &ossc_origin::Client,
+        listing: &mut ossc_origin::Listing,
+    ) -> Result<()> {
+        let snapshot = match &spec.hub_cache {
+            Some(cache) if spec.hub_client() == HubClient::Locking => {
+                Some(paths::snapshot_dir(cache, &listed_commit(cache, client).await?))
+            }
             _ => None,
         };
-        choice::exclude_unread(spec, client, listing, snapshot).await?;
+        choice::exclude_unread(spec, client, listing, snapshot).await
+    }
+
+    /// The second half of [`Self::select`]: excludes the objects that the cache has. Sends no request.
+    pub async fn select_missing(
+        spec: &LoadSpec,
+        client: &ossc_origin::Client,
+        listing: &mut ossc_origin::Listing,
+    ) -> Result<Option<Self>> {
+        let Some(cache) = &spec.hub_cache else { return Ok(None) };
+        let commit = listed_commit(cache, client).await?;
+        let program_client = spec.hub_client();
 
         let last_commits = if cache.is_flat { client.last_commits() } else { Index::new() };
         let lacks_weights =
@@ -529,6 +542,14 @@ impl HubFiles {
             );
         }
     }
+}
+
+/// The name of the snapshot for the version that `client` has listed.
+async fn listed_commit(cache: &HubCache, client: &ossc_origin::Client) -> Result<String> {
+    Ok(match cache.hub {
+        Hub::HuggingFace => client.commit().await?.unwrap_or_else(|| cache.revision.clone()),
+        Hub::ModelScope => cache.revision.clone(),
+    })
 }
 
 fn is_complete(files: &[Arc<File>]) -> bool {

@@ -17,6 +17,7 @@ use super::http_source::HttpSource;
 use super::list::choose::{Selection, summarize_names};
 use super::list::listed::Listing;
 use super::located::{LocatedSource, Sources, source_of};
+use super::saved::SavedClient;
 use super::session::RetryState;
 use super::source::Source;
 use crate::layer::{LayerIndexes, PackedLayer};
@@ -72,6 +73,26 @@ impl Client {
     #[must_use]
     pub fn connection(&self, nic: Option<Nic>) -> Connection {
         Connection::new(Arc::clone(&self.sources), nic)
+    }
+
+    /// What this client has learned from its listing, for [`Self::restore`] of another one.
+    #[must_use]
+    pub fn save(&self) -> SavedClient {
+        SavedClient(self.sources.iter().map(|located| located.save()).collect())
+    }
+
+    /// Continues where a client of the same sources was after its listing. Call it before any request.
+    pub fn restore(&self, saved: SavedClient) {
+        for (located, saved) in self.sources.iter().zip(saved.0) {
+            located.restore(saved);
+        }
+    }
+
+    /// Starts to open this many connections to each source.
+    pub fn connect_ahead(&self, connections: u32) {
+        for located in self.sources.iter() {
+            connect_ahead(located, connections);
+        }
     }
 
     /// Records that the listing was late, and starts to open this many more connections to each source.

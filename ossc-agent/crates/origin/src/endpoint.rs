@@ -97,6 +97,11 @@ impl Endpoint {
         }
     }
 
+    /// Whether requests name the bucket in their path.
+    pub(crate) fn uses_path_style(&self) -> bool {
+        self.address().style == AddressingStyle::Path
+    }
+
     fn address(&self) -> &Address {
         self.found_address.get().unwrap_or(&self.address)
     }

@@ -14,6 +14,7 @@ use super::list::patterns::ObjectFilter;
 use super::route::Route;
 use super::session::{Headers, Session};
 use crate::layer::{LayerIndexes, PackedLayer};
+use crate::saved::SavedVersion;
 use crate::xet::Xet;
 use ossc_base::{Digest, Object, Polynomial};
 
@@ -59,6 +60,14 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
 
     /// Lists the objects at the prefix of the session, in key order.
     async fn list(&self, filter: &ObjectFilter) -> Result<Selection>;
+
+    /// What the last listing has pinned, for [`Self::restore_version`] of another client.
+    fn save_version(&self) -> SavedVersion {
+        SavedVersion::ETags
+    }
+
+    /// Pins the version that another client has listed.
+    fn restore_version(&self, _: SavedVersion) {}
 
     /// Fails if the last listing showed that this source only adds files to a model that is somewhere else.
     fn check_has_model(&self, _: &ObjectFilter) -> Result<()> {

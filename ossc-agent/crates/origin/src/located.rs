@@ -7,6 +7,7 @@ use tokio::sync::OnceCell;
 use super::config::Config;
 use super::error::{Error, Result};
 use super::list::patterns::ObjectFilter;
+use super::saved::SavedSource;
 use super::session::Session;
 use super::source::Source;
 use ossc_base::Object;
@@ -40,6 +41,50 @@ impl LocatedSource {
     /// The session with its server, if it has one.
     pub(crate) fn session(&self) -> Option<&Session> {
         Some(self.source.http()?.session())
+    }
+
+    /// What the requests so far have found out about the source.
+    pub(crate) fn save(&self) -> SavedSource {
+        let source = match &self.source {
+            Source::Http(source) => source,
+            Source::Directory(directory) => {
+                return SavedSource { version: directory.save_version(), ..SavedSource::default() };
+            }
+        };
+
+        let Session { endpoint, credentials, .. } = source.session();
+        SavedSource {
+            is_located: self.is_located.initialized(),
+            region: endpoint.region().map(str::to_owned),
+            uses_path_style: endpoint.uses_path_style(),
+            is_anonymous: credentials.is_suspended(),
+            version: source.save_version(),
+        }
+    }
+
+    /// Adopts what another client has found out about the same source.
+    pub(crate) fn restore(&self, saved: SavedSource) {
+        let source = match &self.source {
+            Source::Http(source) => source,
+            Source::Directory(directory) => return directory.restore_version(saved.version),
+        };
+
+        let Session { endpoint, credentials, .. } = source.session();
+        if saved.uses_path_style {
+            endpoint.switch_to_path_style();
+        }
+        if let Some(region) = &saved.region
+            && endpoint.region() != Some(region)
+        {
+            endpoint.set_region(region);
+        }
+        if saved.is_located {
+            // It fails only if the source is located already.
+            self.is_located.set(()).ok();
+        }
+
+        credentials.set_suspended(saved.is_anonymous);
+        source.restore_version(saved.version);
     }
 
     /// Locates the source, unless an earlier call did. After a failure, the next call retries.

@@ -69,9 +69,14 @@ impl CredentialCache {
         self.is_suspended.store(is_suspended, Ordering::Relaxed);
     }
 
+    /// Whether requests are anonymous because of [`Self::set_suspended`].
+    pub(crate) fn is_suspended(&self) -> bool {
+        self.is_suspended.load(Ordering::Relaxed)
+    }
+
     /// Returns the keys to sign with. Queries the source if there are none or if they expire soon.
     pub(crate) async fn get(&self, dialer: &Dialer) -> Result<ActiveCredentials, CredentialsError> {
-        if self.is_suspended.load(Ordering::Relaxed) {
+        if self.is_suspended() {
             return Ok(None);
         }
 

@@ -20,6 +20,7 @@ use crate::list::choose::{Selection, is_weight, select_some, summarize_names};
 use crate::list::listed::ListedObject;
 use crate::list::patterns::ObjectFilter;
 use crate::provider::Provider;
+use crate::saved::SavedVersion;
 use ossc_base::{Algorithm, Digest, ETag, Object, Polynomial, SourceId, lock};
 use ossc_http::request_observer::{Operation, RequestInfo, RequestObserver};
 use ossc_sys::crc64::Crc64;
@@ -104,6 +105,20 @@ impl Directory {
         observed.finish();
         *lock(&self.root) = Some(walked.root.clone());
         walked.select(self, filter)
+    }
+
+    /// What the last listing has pinned, for [`Self::restore_version`] of another client.
+    pub(crate) fn save_version(&self) -> SavedVersion {
+        let root = lock(&self.root).clone().map(PathBuf::into_os_string);
+        SavedVersion::Directory { root, executables: lock(&self.executables).clone() }
+    }
+
+    /// Pins the folder that another client has listed.
+    pub(crate) fn restore_version(&self, version: SavedVersion) {
+        if let SavedVersion::Directory { root, executables } = version {
+            *lock(&self.root) = root.map(PathBuf::from);
+            *lock(&self.executables) = executables;
+        }
     }
 
     pub(crate) async fn head(self: &Arc<Self>, object: &Object) -> Result<Object> {

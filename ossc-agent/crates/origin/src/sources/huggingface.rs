@@ -13,6 +13,7 @@ use crate::clock::parse_time;
 use crate::list::choose::Selection;
 use crate::list::patterns::ObjectFilter;
 use crate::route::Route;
+use crate::saved::{Commit, SavedVersion};
 use crate::session::Session;
 
 use super::hub::{self, expand, url};
@@ -101,15 +102,6 @@ struct HuggingFace {
     commit: OnceCell<Commit>,
     /// `None` if Xet is turned off.
     xet: Option<OnceLock<Arc<Xet>>>,
-}
-
-/// The version of a repository that is loaded.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Commit {
-    /// `ORG/NAME`, as the hub writes it.
-    repository: String,
-    id: String,
-    time: SystemTime,
 }
 
 #[derive(Deserialize)]
@@ -237,6 +229,17 @@ impl HttpSource for HuggingFace {
             target = format!("{first}&cursor={cursor}");
         }
         Err(self.repository.bad_listing(&format!("it has more than {MAX_PAGES} pages")))
+    }
+
+    fn save_version(&self) -> SavedVersion {
+        self.commit.get().cloned().map(SavedVersion::Commit).unwrap_or_default()
+    }
+
+    fn restore_version(&self, version: SavedVersion) {
+        if let SavedVersion::Commit(commit) = version {
+            // A commit that is pinned already stays.
+            self.commit.set(commit).ok();
+        }
     }
 
     async fn route(&self, object: &Object) -> Result<Option<Arc<Route>>> {

@@ -13,6 +13,7 @@ use crate::credentials::token_client::TokenClient;
 use crate::list::choose::Selection;
 use crate::list::patterns::ObjectFilter;
 use crate::route::Route;
+use crate::saved::SavedVersion;
 use crate::session::Session;
 
 use super::hub::{self, expand, url};
@@ -205,6 +206,16 @@ impl HttpSource for ModelScope {
 
     fn last_commits(&self) -> BTreeMap<String, String> {
         lock(&self.last_commits).clone()
+    }
+
+    fn save_version(&self) -> SavedVersion {
+        SavedVersion::LastCommits(self.last_commits())
+    }
+
+    fn restore_version(&self, version: SavedVersion) {
+        if let SavedVersion::LastCommits(commits) = version {
+            *lock(&self.last_commits) = commits;
+        }
     }
 
     async fn route(&self, object: &Object) -> Result<Option<Arc<Route>>> {

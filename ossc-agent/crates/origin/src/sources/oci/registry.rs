@@ -7,7 +7,7 @@
 //! address without TLS, whose bytes must not be used before their digest is checked. In an image, one such layer or one
 //! replaced file forces all layers to be streamed, because a tar can only be verified with all of its files.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
@@ -31,6 +31,7 @@ use crate::list::choose::Selection;
 use crate::list::listed::ListedObject;
 use crate::list::patterns::ObjectFilter;
 use crate::route::Route;
+use crate::saved::SavedVersion;
 use crate::session::{RetryState, Session};
 use crate::source::Source;
 use crate::sources::hub::repository::{HubHeaders, Repository, file};
@@ -51,6 +52,8 @@ struct Registry {
     reference: String,
     /// Read once, so that a tag that moves changes nothing.
     image: OnceCell<Image>,
+    /// The verified bytes of the manifests, by their references.
+    manifests: Mutex<BTreeMap<String, Vec<u8>>>,
     /// Whether the registry uses TLS, but its storage does not.
     redirects_to_http: OnceCell<bool>,
     indexes: Mutex<Option<Arc<dyn LayerIndexes>>>,
@@ -123,6 +126,7 @@ pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<So
         path,
         reference,
         image: OnceCell::new(),
+        manifests: Mutex::default(),
         redirects_to_http: OnceCell::new(),
         indexes: Mutex::default(),
         archives: Mutex::default(),
@@ -130,8 +134,22 @@ pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<So
 }
 
 impl Registry {
-    /// Fetches a manifest, and returns it with its digest.
+    /// Returns a manifest with its digest. Fetches it unless this client or the one that it continues did.
     async fn manifest(&self, reference: &str) -> Result<(Manifest, String)> {
+        let known = lock(&self.manifests).get(reference).cloned();
+        let bytes = match known {
+            Some(bytes) => bytes,
+            None => self.fetch_manifest(reference).await?,
+        };
+
+        let manifest = Manifest::parse(&bytes).map_err(|reason| self.repository.bad_listing(&reason))?;
+        let digest = format!("sha256:{}", ossc_base::text::hex(&Sha256::digest(&bytes)));
+        lock(&self.manifests).insert(reference.to_owned(), bytes);
+        Ok((manifest, digest))
+    }
+
+    /// Fetches the bytes of a manifest, and compares them with their digest.
+    async fn fetch_manifest(&self, reference: &str) -> Result<Vec<u8>> {
         let target = format!("{}/manifests/{reference}", self.path);
         let response = self.repository.get(&target, &[("accept", MEDIA_TYPES)]).await?;
 
@@ -144,9 +162,7 @@ impl Registry {
             ));
         }
 
-        let manifest =
-            Manifest::parse(&response.body).map_err(|reason| self.repository.bad_listing(&reason))?;
-        Ok((manifest, format!("sha256:{}", ossc_base::text::hex(&found))))
+        Ok(response.body.to_vec())
     }
 
     /// Builds the object for a file of the model.
@@ -434,6 +450,16 @@ impl HttpSource for Registry {
         // Any layer may contain files that match the prefix and the patterns.
         let listed = |object| ListedObject { object, is_symlink: false, is_archived: false };
         Ok((files.into_iter().map(listed).collect(), Vec::new()))
+    }
+
+    fn save_version(&self) -> SavedVersion {
+        SavedVersion::Manifests(lock(&self.manifests).clone())
+    }
+
+    fn restore_version(&self, version: SavedVersion) {
+        if let SavedVersion::Manifests(manifests) = version {
+            *lock(&self.manifests) = manifests;
+        }
     }
 
     fn check_has_model(&self, filter: &ObjectFilter) -> Result<()> {

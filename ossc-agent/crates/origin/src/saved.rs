@@ -1,0 +1,61 @@
+//! What a client has learned from a listing, saved for another client.
+//!
+//! A listing does more than name objects: it finds the bucket's region, and pins a branch or a tag to one version. A
+//! client that restores this state can fetch the listed objects without a listing of its own. The state contains no
+//! credentials.
+
+use std::collections::{BTreeMap, HashSet};
+use std::ffi::OsString;
+use std::time::SystemTime;
+
+use serde::{Deserialize, Serialize};
+
+/// The state of all sources of a client, by `SourceId`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct SavedClient(pub(crate) Vec<SavedSource>);
+
+impl SavedClient {
+    /// Whether the other client still has to call the listing. A registry derives its files from the saved manifests,
+    /// and from the layers that the model directory has unpacked.
+    #[must_use]
+    pub fn needs_listing(&self) -> bool {
+        self.0.iter().any(|source| matches!(source.version, SavedVersion::Manifests(_)))
+    }
+}
+
+/// The state of one source.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct SavedSource {
+    /// The region and the addressing style need no further request.
+    pub(crate) is_located: bool,
+    pub(crate) region: Option<String>,
+    pub(crate) uses_path_style: bool,
+    /// The hub rejected the stored token, and accepted an anonymous request.
+    pub(crate) is_anonymous: bool,
+    pub(crate) version: SavedVersion,
+}
+
+/// What ties the later requests of a source to the listed version.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) enum SavedVersion {
+    /// The ETags of the objects are enough, as in a bucket.
+    #[default]
+    ETags,
+    /// The commit of a repository on Hugging Face.
+    Commit(Commit),
+    /// The commit that last changed each file on ModelScope, by the file's path.
+    LastCommits(BTreeMap<String, String>),
+    /// The manifests of a registry, by their tags or digests.
+    Manifests(BTreeMap<String, Vec<u8>>),
+    /// The folder that the path of a directory led to, and the keys of its executable files.
+    Directory { root: Option<OsString>, executables: HashSet<String> },
+}
+
+/// The version of a repository on Hugging Face.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Commit {
+    /// `ORG/NAME`, as the hub writes it.
+    pub(crate) repository: String,
+    pub(crate) id: String,
+    pub(crate) time: SystemTime,
+}
