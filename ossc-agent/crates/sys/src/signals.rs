@@ -77,6 +77,8 @@ impl Signals {
     /// Installs handlers in place of the default actions.
     pub fn listen() -> io::Result<Self> {
         use Signal::{SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
+        crate::start_state::resume_handlers()?;
+
         for (number, is_key) in &KEYS {
             // kill(2) sends `SI_USER` (sigaction(2)).
             let record =

@@ -6,13 +6,16 @@
 use std::mem::MaybeUninit;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
-use std::sync::OnceLock;
+use std::sync::{Mutex, OnceLock, PoisonError};
 use std::{io, ptr};
 
-use nix::sys::signal::{SigHandler, SigSet, Signal, signal};
+use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction, signal};
 
 /// The ignored and the blocked signals.
 static SIGNALS: OnceLock<(SigSet, SigSet)> = OnceLock::new();
+
+/// The handlers that [`suspend_handlers`] has removed.
+static SUSPENDED: Mutex<Vec<(Signal, SigAction)>> = Mutex::new(Vec::new());
 
 /// Runs before `main`, because Rust's runtime ignores SIGPIPE.
 #[used]
@@ -50,6 +53,38 @@ pub fn restore_actions(signals: impl IntoIterator<Item = Signal>) -> io::Result<
         let action = if ignored.contains(which) { SigHandler::SigIgn } else { SigHandler::SigDfl };
         // SAFETY: no handler is installed.
         unsafe { signal(which, action) }?;
+    }
+    Ok(())
+}
+
+/// Like [`restore_actions`], but [`resume_handlers`] can undo it. tokio installs its handler of a signal only once in a
+/// process.
+///
+/// # Errors
+/// For a signal whose action cannot be changed.
+pub fn suspend_handlers(signals: impl IntoIterator<Item = Signal>) -> io::Result<()> {
+    let Some((ignored, _)) = SIGNALS.get() else { return Ok(()) };
+    for which in signals {
+        let initial = if ignored.contains(which) { SigHandler::SigIgn } else { SigHandler::SigDfl };
+        // SAFETY: no handler is installed, and the earlier one is not called.
+        let earlier =
+            unsafe { sigaction(which, &SigAction::new(initial, SaFlags::empty(), SigSet::empty())) }?;
+
+        if !matches!(earlier.handler(), SigHandler::SigIgn | SigHandler::SigDfl) {
+            SUSPENDED.lock().unwrap_or_else(PoisonError::into_inner).push((which, earlier));
+        }
+    }
+    Ok(())
+}
+
+/// Installs the handlers again that [`suspend_handlers`] has removed.
+///
+/// # Errors
+/// Those of sigaction(2).
+pub fn resume_handlers() -> io::Result<()> {
+    for (which, action) in SUSPENDED.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
+        // SAFETY: this process had installed the same action for the same signal.
+        unsafe { sigaction(which, &action) }?;
     }
     Ok(())
 }
