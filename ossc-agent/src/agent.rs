@@ -17,9 +17,11 @@ pub(crate) mod dependents;
 mod disk;
 pub(crate) mod download;
 mod evictor;
+mod first_line;
 pub(crate) mod header_prefetch;
 mod holes;
 mod in_memory;
+mod launcher;
 pub(crate) mod learn;
 mod load;
 mod load_parts;
@@ -33,7 +35,6 @@ mod protection;
 mod reexec;
 mod service;
 pub(crate) mod shared_order;
-mod start_mode;
 mod startup;
 mod status_server;
 mod target_filter;
@@ -42,10 +43,14 @@ mod verify;
 mod warmup;
 
 pub use crate::error::{Error, ManifestError};
+pub(crate) use first_line::FirstLine;
+pub use first_line::RUN_TARGET;
+pub use launcher::FromLauncher;
+pub(crate) use launcher::{READY_LINE, RUN_VARIABLES};
 pub use model_dirs::{HideOutcome, hide_incomplete, recorded_model_dirs};
 pub use outcome::Outcome;
+pub(crate) use reexec::is_restarted;
 pub use service::ListenFds;
-pub use start_mode::{BEGAN_VARIABLE, COMMAND_VARIABLE, READY_LINE, RUN_TARGET, RUN_VARIABLES, StartMode};
 pub use verify::{FileReport, Finding, Report, Status, is_loaded, is_whole_in_memory, verify};
 
 use std::fs::File;
@@ -57,28 +62,13 @@ use self::in_memory::TmpfsModelDir;
 use self::telemetry::Telemetry;
 use ossc_config::Config;
 use ossc_keeper::{Inherited, Takeover};
-use ossc_load::{Destination, Plan};
+use ossc_load::Destination;
 use ossc_sys::log_file::LogFile;
 use ossc_sys::{kernel_lock, mlock, privileges};
 
 /// Timeout and interval for retrying a takeover that the keeper refuses although no agent holds the model directory.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(30);
 const TAKEOVER_RETRY: Duration = Duration::from_millis(50);
-
-/// The role of `ossc-agent run` in the start of an agent.
-#[derive(Clone, Copy, Default)]
-pub struct Launcher<'a> {
-    /// The process of `run --sudo` that starts the PROGRAM in place of this one.
-    pub pid: Option<u32>,
-    /// Returns whether `run` carries out a plan itself, in a better way. The agent then exits without any change.
-    pub takes_plan: Option<&'a dyn Fn(&Plan<'_>) -> bool>,
-}
-
-impl std::fmt::Debug for Launcher<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.pid.fmt(f)
-    }
-}
 
 /// The result of a load that ran to its end.
 #[derive(Clone, Copy)]
@@ -91,19 +81,19 @@ struct FinishedLoad {
 /// Runs the load until a signal arrives, the PROGRAM exits, or, if the config says so, all files are complete.
 ///
 /// If an object changed in the object store and the config asks for a restart, this function re-executes the agent and
-/// does not return. It returns `None` if the launcher took over the plan.
+/// does not return.
 ///
 /// - `listen_fds` are the descriptors that the service manager kept while neither agent nor keeper ran.
 /// - `log` is the log file, which is reopened on SIGHUP.
 /// - `has_started` is set if the files were visible at any time, so that the PROGRAM may have run.
 pub fn run(
     config: &Config,
-    launcher: Launcher<'_>,
+    launcher: FromLauncher,
     listen_fds: ListenFds,
     log: Option<Arc<LogFile>>,
     has_started: &mut bool,
-) -> Result<Option<Outcome>, Error> {
-    *has_started = reexec::start_kind() != reexec::StartKind::Fresh;
+) -> Result<Outcome, Error> {
+    *has_started = is_restarted();
 
     for warning in &config.warnings {
         tracing::warn!(event = "needless_setting_found", "{warning}");
@@ -153,8 +143,8 @@ pub fn run(
     *has_started |= is_visible;
     match (&result, in_memory) {
         (Err(_), Some(in_memory)) if !is_visible => in_memory.roll_back(),
-        (Ok(Some(finished)), Some(in_memory)) if finished.is_model_unneeded => in_memory.unmount(),
-        (Ok(Some(FinishedLoad { outcome: Outcome::CommandExited(_), .. })), Some(_)) => tracing::info!(
+        (Ok(finished), Some(in_memory)) if finished.is_model_unneeded => in_memory.unmount(),
+        (Ok(FinishedLoad { outcome: Outcome::CommandExited(_), .. }), Some(_)) => tracing::info!(
             target: RUN_TARGET,
             event = "model_kept_in_memory",
             model_dir = %destination.model_dir().display(),
@@ -167,17 +157,17 @@ pub fn run(
 
     if let Err(Error::Interrupted(signal)) = result {
         ossc_sys::process::end_by_signal(signal as i32);
-        return Ok(Some(Outcome::Interrupted(signal)));
+        return Ok(Outcome::Interrupted(signal));
     }
 
     if let Err(Error::Load(ossc_load::Error::Cancelled)) = result {
         tracing::info!(event = "load_cancelled", "load cancelled by an operator");
         // A cancellation has the outcome of Ctrl-C.
         let interrupted = Outcome::Interrupted(nix::sys::signal::Signal::SIGINT);
-        return Ok(Some(if config.agent.exit_when_complete { interrupted } else { Outcome::Stopped }));
+        return Ok(if config.agent.exit_when_complete { interrupted } else { Outcome::Stopped });
     }
 
-    Ok(result?.map(|finished| finished.outcome))
+    Ok(result?.outcome)
 }
 
 /// Mounts a tmpfs at the model directory, unless the directory is already on one.
@@ -218,12 +208,12 @@ fn take_over(model_dir: &Path, listen_fds: ListenFds) -> Result<Option<Inherited
 /// Runs the load from the takeover to its end. Sets `is_visible` once the files are visible.
 fn load(
     config: &Config,
-    launcher: Launcher<'_>,
+    launcher: FromLauncher,
     destination: &Destination,
     listen_fds: ListenFds,
     log: Option<Arc<LogFile>>,
     is_visible: &mut bool,
-) -> Result<Option<FinishedLoad>, Error> {
+) -> Result<FinishedLoad, Error> {
     let inherited = take_over(destination.model_dir(), listen_fds)?;
     let is_takeover = inherited.is_some();
     target_filter::warn_of_missing(&config.agent.targets);
@@ -256,10 +246,11 @@ fn load(
     let end = runtime.block_on(async {
         telemetry.reopen_on_hangup()?;
         download::catch_file_signals()?;
-        let prepare = startup::prepare(config, launcher, destination, inherited, telemetry.observers.clone());
-        let Some((load, parts)) = service::extend_start_timeout(prepare).await? else { return Ok(None) };
+        let prepare =
+            startup::prepare(config, launcher.answer, destination, inherited, telemetry.observers.clone());
+        let (load, parts) = service::extend_start_timeout(prepare).await?;
         *is_visible = true;
-        load::run(config, launcher.pid, load, parts).await.map(Some)
+        load::run(config, launcher.pid, load, parts).await
     });
     drop(telemetry);
 
@@ -268,10 +259,9 @@ fn load(
     }
 
     match end? {
-        None => Ok(None),
-        Some(load::LoadEnd::Finished { outcome, is_model_unneeded }) => {
-            Ok(Some(FinishedLoad { outcome, is_model_unneeded }))
+        load::LoadEnd::Finished { outcome, is_model_unneeded } => {
+            Ok(FinishedLoad { outcome, is_model_unneeded })
         }
-        Some(load::LoadEnd::ObjectChanged { command }) => Err(reexec::execute(config, command)),
+        load::LoadEnd::ObjectChanged { command } => Err(reexec::execute(config, command)),
     }
 }

@@ -129,6 +129,9 @@ enum CliCommand {
     /// The process that `run --sudo` starts
     #[command(hide = true)]
     Elevate,
+    /// A process that `run` starts beside its program
+    #[command(hide = true, name = crate::run::job::SUBCOMMAND)]
+    RunHelper(run::Helper),
 }
 
 /// Adds a similar subcommand to the error, if one was mistyped. Clap suggests none if a PROGRAM may follow `--`, so
@@ -160,7 +163,7 @@ pub fn run() -> Exit {
     }
 
     // Messages quote `arguments`, whose signatures stay hidden.
-    let arguments = crate::run::role::arguments();
+    let arguments = crate::run::caller::arguments();
     let mut full_arguments = signatures::restore(arguments.clone());
     // `run` is exempt: its program's arguments must stay unchanged, and no `--` marks where they begin.
     if arguments.get(1).is_none_or(|first| first != "run") {
@@ -208,8 +211,8 @@ pub fn run() -> Exit {
         Err(error) => return report(&error, false),
     };
     let log_on_stderr = log.is_none();
-    match agent::run(&config, agent::Launcher::default(), listen_fds, log, &mut false) {
-        Ok(outcome) => outcome.map_or(Exit::SUCCESS, Exit::from),
+    match agent::run(&config, agent::FromLauncher::default(), listen_fds, log, &mut false) {
+        Ok(outcome) => Exit::from(outcome),
         Err(error) => {
             let exit = report(&error, log_on_stderr);
             run::suggest_without_privileges(&error, &arguments);
@@ -223,6 +226,7 @@ impl CliCommand {
         match self {
             Self::Run(run) => run.run(),
             Self::Elevate => run::elevate(),
+            Self::RunHelper(helper) => helper.run(),
             Self::Download(download) => download.run(),
             Self::Cache(cache) => cache.run(),
             Self::Connector(connector) => connector.run(),

@@ -1,24 +1,29 @@
-//! `ossc-agent run`: starts a program on a model, in the best way available.
+//! `ossc-agent run`: starts a program while its model loads.
 //!
-//! `url_version` chooses the version of a URL in the command, and `strategy` how the program waits. `launch` carries that out, and
-//! `role` starts the other processes, such as `downloader` and `seeder`. `cli` turns the result into an exit status. `cache_entries` and `cached_model` let other commands
-//! use the cache of `run`.
+//! The process that the user starts is the launcher (`launch`). For each `model` of the command it makes one plan,
+//! lets `choice` order the possible `ways`, and tries them. It sends each helper process a `job`, and then becomes the
+//! program. `cli` turns the result into an exit status.
+//!
+//! `cache_entries` and `cached_model` let other commands use the cache of URLs.
 
 mod abandoned_load;
 pub(crate) mod cache_entries;
 pub(crate) mod cached_model;
-mod downloader;
+pub(crate) mod caller;
+pub(crate) mod choice;
+mod facts;
+pub(crate) mod job;
 pub(crate) mod launch;
+pub(crate) mod model;
 pub(crate) mod oom_watcher;
-mod other_load;
 pub(crate) mod preload;
 mod program;
 pub(crate) mod readahead;
 pub(crate) mod ready;
-pub(crate) mod role;
+mod reasons;
 pub(crate) mod seeder;
 pub(crate) mod sidecar;
-pub(crate) mod strategy;
-pub(crate) mod sudo;
 pub(crate) mod url_version;
 mod version_dirs;
+mod warnings;
+pub(crate) mod ways;

@@ -16,8 +16,9 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::dependents::{self, Evidence, Need, RemainingPrograms, has_joined_program};
+use super::first_line::FirstLine;
+use super::launcher::{READY_LINE, RUN_VARIABLES};
 use super::reexec::{self, StartKind};
-use super::start_mode::{READY_LINE, RUN_VARIABLES, StartMode};
 use super::{Error, Outcome};
 use ossc_config::{Config, WaitMode};
 use ossc_load::Destination;
@@ -88,16 +89,10 @@ impl<'a> LoadCommand<'a> {
 
     /// Tells the user how the program waits for the model, and how much is left to download.
     fn announce_start(&self) {
-        let (mode, wait) = if self.waits_at_locks {
-            (StartMode::Locks, "it waits for each file that it needs")
-        } else {
-            (StartMode::Gate, "reads of missing bytes wait in the kernel")
-        };
-
-        match self.missing {
-            0 => mode.announce(format_args!("no download is needed for {}", self.config.urls())),
-            bytes => mode.announce_load(self.config, bytes, format_args!("while the program starts; {wait}")),
-        }
+        let bytes = self.missing;
+        let first_line =
+            if self.waits_at_locks { FirstLine::Locks { bytes } } else { FirstLine::Gate { bytes } };
+        first_line.log(self.config);
     }
 
     fn start(&self, watch: impl FnOnce(u32) + Send) -> io::Result<Option<ChildProcess>> {

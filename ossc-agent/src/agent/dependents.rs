@@ -16,7 +16,7 @@ use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sys::prctl::set_child_subreaper;
 use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 
-use super::start_mode::RUN_TARGET;
+use super::first_line::RUN_TARGET;
 use ossc_modeldir::UsageLock;
 use ossc_sys::procfs;
 

@@ -6,11 +6,14 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 use tokio::signal::unix::{Signal as SignalStream, SignalKind, signal};
 
+use super::first_line::RUN_TARGET;
 use super::monitor::Monitor;
 use super::{Error, Outcome};
+use ossc_base::ByteSize;
 use ossc_config::{Config, LoadSpec};
 use ossc_fetch::LoadProgress;
-use ossc_load::download::{Download, DownloadObserver, Target};
+use ossc_load::download::{Download, DownloadObserver, Target, download_from};
+use ossc_load::{SourceAnswer, unverified_note};
 use ossc_sys::{signals, start_state};
 
 /// Runs `ossc-agent download` for `spec`, with the reports that `config` asks for. The outcome is [`Outcome::Complete`]
@@ -34,12 +37,42 @@ pub(crate) fn download(
     })
 }
 
-/// Downloads with all reports that the settings ask for.
+/// Downloads with all reports that the settings ask for. Begins with the source's `answer`, if there is one.
 pub(crate) async fn with_monitor(
     config: &Config,
+    answer: Option<SourceAnswer>,
     observer: &mut impl DownloadObserver,
 ) -> Result<Download, Error> {
-    Ok(ossc_load::download::download(config, Target::ModelDir, observer, &mut Monitor::start(config)).await?)
+    Ok(download_from(answer, config, Target::ModelDir, observer, &mut Monitor::start(config)).await?)
+}
+
+/// Logs the end of a download of `run` that has fetched the rest of its model.
+pub(crate) fn log_completion(download: &Download) {
+    if download.is_complete && download.progress.fetched > 0 {
+        let size = ByteSize(download.progress.fetched);
+        let note = unverified_note(download.unverified);
+        tracing::info!(target: RUN_TARGET, event = "download_completed", "downloaded {size}{note}");
+    }
+}
+
+/// Runs `work` on an event loop of its own. Fails with [`Error::Interrupted`] if SIGINT or SIGTERM arrives, even in
+/// process 1 of a container, which has no default actions.
+pub(crate) fn unless_stopped<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    block_on(async {
+        let mut stop = StopSignals::listen()?;
+        // A running download sees the signal first, and shuts down cleanly.
+        let result = tokio::select! {
+            biased;
+            result = work => Some(result),
+            _ = stop.next_demand() => None,
+        };
+
+        // The signal also overrides an error, after which the program might start without its model.
+        match (stop.finish().await, result) {
+            (None, Some(result)) => result,
+            (signal, _) => Err(Error::Interrupted(signal.unwrap_or(Signal::SIGTERM))),
+        }
+    })
 }
 
 /// Runs a download on an event loop of its own.
@@ -67,6 +100,8 @@ pub(crate) struct StopSignals {
 
 impl StopSignals {
     pub(crate) fn listen() -> Result<Self, ossc_sys::Error> {
+        start_state::resume_handlers().map_err(ossc_sys::Error::context("receive signals"))?;
+
         let listen = |kind| signal(kind).map_err(ossc_sys::Error::context("receive signals"));
         let interrupt = listen(SignalKind::interrupt())?;
         let terminate = listen(SignalKind::terminate())?;
@@ -75,7 +110,7 @@ impl StopSignals {
 
     /// Restores the original signal actions. Returns the signal that arrived, even while the event loop was blocked.
     pub(crate) async fn finish(mut self) -> Option<Signal> {
-        start_state::restore_actions([Signal::SIGINT, Signal::SIGTERM]).ok();
+        start_state::suspend_handlers([Signal::SIGINT, Signal::SIGTERM]).ok();
 
         // The event loop polls for signals only while it waits. The timeout expires if no signal is pending.
         tokio::time::sleep(Duration::from_millis(1)).await;

@@ -19,24 +19,24 @@ use super::load_parts::LoadParts;
 use super::monitor::Monitor;
 use super::network_wait::NetworkWait;
 use super::protection::{ReaderProtection, is_gate_disabled};
-use super::{Error, Launcher, header_prefetch, model_dirs, observe, service, shared_order};
+use super::{Error, header_prefetch, model_dirs, observe, service, shared_order};
 use crate::error::LoadError;
 use ossc_base::Object;
 use ossc_config::Config;
 use ossc_fetch::Fetcher;
 use ossc_keeper::Inherited;
-use ossc_load::{Agent, Destination, Load, LoadTrace, Plan, Purpose, Readers};
+use ossc_load::{Agent, Destination, Load, LoadTrace, Plan, Purpose, Readers, SourceAnswer};
 use ossc_modeldir::{Condition, Inode, ModelFiles, StartOptions};
 use ossc_sys::signals::Signals;
 
-/// Plans the load, lays out its files and makes them visible. Returns `None` if the launcher takes the plan.
+/// Plans the load, lays out its files and makes them visible. Begins with the source's `answer`, if a launcher has one.
 pub(super) async fn prepare(
     config: &Config,
-    launcher: Launcher<'_>,
+    mut answer: Option<SourceAnswer>,
     destination: &Destination,
     inherited: Option<Inherited>,
     observers: ossc_origin::Observers,
-) -> Result<Option<(Load, LoadParts)>, Error> {
+) -> Result<(Load, LoadParts), Error> {
     std::fs::create_dir_all(&config.state_dir)
         .map_err(|source| Error::StateDir { path: config.state_dir.clone(), source })?;
 
@@ -63,11 +63,9 @@ pub(super) async fn prepare(
     let mut monitor = Monitor::of_agent(config, status_listener.as_ref());
 
     let (mut load, order, probes) = loop {
-        let plan = trace.step("list", ossc_load::plan(config, Purpose::Agent(agent), observers.clone()));
+        let plan = ossc_load::plan_from(answer.take(), config, Purpose::Agent(agent), observers.clone());
+        let plan = trace.step("list", plan);
         let started = match unless_stopped(&mut early_signals, plan).await? {
-            Ok(plan) if !is_takeover && launcher.takes_plan.is_some_and(|takes| takes(&plan)) => {
-                return Ok(None);
-            }
             Ok(plan) => {
                 let probes = observe::start(config);
                 let gated = Gated { config, inherited: inherited.as_ref() };
@@ -121,7 +119,7 @@ pub(super) async fn prepare(
     };
 
     match show() {
-        Ok(parts) => Ok(Some((load, parts))),
+        Ok(parts) => Ok((load, parts)),
         Err(error) => {
             load.undo(is_takeover)?;
             Err(error)

@@ -1,309 +1,234 @@
-//! Carries out the strategy of `run`, and starts the program.
+//! The launcher of `run`: plans, chooses how the program starts, and starts it.
 //!
-//! Behind an agent, this process stays the parent of the program, because incomplete files must be hidden after its
-//! end. In every other way this process becomes the program, which then has the process id, too.
+//! [`Launcher::provide`] is the whole procedure for one model. Behind an agent, this process stays the program's
+//! parent. In every other way it becomes the program, which then has its process id.
 
 use std::ffi::OsString;
-use std::fmt::Display;
-use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::process::{Command, ExitStatus};
+use std::os::unix::process::CommandExt;
+use std::process::Command;
 use std::sync::Arc;
 
 use super::abandoned_load::withdraw_abandoned_load;
-use super::other_load::{Provided, download_or_join, start_in_memory};
+use super::choice::{self, Privileges, Way};
+use super::job::{Helpers, Task};
+use super::model::Model;
 use super::preload::connector;
-use super::preload::library::{LdPreload, Variables};
-use super::role::Role;
-use super::strategy::{LaunchFacts, Privileges, Strategy, Unprivileged};
+use super::preload::library::LdPreload;
+use super::program::{self, Variables};
+use super::reasons::{NoAgent, Reasons};
 use super::url_version::Contents;
-use super::{cache_entries, downloader, oom_watcher, program, ready, seeder, sudo, url_version};
-use crate::agent::dependents::join_load;
-use crate::agent::{self, Launcher, ListenFds, Outcome, RUN_TARGET, RUN_VARIABLES, StartMode};
-use crate::error::{Error, LoadError};
-use ossc_base::error_chain;
-use ossc_config::{Config, Environment, Flags, HubClient, RunProcess};
-use ossc_load::{Plan, Purpose};
-use ossc_modeldir::UsageLock;
-use ossc_origin::Observers;
-use ossc_status::Terminal;
+use super::ways::attempt::Attempt;
+use super::{cache_entries, facts, seeder, warnings, ways};
+use crate::agent::{FirstLine, Outcome, RUN_VARIABLES};
+use crate::error::Error;
+use ossc_config::{Config, Environment, Flags, HubClient};
 use ossc_sys::command::exit_status;
 use ossc_sys::log_file::LogFile;
-use ossc_sys::memory::OomCounter;
 use ossc_sys::start_state;
 
-/// Why the program does not wait in the kernel for a further model.
-const FIRST_ONLY: &str = "reads can wait in the kernel only for the first model";
+/// Why the second model of a command gets neither an agent nor the library.
+const FIRST_MODEL_ONLY: &str = "reads can wait in the kernel only for the first model";
 
-/// A program that has not been started yet.
-pub(crate) struct Launch<'a> {
-    pub(crate) config: &'a Config,
-    /// The flags of `config`, which also select one of the models that the command names.
+/// The command line of a program that has not started yet.
+pub(crate) struct Launcher<'a> {
     pub(crate) flags: &'a Flags,
     pub(crate) environment: &'a Environment,
-    /// Options of the command line that only an agent follows.
+    /// The options on the command line that only an agent follows.
     pub(crate) agent_options: Vec<&'static str>,
     pub(crate) ld_preload: LdPreload,
-    pub(crate) log: Option<Arc<LogFile>>,
-    /// Whether an agent's exit status says that no load can get the model from its source.
+    pub(crate) helpers: Helpers,
+    pub(crate) log_file: Option<Arc<LogFile>>,
+    /// When `run` started, on the monotonic clock.
+    pub(crate) began_ns: u64,
+    /// Whether an agent's exit status means that no load can get the model from its source.
     pub(crate) is_source_error: fn(u8) -> bool,
 }
 
-/// What is left to do when a strategy has been carried out.
+/// What a model may use.
+struct Means<'a> {
+    privileges: Privileges,
+    ld_preload: LdPreload,
+    agent_options: &'a [&'static str],
+    /// Why there is no agent, if there are no privileges.
+    no_agent: NoAgent,
+}
+
+/// What is left to do when a model has been provided.
 #[derive(Debug)]
 enum Next {
-    /// This process becomes the program, which finds its model and gets these further variables.
+    /// Become the program, with these additional environment variables.
     Execute(Variables),
-    /// This process becomes the program as it was typed, without a load.
+    /// Become the program as it was typed, without a load.
     ExecuteAlone,
-    /// The program has ended, or must not start.
+    /// Exit, because the program has exited or must not start.
     Exit(Outcome),
 }
 
-impl Launch<'_> {
-    /// Runs the program on its model. Does not return if this process becomes the program. `advice` says why readers
-    /// cannot wait in the kernel, or what would hold them there.
-    pub(crate) fn start(&self, privileges: Privileges, advice: &str) -> Result<Outcome, Error> {
-        let next = if let Some(cache) = &self.config.run.url_cache {
-            let has_tmpfs = self.config.in_memory && privileges != Privileges::None;
-            let contents = if has_tmpfs { Contents::Empty } else { Contents::EqualFiles };
-            // Executes `run` again with the version of the URL in the command.
-            let Err(error) = url_version::choose_and_execute(self.config, cache, contents);
-            if self.config.offline || matches!(error, Error::Interrupted(_)) {
-                return Err(error);
-            }
-            self.fall_back(error)
-        } else {
-            if self.config.run.has_other_nodes && self.config.peers.is_none() {
-                tracing::info!(
-                    target: RUN_TARGET,
-                    event = "peers_suggested",
-                    "each node reads the whole model from the store; with the same OSSC_PEERS_KEY on all nodes, they read it once together"
-                );
-            }
-            (1..self.config.run.model_count).try_for_each(|model| self.provide_further(model))?;
-            let counter = OomCounter::find();
-            let (earlier_kills, next) = (counter.kills(), self.carry_out(privileges, advice));
-            // The agent's tmpfs has had the model for the whole life of the program.
-            let has_tmpfs = self.config.in_memory && privileges != Privileges::None;
-            if has_tmpfs && matches!(next, Ok(Next::Exit(_))) && counter.kills() > earlier_kills {
-                oom_watcher::report();
-            }
-            next
-        };
-        let command = &self.config.command;
-        let (words, variables) = match next? {
-            Next::Execute(mut variables) => {
-                seeder::start(self.config);
-                ready::start_timer();
-                program::mark_version_in_use(self.config);
-                variables.extend(self.config.run.variables.iter().cloned());
-                variables
-                    .extend((self.config.peers.is_some() || self.config.run.is_ray_node).then(program::mark));
-                (command, variables)
-            }
-            Next::ExecuteAlone => (self.config.run.command_with_url.as_ref().unwrap_or(command), Vec::new()),
-            Next::Exit(outcome) => return Ok(outcome),
-        };
-        Err(execute(words, variables))
-    }
+impl Launcher<'_> {
+    /// Runs the program on its models. Does not return if this process becomes the program.
+    pub(crate) fn run(&self, mut model: Model, privileges: Privileges) -> Result<Outcome, Error> {
+        warnings::warn_about_settings(self.flags, &model.config);
 
-    /// Chooses the strategy for the first model, and carries it out. Called again without privileges if an agent fails.
-    fn carry_out(&self, privileges: Privileges, advice: &str) -> Result<Next, Error> {
-        let facts = LaunchFacts::of(self.config);
-        let of_agent = || {
-            ossc_config::resolve(
-                &Flags { process: RunProcess::Agent, ..self.flags.clone() },
-                self.environment,
-            )
-        };
-        match facts.choose(privileges) {
-            Strategy::Agent => self.with_agent(&of_agent()?, facts),
-            Strategy::Sudo => self.with_sudo(&of_agent()?),
-            Strategy::NoAgent(way) => self.without_agent(way, advice),
+        for model_index in 1..model.config.run.model_count {
+            if let Next::Exit(outcome) = self.provide_further(model_index)? {
+                return Ok(outcome);
+            }
+        }
+
+        let no_agent = ways::sudo::why_no_agent(&model.config);
+        let means =
+            Means { privileges, ld_preload: self.ld_preload, agent_options: &self.agent_options, no_agent };
+        match self.provide(&mut model, means)? {
+            Next::Execute(variables) => Err(self.execute_with_model(&model, variables)),
+            Next::ExecuteAlone => {
+                let Config { command, run, .. } = &model.config;
+                Err(execute(run.command_with_url.as_ref().unwrap_or(command), Vec::new()))
+            }
+            Next::Exit(outcome) => Ok(outcome),
         }
     }
 
-    /// Provides the model of a program that runs already, and waits in its library.
-    pub(crate) fn attach(&self) -> Result<Outcome, Error> {
-        let variables = match self.carry_out(Privileges::None, "the program waits for it")? {
+    /// Provides the model of a program that is running already, and that waits in its library.
+    pub(crate) fn attach(&self, mut model: Model) -> Result<Outcome, Error> {
+        let means = Means {
+            privileges: Privileges::None,
+            ld_preload: LdPreload::Loaded,
+            agent_options: &self.agent_options,
+            no_agent: NoAgent::Because("the program waits for it".to_owned()),
+        };
+        let variables = match self.provide(&mut model, means)? {
             Next::Execute(variables) => {
-                seeder::start(self.config);
+                seeder::start(&model, &self.helpers);
                 variables
             }
             Next::ExecuteAlone => Vec::new(),
             Next::Exit(outcome) => return Ok(outcome),
         };
+
         connector::release_program(&variables)
             .map_err(ossc_sys::Error::context("answer the preloaded library"))?;
         Ok(Outcome::Complete)
     }
 
-    /// Provides a model besides the first one, which alone may get an agent.
-    fn provide_further(&self, model_index: usize) -> Result<(), Error> {
+    /// Provides a model other than the first, such as a draft model.
+    fn provide_further(&self, model_index: usize) -> Result<Next, Error> {
         let flags = Flags { model_index, ..self.flags.clone() };
-        let config = ossc_config::resolve(&flags, self.environment)?;
-        Launch { config: &config, flags: &flags, agent_options: Vec::new(), log: self.log.clone(), ..*self }
-            .provide()
-    }
+        let mut model = Model::read(&flags, self.environment)?;
 
-    fn provide(&self) -> Result<(), Error> {
-        let way = LaunchFacts::of(self.config).without_agent();
-        if way != Unprivileged::Download {
-            return self.without_agent(way, FIRST_ONLY).map(drop);
-        }
-        // In a child, because a process can install the signal handlers of a load only once.
-        let (name, role) = Role::Downloader(std::process::id(), self.flags.model_index).variable();
-        let child = |path| Command::new(path).args(std::env::args_os().skip(1)).env(name, role).status();
-        std::env::current_exe().and_then(child).map_err(ossc_sys::Error::context("start the download"))?;
-        std::mem::forget(join_load(&self.config.files.model_dir));
-        Ok(())
-    }
-
-    /// The work of the downloader for the process `program`.
-    pub(crate) fn download(&self, program: u32) -> Result<Outcome, Error> {
-        if self.config.hub_client() == HubClient::Locking {
-            downloader::download(self.config, program);
-        } else if let Next::Exit(outcome) = self.without_agent(Unprivileged::Download, FIRST_ONLY)? {
-            return Ok(outcome);
-        }
-        Ok(Outcome::Complete)
-    }
-
-    /// The work of the agent that sudo has started for the process `launcher`.
-    pub(crate) fn serve(&self, launcher: u32, has_started: &mut bool) -> Result<Outcome, Error> {
-        let launcher = Launcher { pid: Some(launcher), takes_plan: None };
-        let outcome = agent::run(self.config, launcher, ListenFds::none(), self.log.clone(), has_started)?;
-        Ok(outcome.unwrap_or(Outcome::Stopped))
-    }
-
-    /// Returns when the program may start, or with the signal that keeps it from starting.
-    fn without_agent(&self, way: Unprivileged, advice: &str) -> Result<Next, Error> {
-        let config = self.config;
-        // The downloader of the library serves only the first model.
-        let is_first_of_hub = config.hub_cache.is_some() && self.flags.model_index == 0;
-        let library = match way {
-            Unprivileged::Preload => {
-                self.ld_preload.prepare(config).map_err(|reason| format!("{reason}; {advice}"))
-            }
-            Unprivileged::Locks | Unprivileged::Download if is_first_of_hub => {
-                self.ld_preload.prepare(config)
-            }
-            _ => Err(advice.to_owned()),
+        let means = Means {
+            privileges: Privileges::None,
+            ld_preload: LdPreload::Taken,
+            agent_options: &[],
+            no_agent: NoAgent::Because(FIRST_MODEL_ONLY.to_owned()),
         };
-        if let (true, Err(reason)) = (config.in_memory, &library) {
-            tracing::warn!(event = "in_memory_ignored", "--in-memory has no effect here: {reason}");
+        self.provide(&mut model, means)
+    }
+
+    /// Plans the load of a model, and tries the ways that the plan allows until one works.
+    fn provide(&self, model: &mut Model, means: Means<'_>) -> Result<Next, Error> {
+        let Means { mut privileges, ld_preload, agent_options, no_agent } = means;
+
+        let has_tmpfs = model.config.in_memory && privileges != Privileges::None;
+        let contents = if has_tmpfs { Contents::Empty } else { Contents::EqualFiles };
+        if let Err(error) = model.choose_directory(contents, &self.helpers) {
+            return if model.config.offline { Err(error) } else { after_error(&model.config, error) };
         }
-        for option in
-            self.agent_options.iter().filter(|option| **option != "--expire-time" || library.is_err())
-        {
-            tracing::warn!(event = "option_ignored", "{option} has no effect here: {advice}");
-        }
-        if let Some(obstacle) = withdraw_abandoned_load(config)? {
-            return Ok(do_without(obstacle));
-        }
-        match way {
-            Unprivileged::Offline => {
-                let plan = ossc_load::plan(config, Purpose::LocalFiles, Observers::default());
-                ossc_load::runtime()?.block_on(plan)?.use_local_files()?;
-                StartMode::announce_local_files(config);
-            }
-            Unprivileged::Join => StartMode::announce_other_load(&config.url()),
-            Unprivileged::Locks => {
-                let variables = library.ok().filter(|_| ossc_load::may_need_library(config));
-                if let Some(provided) =
-                    variables.map(|it| start_in_memory(config, &it)).transpose()?.flatten()
-                {
-                    return Ok(self.after(provided));
+
+        let mut reasons = Reasons { no_agent, obstacle: ld_preload.obstacle(&model.config), refusal: None };
+        let mut has_warned = false;
+
+        // A second round follows only if no agent could start, or if the download has waited for another load.
+        loop {
+            let facts = facts::collect(&model.config, privileges, reasons.obstacle.is_none());
+            let plan = if facts.needs_plan() { model.plan(&facts)? } else { None };
+
+            for way in choice::choose(&facts, plan) {
+                if !way.has_agent() && !std::mem::replace(&mut has_warned, true) {
+                    warnings::warn_about_options(&model.config, agent_options, &facts, plan, &reasons);
+                    if let Some(obstacle) = withdraw_abandoned_load(&model.config)? {
+                        return Ok(start_alone(&model.config, &obstacle.to_string()));
+                    }
+                }
+
+                let attempt = match way {
+                    Way::Library => ways::library::start(model, ld_preload, &self.helpers)?,
+                    Way::Agent => ways::agent::start(model, self.log_file.clone())?,
+                    Way::Sudo => ways::sudo::start(model, self.is_source_error)?,
+                    Way::Locks => ways::locks::start(model, &self.helpers),
+                    Way::DownloadFirst => {
+                        ways::download_first::start(model, &reasons.for_download_first(&facts, plan))
+                    }
+                    Way::Join => ways::local_files::join(&model.config),
+                    Way::LocalFiles => ways::local_files::start(&model.config)?,
+                };
+
+                match attempt {
+                    Attempt::Ready(variables) => return Ok(Next::Execute(variables)),
+                    Attempt::Finished(outcome) => return Ok(Next::Exit(outcome)),
+                    Attempt::Failed(error) => return after_error(&model.config, error),
+                    Attempt::Exited(status) => return Ok(after_exit(&model.config, status)),
+                    Attempt::Unavailable(reason) if way.has_agent() => {
+                        reasons.no_agent = NoAgent::Because(reason)
+                    }
+                    Attempt::Unavailable(reason) => reasons.refusal = Some(reason),
                 }
             }
-            Unprivileged::Preload | Unprivileged::Download => {
-                Terminal::set_shared(false);
-                let provided = download_or_join(config, library, advice);
-                return provided.map(|provided| self.after(provided)).or_else(|error| self.fall_back(error));
-            }
-        }
-        // The program inherits the descriptor. It comes before the downloader, which does not count as another load.
-        std::mem::forget(join_load(&config.files.model_dir));
-        if way == Unprivileged::Locks
-            && let Err(error) = downloader::start(self.flags.model_index)
-        {
-            return self.fall_back(error);
-        }
-        Ok(Next::Execute(Vec::new()))
-    }
-
-    /// What follows the wait for the preloaded library, or for a download.
-    fn after(&self, provided: Provided) -> Next {
-        match provided {
-            Provided::Files(variables) => Next::Execute(variables),
-            Provided::Interrupted(signal) => {
-                Next::Exit(Outcome::CommandExited(ExitStatus::from_raw(signal as i32)))
-            }
-            Provided::Failed(status) => self.without_source(status),
+            privileges = Privileges::None;
         }
     }
 
-    /// Another process of `run` has reported why it cannot get the model, and has ended with this status.
-    fn without_source(&self, status: u8) -> Next {
-        if self.is_load_optional() {
-            do_without("ossc cannot get the model")
-        } else {
-            Next::Exit(Outcome::CommandExited(exit_status(status)))
+    /// Starts the helpers that accompany the program, and becomes the program. Returns only if that fails.
+    fn execute_with_model(&self, model: &Model, mut variables: Variables) -> Error {
+        let config = &model.config;
+        seeder::start(model, &self.helpers);
+        self.start_timer(config);
+        program::mark_version_in_use(config);
+
+        variables.extend(config.run.variables.iter().cloned());
+        if config.peers.is_some() || config.run.is_ray_node {
+            variables.push(program::mark(self.helpers.program));
         }
+        execute(&config.command, variables)
     }
 
-    fn with_agent(&self, config: &Config, facts: LaunchFacts) -> Result<Next, Error> {
-        let takes_plan =
-            |plan: &Plan<'_>| facts.prefers_library(plan) && self.ld_preload.prepare(config).is_ok();
-        let (launcher, mut has_started) = (Launcher { pid: None, takes_plan: Some(&takes_plan) }, false);
-        match agent::run(config, launcher, ListenFds::none(), self.log.clone(), &mut has_started) {
-            Ok(Some(outcome)) => Ok(Next::Exit(outcome)),
-            Ok(None) => self.carry_out(Privileges::None, "with --on-disk, reads wait in the kernel"),
-            Err(error) if has_started => Err(error),
-            Err(
-                error @ Error::Load(
-                    LoadError::Origin(_)
-                    | LoadError::ModelDir(ossc_modeldir::Error::NoSpace { .. })
-                    | LoadError::ListingTimeout { .. }
-                    | LoadError::IncompleteUpdate { .. },
-                ),
-            ) => self.fall_back(error),
-            Err(error) => {
-                self.carry_out(Privileges::None, &format!("readers cannot wait: {}", error_chain(&error)))
-            }
-        }
-    }
+    fn start_timer(&self, config: &Config) {
+        // The models of a hub cache may share their blobs.
+        let hub_folder = config.hub_cache.as_ref().and_then(|cache| cache.folder.parent());
+        let Ok(folder) = std::path::absolute(hub_folder.unwrap_or(config.folder())) else { return };
 
-    fn with_sudo(&self, config: &Config) -> Result<Next, Error> {
-        match sudo::ElevatedAgent::start() {
-            Ok(agent) => agent.run(config).map(Outcome::CommandExited).map(Next::Exit),
-            Err(sudo::Failure::Exited(status)) if (self.is_source_error)(status) => {
-                Ok(self.without_source(status))
-            }
-            Err(sudo::Failure::Exited(_)) if UsageLock::is_held(&self.config.files.model_dir) => {
-                self.carry_out(Privileges::None, "another process is loading this model")
-            }
-            Err(failure) => self.carry_out(Privileges::None, &error_chain(&failure)),
-        }
-    }
-
-    fn is_load_optional(&self) -> bool {
-        self.config.hub_client() != HubClient::None || self.config.run.command_with_url.is_some()
-    }
-
-    /// Succeeds if the program can do without the load that has failed.
-    fn fall_back(&self, error: Error) -> Result<Next, Error> {
-        if self.is_load_optional() { Ok(do_without(cache_entries::explain(&error))) } else { Err(error) }
+        // Without the timer, only its line is missing.
+        self.helpers.start(Task::Time { folder: folder.into(), began_ns: self.began_ns }).ok();
     }
 }
 
-/// Says why the program starts without a load.
-fn do_without(reason: impl Display) -> Next {
-    StartMode::Alone.announce(format_args!("starting the program without ossc: {reason}"));
+/// Whether the program can get its model without ossc: through a hub's client, or from the URL in its command.
+fn is_load_optional(config: &Config) -> bool {
+    config.hub_client() != HubClient::None || config.run.command_with_url.is_some()
+}
+
+/// What follows a load that has failed.
+fn after_error(config: &Config, error: Error) -> Result<Next, Error> {
+    if matches!(error, Error::Interrupted(_)) || !is_load_optional(config) {
+        return Err(error);
+    }
+    Ok(start_alone(config, &cache_entries::explain(&error)))
+}
+
+/// What follows a load in another process, which has logged its error and has exited with this status.
+fn after_exit(config: &Config, status: u8) -> Next {
+    if is_load_optional(config) {
+        start_alone(config, "ossc cannot get the model")
+    } else {
+        Next::Exit(Outcome::CommandExited(exit_status(status)))
+    }
+}
+
+fn start_alone(config: &Config, cause: &str) -> Next {
+    FirstLine::Alone { cause }.log(config);
     Next::ExecuteAlone
 }
 
-/// Replaces this process by the program, which also gets these variables. Returns only if that fails.
+/// Replaces this process with the program, which also receives these variables. Returns only if that fails.
 pub(crate) fn execute(words: &[OsString], variables: Variables) -> Error {
     let program = words.first().cloned().unwrap_or_default();
     let mut command = Command::new(&program);
@@ -311,6 +236,7 @@ pub(crate) fn execute(words: &[OsString], variables: Variables) -> Error {
     for name in RUN_VARIABLES {
         command.env_remove(name);
     }
+
     let source = start_state::restore(&mut command).exec();
     Error::Command { program: program.to_string_lossy().into_owned(), source }
 }

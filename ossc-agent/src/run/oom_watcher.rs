@@ -13,19 +13,19 @@ use std::path::Path;
 
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 
-use super::downloader::POLL_INTERVAL;
-use super::role::{Role, spawn_with_variables};
+use super::job::{Helpers, Task};
+use super::program::POLL_INTERVAL;
+use ossc_config::Config;
 use ossc_load::setback;
 use ossc_modeldir::ModelFiles;
-use ossc_preload::protocol::MODEL_DIR_VARIABLE;
 use ossc_sys::memory::OomCounter;
 use ossc_sys::procfs;
 
 /// What inotify(7) reports for a freed file: `IN_DELETE_SELF` and `IN_IGNORED`, with 16 bytes each.
 const EVENT_BYTES_PER_FILE: usize = 32;
 
-/// Starts the watcher of the anonymous files of `model`, before the process `program` reads them.
-pub(super) fn start(model: &ModelFiles, program: u32) -> io::Result<()> {
+/// Starts the watcher of the anonymous files of `model`, before the program reads them.
+pub(super) fn start(model: &ModelFiles, helpers: &Helpers) -> io::Result<()> {
     let inotify = Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC)?;
     let mut files = 0;
     for file in model.files().iter().filter(|file| file.is_anonymous()) {
@@ -33,19 +33,17 @@ pub(super) fn start(model: &ModelFiles, program: u32) -> io::Result<()> {
         files += 1;
     }
 
-    let role = Role::OomWatcher { program, files, earlier_kills: OomCounter::find().kills() };
-    let events = inotify.as_fd().try_clone_to_owned()?;
-    let variables = vec![(MODEL_DIR_VARIABLE.into(), model.model_dir().into())];
-    setback::record_memory_in_use(model.model_dir(), OomCounter::of_machine().kills());
-    spawn_with_variables(role, Some(events), variables)
-        .inspect_err(|_| setback::record_memory_released(model.model_dir()))
+    let model_dir = model.model_dir();
+    let task =
+        Task::WatchMemory { model_dir: model_dir.into(), files, earlier_kills: OomCounter::find().kills() };
+    setback::record_memory_in_use(model_dir, OomCounter::of_machine().kills());
+    helpers
+        .start_with_input(task, inotify.as_fd())
+        .inspect_err(|_| setback::record_memory_released(model_dir))
 }
 
 /// Runs the watcher, until the process `program` has exited or all `files` are freed.
-pub(crate) fn watch(program: u32, files: usize, earlier_kills: u64) {
-    let Some(model_dir) = std::env::var_os(MODEL_DIR_VARIABLE) else { return };
-    let model_dir = Path::new(&model_dir);
-
+pub(crate) fn watch(model_dir: &Path, program: u32, files: usize, earlier_kills: u64) {
     let counter = OomCounter::find();
     let mut recorded_kills = None;
     let mut events = [0; 4096];
@@ -76,8 +74,23 @@ pub(crate) fn watch(program: u32, files: usize, earlier_kills: u64) {
     }
 }
 
+/// Runs a program behind an agent, and reports a kill if the agent has kept the model on a tmpfs meanwhile.
+pub(super) fn around_agent<T, E>(
+    config: &Config,
+    run_program: impl FnOnce() -> Result<T, E>,
+) -> Result<T, E> {
+    let counter = OomCounter::find();
+    let earlier_kills = counter.kills();
+    let result = run_program()?;
+
+    if config.in_memory && counter.kills() > earlier_kills {
+        report();
+    }
+    Ok(result)
+}
+
 /// Logs the kill. Its victim may be a worker of the program, so only the kernel's own log can name it.
-pub(super) fn report() {
+fn report() {
     tracing::error!(
         event = "killed_for_memory",
         "the kernel has killed a process for lack of memory while the model was in memory; \

@@ -1,36 +1,43 @@
-//! Tells a helper process of `run` whether its program is alive.
+//! Ties the program of `run` to its helpers, and tells them whether it is alive.
 //!
-//! The program's processes are known by a descriptor that they inherit, whose other end is the helper's standard input. Python's subprocess
-//! closes it, so a variable in their environment counts, too.
+//! The program's processes inherit a descriptor whose other end is the helper's standard input. Python's subprocess
+//! closes that descriptor, so an environment variable identifies them, too.
 
-use std::io;
+use std::ffi::OsString;
+use std::io::{self, IsTerminal as _};
 use std::os::fd::{AsFd, RawFd};
+use std::time::Duration;
 
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-use super::role::{self, Role, spawn_beside};
+use crate::agent::dependents;
+use ossc_base::env_vars::internal::OSSC_RUN_PID;
 use ossc_config::Config;
 use ossc_modeldir::VersionLock;
-use ossc_preload::protocol::PROGRAM_VARIABLE;
 use ossc_sys::{procfs, standard_error};
 
-/// The lowest number of a descriptor that the program inherits. Scripts name the descriptors up to 9 (POSIX, Shell Command Language, 2.7).
+/// How often a helper polls its program. huggingface_hub polls its locks as often (`poll_interval` of filelock).
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The lowest descriptor that the program inherits. Scripts use those up to 9 (POSIX, Shell Command Language, 2.7).
 pub(super) const FIRST_DESCRIPTOR: RawFd = 10;
 
-/// Starts a helper whose standard input is a pipe. The other end stays open in this process, so the program inherits it.
-pub(super) fn spawn_helper(role: Role) -> io::Result<()> {
-    let (reader, writer) = io::pipe()?;
-    spawn_beside(role, Some(reader.into()))?;
-    keep_for_program(writer)
-}
+/// The environment variables that ossc adds to those of the program.
+pub(crate) type Variables = Vec<(&'static str, OsString)>;
 
-/// Lets the program inherit the other end of a helper's standard input. No process outlives process 1.
-pub(super) fn keep_for_program(end: impl AsFd) -> io::Result<()> {
+/// Lets the program inherit the other end of a helper's standard input.
+pub(super) fn pass_on(end: impl AsFd) -> io::Result<()> {
+    // No process outlives process 1, so its helpers need not track its children.
     if std::process::id() != 1 {
         fcntl(end, FcntlArg::F_DUPFD(FIRST_DESCRIPTOR))?;
     }
     Ok(())
+}
+
+/// Lets the program inherit the lock that keeps the load of another process running, if there is one.
+pub(super) fn join_load(config: &Config) {
+    std::mem::forget(dependents::join_load(&config.files.model_dir));
 }
 
 /// Lets the program inherit the lock that keeps a later start from hiding the files of its model directory.
@@ -46,36 +53,41 @@ pub(super) fn mark_version_in_use(config: &Config) {
     }
 }
 
-/// The variable by which [`is_alive`] knows the program's processes.
-pub(super) fn mark() -> (&'static str, std::ffi::OsString) {
-    (PROGRAM_VARIABLE, role::program().to_string().into())
+/// The environment variable by which [`is_alive`] finds the processes of `program`.
+pub(super) fn mark(program: u32) -> (&'static str, OsString) {
+    (OSSC_RUN_PID, program.to_string().into())
 }
 
-/// Whether the program is alive, or a process that it has left in the background, as a start script does. The caller of such a
-/// script may read its output up to the end, so this process closes its own when no other writer is left.
+/// Whether the program is alive, or a process that it has left in the background, as start scripts do.
+///
+/// This function also closes the helper's standard error when nobody expects its lines anymore. The caller of a script
+/// may read its pipe until end of file, and a terminal shows the next prompt.
 pub(super) fn is_alive(program: u32) -> bool {
     if procfs::is_alive(program) {
         return true;
     }
+
+    // The standard input becomes readable when the last process closes its other end.
     let input = io::stdin();
-    let has_others = poll(&mut [PollFd::new(input.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO) == Ok(0);
-    if standard_error::is_last_writer() {
+    let is_input_open =
+        poll(&mut [PollFd::new(input.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO) == Ok(0);
+    let has_processes = is_input_open || has_process_with(&format!("{OSSC_RUN_PID}={program}\0"));
+
+    if standard_error::is_last_writer() || (!has_processes && io::stderr().is_terminal()) {
         standard_error::close();
     }
-    has_others || has_process_with(&format!("{PROGRAM_VARIABLE}={program}\0"))
+    has_processes
 }
 
-/// Whether a process has started with this text in its environment.
+/// Whether any process was started with this text in its environment.
 pub(super) fn has_process_with(variable: &str) -> bool {
     has_process(|pid| has_variable(pid, variable))
 }
 
-/// Whether `run` has started the node of Ray on this machine. Its raylet passes the environment on to all workers.
+/// Whether `run` has started Ray's node on this machine. Its raylet passes the environment on to all workers.
 pub(super) fn has_raylet() -> bool {
-    has_process(|pid| {
-        procfs::name_of(pid).is_ok_and(|name| name == "raylet")
-            && has_variable(pid, &format!("{PROGRAM_VARIABLE}="))
-    })
+    let is_raylet = |pid| procfs::name_of(pid).is_ok_and(|name| name == "raylet");
+    has_process(|pid| is_raylet(pid) && has_variable(pid, &format!("{OSSC_RUN_PID}=")))
 }
 
 fn has_process(is_wanted: impl Fn(u32) -> bool) -> bool {
@@ -83,5 +95,6 @@ fn has_process(is_wanted: impl Fn(u32) -> bool) -> bool {
 }
 
 fn has_variable(pid: u32, text: &str) -> bool {
-    String::from_utf8_lossy(&std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default()).contains(text)
+    let environment = std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+    String::from_utf8_lossy(&environment).contains(text)
 }

@@ -17,10 +17,8 @@ use std::time::{Duration, SystemTime};
 use self::ports::Ports;
 use self::sample::Sample;
 use self::wait_mark::Wait;
-use super::role::{Role, spawn_beside};
-use crate::agent::{BEGAN_VARIABLE, RUN_TARGET};
+use crate::agent::RUN_TARGET;
 use ossc_base::env_vars::OSSC_READY_COMMAND;
-use ossc_config::Config;
 use ossc_sys::process::monotonic_ns;
 use ossc_sys::process_tree::ProcessTree;
 use ossc_sys::procfs;
@@ -37,22 +35,11 @@ const MAX_PORT_PAUSE: Duration = Duration::from_millis(300);
 /// A program that has worked for this long is not a server.
 const MAX_START: Duration = Duration::from_secs(3600);
 
-/// Starts the timer of this process, which is about to become the program. Without it, only the line is missing.
-pub(super) fn start_timer() {
-    spawn_beside(Role::Timer(std::process::id()), None).ok();
-}
-
-/// The work of the timer for the process `program`.
-pub(crate) fn report(config: &Config, program: u32) -> Option<()> {
-    let began_ns: u64 = std::env::var(BEGAN_VARIABLE).ok()?.parse().ok()?;
-    // The models of a hub's cache may share their blobs.
-    let folder = config.hub_cache.as_ref().and_then(|cache| cache.folder.parent()).unwrap_or(config.folder());
-    let folder = std::path::absolute(folder).ok()?;
-
+/// Runs the timer for the process `program`, whose model is in `folder`. `run` started at `began_ns`.
+pub(crate) fn report(folder: &Path, program: u32, began_ns: u64) {
     // Otherwise the file system of the working directory could not be unmounted. A failure affects nothing else.
     std::env::set_current_dir("/").ok();
-    Timer::new(&folder, program, began_ns).run();
-    Some(())
+    Timer::new(folder, program, began_ns).run();
 }
 
 /// Why the program counts as ready.

@@ -1,11 +1,14 @@
 //! Serves a complete model to peers for as long as its program runs.
 //!
-//! A downloader serves them during its load, and the seeder takes its port over. An agent needs no seeder, because it stays.
+//! During the load, the downloader serves the peers, and the seeder then takes over its port. An agent needs no
+//! seeder, because it keeps running.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
+use super::job::{Helpers, Task};
+use super::model::Model;
 use super::program;
-use super::role::{self, Role};
 use crate::agent::download::block_on;
 use crate::error::Error;
 use ossc_base::error_chain;
@@ -13,52 +16,63 @@ use ossc_config::Config;
 use ossc_load::seed::Seed;
 use ossc_sys::standard_error;
 
-/// Interval of looks at the load. Peers read from the store between its end and the next look.
+/// How often to poll the load. Between its end and the next poll, peers read from the store.
 const LOAD_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval of looks at the program afterwards.
+/// How often to poll the program.
 const PROGRAM_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Starts the seeder, if the model has peers.
-pub(super) fn start(config: &Config) {
-    if config.peers.is_some()
-        && let Err(error) = program::spawn_helper(Role::Seeder(role::program()))
-    {
+pub(super) fn start(model: &Model, helpers: &Helpers) {
+    if model.config.peers.is_none() {
+        return;
+    }
+
+    let task = Task::Seed(Box::new(model.settings.clone()));
+    if let Err(error) = helpers.start(task).and_then(program::pass_on) {
         warn(&error);
     }
 }
 
-/// The work of the seeder for the process `program`. Logs its error.
+/// Serves the model until the process `program` has exited. Logs its error.
 pub(crate) fn seed(config: &Config, program: u32) {
+    // The usual limit is enough for most models.
     ossc_sys::process::raise_nofile_limit().ok();
-    let serve = async {
-        let mut seed = Seed::new(config).await?;
-        let _peers = loop {
-            match seed.start()? {
-                Some(peers) => break peers,
-                None => tokio::time::sleep(LOAD_INTERVAL).await,
-            }
-        };
-        // The log of the program is no place for the comings and goings of other nodes.
-        standard_error::close();
-        // Otherwise its file system could not be unmounted.
-        std::env::set_current_dir("/").ok();
-        std::future::pending::<Result<(), Error>>().await
-    };
-    let end = async {
-        while program::is_alive(program) {
-            tokio::time::sleep(PROGRAM_INTERVAL).await;
-        }
-    };
+
     let result = block_on(async {
         tokio::select! {
-            () = end => Ok(()),
-            failed = serve => failed,
+            () = wait_for_exit(program) => Ok(()),
+            Err(error) = serve(config) => Err(error),
         }
     });
-    result.unwrap_or_else(|error| warn(&error));
+    if let Err(error) = result {
+        warn(&error);
+    }
+}
+
+/// Waits until the model is complete, and then serves it.
+async fn serve(config: &Config) -> Result<Infallible, Error> {
+    let mut seed = Seed::new(config).await?;
+    let _peers = loop {
+        match seed.start()? {
+            Some(peers) => break peers,
+            None => tokio::time::sleep(LOAD_INTERVAL).await,
+        }
+    };
+
+    // Messages about nodes that join and leave do not belong in the program's log.
+    standard_error::close();
+    // The working directory would keep its file system from being unmounted.
+    std::env::set_current_dir("/").ok();
+    std::future::pending().await
+}
+
+async fn wait_for_exit(program: u32) {
+    while program::is_alive(program) {
+        tokio::time::sleep(PROGRAM_INTERVAL).await;
+    }
 }
 
 fn warn(error: &dyn std::error::Error) {
     let error = error_chain(error);
-    tracing::warn!(event = "seeding_failed", error, "this node does not serve its complete model to peers");
+    tracing::warn!(event = "seeding_failed", error, "this node cannot serve its complete model to peers");
 }

@@ -8,22 +8,18 @@
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
-use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::role::{self, Role};
 use super::version_dirs::{self, VersionDir, VersionDirs};
-use crate::agent::download::{StopSignals, block_on};
 use crate::agent::telemetry::Telemetry;
 use crate::error::{Error, LoadError};
 use ossc_base::{Object, total_size, version_of};
 use ossc_config::{ChosenVersion, Config, UrlCache};
-use ossc_load::download::DownloadObserver as _;
 use ossc_load::medium::space_needed;
 use ossc_load::other_users::is_unfinished;
 use ossc_load::version::Basis;
-use ossc_load::{CachedVersions, LoadSpec, Plan, Purpose, recorded};
+use ossc_load::{CachedVersions, LoadSpec, Plan, Purpose, SourceAnswer, recorded};
 use ossc_modeldir::{
     compare_read_only, copy_equal_files, link_equal_files, listed_version, recorded_objects,
 };
@@ -41,6 +37,8 @@ pub(super) struct Version {
     pub(super) excluded: Vec<Object>,
     /// The directory that has the objects, if they are those of an earlier load.
     copy: Option<PathBuf>,
+    /// The listing for the load, unless the version is that of a copy.
+    pub(super) answer: Option<SourceAnswer>,
 }
 
 impl Version {
@@ -84,26 +82,24 @@ pub(super) enum IfIncomplete {
     Fail,
 }
 
-/// Gives the version a model directory, and executes `run` again for it.
-pub(super) fn choose_and_execute(
+/// Gives the version a model directory for the program of `run`.
+pub(super) fn choose_for_program(
     config: &Config,
     cache: &UrlCache,
+    version: &Version,
     contents: Contents,
-) -> Result<Infallible, Error> {
-    let failed = |source| Error::Cache { path: cache.folder.clone(), source };
-    let version = plan_unless_stopped(config, cache)?;
-    let dir = choose_dir(config, cache, &version, contents)?;
-    if version_dirs::list(cache).len() > 1 {
-        // Without that process, the next start removes them.
-        role::spawn_beside(Role::Cleaner(std::process::id()), None).ok();
-    }
-    // No load may change the directory of another choice.
+) -> Result<ChosenVersion, Error> {
+    let dir = choose_dir(config, cache, version, contents)?;
+
+    // No load may change the directory of another choice of files.
     let is_offline = version.is_offline() || is_superset(cache, &dir);
     let other_copies = version.other_copies(cache, &dir.path);
-    let chosen = ChosenVersion { model_dir: dir.path, version: version.name(), is_offline, other_copies };
-    let text = serde_json::to_string(&chosen).map_err(|error| failed(error.into()))?;
-    Ok(role::execute_again(std::env::args_os(), ChosenVersion::VARIABLE, &text)
-        .map_err(ossc_sys::Error::context("start ossc-agent again"))?)
+    Ok(ChosenVersion { model_dir: dir.path, version: version.name(), is_offline, other_copies })
+}
+
+/// Whether the cache has more than one version of the URL for the program's choice of files.
+pub(super) fn has_earlier_versions(cache: &UrlCache) -> bool {
+    version_dirs::list(cache).len() > 1
 }
 
 /// The model directory of a version, which is reserved for this process: a complete copy, or one of the program's choice in the URL's folder.
@@ -215,21 +211,6 @@ impl CachedVersions for Versions<'_> {
     }
 }
 
-fn plan_unless_stopped(config: &Config, cache: &UrlCache) -> Result<Version, Error> {
-    block_on(async {
-        // Process 1 of a container has no default actions.
-        let mut stop = StopSignals::listen()?;
-        let listed = tokio::select! {
-            listed = plan(config, config, cache, IfIncomplete::UseCopy) => Some(listed),
-            _ = stop.next_demand() => None,
-        };
-        match (stop.finish().await, listed) {
-            (None, Some(listed)) => Ok(listed?),
-            (signal, _) => Err(Error::Interrupted(signal.unwrap_or(nix::sys::signal::Signal::SIGTERM))),
-        }
-    })
-}
-
 /// Plans which version of `spec` the program gets. `config` has the audit log.
 pub(super) async fn plan(
     config: &Config,
@@ -241,10 +222,10 @@ pub(super) async fn plan(
     let mut telemetry = Telemetry::default();
     // The load reports an audit log that cannot be opened.
     telemetry.open_audit_log(config).ok();
-    let Plan { listing, basis, destination, .. } =
+    let Plan { listing, basis, destination, answer, .. } =
         ossc_load::plan(spec, Purpose::Cache(&versions), telemetry.observers.clone()).await?;
     let copy = (basis != Basis::Current).then(|| destination.model_dir().to_owned());
-    Ok(Version { objects: listing.objects, excluded: listing.excluded, copy })
+    Ok(Version { objects: listing.objects, excluded: listing.excluded, copy, answer })
 }
 
 /// Finds or creates the directory of a version, and reserves it for the program.

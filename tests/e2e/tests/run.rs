@@ -12,6 +12,7 @@ mod engines;
 mod first_minute;
 mod in_memory;
 mod lifetime;
+mod listings;
 pub(crate) mod llama;
 mod machine;
 mod memory_limits;

@@ -122,14 +122,14 @@ pub const OSSC_PEERS_ZONE: &str = "OSSC_PEERS_ZONE";
 pub mod internal {
     // Between the processes of `run`.
 
-    /// The role of a helper process.
+    /// `NAME:PID`: the role of a process that `run` or its library has started, and the id of its program.
     pub const OSSC_RUN_ROLE: &str = "OSSC_RUN_ROLE";
 
     /// The program's command line.
     pub const OSSC_RUN_COMMAND: &str = "OSSC_RUN_COMMAND";
 
-    /// When `run` started, in nanoseconds of the monotonic clock.
-    pub const OSSC_RUN_BEGAN: &str = "OSSC_RUN_BEGAN";
+    /// The descriptor of a file with the launcher's listing, for the agent behind sudo.
+    pub const OSSC_RUN_LISTING: &str = "OSSC_RUN_LISTING";
 
     /// The model version that `run` chose, as JSON. The program does not inherit it.
     pub const OSSC_RUN_VERSION: &str = "OSSC_RUN_VERSION";

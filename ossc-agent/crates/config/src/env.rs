@@ -10,7 +10,7 @@ use ossc_origin::{SettingError, Variables};
 
 /// A snapshot of the environment variables. A variable that is set but empty counts as empty, not as
 /// unset: `OSS_ACCESS_KEY_ID=""` asks for anonymous access.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
 pub struct Environment(HashMap<String, String>);
 
 impl Environment {

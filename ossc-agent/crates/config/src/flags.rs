@@ -322,11 +322,6 @@ pub struct Flags {
     #[serde(skip)]
     pub all_files: bool,
 
-    /// The process of `run` that has these flags.
-    #[arg(skip)]
-    #[serde(skip)]
-    pub process: RunProcess,
-
     /// `run --on-disk`.
     #[arg(skip)]
     #[serde(skip)]
@@ -454,7 +449,7 @@ pub fn unquote_values(given: impl IntoIterator<Item = OsString>) -> Vec<OsString
 }
 
 /// The commands that load a model. They differ in the settings that they take.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Subcommand {
     /// The agent without a subcommand, or a command that examines its load.
     #[default]
@@ -478,28 +473,7 @@ impl super::layer::Value for Subcommand {
     }
 }
 
-/// The jobs among the processes of `run`. Each has its own way to wait, and its own defaults.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum RunProcess {
-    /// Starts the program, after a download if nothing else serves it.
-    #[default]
-    Launcher,
-    /// Makes the readers wait in the kernel.
-    Agent,
-    /// An agent that sudo has started for an ordinary user.
-    ElevatedAgent,
-    /// Loads a hub's model beside the program, or serves a model to peers.
-    Downloader,
-    /// Loads the model for the preloaded library.
-    PreloadDownloader,
-}
-
-/// Only the command line gives it.
-impl super::layer::Value for RunProcess {
-    fn is_given(&self) -> bool {
-        *self != Self::default()
-    }
-}
+crate::portable::by_serde!(Subcommand, Addressing, DiskCopy, LogFormat, LogLevel, OnChange);
 
 #[cfg(test)]
 mod tests {

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::{Uid, User};
 
-use super::hub_command::{Program, script};
-use super::{Environment, HubCache, HubClient, LoadSpec, Subcommand, Weights};
+use super::hub_command::{CacheUse, Program};
+use super::{Environment, HubCache, HubClient, LoadSpec, Weights};
 use ossc_origin::{Hub, Variables as _};
 
 /// The model directory of a hub's model, if a path is its URL.
@@ -43,7 +43,6 @@ pub(super) fn use_cache(
     command: &[OsString],
     program: &Program,
     own_env: &Environment,
-    subcommand: Subcommand,
 ) -> (HubClient, Option<Weights>) {
     let env = &program.env;
     let (Some(found), Some(source)) = (find_cache(spec, command, env), spec.sources.first_mut()) else {
@@ -53,12 +52,10 @@ pub(super) fn use_cache(
     let offline_variables = source.kind.hub.map_or(&[][..], |clients| clients.offline_variables);
     let has_own_client = program.has_own_client;
     let weights = Some(program.weights.clone());
-    let is_offline = script::sets_any(command, offline_variables)
-        || (!subcommand.is_run() && script::sets_any(command, &[script::LOCAL_FILES_ONLY]));
-    let (client, weights) = if is_offline {
+    let (client, weights) = if program.cache_use == CacheUse::Offline {
         // The program receives the files of a download, unless it names a GGUF model.
         (HubClient::Offline, weights.filter(|weights| matches!(weights, Weights::Gguf { .. })))
-    } else if subcommand.is_run() && program.weights == Weights::Unknown && script::tries_cache(command) {
+    } else if program.cache_use == CacheUse::TriesCacheFirst {
         (HubClient::Offline, Some(Weights::AllFormats))
     } else if found.hub == Hub::HuggingFace && !has_own_client {
         (HubClient::Locking, weights)
@@ -108,7 +105,7 @@ pub(super) fn home_dir(env: &Environment, starts_engine: bool) -> Option<PathBuf
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Config, Flags, WaitMode, model_dir, resolve};
+    use crate::{Config, Flags, Subcommand, WaitMode, model_dir, resolve};
     use ossc_origin::{CredentialSource, HUGGING_FACE, Kind, MODELSCOPE, Secret};
 
     fn resolved(flags: Flags, pairs: &[(&str, &str)]) -> Config {

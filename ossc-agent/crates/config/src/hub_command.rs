@@ -10,7 +10,8 @@ mod local_copy;
 mod memory;
 mod nodes;
 mod preload;
-pub(super) mod script;
+mod script;
+mod spec_types;
 #[cfg(test)]
 mod tests;
 mod wrappers;
@@ -30,20 +31,55 @@ use ossc_origin::Variables as _;
 use ossc_spec::{ProgramMemory, Weights};
 
 /// How a PROGRAM reads models of a hub.
-#[derive(Default)]
+#[derive(Default, Clone, serde::Serialize, serde::Deserialize)]
 pub(super) struct Program {
     /// Its environment, in the variables of huggingface_hub, which name its cache, its hub and its token.
     pub(super) env: Environment,
+    #[serde(with = "spec_types::WeightsForm")]
     pub(super) weights: Weights,
+    /// Set by [`Self::read_scripts`].
+    pub(super) cache_use: CacheUse,
     /// See [`Engine::has_own_client`].
     pub(super) has_own_client: bool,
     /// Set if the model is named by the URL of a store.
     pub(super) local_copy: Option<LocalCopy>,
     /// Set if the command contains the URL of a source that the settings name. The load stays as they describe it.
     pub(super) source_copy: Option<LocalCopy>,
+    /// Only the launcher starts the program, so its helpers do not receive this.
+    #[serde(skip)]
     pub(super) preload: Preload,
     pub(super) nodes: Nodes,
+    #[serde(with = "spec_types::ProgramMemoryForm")]
     pub(super) memory: ProgramMemory,
+}
+
+/// Whether a PROGRAM asks the hub before it reads the cache.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub(super) enum CacheUse {
+    #[default]
+    AsksHub,
+    /// It never asks the hub.
+    Offline,
+    /// It asks the hub only if the cache lacks the model.
+    TriesCacheFirst,
+}
+
+impl Program {
+    /// Searches the command and its scripts for signs that the hub's client stays offline.
+    pub(super) fn read_scripts(&mut self, flags: &Flags, offline_variables: &[&str]) {
+        let command = &flags.command;
+        let is_run = flags.subcommand.is_run();
+        let is_offline = script::sets_any(command, offline_variables)
+            || (!is_run && script::sets_any(command, &[script::LOCAL_FILES_ONLY]));
+
+        self.cache_use = if is_offline {
+            CacheUse::Offline
+        } else if is_run && self.weights == Weights::Unknown && script::tries_cache(command) {
+            CacheUse::TriesCacheFirst
+        } else {
+            CacheUse::AsksHub
+        };
+    }
 }
 
 /// A model that a PROGRAM names.
@@ -112,6 +148,7 @@ pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<Nam
     let program = Program {
         env,
         weights,
+        cache_use: CacheUse::default(),
         has_own_client: start.engine.has_own_client,
         local_copy: None,
         source_copy: None,

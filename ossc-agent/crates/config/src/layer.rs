@@ -2,7 +2,7 @@
 //!
 //! `flags` and `peers` define such structs, and `merge` merges them.
 
-/// Defines a struct of settings, and implements [`Layer`] for it.
+/// Defines a struct of settings, and implements [`Layer`] and `Portable` for it.
 macro_rules! settings {
     ($(#[$meta:meta])* pub struct $name:ident { $($(#[$of:meta])* pub $field:ident: $type:ty,)* }) => {
         $(#[$meta])*
@@ -17,6 +17,17 @@ macro_rules! settings {
                 let section = if name.is_empty() { String::new() } else { format!("{name}.") };
                 [$($crate::layer::Layer::given(&self.$field, &format!("{section}{}", stringify!($field))),)*]
                     .concat()
+            }
+        }
+
+        impl $crate::portable::Portable for $name {
+            fn pack(&self) -> serde_json::Result<serde_json::Value> {
+                Ok(serde_json::Value::Array(vec![$($crate::portable::Portable::pack(&self.$field)?,)*]))
+            }
+
+            fn unpack(value: serde_json::Value) -> serde_json::Result<Self> {
+                let mut fields = serde_json::from_value::<Vec<serde_json::Value>>(value)?.into_iter();
+                Ok(Self { $($field: $crate::portable::Portable::unpack(fields.next().unwrap_or_default())?,)* })
             }
         }
     };

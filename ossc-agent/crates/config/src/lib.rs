@@ -17,10 +17,11 @@ mod hub_command;
 mod layer;
 mod lenient;
 mod merge;
+mod model_settings;
 mod paths;
 mod peers;
+mod portable;
 mod resolve;
-mod run_process;
 mod settings;
 mod source;
 mod source_url;
@@ -28,8 +29,9 @@ mod url_cache;
 
 pub use env::Environment;
 pub use error::Error;
-pub use flags::{AccessFlags, Flags, PrefetchFlags, RunProcess, Subcommand, unquote_values};
+pub use flags::{AccessFlags, Flags, PrefetchFlags, Subcommand, unquote_values};
 pub use hub_command::Preload;
+pub use model_settings::ModelSettings;
 pub use ossc_spec::{
     CopyRule, Hub, HubCache, HubClient, LoadSpec, VolumeLayout, WaitMode, Weights, is_commit,
 };

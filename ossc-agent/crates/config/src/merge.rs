@@ -11,7 +11,7 @@ use super::flags::VARIABLES;
 use super::hub_command::{self, NamedModel, NoModel, Program};
 use super::layer::Layer;
 use super::source_url::{self, SourceUrl};
-use super::{Environment, Error, Flags, RunProcess, Subcommand, Volume, lenient};
+use super::{ChosenVersion, Environment, Error, Flags, Subcommand, Volume, lenient};
 use ossc_base::Json;
 use ossc_base::text::escape_control;
 use ossc_origin::OSS;
@@ -34,11 +34,13 @@ const STORE_KEYS: [&str; 10] = [
 pub(super) const KEY_ALIASES: [(&str, &str); 2] = [("ossPath", "from"), ("sources", "nics")];
 
 /// The merged settings of flags, environment and file.
-#[derive(Default)]
+#[derive(Default, Clone, serde::Serialize, serde::Deserialize)]
 pub(super) struct Merged {
     /// The settings of the load, with those for the store of the first source.
+    #[serde(with = "crate::portable")]
     pub(super) settings: Flags,
     /// The same for each further source, with those for its store.
+    #[serde(with = "crate::portable")]
     pub(super) further: Vec<Flags>,
     /// Keys of the file that match no setting.
     pub(super) unknown: Vec<String>,
@@ -47,6 +49,9 @@ pub(super) struct Merged {
     /// The words of the PROGRAM that name the model, if no setting does.
     pub(super) named_by: Option<String>,
     pub(super) program: Program,
+    /// The status address in the file of the node's service, if only an agent may take it.
+    pub(super) service_http: Option<String>,
+    pub(super) chosen_version: Option<ChosenVersion>,
 }
 
 /// The sources in the configuration file.
@@ -71,14 +76,13 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
     prepare_file(&mut file, flags, is_for_hub);
 
     let file_urls = lenient::from_json::<FileSources>(&file).map(|(file, _)| file.from).unwrap_or_default();
-    if is_beside_service(flags, &urls, &file_urls) {
-        take(&mut file, "http");
-    }
+    let service_http = if is_beside_service(flags, &urls, &file_urls) { take_http(&mut file) } else { None };
 
     let has_model_dir = flags.model_dir.is_some()
         || env.get("MODEL_DIR").is_some()
         || value_of(&mut file, "modelDir").is_some_and(|dir| !lenient::is_unset(dir));
-    let mut merged = Merged { program, model_count: 1, ..Merged::default() };
+    let chosen_version = ChosenVersion::of(env);
+    let mut merged = Merged { program, model_count: 1, service_http, chosen_version, ..Merged::default() };
     let mut urls = merged.select_model(flags, urls.over(file_urls.clone()), named, has_model_dir)?;
     if urls.is_empty() {
         // The missing URL is reported later.
@@ -103,7 +107,19 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
         }
     }
 
+    if let Some(clients) = layers.sources.first().and_then(|source| source.kind.hub) {
+        merged.program.read_scripts(flags, clients.offline_variables);
+    }
     Ok(merged)
+}
+
+/// Removes the status address from the file, and returns it.
+fn take_http(file: &mut Json) -> Option<String> {
+    let mut alone = Json::Object(Vec::new());
+    set(&mut alone, "http", take(file, "http")?);
+
+    let (settings, _) = lenient::from_json::<Flags>(&alone).ok()?;
+    settings.http
 }
 
 /// Renames the keys that have two names, and removes the keys that do not apply to this command.
@@ -176,12 +192,7 @@ impl Merged {
 /// Such a download must leave the status port to the service: the service cannot start without it, and its monitors
 /// would see the wrong model's status.
 fn is_beside_service(flags: &Flags, urls: &[String], file_urls: &[String]) -> bool {
-    let is_download = match flags.subcommand {
-        Subcommand::Service => false,
-        Subcommand::Download => true,
-        Subcommand::Run => !matches!(flags.process, RunProcess::Agent | RunProcess::ElevatedAgent),
-    };
-    if !is_download || flags.config.is_some() {
+    if flags.subcommand == Subcommand::Service || flags.config.is_some() {
         return false;
     }
 

@@ -110,7 +110,7 @@ pub struct PeerFlags {
 }
 
 /// How other nodes are found.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, Deserialize, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Discovery {
     /// The seeds report further nodes.
@@ -118,6 +118,8 @@ pub enum Discovery {
     /// The seeds are the complete list.
     List,
 }
+
+crate::portable::by_serde!(Discovery);
 
 /// Whether a shared key turns sharing on. A key file in the node's configuration file does not, because it may be meant
 /// for other loads.

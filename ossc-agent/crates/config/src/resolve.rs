@@ -16,7 +16,7 @@ use super::peers::PEERS_KEY_VARIABLE;
 use super::{
     AgentSettings, ChosenVersion, Config, DEFAULT_CONFIG_PATH, DiskCopy, Environment, Error, EvictionLimits,
     Flags, HubClient, LoadSpec, Log, LogFormat, LogLevel, OnChange, RunSettings, SecretVariables, Subcommand,
-    Targets, UrlCache, Volume, WaitMode, Weights, config_file, hub, paths, run_process, source, source_url,
+    Targets, UrlCache, Volume, WaitMode, Weights, config_file, hub, paths, source, source_url,
 };
 use ossc_base::text::{escape_control, normalize_key, unquote};
 use ossc_base::{BlockSize, ByteSize, Json};
@@ -40,19 +40,33 @@ const MAX_READER_TIMEOUT_SECONDS: u32 = 365 * 86_400;
 
 /// Builds the configuration of a run. Called by `cli` with the real environment, by tests with made-up ones.
 pub fn resolve(flags: &Flags, env: &Environment) -> Result<Config, Error> {
-    let resolve_with = |(file, path): (Json, PathBuf)| check(flags, &merge(flags, env, file, &path)?, env);
+    if flags.subcommand.is_run() {
+        return check(flags, &merge_for_run(flags, env)?, env);
+    }
 
-    match read_file(flags, env) {
-        // A broken default file belongs to the node's service, and must not block a user's program.
-        Err(error) if flags.subcommand.is_run() && flags.config.is_none() => {
-            match resolve_with((Json::Null, PathBuf::new())) {
-                Ok(config) if config.hub_cache.is_some() || config.run.named_by.is_some() => Ok(config),
-                without_file if matches!(error, Error::Read { .. }) => without_file,
-                _ => Err(error),
-            }
-        }
-        file if flags.subcommand.is_run() => resolve_with(file?),
-        file => resolve_with(file?).map_err(|error| explain_missing(error, env)),
+    let (file, path) = read_file(flags, env)?;
+    let config = merge(flags, env, file, &path).and_then(|merged| check(flags, &merged, env));
+    config.map_err(|error| explain_missing(error, env))
+}
+
+/// Merges the settings of `run`. A broken default file belongs to the node's service, and must not block a user's
+/// program.
+pub(super) fn merge_for_run(flags: &Flags, env: &Environment) -> Result<Merged, Error> {
+    let file_error = match read_file(flags, env) {
+        Ok((file, path)) => return merge(flags, env, file, &path),
+        Err(error) if flags.config.is_some() => return Err(error),
+        Err(error) => error,
+    };
+
+    let without_file = merge(flags, env, Json::Null, Path::new(""));
+    let needs_no_file = |merged: &Merged| {
+        check(flags, merged, env)
+            .is_ok_and(|config| config.hub_cache.is_some() || config.run.named_by.is_some())
+    };
+    if matches!(file_error, Error::Read { .. }) || without_file.as_ref().is_ok_and(needs_no_file) {
+        without_file
+    } else {
+        Err(file_error)
     }
 }
 
@@ -126,6 +140,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
             named_by: merged.named_by.clone(),
             command_with_url: None,
             url_cache,
+            chosen_version: merged.chosen_version.clone(),
             preload: program.preload,
             has_other_nodes: program.nodes.has_others || env.get("OSSC_PEERS").is_some(),
             is_ray_node: program.nodes.is_ray_node,
@@ -154,9 +169,6 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         }
     }
 
-    if flags.subcommand.is_run() {
-        run_process::adapt(&mut config, flags.process, settings, env);
-    }
     Ok(config)
 }
 
@@ -180,7 +192,6 @@ fn place_model(
     flags: &Flags,
     merged: &Merged,
     sources: &[ossc_origin::Config],
-    env: &Environment,
     engine_env: &Environment,
 ) -> Result<Placement, Error> {
     let Merged { settings, program, .. } = merged;
@@ -193,7 +204,7 @@ fn place_model(
         return Ok(Placement { model_dir: Some(model_dir), ..Placement::default() });
     }
 
-    let chosen = ChosenVersion::of(env);
+    let chosen = merged.chosen_version.clone();
 
     // Only the flag overrides the cache, because many images set MODEL_DIR for a purpose of their own.
     if in_cache
@@ -249,7 +260,7 @@ fn load_spec(
     };
     let sources: Vec<_> = std::iter::once(settings).chain(further).map(source).collect::<Result<_, _>>()?;
 
-    let Placement { model_dir, chosen, url_cache } = place_model(flags, merged, &sources, env, engine_env)?;
+    let Placement { model_dir, chosen, url_cache } = place_model(flags, merged, &sources, engine_env)?;
     let block_size = block_size(settings.block_size)?;
     let has_peers_key = super::peers::has_key(flags, env);
     let first_node = program.nodes.first.as_deref();
@@ -292,7 +303,7 @@ fn load_spec(
         // `run` sends no request that its program would not send.
         let own_env = if flags.subcommand.is_run() { engine_env } else { env };
         let weights;
-        (client, weights) = hub::use_cache(&mut spec, &settings.command, program, own_env, flags.subcommand);
+        (client, weights) = hub::use_cache(&mut spec, &settings.command, program, own_env);
         if !settings.command.is_empty()
             && let Some(weights) = weights
         {

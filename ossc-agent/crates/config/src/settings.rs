@@ -17,7 +17,7 @@ pub const DEFAULT_CONFIG_PATH: &str = "/etc/oss-connector/config.json";
 
 /// The validated settings of a command. Dereferences to its [`LoadSpec`], which the crate `load` takes.
 ///
-/// Nothing changes it afterwards. A process of `run` with another job resolves its own ([`crate::RunProcess`]).
+/// Nothing changes it afterwards. Each process of `run` derives its own from the [`crate::ModelSettings`].
 #[derive(Debug)]
 pub struct Config {
     /// What is loaded, and where.
@@ -89,6 +89,8 @@ pub struct RunSettings {
     pub command_with_url: Option<Vec<OsString>>,
     /// Set if that URL has no model directory yet, because `run` has to choose a version first.
     pub url_cache: Option<crate::UrlCache>,
+    /// The version that `run` or the Connector's coordinator has chosen.
+    pub chosen_version: Option<crate::ChosenVersion>,
     /// What the preloaded library can do for the PROGRAM.
     pub preload: crate::Preload,
     /// Other machines probably load the same model.
@@ -135,7 +137,9 @@ impl fmt::Debug for SecretVariables {
 
 /// Reaction to an object that is replaced or deleted in the bucket during the load. Readers of the old version get an error in
 /// either case.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum, serde::Deserialize, serde::Serialize,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum OnChange {
     /// Readers of the file get errors until the agent is started again.
@@ -146,7 +150,9 @@ pub enum OnChange {
 }
 
 /// Whether the model directory gets a copy of a model that `run` has loaded into memory.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum, serde::Deserialize, serde::Serialize,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum DiskCopy {
     /// If it fits. In a pod, only on a volume whose disk stays 16 % free.
@@ -161,7 +167,7 @@ pub enum DiskCopy {
 }
 
 /// Where requests put the name of the bucket.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, serde::Deserialize, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Addressing {
     /// Where the endpoint accepts it.
@@ -217,19 +223,20 @@ impl Config {
 }
 
 /// Log settings.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Log {
     /// Lowest level that is logged.
     pub level: LogLevel,
     /// Plain text or JSON.
     pub format: LogFormat,
     /// File to append to instead of standard error.
+    #[serde(with = "crate::portable")]
     pub path: Option<PathBuf>,
 }
 
 /// Severity threshold. The numbers of the connector's `logLevel` map to the first four (PhotonLibOS
 /// `common/alog.h`: `ALOG_DEBUG` 0, `ALOG_INFO` 1, `ALOG_WARN` 2, `ALOG_ERROR` 3).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, serde::Deserialize, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogLevel {
     /// Details for troubleshooting.
@@ -249,7 +256,7 @@ pub enum LogLevel {
 }
 
 /// Format of the log lines.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, serde::Deserialize, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
     /// Plain text.

@@ -158,7 +158,7 @@ fn is_writable(folder: &Path) -> bool {
 }
 
 /// The version of a URL that `run` chose for its program.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ChosenVersion {
     /// Its directory in the [`UrlCache`].
     pub model_dir: PathBuf,
@@ -171,7 +171,8 @@ pub struct ChosenVersion {
 }
 
 impl ChosenVersion {
-    /// Environment variable that passes this value as JSON to the processes of `run`. The program does not inherit it.
+    /// Environment variable that passes this value as JSON to a `run` that ossc executes: an agent that restarts, the
+    /// agent behind sudo, or the launcher of the Connector's coordinator. The program does not inherit it.
     pub const VARIABLE: &str = "OSSC_RUN_VERSION";
 
     pub(crate) fn of(env: &Environment) -> Option<Self> {

@@ -19,11 +19,12 @@ pub use self::observer::{DownloadMonitor, DownloadObserver};
 pub use self::result::Download;
 use self::running::RunningDownload;
 use self::ungated::Ungated;
+use crate::answer::SourceAnswer;
 use crate::destination::Destination;
 use crate::error::{Error, Result};
 use crate::listing::Listing;
 use crate::other_users;
-use crate::plan::{Plan, Purpose, plan};
+use crate::plan::{Plan, Purpose, plan_from};
 use crate::start::start;
 pub use crate::target::Target;
 use crate::trace::LoadTrace;
@@ -44,6 +45,20 @@ pub async fn download<O: DownloadObserver>(
     observer: &mut O,
     monitor: &mut dyn DownloadMonitor,
 ) -> Result<Download> {
+    download_from(None, spec, target, observer, monitor).await
+}
+
+/// Like [`download`], but begins with the `answer` that the source has given to an earlier plan, if there is one.
+///
+/// # Errors
+/// As for [`download`].
+pub async fn download_from<O: DownloadObserver>(
+    mut answer: Option<SourceAnswer>,
+    spec: &LoadSpec,
+    target: Target,
+    observer: &mut O,
+    monitor: &mut dyn DownloadMonitor,
+) -> Result<Download> {
     let observers = monitor.observers();
     let mut demanded = Vec::new();
     let trace = LoadTrace::start(&observers);
@@ -53,7 +68,8 @@ pub async fn download<O: DownloadObserver>(
     let mut restarts = if policy.has_running_program { MAX_RESTARTS } else { 0 };
 
     loop {
-        let planned = trace.step("list", plan(spec, Purpose::Download(target), observers.clone()));
+        let planned = plan_from(answer.take(), spec, Purpose::Download(target), observers.clone());
+        let planned = trace.step("list", planned);
         let Some(planned) = unless_ended(observer, &mut demanded, planned).await else {
             return Ok(Download::default());
         };

@@ -9,6 +9,7 @@
 //! tokio runtime, and catches SIGIO and SIGXFSZ, which file operations may raise. A load raises the soft limit on open
 //! file descriptors.
 
+mod answer;
 mod base_model;
 pub mod bottlenecks;
 mod destination;
@@ -41,6 +42,7 @@ mod unpack;
 pub mod update;
 pub mod version;
 
+pub use self::answer::{SavedListing, SourceAnswer};
 pub use self::destination::{Destination, release_abandoned};
 pub use self::end::End;
 pub use self::error::Error;
@@ -50,7 +52,7 @@ pub use self::listing::Listing;
 pub use self::memory_load::may_need_library;
 pub use self::pending_files::{IdleTimeouts, PendingFiles};
 pub use self::placement::Placement;
-pub use self::plan::{Agent, CachedVersions, Plan, Purpose, plan};
+pub use self::plan::{Agent, CachedVersions, Plan, Purpose, plan, plan_from};
 pub use self::runtime::runtime;
 pub use self::start::{Readers, start};
 pub use self::trace::LoadTrace;

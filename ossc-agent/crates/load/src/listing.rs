@@ -13,13 +13,15 @@ use nix::sys::resource::{Resource, getrlimit};
 
 pub use self::checksums::head_objects;
 pub(crate) use self::checksums::{MAX_PARALLEL_REQUESTS, add_checksums};
+use crate::answer::SavedListing;
 use crate::destination::Destination;
 use crate::error::{Error, Result};
+use crate::other_users::has_earlier_weights;
 use ossc_base::{ByteSize, Object, millis, total_size};
 use ossc_hub_cache::HubFiles;
 use ossc_modeldir::{Location, is_weights};
 use ossc_origin::{Client, LayerEntry, LayerIndexes, Observers};
-use ossc_spec::LoadSpec;
+use ossc_spec::{LoadSpec, WaitMode};
 
 /// Connections that a node with peers opens in advance. The nodes split one node's connections, and may share a NAT.
 const CONNECTIONS_AMONG_PEERS: u32 = 2;
@@ -123,32 +125,89 @@ fn distant_connections(spec: &LoadSpec, object_bytes: u64) -> u32 {
 
 /// Lists the objects in the buckets, or in the repository of a hub.
 pub async fn list_source(spec: &LoadSpec, client: &Client, preconnect: Preconnect) -> Result<Listing> {
+    // Boxed, because the futures of the CSI driver would otherwise nest deeper than the compiler allows.
+    let listed = Box::pin(ask_source(spec, client, preconnect)).await?;
+    select_missing(spec, client, listed).await
+}
+
+/// Asks the source for the objects that the program reads.
+pub(crate) async fn ask_source(
+    spec: &LoadSpec,
+    client: &Client,
+    preconnect: Preconnect,
+) -> Result<SavedListing> {
     let connections = preconnect.connections(spec);
-    let began = Instant::now();
     let opened = *connections.end();
-    let select = async {
+    let began = Instant::now();
+    let ask = async {
         let mut listing = client.list_and_connect(connections).await?;
-        if listing.objects.iter().any(Object::is_layer) {
-            return Ok((None, listing));
+        if !listing.objects.iter().any(Object::is_layer) {
+            HubFiles::exclude_unread(spec, client, &mut listing).await?;
         }
-        let hub = HubFiles::select(spec, client, &mut listing).await?;
-        Ok::<_, Error>((hub, listing))
+        Ok::<_, Error>(listing)
     };
 
     let timeout = spec.wait_mode.policy().listing_timeout.unwrap_or(Duration::MAX);
     let timed_out = |_| Error::ListingTimeout { url: spec.url(), seconds: timeout.as_secs() };
-    let (hub, mut listing) = tokio::time::timeout(timeout, select).await.map_err(timed_out)??;
+    let ossc_origin::Listing { objects, excluded, .. } =
+        tokio::time::timeout(timeout, ask).await.map_err(timed_out)??;
 
-    // Small objects need more connections, which are opened while the files are laid out.
-    if opened > 0 && spec.peers.is_none() && began.elapsed() > ossc_origin::DISTANT_FROM {
-        let bytes = total_size(&listing.objects);
-        let count = listing.objects.len();
-        let wanted =
-            distant_connections(spec, bytes / count.max(1) as u64).min(count.try_into().unwrap_or(u32::MAX));
-        if wanted > opened {
-            client.on_late_listing(wanted - opened);
-        }
+    let listed = SavedListing { objects, excluded, client: client.save(), took: began.elapsed() };
+    if opened > 0 {
+        connect_if_distant(spec, client, &listed, opened);
     }
+    Ok(listed)
+}
+
+/// Continues with the listing of another client, as if this one had asked.
+pub(crate) async fn resume(
+    spec: &LoadSpec,
+    client: &Client,
+    listed: SavedListing,
+    preconnect: Preconnect,
+) -> Result<SavedListing> {
+    client.restore(listed.client.clone());
+    if listed.client.needs_listing() {
+        return ask_source(spec, client, preconnect).await;
+    }
+
+    // Most starts on earlier weights fetch nothing, and the program would wait for their name lookups to end.
+    let may_be_complete =
+        matches!(spec.wait_mode, WaitMode::Launcher(_)) && has_earlier_weights(spec.folder());
+    if preconnect == Preconnect::ForLoad && !may_be_complete {
+        let connections = preconnect.connections(spec);
+        let opened =
+            if listed.took > ossc_origin::DISTANT_FROM { connections.end() } else { connections.start() };
+        client.connect_ahead(*opened);
+        connect_if_distant(spec, client, &listed, *opened);
+    }
+    Ok(listed)
+}
+
+/// Opens more connections to a distant store while the files are laid out. Small objects need them.
+fn connect_if_distant(spec: &LoadSpec, client: &Client, listed: &SavedListing, opened: u32) {
+    if spec.peers.is_some() || listed.took <= ossc_origin::DISTANT_FROM {
+        return;
+    }
+
+    let bytes = total_size(&listed.objects);
+    let count = listed.objects.len();
+    let wanted =
+        distant_connections(spec, bytes / count.max(1) as u64).min(count.try_into().unwrap_or(u32::MAX));
+    if wanted > opened {
+        client.on_late_listing(wanted - opened);
+    }
+}
+
+/// Leaves out the objects that the cache of a hub has, and gives the others their names in the model directory.
+pub(crate) async fn select_missing(
+    spec: &LoadSpec,
+    client: &Client,
+    listed: SavedListing,
+) -> Result<Listing> {
+    let SavedListing { objects, excluded, .. } = listed;
+    let mut listing = ossc_origin::Listing { objects, excluded, archived: Vec::new() };
+    let hub = HubFiles::select_missing(spec, client, &mut listing).await?;
 
     if let Some(folder) = spec.volume.as_ref().and_then(|volume| volume.folder.as_ref()) {
         for object in &mut listing.objects {

@@ -1,15 +1,16 @@
 //! Plans a start: which objects, on what basis, in which place and medium.
 //!
 //! [`plan`] queries the source, reads the records of earlier loads, and writes nothing. `version` chooses among the
-//! results, and `start` carries out the plan. Later processes of the same start are pinned to the version of its first
-//! plan ([`LoadSpec::version`]).
+//! results, and `start` carries out the plan. The launcher of `run` makes the first plan of a start, and passes the
+//! source's answer on to the process that loads ([`plan_from`]).
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::HashSet;
 use std::future::pending;
 use std::path::PathBuf;
 use std::time::Instant;
 
+use crate::answer::{SavedListing, SourceAnswer};
 use crate::base_model;
 use crate::destination::Destination;
 use crate::error::{Error, Result};
@@ -37,8 +38,12 @@ pub enum Purpose<'a> {
     Cache(&'a dyn CachedVersions),
     /// A comparison of local files with the source.
     Comparison,
-    /// A launcher checks whether a hub's model goes into memory, before it starts the process that loads it.
-    Medium,
+    /// The launcher of `run` chooses how its program starts. The load that follows checks an update, and logs why it
+    /// falls back to a copy.
+    Launch {
+        /// An agent may follow, which also falls back to the complete copy in a hub cache.
+        has_agent: bool,
+    },
     /// A program reads the files already in its directory, offline and without an agent.
     LocalFiles,
 }
@@ -77,6 +82,8 @@ pub struct Plan<'a> {
     pub(crate) cold_files: HashSet<String>,
     /// If set, the plan describes the version before an abandoned update. That version is still hidden.
     pub(crate) rollback: Option<Rollback>,
+    /// The source's answer, if another plan of the same start follows.
+    pub answer: Option<SourceAnswer>,
     pub(crate) planner: Planner<'a>,
 }
 
@@ -110,6 +117,19 @@ struct Candidate {
 /// # Errors
 /// If the source offers no version that the purpose accepts, and there is no copy to fall back to.
 pub async fn plan<'a>(spec: &'a LoadSpec, purpose: Purpose<'a>, observers: Observers) -> Result<Plan<'a>> {
+    plan_from(None, spec, purpose, observers).await
+}
+
+/// Like [`plan`], but does not ask the source if an earlier plan has its `answer`.
+///
+/// # Errors
+/// As for [`plan`].
+pub async fn plan_from<'a>(
+    answer: Option<SourceAnswer>,
+    spec: &'a LoadSpec,
+    purpose: Purpose<'a>,
+    observers: Observers,
+) -> Result<Plan<'a>> {
     let started = Instant::now();
     let client = match purpose {
         // An image for offline use may lack root certificates.
@@ -118,25 +138,35 @@ pub async fn plan<'a>(spec: &'a LoadSpec, purpose: Purpose<'a>, observers: Obser
     };
     let planner = Planner { spec, purpose, client, observers, started };
 
-    let excluded = RefCell::default();
-    let is_listed = Cell::new(false);
+    let saved = RefCell::new(None);
     // Boxed, because the futures of a download would otherwise nest deeper than the compiler allows.
     let ask = Box::pin(async {
-        let listing = listing::list_source(spec, &planner.client, planner.preconnect()).await?;
-        is_listed.set(true);
-        excluded.replace(listing.excluded.clone());
+        let listed = planner.ask(answer).await?;
+        saved.replace(Some(listed.clone()));
+
+        let listing = listing::select_missing(spec, &planner.client, listed).await?;
         planner.check_pinned(&listing)?;
         planner.check_update(planner.place(listing).await?).await
     });
     let silence = async {
         let time = version::silence(spec, &planner.client, planner.rules().silence_limit).await;
         // The check of an update reads indexes, whose bytes may take longer.
-        if is_listed.get() { pending().await } else { time }
+        if saved.borrow().is_some() { pending().await } else { time }
     };
-    let find_copy = |basis| planner.find_copy(basis, &excluded.borrow());
+    let find_copy = |basis| match &*saved.borrow() {
+        Some(listed) => planner.find_copy(basis, &listed.excluded),
+        None => planner.find_copy(basis, &[]),
+    };
 
-    let choice = version::choose(spec, planner.rules(), ask, silence, find_copy).await?;
-    let plan = planner.adopt(choice);
+    let mut choice = version::choose(spec, planner.rules(), ask, silence, find_copy).await?;
+    let listed = saved.take().map(SourceAnswer::Listed);
+    let answer = match purpose {
+        Purpose::Launch { .. } => listed.or(choice.cause.take().map(SourceAnswer::Failed)),
+        Purpose::Cache(_) if choice.basis == Basis::Current => listed,
+        _ => None,
+    };
+
+    let plan = Plan { answer, ..planner.adopt(choice) };
     if let Purpose::Download(_) | Purpose::DryRun(_) | Purpose::Agent(_) = purpose {
         plan.listing.log(spec, &plan.destination, started);
     }
@@ -144,6 +174,25 @@ pub async fn plan<'a>(spec: &'a LoadSpec, purpose: Purpose<'a>, observers: Obser
 }
 
 impl<'a> Plan<'a> {
+    /// The plan of a launcher for a version that it has listed before that had a model directory. Sends no request.
+    ///
+    /// # Errors
+    /// None in practice: its client has no source.
+    pub fn for_version(spec: &'a LoadSpec, listed: &SavedListing) -> Result<Self> {
+        let observers = Observers::default();
+        let client = Client::for_sources([], observers.clone())?;
+        let purpose = Purpose::Launch { has_agent: false };
+        let planner = Planner { spec, purpose, client, observers, started: Instant::now() };
+
+        let listing = Listing {
+            objects: listed.objects.clone(),
+            excluded: listed.excluded.clone(),
+            ..Listing::default()
+        };
+        let version = Candidate { listing, destination: Destination::of(spec), needs_rollback: false };
+        Ok(planner.adopt(Choice { version, basis: Basis::Current, cause: None }))
+    }
+
     /// The settings of the load.
     #[must_use]
     pub fn spec(&self) -> &'a LoadSpec {
@@ -162,7 +211,8 @@ impl<'a> Plan<'a> {
     }
 
     /// Whether the start may send requests for these objects.
-    pub(crate) fn uses_source(&self) -> bool {
+    #[must_use]
+    pub fn uses_source(&self) -> bool {
         matches!(self.basis, Basis::Current | Basis::Pinned) && !self.listing.is_recorded
     }
 
@@ -210,6 +260,18 @@ impl<'a> Plan<'a> {
 }
 
 impl<'a> Planner<'a> {
+    /// Lists the source, unless an earlier plan has its answer.
+    async fn ask(&self, answer: Option<SourceAnswer>) -> Result<SavedListing> {
+        let Self { spec, client, .. } = self;
+        match answer {
+            None => listing::ask_source(spec, client, self.preconnect()).await,
+            Some(SourceAnswer::Listed(listed)) => {
+                listing::resume(spec, client, listed, self.preconnect()).await
+            }
+            Some(SourceAnswer::Failed(error)) => Err(error),
+        }
+    }
+
     /// Which copies each entry point may fall back to.
     fn rules(&self) -> Rules {
         let spec = self.spec;
@@ -223,7 +285,7 @@ impl<'a> Planner<'a> {
         };
 
         let rules = match self.purpose {
-            Purpose::DryRun(_) | Purpose::Comparison | Purpose::Medium => return strict,
+            Purpose::DryRun(_) | Purpose::Comparison => return strict,
             Purpose::LocalFiles => return Rules { is_offline: true, ..strict },
             Purpose::Join => return Rules { is_in_use: true, ..strict },
             Purpose::Agent(_) if spec.volume.is_some() => Rules { is_in_use: true, ..strict },
@@ -232,6 +294,7 @@ impl<'a> Planner<'a> {
             }
             Purpose::Cache(_) => lenient,
             _ if policy.accepts_earlier_version => lenient,
+            Purpose::Launch { has_agent } => Rules { accepts_outage: has_agent, ..strict },
             Purpose::Download(Target::Cache) => {
                 Rules { accepts_outage: true, silence_limit: SilenceLimit::RequestTimeout, ..strict }
             }
@@ -333,7 +396,7 @@ impl<'a> Planner<'a> {
         base_model::check(self.spec, &self.client, listing, shared_dir)?;
 
         let loader = match self.purpose {
-            Purpose::DryRun(_) | Purpose::Comparison | Purpose::Medium | Purpose::LocalFiles => {
+            Purpose::DryRun(_) | Purpose::Comparison | Purpose::Launch { .. } | Purpose::LocalFiles => {
                 return Ok(candidate);
             }
             Purpose::Download(_) => Loader::Download,
@@ -362,7 +425,9 @@ impl<'a> Planner<'a> {
 
         let listing = match (self.purpose, basis) {
             // A download lists even a commit, because its patterns may differ from those of the earlier load.
-            (Purpose::Agent(_), Basis::Immutable) => recorded::immutable_listing(spec, &destination)?,
+            (Purpose::Agent(_) | Purpose::Launch { has_agent: true }, Basis::Immutable) => {
+                recorded::immutable_listing(spec, &destination)?
+            }
             (_, Basis::Immutable | Basis::Current) => None,
             (Purpose::Cache(cache), _) => {
                 return Ok(cache.newest_complete(basis).map(|(model_dir, objects)| Candidate {
@@ -411,6 +476,7 @@ impl<'a> Planner<'a> {
             destination,
             cold_files: HashSet::new(),
             rollback: needs_rollback.then_some(Rollback { cause }),
+            answer: None,
             planner: self,
         }
     }

@@ -64,6 +64,7 @@ impl SourceError for Error {
     fn failure(&self) -> Failure {
         match self {
             Self::VersionChanged { .. } | Self::VolumeChanged { .. } => Failure::OtherVersion,
+            Self::ListingTimeout { .. } => Failure::Outage,
             Self::Origin(error) if error.is_outage() => Failure::Outage,
             Self::Origin(error) if error.is_retryable() => Failure::TemporaryRefusal,
             Self::Origin(ossc_origin::Error::NoObject { .. }) => Failure::EmptySource,

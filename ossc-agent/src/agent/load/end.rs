@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::{AgentLoop, DRAIN_TIMEOUT, LoadEnd, ShutdownMode};
 use crate::agent::command::LoadCommand;
 use crate::agent::protection::ReaderProtection;
-use crate::agent::{Error, StartMode};
+use crate::agent::{Error, FirstLine};
 use ossc_base::error_chain;
 use ossc_config::AgentSettings;
 use ossc_keeper::Shutdown;
@@ -163,6 +163,7 @@ impl<'a> AgentLoop<'a> {
 
     /// Ends the load, and waits for the program, whose client fetches the rest. No load error stops that program.
     pub(super) async fn fall_back_to_client(self, cause: &Error) -> LoadEnd {
+        let config = self.config;
         let is_running = !self.command.has_ended();
         let StoppedLoad { result, command, signals } = self.shut_down(is_running).await;
         if let Err(error) = result {
@@ -173,8 +174,7 @@ impl<'a> AgentLoop<'a> {
             );
         }
 
-        StartMode::Alone
-            .announce(format_args!("the program downloads the model itself: {}", error_chain(cause)));
+        FirstLine::LeftToClient { cause: &error_chain(cause) }.log(config);
         let (outcome, need) = command.wait_for_end(signals).await;
         LoadEnd::Finished { outcome, is_model_unneeded: need.is_none() }
     }

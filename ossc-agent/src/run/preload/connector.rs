@@ -14,11 +14,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::{env, fs, io};
 
-use super::library::Variables;
-use crate::agent::COMMAND_VARIABLE;
-use crate::run::role::Role;
+use crate::run::caller::Caller;
+use crate::run::program::Variables;
+use ossc_base::env_vars::internal::{OSSC_RUN_COMMAND, OSSC_RUN_VERSION};
 use ossc_base::error_chain;
-use ossc_config::{ChosenVersion, Config, Environment, Flags, Log, Subcommand};
+use ossc_config::{Config, Environment, Flags, Log, Subcommand};
 use ossc_preload::protocol::{AGENTS, LAZY_OPEN_VARIABLE, PROGRAM_VARIABLE, attached, tree};
 use ossc_sys::unix_socket;
 
@@ -26,14 +26,8 @@ use ossc_sys::unix_socket;
 pub(crate) const LIBRARY_PATH: &str = "/usr/local/lib/libossc_preload.so";
 
 /// The variables that would make a process of ossc a member of the tree, or of another `run`.
-const LIBRARY_VARIABLES: [&str; 6] = [
-    "LD_PRELOAD",
-    "ENABLE_CONNECTOR",
-    tree::VARIABLE,
-    PROGRAM_VARIABLE,
-    COMMAND_VARIABLE,
-    ChosenVersion::VARIABLE,
-];
+const LIBRARY_VARIABLES: [&str; 6] =
+    ["LD_PRELOAD", "ENABLE_CONNECTOR", tree::VARIABLE, PROGRAM_VARIABLE, OSSC_RUN_COMMAND, OSSC_RUN_VERSION];
 
 /// Whether the file is a library of any version of ossc.
 pub(crate) fn is_own_library(path: &Path) -> io::Result<bool> {
@@ -138,7 +132,7 @@ impl Settings {
         }
         run.arg("--").args(&self.command);
 
-        let (name, role) = Role::Attached(self.program).variable();
+        let (name, role) = Caller::Library { program: self.program }.variable();
         run.envs(&self.adopted).env(name, role).stdin(Stdio::null());
         Ok(run)
     }
@@ -165,7 +159,7 @@ pub(super) fn without_library() -> io::Result<Command> {
 }
 
 /// Has the coordinator keep a descriptor open, which the program of another `run` would inherit.
-pub(super) fn pass_to_program(descriptor: impl AsFd) -> io::Result<()> {
+pub(in crate::run) fn pass_to_program(descriptor: impl AsFd) -> io::Result<()> {
     unix_socket::send(io::stdout().as_fd(), &[attached::NOT_YET], &[descriptor.as_fd()], true)
 }
 

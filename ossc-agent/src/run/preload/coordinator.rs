@@ -25,8 +25,8 @@ use self::launcher::{is_closed, stop_children};
 use self::model::{Answer, Model};
 use self::request::Request;
 use super::connector::{Settings, StartLog, without_library};
+use crate::run::caller::Caller;
 use crate::run::program;
-use crate::run::role::Role;
 use ossc_config::Environment;
 use ossc_preload::protocol::{PROGRAM_VARIABLE, tree};
 use ossc_sys::{procfs, standard_error, unix_socket};
@@ -38,7 +38,7 @@ const POLL_INTERVAL_MS: u16 = 200;
 /// the listening socket.
 pub(crate) fn coordinate(start_log: StartLog) -> io::Result<()> {
     let environment = Environment::from_process();
-    let Some(Role::Attached(program)) = Role::of(&environment) else { return detach() };
+    let Caller::Library { program } = Caller::from_environment(&environment) else { return detach() };
 
     // The downloader and the seeder become children of this process, which so can stop them.
     nix::sys::prctl::set_child_subreaper(true)?;
@@ -52,7 +52,7 @@ pub(crate) fn coordinate(start_log: StartLog) -> io::Result<()> {
 
 fn detach() -> io::Result<()> {
     let program = std::os::unix::process::parent_id();
-    let (name, role) = Role::Attached(program).variable();
+    let (name, role) = Caller::Library { program }.variable();
 
     let mut detached = without_library()?;
     detached.args(["connector", "coordinate"]).env(name, role).stdout(Stdio::null());

@@ -1,153 +1,162 @@
-//! Downloads a model while its program waits in the preloaded library.
+//! The helper that downloads a model while its program waits in the preloaded library.
 //!
-//! Each `run` has its own downloader, which lives as long as its program needs files. One of them has the model directory. The others
-//! are standbys, and one of those continues the load when that one ends or is killed. A model in memory lasts only as long as its
-//! downloader, so that one stays for the programs of its standbys.
+//! Each `run` has its own downloader, which lives as long as its program needs files. One of them owns the model
+//! directory. The others are standbys, and one of those continues the load when the owner exits or is killed. A model
+//! in memory lasts only as long as its downloader, so that downloader also stays for the programs of its standbys.
 
 use std::fs::File;
 use std::io;
-use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 
+use super::report::Report;
 use super::server::{self, Identity, Server};
-use crate::agent::download::{StopSignals, block_on};
+use crate::agent::download::{StopSignals, block_on, log_completion};
 use crate::agent::header_prefetch::HeaderPrefetch;
 use crate::agent::learn::AccessLearner;
 use crate::agent::monitor::Monitor;
-use crate::agent::{StartMode, shared_order};
+use crate::agent::{FirstLine, shared_order};
 use crate::error::{Error, LoadError};
-use crate::run::downloader::{POLL_INTERVAL, log_completion};
-use crate::run::{oom_watcher, program};
+use crate::run::job::Helpers;
+use crate::run::oom_watcher;
+use crate::run::program::{self, POLL_INTERVAL};
+use crate::run::reasons::{BUSY, UPDATE};
 use ossc_base::{FileId, Object, error_chain};
 use ossc_config::Config;
 use ossc_gate::GateMetrics;
-use ossc_load::download::{Download, DownloadObserver, Target};
+use ossc_load::download::{Download, DownloadObserver, Target, download_from};
 use ossc_load::medium::Medium;
 use ossc_load::other_users::is_unfinished;
-use ossc_load::{Destination, Load, LoadSpec, Plan};
+use ossc_load::{Destination, Load, LoadSpec, Plan, SourceAnswer};
 use ossc_modeldir::Error::{Busy, NoMemory, NoSpace};
 use ossc_modeldir::{INCOMING_DIR, STATE_DIR, UsageLock};
-use ossc_sys::{start_state, unix_socket};
+use ossc_sys::start_state;
 
-/// How long a program waits for a load that does not answer. That is longer than the layout or the end of a downloader takes.
+/// How long a program waits for a load that does not answer. A layout or a downloader's exit takes less time.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval of looks at a program whose load has failed.
+/// How often to poll a program whose load has failed.
 const WITHDRAW_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a downloader that has got a signal waits for its program, which often gets the same one.
+/// How long a downloader waits for its program after a signal. The program often receives the same signal.
 const STOP_GRACE: Duration = Duration::from_secs(1);
-pub(crate) const BUSY: &str = "another process is loading into the folder";
-const ON_DISK: &str = "the model goes to the disk";
-pub(crate) const UPDATE: &str = "the folder has earlier files, which stay until the new ones are whole";
 
-/// What the downloader tells its launcher.
-#[derive(serde::Serialize, serde::Deserialize)]
-pub(crate) enum Report {
-    /// Each file has its name, or a placeholder.
-    Ready,
-    /// The launcher has to download first, for this reason.
-    Declined(String),
-    /// `cancel` or a signal has ended the load before the program could start.
-    Interrupted,
-    /// The source gives no model. The downloader has logged why, and has ended with this status.
-    Failed(u8),
-}
-
-impl Report {
-    /// Only the first one arrives.
-    pub(crate) fn send(&self) {
-        let (launcher, text) = (io::stdin(), serde_json::to_vec(self).unwrap_or_default());
-        unix_socket::send(launcher.as_fd(), &text, &[], true).ok();
-        unix_socket::shut_down_writing(launcher.as_fd()).ok();
-    }
-}
-
-/// Downloads until the model is complete, or no process of `program` needs it. If the program has started, sets the
-/// `patience` for [`withdraw_after_program`].
-pub(crate) fn download(config: &Config, program: u32, patience: &mut Duration) -> Result<(), Error> {
-    block_on(async {
-        let mut program = Program { pid: program, stop: StopSignals::listen()?, standby_lock: None };
-        // A later attempt serves a program that runs, so it is bound to what that program has found.
-        let mut spec = LoadSpec::clone(config);
-        let result = loop {
-            let mut monitor = Monitor::start(config);
-            let mut downloader = PreloadDownloader::new(config, &mut program, monitor.readers.clone());
-            let result =
-                ossc_load::download::download(&spec, Target::ModelDir, &mut downloader, &mut monitor);
-            let result = result.await.map_err(Error::from);
-            drop(monitor);
-            let PreloadDownloader { version, serving, obstacle, .. } = downloader;
-            if let Some((server, _)) = serving.filter(|_| config.agent.observe) {
-                server.record_opens();
-                server.learner.save();
-            }
-            if program.stop.received.is_some() && !program.has_started() {
-                Report::Interrupted.send();
-                return Ok(());
-            }
-            // The program of a model in memory has taken a part of the free memory since the first choice.
-            let is_full =
-                matches!(result, Err(Error::Load(LoadError::ModelDir(NoSpace { .. } | NoMemory { .. }))));
-            if is_full
-                && program.has_started()
-                && !config.on_disk
-                && !std::mem::replace(&mut spec.in_memory, true)
-            {
-                continue;
-            }
-            if !matches!(result, Err(Error::Load(LoadError::ModelDir(Busy { .. })))) {
-                obstacle.inspect(|reason| Report::Declined(reason.clone()).send());
-                break result;
-            }
-            if !program.stand_by(config, &server::identity(config, &version)).await {
-                Report::Declined(BUSY.to_owned()).send();
-                return Ok(());
-            }
-            if program.has_started() {
-                spec.version = Some(version);
-            }
-        };
-        if program.has_started() {
-            *patience = if program.stop.received.is_some() { STOP_GRACE } else { Duration::MAX };
-        }
-        finish(config, result, program.has_started())
-    })
-}
-
-/// Waits at most `patience` for the end of `program`, and then takes back what an incomplete load has shown to it: an update,
-/// or links in the cache of a hub, on which its tools fail. `commit` is that of the hub's branch before the load.
-pub(crate) fn withdraw_after_program(
+/// Runs the helper: downloads, and afterwards withdraws what an incomplete load has shown. `report_error` logs an
+/// error, and returns its exit status.
+pub(crate) fn run(
     config: &Config,
-    program: u32,
-    patience: Duration,
-    commit: Option<&str>,
+    answer: Option<SourceAnswer>,
+    helpers: &Helpers,
+    report_error: impl FnOnce(&Error) -> u8,
 ) {
-    let (destination, began) = (Destination::of(config), Instant::now());
-    // The handlers of the download have outlived it.
-    start_state::restore_actions([Signal::SIGINT, Signal::SIGTERM]).ok();
-    while began.elapsed() < patience && destination.has_load_to_withdraw(config) {
-        if !program::is_alive(program) {
-            return destination.withdraw_load(config, commit);
+    let earlier_commit = Destination::of(config).version();
+    let mut patience = Duration::ZERO;
+
+    let result = block_on(async {
+        let mut program = Program { helpers, stop: StopSignals::listen()?, standby_lock: None };
+        let Some(result) = download(config, answer, &mut program).await else { return Ok(()) };
+
+        if !program.has_started() {
+            return tell_launcher(config, result);
         }
-        std::thread::sleep(WITHDRAW_INTERVAL);
+        patience = if program.stop.received.is_some() { STOP_GRACE } else { Duration::MAX };
+        log_end(result)
+    });
+
+    if let Err(error) = result {
+        Report::Failed(report_error(&error)).send();
+    }
+    withdraw_after_program(config, helpers.program, patience, earlier_commit.as_deref());
+}
+
+/// Downloads until the model is complete, or no process of the program needs it. Returns `None` if this process has
+/// loaded nothing that needs a report.
+async fn download(
+    config: &Config,
+    mut answer: Option<SourceAnswer>,
+    program: &mut Program<'_>,
+) -> Option<Result<Download, Error>> {
+    let mut spec = LoadSpec::clone(config);
+
+    loop {
+        let Ended { result, version, obstacle } = attempt(config, &spec, answer.take(), program).await;
+        if program.stop.received.is_some() && !program.has_started() {
+            Report::Interrupted.send();
+            return None;
+        }
+
+        match result {
+            // Since the first choice of memory, the program has taken a part of the free memory.
+            Err(LoadError::ModelDir(NoSpace { .. } | NoMemory { .. }))
+                if program.has_started() && !spec.on_disk && !spec.in_memory =>
+            {
+                spec.in_memory = true;
+            }
+            Err(LoadError::ModelDir(Busy { .. })) => {
+                if !program.stand_by(config, &server::identity(config, &version)).await {
+                    Report::Declined(BUSY.to_owned()).send();
+                    return None;
+                }
+                // A running program is bound to the version that it has found.
+                if program.has_started() {
+                    spec.version = Some(version);
+                }
+            }
+            result => {
+                if let Some(reason) = obstacle {
+                    Report::Declined(reason).send();
+                }
+                return Some(result.map_err(Error::from));
+            }
+        }
     }
 }
 
-/// Reports the end of the download, to the launcher unless the program `has_started`.
-fn finish(config: &Config, result: Result<Download, Error>, has_started: bool) -> Result<(), Error> {
-    match result {
-        Ok(download) if has_started => log_completion(&download),
-        Ok(_) => Report::Declined(UPDATE.to_owned()).send(),
-        // The program reports the shards that it needs.
-        Err(Error::Load(error @ LoadError::MissingShards { .. })) if has_started => {
-            tracing::warn!(event = "shards_missing", "{error}");
-        }
-        Err(error) if has_started => return Err(error),
-        // The launcher knows what the client of a hub can do by itself.
-        Err(error) if config.hub_cache.is_some() => Report::Declined(error_chain(&error)).send(),
-        // A second listing would double the time until the error.
+/// How one attempt at the download has ended.
+struct Ended {
+    result: Result<Download, LoadError>,
+    /// The version of the listed objects.
+    version: String,
+    /// Why the program cannot start before the download.
+    obstacle: Option<String>,
+}
+
+async fn attempt(
+    config: &Config,
+    spec: &LoadSpec,
+    answer: Option<SourceAnswer>,
+    program: &mut Program<'_>,
+) -> Ended {
+    let mut monitor = Monitor::start(config);
+    let mut observer = Observer {
+        config,
+        program,
+        readers: monitor.readers.clone(),
+        version: String::new(),
+        shared_order: None,
+        serving: None,
+        is_in_memory: false,
+        obstacle: None,
+    };
+    let result = download_from(answer, spec, Target::ModelDir, &mut observer, &mut monitor).await;
+    drop(monitor);
+
+    if let Some((server, _)) = &observer.serving
+        && config.agent.observe
+    {
+        server.record_opens();
+        server.learner.save();
+    }
+    Ended { result, version: observer.version, obstacle: observer.obstacle }
+}
+
+/// Tells the launcher why its program has not started on the library. Returns an error that no other way can avoid.
+fn tell_launcher(config: &Config, result: Result<Download, Error>) -> Result<(), Error> {
+    let report = match result {
+        Ok(download) if download.is_complete => Report::Complete,
+        Ok(_) => Report::Declined(UPDATE.to_owned()),
+        // The launcher knows what a hub's client can do by itself.
+        Err(error) if config.hub_cache.is_some() => Report::Declined(error_chain(&error)),
         Err(
             error @ Error::Load(
                 LoadError::Origin(_)
@@ -157,138 +166,177 @@ fn finish(config: &Config, result: Result<Download, Error>, has_started: bool) -
             ),
         ) => return Err(error),
         // The launcher reports the refusal.
-        Err(Error::Load(LoadError::IncompleteUpdate { .. })) => Report::Declined(UPDATE.to_owned()).send(),
-        Err(error) => Report::Declined(error_chain(&error)).send(),
+        Err(Error::Load(LoadError::IncompleteUpdate { .. })) => Report::Declined(UPDATE.to_owned()),
+        Err(error) => Report::Declined(error_chain(&error)),
+    };
+
+    report.send();
+    Ok(())
+}
+
+/// Logs the end of a download whose program has started.
+fn log_end(result: Result<Download, Error>) -> Result<(), Error> {
+    match result {
+        Ok(download) => log_completion(&download),
+        // The program reports the shards that it needs.
+        Err(Error::Load(error @ LoadError::MissingShards { .. })) => {
+            tracing::warn!(event = "shards_missing", "{error}");
+        }
+        Err(error) => return Err(error),
     }
     Ok(())
 }
 
+/// Waits at most `patience` for `program` to exit, and then withdraws what an incomplete load has shown to it: an
+/// update, or placeholders in a hub cache. `commit` is where the hub's branch was before the load.
+fn withdraw_after_program(config: &Config, program: u32, patience: Duration, commit: Option<&str>) {
+    let destination = Destination::of(config);
+    let began = Instant::now();
+    // The download has left its handlers behind, which would swallow these signals.
+    start_state::restore_actions([Signal::SIGINT, Signal::SIGTERM]).ok();
+
+    while began.elapsed() < patience && destination.has_load_to_withdraw(config) {
+        if !program::is_alive(program) {
+            return destination.withdraw_load(config, commit);
+        }
+        std::thread::sleep(WITHDRAW_INTERVAL);
+    }
+}
+
 /// The program for which this process downloads.
-struct Program {
-    pid: u32,
+struct Program<'a> {
+    helpers: &'a Helpers,
     stop: StopSignals,
     /// Tells the library that a downloader is alive (`ossc_preload::protocol`). It is taken before the program starts.
     standby_lock: Option<File>,
 }
 
-impl Program {
+impl Program<'_> {
     fn has_started(&self) -> bool {
         self.standby_lock.is_some()
     }
 
-    /// Lets the launcher start the program, unless it has done so, after the line that `announce` writes.
-    fn start(&mut self, config: &Config, announce: impl FnOnce()) -> io::Result<()> {
-        if !self.has_started() {
-            let hidden_files = File::open(config.files.model_dir.join(STATE_DIR).join(INCOMING_DIR))?;
-            hidden_files.lock_shared()?;
-            self.standby_lock = Some(hidden_files);
-            announce();
-            Report::Ready.send();
+    /// Logs the first line and lets the launcher start the program, unless it has started.
+    fn start(&mut self, config: &Config, first_line: FirstLine<'_>) -> io::Result<()> {
+        if self.has_started() {
+            return Ok(());
         }
+
+        let hidden_files = File::open(config.files.model_dir.join(STATE_DIR).join(INCOMING_DIR))?;
+        hidden_files.lock_shared()?;
+        self.standby_lock = Some(hidden_files);
+
+        first_line.log(config);
+        Report::Ready.send();
         Ok(())
     }
 
     fn is_alive(&self) -> bool {
-        program::is_alive(self.pid)
+        program::is_alive(self.helpers.program)
     }
 
-    /// Whether the downloader of another program has the same lock.
+    /// Whether the downloader of another program holds the same lock.
     fn has_standbys(&self) -> bool {
-        // A failed conversion loses the lock (flock(2)).
+        // A failed conversion releases the lock (flock(2)), so it is taken again.
         self.standby_lock.as_ref().is_some_and(|lock| lock.try_lock().is_err() && lock.lock_shared().is_ok())
     }
 
-    /// Waits for the end of the other load, and starts the program if that load serves the same files. Returns whether this process
-    /// has to continue the load.
+    /// Waits until the other load ends, and starts the program if that load serves the same files. Returns whether this
+    /// process has to continue the load.
     async fn stand_by(&mut self, config: &Config, identity: &Identity) -> bool {
-        let (model_dir, since) = (&config.files.model_dir, Instant::now());
+        let model_dir = &config.files.model_dir;
+        let began = Instant::now();
+
         loop {
             if !self.has_started() && server::serves(model_dir, identity) {
-                self.start(config, || StartMode::announce_other_load(&config.url())).ok();
+                // It fails if the other load has just ended. The next round notices that.
+                self.start(config, FirstLine::OtherLoad).ok();
             }
+
             let is_stopped = tokio::time::timeout(POLL_INTERVAL, self.stop.next_demand()).await.is_ok();
             if is_stopped || !self.is_alive() {
                 return false;
             }
-            let is_in_vain = match self.has_started() {
-                true => !is_unfinished(model_dir),
-                // An agent needs no library.
-                false => {
-                    since.elapsed() > JOIN_TIMEOUT
-                        || ossc_status::Client::new(model_dir).status().await.is_ok()
-                }
+
+            let is_unneeded = if self.has_started() {
+                !is_unfinished(model_dir)
+            } else {
+                // A program behind an agent needs no library.
+                began.elapsed() > JOIN_TIMEOUT || ossc_status::Client::new(model_dir).status().await.is_ok()
             };
-            if is_in_vain || !UsageLock::is_held(model_dir) && !ossc_modeldir::is_locked(model_dir) {
-                return !is_in_vain;
+            if is_unneeded {
+                return false;
+            }
+            if !UsageLock::is_held(model_dir) && !ossc_modeldir::is_locked(model_dir) {
+                return true;
             }
         }
     }
 }
 
-/// One attempt at the download.
-struct PreloadDownloader<'a> {
+/// The part of one attempt that serves the library.
+struct Observer<'a, 'p> {
     config: &'a Config,
-    program: &'a mut Program,
+    program: &'a mut Program<'p>,
     readers: GateMetrics,
-    /// The version of the listed objects.
+    /// See [`Ended::version`].
     version: String,
     shared_order: Option<Vec<u8>>,
     serving: Option<(Arc<Server>, HeaderPrefetch)>,
     is_in_memory: bool,
-    /// Why the program cannot start before the download.
+    /// See [`Ended::obstacle`].
     obstacle: Option<String>,
 }
 
-impl<'a> PreloadDownloader<'a> {
-    fn new(config: &'a Config, program: &'a mut Program, readers: GateMetrics) -> Self {
-        Self {
-            config,
-            program,
-            readers,
-            version: String::new(),
-            shared_order: None,
-            serving: None,
-            is_in_memory: false,
-            obstacle: None,
-        }
-    }
-
+impl Observer<'_, '_> {
+    /// Shows the placeholders, begins to answer the library, and lets the program start.
     fn serve(&mut self, load: &Load) -> io::Result<()> {
         let Load { model, medium, fetcher, peers, .. } = load;
         let config = self.config;
+        let helpers = self.program.helpers;
+
         let learner = Arc::new(AccessLearner::start(config, model, fetcher, self.shared_order.as_deref()));
         let identity = server::identity(config, &self.version);
         let server =
-            Server::start(identity, load, self.program.pid, Arc::clone(&learner), self.readers.clone())?;
-        if *medium == Medium::Memory && !self.program.has_started() {
-            // Without the watcher, only the advice after a kill is missing.
-            oom_watcher::start(model, self.program.pid).ok();
+            Server::start(identity, load, helpers.program, Arc::clone(&learner), self.readers.clone())?;
+
+        let is_in_memory = *medium == Medium::Memory;
+        if is_in_memory && !self.program.has_started() {
+            // Without the watcher, only the report of a kill is missing.
+            oom_watcher::start(model, helpers).ok();
         }
-        let when = "while the program starts; it waits for each file that it needs";
-        let missing = load.bytes_to_fetch();
-        self.program.start(config, || match *medium {
-            Medium::Disk { .. } => StartMode::Preload.announce_load(config, missing, when),
-            Medium::Memory => StartMode::announce_memory_load(config, missing, load),
-        })?;
-        self.is_in_memory = *medium == Medium::Memory;
-        peers.iter().for_each(|peers| shared_order::exchange(peers, &learner, true));
+
+        let bytes = load.bytes_to_fetch();
+        let first_line =
+            if is_in_memory { FirstLine::Memory { bytes, load } } else { FirstLine::Library { bytes } };
+        self.program.start(config, first_line)?;
+        self.is_in_memory = is_in_memory;
+
+        if let Some(peers) = peers {
+            shared_order::exchange(peers, &learner, true);
+        }
         self.serving = Some((server, HeaderPrefetch::start(model, fetcher, &learner, true)));
         Ok(())
     }
 }
 
-impl DownloadObserver for PreloadDownloader<'_> {
+impl DownloadObserver for Observer<'_, '_> {
     async fn planned(&mut self, plan: &mut Plan<'_>) -> Result<(), LoadError> {
         self.version = plan.listing.version();
-        // On the disk, the client of a hub waits at its own locks.
+
+        // The free memory may have shrunk since the launcher's plan. On the disk, a hub's client needs no library.
         if self.config.hub_cache.is_some() && !self.program.has_started() && !plan.needs_library() {
-            self.obstacle = Some(ON_DISK.to_owned());
+            self.obstacle = Some("the model goes to the disk".to_owned());
             return Ok(());
         }
         self.shared_order = shared_order::download(plan.client(), &plan.listing.excluded).await;
+
         // The layout would wait for the lock of a load in another container, whose process it cannot see.
-        let path = self.config.files.model_dir.clone();
-        if UsageLock::is_held(&path) { Err(Busy { path, pid: None }.into()) } else { Ok(()) }
+        let model_dir = &self.config.files.model_dir;
+        if UsageLock::is_held(model_dir) {
+            return Err(Busy { path: model_dir.clone(), pid: None }.into());
+        }
+        Ok(())
     }
 
     fn started(&mut self, load: &Load, is_update: bool) {
@@ -297,13 +345,16 @@ impl DownloadObserver for PreloadDownloader<'_> {
         } else if let Err(error) = self.serve(load) {
             self.obstacle = Some(format!("the folder takes no socket or symbolic link: {error}"));
         }
+
         if self.obstacle.is_some() {
             load.cancel();
         }
     }
 
     fn completed(&mut self, object: &Object) {
-        self.serving.iter().for_each(|(server, _)| server.release(object));
+        if let Some((server, _)) = &self.serving {
+            server.release(object);
+        }
     }
 
     fn failed(&mut self, file: FileId) {
@@ -314,7 +365,7 @@ impl DownloadObserver for PreloadDownloader<'_> {
 
     async fn stopped(&mut self) {
         while tokio::time::timeout(POLL_INTERVAL, self.program.stop.next_demand()).await.is_err() {
-            // This closes the standard error after the end of the program.
+            // The call closes the standard error once the program has exited.
             self.program.is_alive();
         }
     }
@@ -325,11 +376,12 @@ impl DownloadObserver for PreloadDownloader<'_> {
 
     async fn next_demand(&mut self) -> Option<Vec<String>> {
         loop {
-            let is_needed = self.program.is_alive() || self.is_in_memory && self.program.has_standbys();
+            let is_needed = self.program.is_alive() || (self.is_in_memory && self.program.has_standbys());
             if !is_needed || self.obstacle.is_some() {
                 return None;
             }
-            let plan_header = async {
+
+            let prefetch_header = async {
                 let (server, headers) = self.serving.as_mut()?;
                 server.record_opens();
                 let ready = headers.next().await;
@@ -338,7 +390,7 @@ impl DownloadObserver for PreloadDownloader<'_> {
             };
             tokio::select! {
                 stopped = self.program.stop.next_demand() => return stopped,
-                Some(()) = plan_header => {}
+                Some(()) = prefetch_header => {}
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
         }

@@ -8,34 +8,43 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::{AccessFlags, eaccess, geteuid};
 
-use crate::run::program;
+use crate::run::program::{self, Variables};
 use ossc_base::command_line;
 use ossc_config::{Config, Environment, Preload};
 use ossc_preload::LIBRARY;
 use ossc_preload::protocol::{LAZY_OPEN_VARIABLE, MODEL_DIR_VARIABLE};
 use ossc_sys::file::FileSystem;
 
-/// The value of `--ld-preload`.
+/// The size of a program header in a 64-bit ELF file (elf(5)).
+const ELF_HEADER_BYTES: usize = 56;
+/// The offset at which linkers put the first program header.
+const ELF_HEADERS_OFFSET: usize = 64;
+/// The offset of `e_phnum`, the number of program headers.
+const ELF_COUNT_OFFSET: usize = 56;
+/// The type of the program header that names the dynamic linker.
+const PT_INTERP: [u8; 4] = 3_u32.to_le_bytes();
+
+/// The value of `--ld-preload`, or what replaces it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum LdPreload {
     Auto,
     On,
     Off,
-    /// The program runs already, with the library. With `--on-disk` it is sudo, whose command will lack the library.
+    /// The program is running already, with the library. With `--on-disk` it is sudo, whose command loses the library.
     #[value(skip)]
     Loaded,
+    /// The library belongs to another model of the same command.
+    #[value(skip)]
+    Taken,
 }
 
-/// The variables that a program gets besides its own.
-pub(crate) type Variables = Vec<(&'static str, OsString)>;
-
 impl LdPreload {
-    /// The variables with which the program waits in the library, or why it cannot.
-    pub(crate) fn prepare(self, config: &Config) -> Result<Variables, String> {
-        let lazy_open = (config.run.preload == Preload::Headers).then(|| (LAZY_OPEN_VARIABLE, "1".into()));
-        let obstacle = match (self, config.run.preload) {
+    /// Why the program cannot wait in the library, if it cannot.
+    pub(crate) fn obstacle(self, config: &Config) -> Option<&'static str> {
+        match (self, config.run.preload) {
             (Self::Loaded, _) if config.on_disk => Some("sudo removes LD_PRELOAD"),
-            (Self::Loaded, _) => return Ok(Vec::from_iter(lazy_open)),
+            (Self::Loaded, _) => None,
+            (Self::Taken, _) => Some("the library serves only the first model"),
             (Self::Off, _) => Some("--ld-preload is off"),
             (_, Preload::Impossible(reason)) => Some(reason),
             (_, Preload::RayWorkers) if !program::has_raylet() => {
@@ -45,81 +54,118 @@ impl LdPreload {
             (Self::Auto, Preload::Unknown) => {
                 Some("only known engines and loaders wait for files without `--ld-preload on`")
             }
-            // Their locks may hold only within a node, and the load of another one would remove the hidden files.
+            // Its locks may hold only within a node, and another node's load would then remove the hidden files.
             (Self::Auto, _) if may_be_shared(&config.files.model_dir) => {
                 Some("a folder that machines may share needs `--ld-preload on`")
             }
-            _ => None,
-        };
-        obstacle.map_or(Ok(()), Err)?;
-        let folder = Environment::from_process().cache_home().unwrap_or("/.cache".into()).join("ossc/lib");
-        // A container may have no home, and a read-only root.
-        let library =
-            install(&folder).or_else(|error| install_in_temp_dir().map_err(|_| error)).map_err(|error| {
-                format!("no library can be preloaded from {}: {error}; set XDG_CACHE_HOME", folder.display())
-            })?;
-        // The last one, because sanitizers and allocators want to be the first.
-        let libraries: Vec<_> = std::env::var_os("LD_PRELOAD").into_iter().chain([library.into()]).collect();
-        let mut variables = vec![("LD_PRELOAD", libraries.join(":".as_ref())), program::mark()];
-        variables.extend(lazy_open);
-        let model_dir = std::path::absolute(&config.files.model_dir);
-        variables.extend(model_dir.map(|path| (MODEL_DIR_VARIABLE, path.into())));
+            (Self::Auto | Self::On, _) => None,
+        }
+    }
+
+    /// Installs the library. Returns the environment variables with which the process `program` waits in it, or why
+    /// the library cannot be installed.
+    pub(crate) fn install(self, config: &Config, program: u32) -> Result<Variables, String> {
+        let mut variables = Variables::new();
+        if config.run.preload == Preload::Headers {
+            variables.push((LAZY_OPEN_VARIABLE, "1".into()));
+        }
+        if self == Self::Loaded {
+            return Ok(variables);
+        }
+
+        // Our library comes last, because sanitizers and allocators want to be first.
+        let mut libraries = Vec::from_iter(std::env::var_os("LD_PRELOAD"));
+        libraries.push(install_for_user()?.into());
+        variables.push(("LD_PRELOAD", libraries.join(":".as_ref())));
+        variables.push(program::mark(program));
+
+        if let Ok(model_dir) = std::path::absolute(&config.files.model_dir) {
+            variables.push((MODEL_DIR_VARIABLE, model_dir.into()));
+        }
         Ok(variables)
     }
 }
 
-/// Whether the program is a 64-bit ELF file without `PT_INTERP` among its program headers, which linkers put at offset 64 (elf(5)).
+/// Whether the program is a 64-bit ELF file without a dynamic linker. `None` if it cannot be read.
 fn is_static(command: &[OsString]) -> Option<bool> {
-    let (words, folders, mut head) = (command_line::words(command), std::env::var_os("PATH"), [0; 1024]);
-    let name = command_line::split_wrappers(&words).1.first()?;
-    let path = ossc_sys::process::find_program(name.as_ref(), &folders.unwrap_or_default(), "".as_ref())?;
+    let words = command_line::words(command);
+    let (_, unwrapped) = command_line::split_wrappers(&words);
+    let folders = std::env::var_os("PATH").unwrap_or_default();
+    let path = ossc_sys::process::find_program(unwrapped.first()?.as_ref(), &folders, "".as_ref())?;
+
+    let mut head = [0; 1024];
     File::open(path).ok()?.read_at(&mut head, 0).ok()?;
-    // `e_phnum` counts them.
-    let mut headers = head[64..].chunks(56).take(head[56].into());
-    Some(head.starts_with(b"\x7fELF") && !headers.any(|header| header.starts_with(&[3, 0, 0, 0])))
+
+    let count = head[ELF_COUNT_OFFSET].into();
+    let mut headers = head[ELF_HEADERS_OFFSET..].chunks(ELF_HEADER_BYTES).take(count);
+    Some(head.starts_with(b"\x7fELF") && !headers.any(|header| header.starts_with(&PT_INTERP)))
 }
 
+/// Whether the directory is on a file system that several machines may mount.
 fn may_be_shared(model_dir: &Path) -> bool {
-    let found = model_dir
-        .ancestors()
-        .chain([".".as_ref()])
-        .find_map(|path| File::open(path).and_then(FileSystem::of).ok());
-    matches!(found, Some(FileSystem::Other(name)) if !["overlayfs", "zfs", "f2fs"].contains(&name))
+    let mut folders = model_dir.ancestors().chain([".".as_ref()]);
+    let file_system = folders.find_map(|path| File::open(path).and_then(FileSystem::of).ok());
+    matches!(file_system, Some(FileSystem::Other(name)) if !["overlayfs", "zfs", "f2fs"].contains(&name))
 }
 
-/// The file stays, because the program's children inherit its path. Each build has its own.
-fn install(folder: &Path) -> io::Result<PathBuf> {
+/// Installs the library in the user's cache. Falls back to the temporary directory, because a container may have no
+/// home directory and a read-only root.
+fn install_for_user() -> Result<PathBuf, String> {
+    let cache = Environment::from_process().cache_home().unwrap_or("/.cache".into());
+    let folder = cache.join("ossc/lib");
+
+    install_in(&folder).or_else(|error| {
+        install_in_temp_dir().map_err(|_| {
+            format!("no library can be preloaded from {}: {error}; set XDG_CACHE_HOME", folder.display())
+        })
+    })
+}
+
+/// Writes the library into `folder`, under a name that is unique to this build. The file is never removed, because the
+/// program's children inherit its path.
+fn install_in(folder: &Path) -> io::Result<PathBuf> {
     let path = folder.join(format!("libossc_wait-{:.16}.so", blake3::hash(LIBRARY).to_hex()));
-    // Its owner could replace the code, as after `sudo -E`.
-    let is_foreign =
-        |folder: &Path| folder.metadata().is_ok_and(|it| ![0, geteuid().as_raw()].contains(&it.uid()));
+
+    // The owner of such a folder could replace the code, as after `sudo -E`.
+    let trusted_users = [0, geteuid().as_raw()];
+    let is_foreign = |folder: &Path| folder.metadata().is_ok_and(|it| !trusted_users.contains(&it.uid()));
     if folder.ancestors().take(4).any(is_foreign) {
         return Err(io::Error::other("it belongs to another user"));
-    } else if path.to_string_lossy().contains([' ', ':', '$']) {
+    }
+    if path.to_string_lossy().contains([' ', ':', '$']) {
         return Err(io::Error::other("LD_PRELOAD takes no path with a space, a colon or a dollar sign"));
     }
+
     write_library(&path)?;
-    eaccess(&path, AccessFlags::X_OK).map(|()| path).map_err(|_| io::Error::other("it is mounted noexec"))
+    eaccess(&path, AccessFlags::X_OK).map_err(|_| io::Error::other("it is mounted noexec"))?;
+    Ok(path)
 }
 
-/// Every user may create that folder first, so it has to be this user's own, and no link.
+/// Any user could create the folder first, so it must belong to this user and must not be a link.
 fn install_in_temp_dir() -> io::Result<PathBuf> {
     let folder = std::path::absolute(std::env::temp_dir())?.join(format!("ossc-{}", geteuid()));
+    // The folder may exist. The check below covers any other failure.
     DirBuilder::new().mode(0o755).create(&folder).ok();
-    let about = folder.symlink_metadata()?;
-    let is_private = about.is_dir() && about.uid() == geteuid().as_raw() && about.mode() & 0o022 == 0;
-    if is_private { install(&folder) } else { Err(io::ErrorKind::PermissionDenied.into()) }
+
+    let metadata = folder.symlink_metadata()?;
+    let is_private =
+        metadata.is_dir() && metadata.uid() == geteuid().as_raw() && metadata.mode() & 0o022 == 0;
+    if is_private { install_in(&folder) } else { Err(io::ErrorKind::PermissionDenied.into()) }
 }
 
-/// Creates or replaces the file, unless it is this library.
+/// Creates or replaces the file, unless it already is this library.
 pub(crate) fn write_library(path: &Path) -> io::Result<()> {
     if fs::read(path).is_ok_and(|bytes| bytes == LIBRARY) {
         return Ok(());
     }
-    path.parent().map_or(Ok(()), |folder| DirBuilder::new().recursive(true).mode(0o755).create(folder))?;
-    let write =
-        |new: &Path| fs::write(new, LIBRARY).and(fs::set_permissions(new, Permissions::from_mode(0o555)));
-    ossc_sys::file::replace(path, write)
+
+    if let Some(folder) = path.parent() {
+        DirBuilder::new().recursive(true).mode(0o755).create(folder)?;
+    }
+    ossc_sys::file::replace(path, |new: &Path| {
+        fs::write(new, LIBRARY)?;
+        fs::set_permissions(new, Permissions::from_mode(0o555))
+    })
 }
 
 #[cfg(test)]
@@ -129,8 +175,10 @@ mod tests {
     #[test]
     fn bytes_behind_the_program_headers_name_no_interpreter() {
         let folder = tempfile::tempdir().unwrap();
-        let (path, mut bytes) = (folder.path().join("program"), [&b"\x7fELF"[..], &[0; 200]].concat());
+        let path = folder.path().join("program");
+        let mut bytes = [&b"\x7fELF"[..], &[0; 200]].concat();
         bytes[64 + 56] = 3;
+
         for (headers, expected) in [(1, true), (2, false)] {
             bytes[56] = headers;
             fs::write(&path, &bytes).and(fs::set_permissions(&path, Permissions::from_mode(0o755))).unwrap();

@@ -214,7 +214,7 @@ impl Server {
             match accepted {
                 Ok(socket) => server.answer(socket),
                 // This process is out of descriptors. Some become free when a file is complete.
-                Err(_) => std::thread::sleep(crate::run::downloader::POLL_INTERVAL),
+                Err(_) => std::thread::sleep(crate::run::program::POLL_INTERVAL),
             }
         }
     }

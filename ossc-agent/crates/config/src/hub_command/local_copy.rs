@@ -12,6 +12,7 @@ const SERVED_NAME: &str = "--served-model-name";
 const STREAMED_URLS: [&str; 3] = ["s3://", "gs://", "az://"];
 
 /// A command in which a folder replaces a URL.
+#[derive(Clone, serde::Serialize, serde::Deserialize)]
 pub(crate) struct LocalCopy {
     words: Vec<Word>,
     /// Whether the engine could also start on the URL.
@@ -19,6 +20,7 @@ pub(crate) struct LocalCopy {
 }
 
 /// A word of the rewritten command.
+#[derive(Clone, serde::Serialize, serde::Deserialize)]
 struct Word {
     text: String,
     /// Whether the folder is appended to the text.

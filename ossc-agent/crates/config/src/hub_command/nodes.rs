@@ -16,7 +16,7 @@ const OPTIONS: [&str; 5] =
 const VARIABLES: [&str; 3] = ["LWS_LEADER_ADDRESS", "RAY_ADDRESS", "MASTER_ADDR"];
 
 /// What a PROGRAM and its launcher say about other machines.
-#[derive(Default)]
+#[derive(Default, Clone, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Nodes {
     /// Name or IP address of the first node, which may be this one.
     pub(crate) first: Option<String>,
@@ -24,6 +24,7 @@ pub(crate) struct Nodes {
     /// The PROGRAM is `ray start`.
     pub(crate) is_ray_node: bool,
     /// Environment variables that make the engine wait for its model.
+    #[serde(skip)]
     pub(crate) variables: Vec<(&'static str, OsString)>,
 }
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::{Config, Environment, Error, Flags, RunProcess, Subcommand, config_file, merge, resolve};
+use crate::{Config, Environment, Error, Flags, Subcommand, config_file, merge, resolve};
 
 const EXAMPLE: &str = include_str!("../../../../../packaging/examples/config.json");
 const OF_SERVICE: &str = r#"{"from": "s3://node/x/", "endpoint": "http://minio", "modelDir": "/srv/x", "http": 9464,
@@ -77,6 +77,11 @@ fn a_download_of_another_model_leaves_the_service_its_port() {
 
     assert!(has_port(download.clone(), "s3://node/x"));
     assert!(has_port(Flags { config: Some("config.json".into()), ..download }, "s3://node/y/"));
-    assert!(has_port(Flags { process: RunProcess::Agent, ..run }, "s3://node/y/"));
     assert!(has_port(Flags::default(), "s3://node/y/"));
+
+    // The agent of `run` takes the port.
+    let flags = Flags { from: vec!["s3://node/y/".to_owned()], ..run };
+    let file = config_file::parse(OF_SERVICE).unwrap();
+    let merged = merge::merge(&flags, &Environment::default(), file, Path::new("config.json")).unwrap();
+    assert!(merged.service_http.is_some());
 }

@@ -1,0 +1,191 @@
+//! The settings of one model of `run`, which the launcher passes to its helpers.
+//!
+//! The launcher reads the command line, the configuration file and the program's scripts once. Each process then
+//! derives the [`Config`] for its own part, which differs mainly in how the program waits.
+
+use std::fmt;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::merge::Merged;
+use super::resolve::{check, merge_for_run};
+use super::{
+    ChosenVersion, Config, DEFAULT_STATE_DIR, Environment, Error, Flags, HubClient, OnChange, WaitMode,
+};
+
+/// How long readers wait for an agent behind sudo that re-executes itself.
+const REEXEC_DEADLINE: Duration = Duration::from_secs(10);
+
+/// All input from which the configuration of a model follows. It contains the secrets of the environment.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct ModelSettings {
+    #[serde(with = "crate::portable")]
+    flags: Flags,
+    merged: Merged,
+    env: Environment,
+}
+
+impl fmt::Debug for ModelSettings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ModelSettings").finish_non_exhaustive()
+    }
+}
+
+impl ModelSettings {
+    /// Reads the settings of the model that [`Flags::model_index`] selects.
+    ///
+    /// # Errors
+    /// If nothing names a model, or the configuration file is invalid.
+    pub fn read(flags: &Flags, env: &Environment) -> Result<Self, Error> {
+        Ok(Self { flags: flags.clone(), merged: merge_for_run(flags, env)?, env: env.clone() })
+    }
+
+    /// Pins the model to a version in the cache of URLs. Later configurations have the directory of that version.
+    pub fn set_version(&mut self, version: ChosenVersion) {
+        self.merged.chosen_version = Some(version);
+    }
+
+    /// The configuration of the launcher, which may download before it starts the program.
+    ///
+    /// # Errors
+    /// If a setting is invalid. The same holds for the other configurations.
+    pub fn for_launcher(&self) -> Result<Config, Error> {
+        check(&self.flags, &self.merged, &self.env)
+    }
+
+    /// The configuration of a helper that downloads or seeds beside the program, without the preloaded library.
+    pub fn for_downloader(&self) -> Result<Config, Error> {
+        let mut config = self.for_launcher()?;
+        if config.hub_client() == HubClient::Locking {
+            config.load.wait_mode = WaitMode::DownloadLocks;
+            audit_to_standard_error(&mut config);
+        }
+        Ok(config)
+    }
+
+    /// The configuration of the helper that serves the preloaded library.
+    pub fn for_library(&self) -> Result<Config, Error> {
+        let mut config = self.for_launcher()?;
+        config.load.wait_mode = WaitMode::Preload(config.hub_client());
+        config.load.idle_timeout = config.agent.eviction.idle_timeout;
+        audit_to_standard_error(&mut config);
+
+        if let Some(home) = self.env.state_home()
+            && config.state_dir == *DEFAULT_STATE_DIR
+        {
+            config.load.state_dir = home.join("ossc");
+        }
+        Ok(config)
+    }
+
+    /// The configuration of an agent, whose readers wait in the kernel.
+    pub fn for_agent(&self) -> Result<Config, Error> {
+        let mut merged = self.merged.clone();
+        merged.settings.http = merged.settings.http.or(merged.service_http.take());
+
+        let mut config = check(&self.flags, &merged, &self.env)?;
+        config.load.wait_mode = agent_wait_mode(config.hub_client(), config.agent.unloads_files());
+        // The launcher has logged them.
+        config.warnings.clear();
+        Ok(config)
+    }
+
+    /// The configuration of an agent that sudo has started for an ordinary user.
+    pub fn for_elevated_agent(&self) -> Result<Config, Error> {
+        let mut config = self.for_agent()?;
+        config.load.caller = self.env.sudo_caller();
+        if let Some(cache) = &mut config.load.hub_cache {
+            cache.has_user_umask = true;
+        }
+
+        // `run` cannot start another agent, because sudo has forgotten the password. Readers therefore wait only for
+        // this agent, if it re-executes itself for a changed object.
+        if self.merged.settings.takeover_deadline_sec.is_none() {
+            let restarts = config.agent.on_change == OnChange::Restart;
+            config.agent.takeover_deadline = if restarts { REEXEC_DEADLINE } else { Duration::ZERO };
+        }
+        Ok(config)
+    }
+}
+
+/// Redirects `--audit-path -`, because a detached process has no standard output.
+fn audit_to_standard_error(config: &mut Config) {
+    if let Some(path) = &mut config.audit_path
+        && *path == *"/dev/stdout"
+    {
+        *path = "/dev/stderr".into();
+    }
+}
+
+/// An agent prefers the locks of a hub's client, because a kill then leaves no link to an incomplete file. An agent
+/// that unloads files cannot use them: no lock covers a file that becomes incomplete again.
+fn agent_wait_mode(client: HubClient, unloads_files: bool) -> WaitMode {
+    match client {
+        HubClient::Locking if !unloads_files => WaitMode::AgentLocks,
+        _ => WaitMode::Kernel(client),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ffi::OsString;
+    use std::os::unix::ffi::OsStringExt as _;
+
+    use super::{HubClient as C, WaitMode as W, *};
+    use crate::Subcommand;
+
+    fn settings(command: &str, flags: Flags) -> ModelSettings {
+        let command = command.split(' ').map(Into::into).collect();
+        let flags = Flags { command, subcommand: Subcommand::Run, ..flags };
+        ModelSettings::read(&flags, &Environment::from([("HOME", "/home/u"), ("HF_TOKEN", "t")])).unwrap()
+    }
+
+    #[test]
+    fn an_agent_holds_the_locks_of_a_client_unless_files_become_incomplete_again() {
+        for (client, unloads_files, expected) in [
+            (C::None, false, W::Kernel(C::None)),
+            (C::Offline, false, W::Kernel(C::Offline)),
+            (C::Online, false, W::Kernel(C::Online)),
+            (C::Locking, false, W::AgentLocks),
+            (C::Locking, true, W::Kernel(C::Locking)),
+        ] {
+            assert_eq!(agent_wait_mode(client, unloads_files), expected, "{client:?}");
+        }
+    }
+
+    #[test]
+    fn each_process_has_its_way_to_wait() {
+        let vllm = settings("vllm serve a/b", Flags::default());
+        assert_eq!(vllm.for_downloader().unwrap().wait_mode, W::DownloadLocks);
+        assert_eq!(vllm.for_elevated_agent().unwrap().wait_mode, W::AgentLocks);
+        assert_eq!(vllm.for_library().unwrap().wait_mode, W::Preload(C::Locking));
+
+        let llama = settings("llama-server -hf a/b", Flags::default());
+        assert_eq!(llama.for_downloader().unwrap().wait_mode, W::Launcher(C::Online));
+    }
+
+    #[test]
+    fn a_helper_derives_the_same_configuration_as_its_launcher() {
+        let flags = Flags {
+            pids: vec![7],
+            no_warm: true,
+            on_disk: true,
+            on_change: Some(OnChange::Restart),
+            block_size: Some(ossc_base::ByteSize(1 << 20)),
+            state_dir: Some(OsString::from_vec(b"/state/\xff".to_vec()).into()),
+            ..Flags::default()
+        };
+        // Only the launcher starts the program.
+        let describe = |settings: &ModelSettings| {
+            let Config { load, agent, command, log, .. } = settings.for_library().unwrap();
+            format!("{load:?} {agent:?} {command:?} {log:?}")
+        };
+
+        for command in ["numactl -i 0 llama-server -hf a/b:Q8_0", "vllm serve s3://bucket/model"] {
+            let sent = settings(command, flags.clone());
+            let received = serde_json::from_slice(&serde_json::to_vec(&sent).unwrap()).unwrap();
+            assert_eq!(describe(&received), describe(&sent), "{command}");
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! The first line of `ossc-agent run`, which says how the program starts.
+//!
+//! Every form of that line is here. The process that first knows the number of bytes logs it: the launcher, its
+//! downloader or the agent.
+
+use ossc_base::ByteSize;
+use ossc_config::{LoadSpec, Weights};
+use ossc_load::Load;
+use ossc_load::medium::{Medium, MemoryFacts};
+
+/// Target of the log lines that `run` shows at every log level.
+pub const RUN_TARGET: &str = "ossc_agent::run";
+
+/// How the program starts. Each `bytes` is the size of the download.
+#[derive(Clone, Copy)]
+pub(crate) enum FirstLine<'a> {
+    /// The program's reads wait in the kernel.
+    Gate { bytes: u64 },
+    /// The hub's client waits at its lock files.
+    Locks { bytes: u64 },
+    /// The program waits in the preloaded library for files on the disk.
+    Library { bytes: u64 },
+    /// The program waits in the preloaded library for files in memory.
+    Memory { bytes: u64, load: &'a Load },
+    /// The program starts after the download, for this reason.
+    DownloadFirst { bytes: u64, reason: &'a str },
+    /// The same for an update, which may be refused or need only a few bytes.
+    UpdateFirst { reason: &'a str },
+    /// The model directory has a file for each listed object.
+    Copy,
+    /// The hub cache has all files.
+    Cached,
+    /// The program starts on files that the source has not confirmed.
+    LocalFiles,
+    /// The source has none of the files that the program reads.
+    NoFiles,
+    /// Another process loads the model.
+    OtherLoad,
+    /// The hub's client was faster than the downloader.
+    ClientIsLoading,
+    /// The load has failed while the program runs, and the hub's client fetches the rest.
+    LeftToClient { cause: &'a str },
+    /// The program starts as it was typed, without a load.
+    Alone { cause: &'a str },
+}
+
+impl FirstLine<'_> {
+    /// Logs the line for the model of `spec`.
+    pub(crate) fn log(self, spec: &LoadSpec) {
+        tracing::info!(target: RUN_TARGET, event = "way_chosen", way = self.way(), "{}", self.text(spec));
+    }
+
+    /// The field `way` of the log event.
+    fn way(self) -> &'static str {
+        match self {
+            Self::Gate { .. } => "gate",
+            Self::Locks { .. } => "locks",
+            Self::Library { .. } | Self::Memory { .. } => "preload",
+            Self::DownloadFirst { .. } | Self::UpdateFirst { .. } => "download_first",
+            Self::Copy
+            | Self::Cached
+            | Self::LocalFiles
+            | Self::NoFiles
+            | Self::OtherLoad
+            | Self::ClientIsLoading => "present",
+            Self::LeftToClient { .. } | Self::Alone { .. } => "alone",
+        }
+    }
+
+    fn text(self, spec: &LoadSpec) -> String {
+        let url = spec.url();
+        let folder = spec.folder().display();
+
+        match self {
+            Self::Gate { bytes: 0 } | Self::Locks { bytes: 0 } | Self::Cached => {
+                format!("no download is needed for {}", spec.urls())
+            }
+            Self::Gate { bytes } => self.disk_text(
+                spec,
+                bytes,
+                "while the program starts; reads of missing bytes wait in the kernel",
+            ),
+            Self::Locks { bytes } | Self::Library { bytes } => {
+                self.disk_text(spec, bytes, "while the program starts; it waits for each file that it needs")
+            }
+            Self::Memory { bytes, load } => memory_text(spec, bytes, load),
+            Self::DownloadFirst { bytes, reason } => {
+                self.disk_text(spec, bytes, &format!("before the program starts; {reason}"))
+            }
+            Self::UpdateFirst { reason } => format!(
+                "comparing {url} with the files in {folder}, and the program starts after any download; {reason}"
+            ),
+            Self::Copy => {
+                format!("this machine has a copy of {url}; the program starts after ossc has checked it")
+            }
+            Self::LocalFiles => format!("starting the program on the files in {folder}, without a download"),
+            Self::NoFiles => {
+                let kind =
+                    if matches!(spec.weights, Some(Weights::Gguf { .. })) { "GGUF file" } else { "file" };
+                format!(
+                    "starting the program without a download: {url} has no {kind} that matches the command"
+                )
+            }
+            Self::OtherLoad => format!("another ossc-agent is loading {url}; starting the program"),
+            Self::ClientIsLoading => format!("the hub's client has begun to download {url} itself"),
+            Self::LeftToClient { cause } => format!("the program downloads the model itself: {cause}"),
+            Self::Alone { cause } => format!("starting the program without ossc: {cause}"),
+        }
+    }
+
+    /// The line of a download to the disk. It suggests `--in-memory` where that option would help.
+    fn disk_text(self, spec: &LoadSpec, bytes: u64, when: &str) -> String {
+        let has_memory_option = match spec.hub_cache {
+            Some(_) => matches!(self, Self::Locks { .. } | Self::DownloadFirst { .. }),
+            None => matches!(self, Self::Gate { .. } | Self::Library { .. }),
+        };
+        let suggests_memory = has_memory_option
+            && !spec.in_memory
+            && !matches!(MemoryFacts::of(spec, bytes).choose(), Ok(Medium::Disk { suggests_memory: false }));
+        let advice = if suggests_memory {
+            "; --in-memory is faster if the disk is slower than the network, and the program can spare the memory"
+        } else {
+            ""
+        };
+
+        let size = ByteSize(bytes);
+        format!("downloading {size} of {} into {} {when}{advice}", spec.urls(), spec.folder().display())
+    }
+}
+
+/// The line of a download into anonymous files.
+fn memory_text(spec: &LoadSpec, bytes: u64, load: &Load) -> String {
+    let size = ByteSize(bytes);
+    let url = spec.urls();
+    let folder = spec.folder().display();
+
+    let copy = match load.no_copy {
+        Some(reason) => reason.to_string(),
+        None if load.is_stored() => "has a copy".to_owned(),
+        None => "gets a copy afterwards".to_owned(),
+    };
+    let advice = match load.slow_disk_record() {
+        Some(record) => format!(
+            "; files that the disk has are downloaded again, because it is slower than the network. To read them \
+             from the disk, use `run --on-disk`, or remove {}",
+            record.display()
+        ),
+        None => String::new(),
+    };
+
+    format!(
+        "downloading {size} of {url} into memory while the program starts; it finds the files in {folder}, which {copy}{advice}"
+    )
+}

@@ -1,0 +1,96 @@
+//! `ossc-agent run-helper`: carries out a job that a launcher sends.
+
+use std::ffi::OsString;
+use std::io::ErrorKind;
+use std::path::Path;
+
+use clap::Args;
+
+use super::status::report_outcome;
+use crate::agent::{Error, Outcome};
+use crate::cli::exit::{self, Exit};
+use crate::cli::logging;
+use crate::run::job::{self, Helpers, Job, LoadJob, Task};
+use crate::run::preload::downloader;
+use crate::run::{oom_watcher, readahead, ready, seeder, sidecar, url_version, ways};
+use ossc_base::error_chain;
+use ossc_config::Log;
+use ossc_load::SourceAnswer;
+use ossc_status::Terminal;
+use ossc_sys::privileges;
+
+/// Arguments of `ossc-agent run-helper`.
+#[derive(Debug, Args)]
+pub(in crate::cli) struct Helper {
+    /// The name of the task in the process list
+    name: String,
+}
+
+impl Helper {
+    /// Runs the subcommand.
+    pub(in crate::cli) fn run(self) -> Exit {
+        // Only a dumpable process can lower the priority of its group, and a job is read only by one that is not.
+        if self.name == job::READ_AHEAD_NAME {
+            ossc_sys::process::lower_priority();
+        }
+        if let Err(source) = privileges::set_nondumpable() {
+            return exit::of_system("keep memory out of core files", source, false);
+        }
+
+        let Job { helpers, task } = match Job::receive() {
+            Ok(job) => job,
+            // The launcher was killed.
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Exit::SUCCESS,
+            Err(error) => {
+                let message = format_args!("the helper '{}' cannot read its job: {error}", self.name);
+                return exit::with_message(message, Exit::USAGE);
+            }
+        };
+
+        let log_on_stderr = start_log(&helpers);
+        Terminal::set_shared(true);
+        let result = carry_out(task, &helpers, log_on_stderr);
+        report_outcome(result.map(|()| Outcome::Complete), log_on_stderr)
+    }
+}
+
+fn carry_out(task: Task, helpers: &Helpers, log_on_stderr: bool) -> Result<(), Error> {
+    let program = helpers.program;
+    match task {
+        Task::Library(LoadJob { settings, listing }) => {
+            let report_error = |error: &Error| exit::report(error, log_on_stderr).code();
+            downloader::run(
+                &settings.for_library()?,
+                listing.map(SourceAnswer::Listed),
+                helpers,
+                report_error,
+            );
+        }
+        Task::Locks(LoadJob { settings, listing }) => {
+            ways::locks::download(&settings.for_downloader()?, listing.map(SourceAnswer::Listed), program);
+        }
+        Task::Sidecar(settings) => sidecar::load(*settings, helpers)?,
+        Task::Seed(settings) => seeder::seed(&settings.for_downloader()?, program),
+        Task::Clean(settings) => url_version::remove_earlier_versions(&settings.for_launcher()?, program),
+        Task::ReadAhead { command } => read_ahead(&command, program),
+        Task::Time { folder, began_ns } => ready::report(Path::new(&folder), program, began_ns),
+        Task::WatchMemory { model_dir, files, earlier_kills } => {
+            oom_watcher::watch(Path::new(&model_dir), program, files, earlier_kills);
+        }
+    }
+    Ok(())
+}
+
+/// Starts the log, and falls back to standard error. Returns whether the log goes there.
+fn start_log(Helpers { log, is_level_given, .. }: &Helpers) -> bool {
+    let started = logging::start_brief(log, *is_level_given)
+        .or_else(|_| logging::start_brief(&Log { path: None, ..log.clone() }, *is_level_given));
+    matches!(started, Ok(None))
+}
+
+fn read_ahead(command: &[OsString], program: u32) {
+    if let Err(error) = readahead::read_ahead(command, program, readahead::log) {
+        let error = error_chain(&error);
+        tracing::info!(event = "start_record_not_saved", error, "cannot save the record for the next start");
+    }
+}

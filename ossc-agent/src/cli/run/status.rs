@@ -1,0 +1,43 @@
+//! Turns the result of `ossc-agent run` into its exit status.
+
+use std::io::ErrorKind;
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
+
+use super::hints;
+use crate::agent::{Error, Outcome};
+use crate::cli::exit::{self, Exit};
+use crate::run::caller;
+
+/// Reports an error, or exits as the program did.
+pub(super) fn report_outcome(result: Result<Outcome, Error>, log_on_stderr: bool) -> Exit {
+    match result {
+        Ok(outcome) => exit_like(outcome),
+        Err(Error::Interrupted(signal)) => {
+            exit_like(Outcome::CommandExited(ExitStatus::from_raw(signal as i32)))
+        }
+        Err(error) => report(&error, log_on_stderr),
+    }
+}
+
+/// Reports an error. For a program that cannot be started, the status is that of a shell.
+pub(super) fn report(error: &Error, log_on_stderr: bool) -> Exit {
+    let exit = exit::report(error, log_on_stderr);
+    hints::suggest_for_missing_program(error, &caller::arguments());
+
+    match error {
+        Error::Command { source, .. } if source.kind() != ErrorKind::NotFound => Exit::NOT_EXECUTABLE,
+        _ => exit,
+    }
+}
+
+/// Dies from the same signal as the program, if one killed it. A shell aborts its script only if SIGINT has killed the
+/// process that it waits for.
+fn exit_like(outcome: Outcome) -> Exit {
+    if let Outcome::CommandExited(status) = outcome
+        && let Some(signal) = status.signal()
+    {
+        ossc_sys::process::end_by_signal(signal);
+    }
+    Exit::from(outcome)
+}

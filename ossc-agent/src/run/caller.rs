@@ -1,0 +1,87 @@
+//! Tells who has started this `ossc-agent run`, and with which arguments.
+//!
+//! A launcher that runs beside its program moves the program's words from its arguments into an environment variable,
+//! so that `pgrep -f` finds only the program.
+
+use std::env;
+use std::ffi::OsString;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
+
+use ossc_base::env_vars::internal::{OSSC_RUN_COMMAND, OSSC_RUN_ROLE};
+use ossc_config::Environment;
+use ossc_sys::start_state;
+
+/// The argument that stands for the program's words.
+const PLACEHOLDER: &str = "PROGRAM";
+/// The bytes that are escaped in those words. A newline separates them.
+const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
+
+/// Who has started this process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Caller {
+    /// The user, or a script.
+    User,
+    /// The preloaded library of this `program`, which is running already and waits for its model.
+    Library { program: u32 },
+    /// sudo, for this `launcher`. The process is only an agent, and its standard input and output lead to the launcher.
+    Sudo { launcher: u32 },
+}
+
+impl Caller {
+    pub(crate) fn from_environment(environment: &Environment) -> Self {
+        let role = environment.get(OSSC_RUN_ROLE).and_then(|role| role.split_once(':'));
+        match role.map(|(name, pid)| (name, pid.parse())) {
+            Some(("attached", Ok(program))) => Self::Library { program },
+            Some(("elevated", Ok(launcher))) => Self::Sudo { launcher },
+            _ => Self::User,
+        }
+    }
+
+    /// The environment variable that [`Self::from_environment`] reads.
+    pub(super) fn variable(self) -> (&'static str, String) {
+        let role = match self {
+            Self::User => String::new(),
+            Self::Library { program } => format!("attached:{program}"),
+            Self::Sudo { launcher } => format!("elevated:{launcher}"),
+        };
+        (OSSC_RUN_ROLE, role)
+    }
+}
+
+/// The arguments of this process as the user typed them.
+pub(crate) fn arguments() -> Vec<OsString> {
+    let mut arguments: Vec<_> = env::args_os().collect();
+    if let Ok(words) = env::var(OSSC_RUN_COMMAND)
+        && arguments.pop_if(|last| last == PLACEHOLDER).is_some()
+    {
+        let decode = |word| OsString::from_vec(percent_decode_str(word).collect());
+        arguments.extend(words.split('\n').map(decode));
+    }
+    arguments
+}
+
+/// Executes this program again without the `command` in its arguments. Returns if that was done before, or if it
+/// fails, as it does for more than 128 KiB (`MAX_ARG_STRLEN`, execve(2)).
+pub(crate) fn hide_command(command: &[OsString]) {
+    if env::var_os(OSSC_RUN_COMMAND).is_some() {
+        return;
+    }
+
+    let mut arguments: Vec<_> = env::args_os().collect();
+    arguments.truncate(arguments.len().saturating_sub(command.len()));
+    let (Ok(program), [name, options @ ..]) = (env::current_exe(), &arguments[..]) else { return };
+
+    let encode = |word: &OsString| percent_encode(word.as_bytes(), ESCAPED).to_string();
+    let words: Vec<_> = command.iter().map(encode).collect();
+
+    let mut again = Command::new(program);
+    again.arg0(name).args(options).arg(PLACEHOLDER).env(OSSC_RUN_COMMAND, words.join("\n"));
+    drop(start_state::restore(&mut again).exec());
+
+    // The failed call has restored the initial signal mask. With that mask, `run` still works.
+    ossc_sys::signals::unblock().ok();
+}

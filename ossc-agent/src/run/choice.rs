@@ -1,0 +1,150 @@
+//! Chooses the ways in which the program of `run` can start, best first.
+//!
+//! The choice is pure. It depends on the [`Facts`] about the command and the machine, and on the launcher's plan.
+//! "The table of starts" in docs/reference/run.md describes it, and a test compares the two.
+
+use ossc_config::HubClient;
+
+/// A way to start the program.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Way {
+    /// A helper downloads, and the program waits in the preloaded library.
+    Library,
+    /// The launcher becomes an agent, and the program waits in the kernel.
+    Agent,
+    /// The same, with an agent that sudo starts.
+    Sudo,
+    /// A helper downloads, and the hub's client waits at its lock files.
+    Locks,
+    /// The launcher downloads before it starts the program.
+    DownloadFirst,
+    /// Another user is loading the hub's model, so the launcher loads nothing.
+    Join,
+    /// The launcher checks the local files, and sends no request.
+    LocalFiles,
+}
+
+impl Way {
+    pub(super) fn has_agent(self) -> bool {
+        matches!(self, Self::Agent | Self::Sudo)
+    }
+}
+
+/// How the launcher can get the privileges of an agent.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Privileges {
+    /// It has them.
+    Own,
+    /// The user has passed `--sudo`.
+    Sudo,
+    #[default]
+    None,
+}
+
+/// What the settings need beyond a plain download, in increasing order.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Demand {
+    #[default]
+    Nothing,
+    /// A feature that an agent has, and the library's downloader too, such as peers.
+    AgentOrLibrary,
+    /// A feature that an agent provides in its own way or alone, such as `--in-memory` or `--copy-dir`.
+    Agent,
+}
+
+/// Who is using the model directory.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Occupant {
+    /// Nobody, or a load of this user.
+    #[default]
+    Nobody,
+    /// The unfinished load of another user.
+    OtherUser,
+    /// Readers of an earlier agent, which only an agent can take over.
+    WaitingReaders,
+}
+
+/// What the launcher knows before it asks the source.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Facts {
+    pub(super) privileges: Privileges,
+    pub(super) demand: Demand,
+    /// How the program finds a hub's model.
+    pub(super) client: HubClient,
+    pub(super) occupant: Occupant,
+    pub(super) is_offline: bool,
+    /// The program can wait in the preloaded library for this model.
+    pub(super) can_preload: bool,
+    /// The model may belong in memory. If not, a hub's client need not wait for a listing.
+    pub(super) may_fill_memory: bool,
+}
+
+/// What the launcher's plan adds, if the source has confirmed a version.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PlanFacts {
+    /// The model belongs in memory, or is in the memory of another `run`.
+    pub(super) fills_memory: bool,
+    /// The directory has weights, which must stay visible until a new version is complete.
+    pub(super) has_earlier_weights: bool,
+    /// All files are in compressed layers, so not even their names are known before the download.
+    pub(super) has_only_layers: bool,
+}
+
+/// The ways to try, in order. If none of them works, the launcher chooses again without privileges.
+pub(super) fn choose(facts: &Facts, plan: Option<PlanFacts>) -> Vec<Way> {
+    let fallback = facts.way_without_library();
+    let Some(plan) = plan.filter(|_| facts.needs_plan()) else { return vec![fallback] };
+
+    // On the disk, an agent and the locks of a hub's client start the program as soon as the library would.
+    let starts_sooner = fallback == Way::DownloadFirst
+        && facts.client == HubClient::None
+        && !plan.has_earlier_weights
+        && !plan.has_only_layers;
+
+    if plan.fills_memory || starts_sooner { vec![Way::Library, fallback] } else { vec![fallback] }
+}
+
+impl Facts {
+    /// Whether the choice depends on a plan, because the library may be the best way. Otherwise the launcher does not
+    /// wait for a listing, and the load makes the only plan.
+    pub(super) fn needs_plan(&self) -> bool {
+        if !self.can_preload || self.is_offline {
+            return false;
+        }
+
+        match self.way_without_library() {
+            Way::Agent => self.demand < Demand::Agent && self.occupant == Occupant::Nobody,
+            Way::Locks => self.may_fill_memory,
+            Way::DownloadFirst => self.occupant != Occupant::OtherUser,
+            Way::Library | Way::Sudo | Way::Join | Way::LocalFiles => false,
+        }
+    }
+
+    /// The best way if the library is left aside.
+    pub(super) fn way_without_library(&self) -> Way {
+        let unprivileged = self.unprivileged_way();
+        // With locks, each path that the client returns is a whole file, whichever process exits first.
+        let locks_suffice = unprivileged == Way::Locks && self.demand == Demand::Nothing;
+
+        match self.privileges {
+            Privileges::Own if !locks_suffice => Way::Agent,
+            Privileges::Sudo if !locks_suffice => Way::Sudo,
+            Privileges::Own | Privileges::Sudo | Privileges::None => unprivileged,
+        }
+    }
+
+    fn unprivileged_way(&self) -> Way {
+        if self.is_offline {
+            Way::LocalFiles
+        } else if self.occupant == Occupant::OtherUser && self.client.is_online() {
+            Way::Join
+        } else if self.client == HubClient::Locking {
+            Way::Locks
+        } else {
+            Way::DownloadFirst
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

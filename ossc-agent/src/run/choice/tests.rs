@@ -1,0 +1,188 @@
+//! Compares the choice with the manual's table of starts, and tests the cases that the table leaves out.
+
+use super::Way::*;
+use super::*;
+
+const MANUAL: &str = include_str!("../../../../docs/reference/run.md");
+
+/// The commands of the table that `run` carries out, each with whether its program can use the library.
+const COMMANDS: [(&str, bool); 7] = [
+    ("`run ENGINE ORG/NAME`", true),
+    ("`run ENGINE URL`", true),
+    ("`run ENGINE DIR`", true),
+    ("`run --ld-preload on PROGRAM DIR`", true),
+    ("`run --ld-preload off ENGINE DIR`", false),
+    ("`run PROGRAM DIR`", false),
+    ("the Connector's line", true),
+];
+
+/// An unprivileged known engine on a folder.
+const ENGINE: Facts = Facts {
+    privileges: Privileges::None,
+    demand: Demand::Nothing,
+    client: HubClient::None,
+    occupant: Occupant::Nobody,
+    is_offline: false,
+    can_preload: true,
+    may_fill_memory: true,
+};
+const DISK: PlanFacts = PlanFacts { fills_memory: false, has_earlier_weights: false, has_only_layers: false };
+const MEMORY: PlanFacts = PlanFacts { fills_memory: true, ..DISK };
+
+/// A first start, in the words of the table.
+#[derive(Debug, Clone, Copy)]
+struct Start {
+    command: &'static str,
+    can_preload: bool,
+    source: &'static str,
+    user: &'static str,
+    place: &'static str,
+}
+
+impl Start {
+    fn all() -> Vec<Self> {
+        let mut starts = Vec::new();
+        for (command, can_preload) in COMMANDS {
+            for source in ["a bucket", "a hub", "compressed layers"] {
+                for user in ["root", "not root"] {
+                    for place in ["disk", "memory", "no room"] {
+                        starts.push(Self { command, can_preload, source, user, place });
+                    }
+                }
+            }
+        }
+
+        // A name is always a hub's. Connector mode asks for memory, and uses no privileges even for root.
+        starts.retain(|start| !start.names_hub_model() || start.source == "a hub");
+        starts.retain(|start| !start.is_connector() || start.place != "disk" && start.user == "not root");
+        starts
+    }
+
+    fn names_hub_model(self) -> bool {
+        self.command.contains("ORG/NAME")
+    }
+
+    fn is_connector(self) -> bool {
+        self.command.contains("Connector")
+    }
+
+    /// The last two columns of the first row that matches: when the program starts, and where its files are.
+    fn row(self) -> (&'static str, &'static str) {
+        let rows = MANUAL.lines().skip_while(|line| *line != "|---|---|---|---|---|---|").skip(1);
+        for row in rows.take_while(|line| line.starts_with('|')) {
+            let columns: Vec<_> = row.trim_matches('|').split('|').map(str::trim).collect();
+            let words = [self.command, self.source, self.user, self.place];
+            let matches =
+                |(column, word): (&&str, &str)| *column == "any" || column.split(", ").any(|it| it == word);
+
+            if columns.iter().zip(words).all(matches) {
+                return (columns[4], columns[5]);
+            }
+        }
+        panic!("the manual has no row for {self:?}");
+    }
+
+    fn facts(self) -> (Facts, PlanFacts) {
+        let facts = Facts {
+            privileges: if self.user == "root" { Privileges::Own } else { Privileges::None },
+            demand: if self.place == "memory" { Demand::Agent } else { Demand::Nothing },
+            client: if self.names_hub_model() { HubClient::Locking } else { HubClient::None },
+            can_preload: self.can_preload,
+            ..ENGINE
+        };
+
+        // Layers are unpacked into the model directory.
+        let has_only_layers = self.source == "compressed layers";
+        let fills_memory = self.place != "disk" && !has_only_layers;
+        (facts, PlanFacts { fills_memory, has_only_layers, ..DISK })
+    }
+}
+
+#[test]
+fn the_first_way_is_the_one_in_the_manual() {
+    for start in Start::all() {
+        let (facts, plan) = start.facts();
+        let way = choose(&facts, Some(plan))[0];
+
+        // An agent unpacks layers before it starts the program.
+        let starts_at_once = matches!(way, Library | Locks) || way == Agent && !plan.has_only_layers;
+        let is_in_memory = way == Library && plan.fills_memory || way == Agent && start.place == "memory";
+
+        let (when, files) = start.row();
+        assert_eq!(is_in_memory, files.starts_with("in memory"), "{start:?}: {way:?}");
+        match when {
+            "at once" | "after the download" => {
+                assert_eq!(starts_at_once, when == "at once", "{start:?}: {way:?}")
+            }
+            // The load to the disk fails.
+            _ => assert_eq!(start.place, "no room", "{start:?}: {way:?}"),
+        }
+    }
+}
+
+#[test]
+fn the_library_comes_first_only_where_it_gains_something() {
+    let root = Facts { privileges: Privileges::Own, ..ENGINE };
+    let vllm = Facts { client: HubClient::Locking, ..ENGINE };
+    let llama = Facts { client: HubClient::Online, ..ENGINE };
+    let update = |plan| PlanFacts { has_earlier_weights: true, ..plan };
+
+    for (facts, plan, expected) in [
+        (ENGINE, Some(DISK), &[Library, DownloadFirst][..]),
+        (ENGINE, Some(update(DISK)), &[DownloadFirst]),
+        (ENGINE, Some(update(MEMORY)), &[Library, DownloadFirst]),
+        // The source is down, or an agent serves the directory.
+        (ENGINE, None, &[DownloadFirst]),
+        (vllm, Some(DISK), &[Locks]),
+        (vllm, Some(MEMORY), &[Library, Locks]),
+        (llama, Some(DISK), &[DownloadFirst]),
+        (llama, Some(MEMORY), &[Library, DownloadFirst]),
+        (root, Some(DISK), &[Agent]),
+        (root, Some(MEMORY), &[Library, Agent]),
+        (Facts { demand: Demand::AgentOrLibrary, ..root }, Some(MEMORY), &[Library, Agent]),
+        (Facts { demand: Demand::Agent, ..root }, Some(MEMORY), &[Agent]),
+        (Facts { occupant: Occupant::WaitingReaders, ..root }, Some(MEMORY), &[Agent]),
+        (Facts { privileges: Privileges::Sudo, ..ENGINE }, Some(MEMORY), &[Sudo]),
+    ] {
+        assert_eq!(choose(&facts, plan), expected, "{facts:?}, {plan:?}");
+    }
+}
+
+#[test]
+fn without_a_plan_the_way_follows_from_the_facts() {
+    use super::{Demand as D, HubClient as C, Occupant::Nobody, Occupant::OtherUser, Privileges as P};
+
+    for (privileges, client, demand, is_offline, occupant, expected) in [
+        (P::Own, C::None, D::Nothing, false, Nobody, Agent),
+        (P::Own, C::Offline, D::Nothing, false, Nobody, Agent),
+        (P::Own, C::Online, D::Agent, false, Nobody, Agent),
+        (P::Own, C::Locking, D::Nothing, false, Nobody, Locks),
+        (P::Own, C::Locking, D::Nothing, true, OtherUser, Agent),
+        (P::Own, C::Locking, D::AgentOrLibrary, false, Nobody, Agent),
+        (P::Own, C::Locking, D::Agent, false, Nobody, Agent),
+        (P::Sudo, C::None, D::Nothing, false, Nobody, Sudo),
+        (P::Sudo, C::Locking, D::Nothing, false, Nobody, Locks),
+        (P::Sudo, C::Locking, D::Nothing, false, OtherUser, Sudo),
+        (P::Sudo, C::Locking, D::Agent, false, Nobody, Sudo),
+        (P::None, C::Locking, D::Agent, false, Nobody, Locks),
+        (P::None, C::Locking, D::Nothing, false, OtherUser, Join),
+        (P::None, C::Locking, D::Nothing, true, OtherUser, LocalFiles),
+        (P::None, C::Online, D::Nothing, false, Nobody, DownloadFirst),
+        (P::None, C::Online, D::Nothing, false, OtherUser, Join),
+        (P::None, C::None, D::Nothing, false, OtherUser, DownloadFirst),
+        // The other load may be a download, whose files are not there yet.
+        (P::None, C::Offline, D::Nothing, false, OtherUser, DownloadFirst),
+        (P::None, C::None, D::Nothing, true, Nobody, LocalFiles),
+    ] {
+        let facts = Facts { privileges, client, demand, is_offline, occupant, ..ENGINE };
+        assert_eq!(choose(&facts, None), [expected], "{facts:?}");
+    }
+}
+
+#[test]
+fn a_cached_model_for_the_disk_starts_without_a_listing() {
+    let vllm = Facts { client: HubClient::Locking, ..ENGINE };
+    assert!(vllm.needs_plan());
+    assert!(!Facts { may_fill_memory: false, ..vllm }.needs_plan());
+    assert!(!Facts { is_offline: true, ..vllm }.needs_plan());
+}

@@ -1,0 +1,132 @@
+//! One model of the command, and the launcher's plan for it.
+//!
+//! The launcher lists the source at most once, and keeps the answer. Whichever process then loads the model begins
+//! with that answer.
+
+use super::choice::{Facts, PlanFacts};
+use super::job::{Helpers, LoadJob, Task};
+use super::url_version::{self, Contents, IfIncomplete};
+use crate::agent::download::unless_stopped;
+use crate::agent::telemetry::Telemetry;
+use crate::error::Error;
+use ossc_base::Object;
+use ossc_config::{Config, Environment, Flags, ModelSettings};
+use ossc_load::other_users::has_earlier_weights;
+use ossc_load::{Plan, Purpose, SavedListing, SourceAnswer};
+
+/// A model that the command names.
+pub(crate) struct Model {
+    /// What the helpers receive.
+    pub(super) settings: ModelSettings,
+    /// The launcher's configuration.
+    pub(crate) config: Config,
+    /// `None` until the source is asked.
+    answer: Option<SourceAnswer>,
+    /// Whether a download has logged the first line, and has then waited for another load.
+    pub(super) is_announced: bool,
+}
+
+impl Model {
+    /// Reads and validates the settings of the model that [`Flags::model_index`] selects.
+    pub(crate) fn read(flags: &Flags, environment: &Environment) -> Result<Self, ossc_config::Error> {
+        Self::new(ModelSettings::read(flags, environment)?)
+    }
+
+    pub(super) fn new(settings: ModelSettings) -> Result<Self, ossc_config::Error> {
+        let config = settings.for_launcher()?;
+        Ok(Self { settings, config, answer: None, is_announced: false })
+    }
+
+    /// Lists a URL that the command names, and gives its version a directory in the cache. Does nothing for a model
+    /// that has a directory.
+    pub(super) fn choose_directory(&mut self, contents: Contents, helpers: &Helpers) -> Result<(), Error> {
+        let config = &self.config;
+        let Some(cache) = &config.run.url_cache else { return Ok(()) };
+
+        let listed = url_version::plan(config, config, cache, IfIncomplete::UseCopy);
+        let version = unless_stopped(async { Ok(listed.await?) })?;
+        let chosen = url_version::choose_for_program(config, cache, &version, contents)?;
+
+        if url_version::has_earlier_versions(cache) {
+            // Without the cleaner, the next start removes them.
+            helpers.start(Task::Clean(Box::new(self.settings.clone()))).ok();
+        }
+
+        self.settings.set_version(chosen);
+        self.config = self.settings.for_launcher()?;
+        self.answer = version.answer;
+        Ok(())
+    }
+
+    /// Makes the plan on which the choice of ways depends. Returns `None` if the source has confirmed no version, or
+    /// an agent serves the directory. The load reports the cause.
+    ///
+    /// # Errors
+    /// If a signal interrupts the listing.
+    pub(super) fn plan(&mut self, facts: &Facts) -> Result<Option<PlanFacts>, Error> {
+        let config = &self.config;
+        let answer = &mut self.answer;
+        let has_agent = facts.way_without_library().has_agent();
+
+        unless_stopped(async {
+            if ossc_status::Client::new(&config.files.model_dir).status().await.is_ok() {
+                return Ok(None);
+            }
+
+            if let Some(SourceAnswer::Listed(listing)) = answer
+                && config.hub_cache.is_none()
+            {
+                return Ok(describe(&Plan::for_version(config, listing)?));
+            }
+
+            let mut telemetry = Telemetry::default();
+            // The load reports an audit log that cannot be opened.
+            telemetry.open_audit_log(config).ok();
+
+            let purpose = Purpose::Launch { has_agent };
+            match ossc_load::plan_from(answer.take(), config, purpose, telemetry.observers.clone()).await {
+                Ok(mut plan) => {
+                    *answer = plan.answer.take();
+                    Ok(describe(&plan))
+                }
+                Err(error) => {
+                    *answer = Some(SourceAnswer::Failed(error));
+                    Ok(None)
+                }
+            }
+        })
+    }
+
+    /// The listing, if the launcher has one.
+    pub(super) fn listing(&self) -> Option<SavedListing> {
+        self.answer.as_ref()?.listing().cloned()
+    }
+
+    /// The answer for a load in this process. A listing stays for the next way, and an error does not.
+    pub(super) fn answer_for_load(&mut self) -> Option<SourceAnswer> {
+        self.listing().map(SourceAnswer::Listed).or_else(|| self.answer.take())
+    }
+
+    /// Makes the next plan list the source again.
+    pub(super) fn forget_answer(&mut self) {
+        self.answer = None;
+    }
+
+    /// The job of a helper that downloads this model.
+    pub(super) fn load_job(&self) -> LoadJob {
+        LoadJob { settings: Box::new(self.settings.clone()), listing: self.listing() }
+    }
+}
+
+fn describe(plan: &Plan<'_>) -> Option<PlanFacts> {
+    if !plan.uses_source() {
+        return None;
+    }
+
+    let listing = &plan.listing;
+    Some(PlanFacts {
+        fills_memory: plan.needs_library(),
+        has_earlier_weights: has_earlier_weights(plan.destination.model_dir()),
+        has_only_layers: listing.has_layers() && listing.objects.iter().all(Object::is_layer),
+    })
+}

@@ -1,0 +1,83 @@
+//! Logs the launcher's warnings about settings that have no effect.
+
+use super::choice::{Facts, Occupant, PlanFacts, Way};
+use super::reasons::{NoAgent, Reasons};
+use crate::agent::RUN_TARGET;
+use ossc_config::{Config, Flags};
+
+/// The option that only an agent and the library's downloader follow.
+const EXPIRE_TIME: &str = "--expire-time";
+
+/// Logs the warnings that do not depend on the way.
+pub(super) fn warn_about_settings(flags: &Flags, config: &Config) {
+    for warning in &config.warnings {
+        tracing::warn!(event = "needless_setting_found", "{warning}");
+    }
+
+    // An engine that is given a model's name looks for it only in the cache.
+    if let Some(dir) = &flags.model_dir
+        && config.hub_cache.is_some()
+        && *dir != config.files.model_dir
+    {
+        tracing::warn!(
+            event = "option_ignored",
+            "--model-dir has no effect here: the program reads a model by its name from the cache; \
+             hint: add --from {}, and give the program {} in place of the name",
+            config.url(),
+            dir.display()
+        );
+    }
+
+    if config.run.has_other_nodes && config.peers.is_none() {
+        tracing::info!(
+            target: RUN_TARGET,
+            event = "peers_suggested",
+            "each node reads the whole model from the store; with the same OSSC_PEERS_KEY on all nodes, they read it once together"
+        );
+    }
+}
+
+/// Warns about `--in-memory` and the `agent_options` of the command line, if a start without an agent ignores them.
+pub(super) fn warn_about_options(
+    config: &Config,
+    agent_options: &[&str],
+    facts: &Facts,
+    plan: Option<PlanFacts>,
+    reasons: &Reasons,
+) {
+    let lacks_library = !facts.can_preload
+        || facts.occupant == Occupant::OtherUser
+        || facts.way_without_library() == Way::LocalFiles;
+
+    if config.in_memory && lacks_library {
+        warn_in_memory_ignored(&explain(reasons.obstacle, &reasons.no_agent));
+    } else if config.in_memory && plan.is_some_and(|plan| plan.has_only_layers && !plan.has_earlier_weights) {
+        tracing::warn!(
+            event = "in_memory_ignored",
+            "compressed layers are unpacked into {}, and not into memory",
+            config.files.model_dir.display()
+        );
+    }
+
+    for option in agent_options {
+        if *option != EXPIRE_TIME || lacks_library {
+            let why = explain(None, &reasons.no_agent);
+            tracing::warn!(event = "option_ignored", "{option} has no effect here: {why}");
+        }
+    }
+}
+
+pub(super) fn warn_in_memory_ignored(why: &str) {
+    tracing::warn!(event = "in_memory_ignored", "--in-memory has no effect here: {why}");
+}
+
+/// The second half of a warning: why the option has no effect, and what to do.
+fn explain(obstacle: Option<&str>, no_agent: &NoAgent) -> String {
+    match (obstacle, no_agent) {
+        (_, NoAgent::NeedsSudo) => {
+            format!("{}; hint: if you may use sudo, add --sudo", obstacle.unwrap_or("it needs root"))
+        }
+        (Some(obstacle), NoAgent::Because(reason)) => format!("{obstacle}; {reason}"),
+        (None, NoAgent::Because(reason)) => reason.clone(),
+    }
+}

@@ -1,0 +1,166 @@
+//! Downloads the model in the launcher, and starts the program afterwards.
+//!
+//! The download gives way to another load of the same model. An agent shows all files at once, so the program can
+//! start. Another download shows them one by one, so the launcher waits for it.
+
+mod served_version;
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use super::attempt::Attempt;
+use crate::agent::FirstLine;
+use crate::agent::download::{StopSignals, unless_stopped, with_monitor};
+use crate::error::{Error, LoadError};
+use crate::run::model::Model;
+use crate::run::program;
+use crate::run::reasons::BUSY;
+use ossc_base::Object;
+use ossc_config::{Config, HubClient};
+use ossc_load::download::DownloadObserver;
+use ossc_load::other_users::{has_earlier_weights, is_loaded_by_other_user};
+use ossc_load::{Plan, SourceAnswer};
+use ossc_modeldir::Error as DirError;
+use ossc_status::Terminal;
+
+/// How often to poll the other load.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Returns when the program can read the model, or when another load has ended. `reason` ends the first line.
+pub(in crate::run) fn start(model: &mut Model, reason: &str) -> Attempt {
+    // The program has not started, so the progress bar has the terminal to itself.
+    Terminal::set_shared(false);
+
+    let answer = model.answer_for_load();
+    // After a wait for another load, the next plan needs a new listing.
+    model.forget_answer();
+
+    let Model { config, is_announced, .. } = model;
+    let attempt = unless_stopped(async {
+        let stop = StopSignals::listen()?;
+        download_or_join(config, answer, Observer { reason, is_announced, objects: Vec::new(), stop }).await
+    });
+    Terminal::set_shared(true);
+
+    if let Ok(Attempt::Ready(_)) = attempt {
+        program::join_load(config);
+    }
+    attempt.unwrap_or_else(Attempt::Failed)
+}
+
+async fn download_or_join(
+    config: &Config,
+    answer: Option<SourceAnswer>,
+    mut observer: Observer<'_>,
+) -> Result<Attempt, Error> {
+    let model_dir = &config.files.model_dir;
+    if is_served(config).await? {
+        // The directory of a chosen version holds no other version.
+        if config.hub_client() == HubClient::None && config.version.is_none() {
+            served_version::check(config, answer).await?;
+        }
+        FirstLine::OtherLoad.log(config);
+        return Ok(Attempt::Ready(Vec::new()));
+    }
+
+    match with_monitor(config, answer, &mut observer).await {
+        Ok(_) => {}
+        // The agent of another user cannot be asked, but its files are visible.
+        Err(_) if is_loaded_by_other_user(model_dir) && are_visible(&observer.objects, model_dir) => {
+            served_version::compare(config, &observer.objects, &[])?;
+            FirstLine::OtherLoad.log(config);
+        }
+        // The program reports the shards that it needs, as it does behind a gate.
+        Err(Error::Load(error @ LoadError::MissingShards { .. })) => {
+            tracing::warn!(event = "shards_missing", "{error}");
+        }
+        Err(Error::Load(LoadError::ModelDir(DirError::Busy { .. }))) => {
+            wait_for_other_load(config).await?;
+            return Ok(Attempt::Unavailable(BUSY.to_owned()));
+        }
+        Err(error) => return Err(error),
+    }
+    Ok(Attempt::Ready(Vec::new()))
+}
+
+/// Waits until the other load has ended, or has become an agent that serves the files.
+async fn wait_for_other_load(config: &Config) -> Result<(), Error> {
+    let is_busy = || {
+        let unlocked = ossc_modeldir::check_unlocked(&config.files.model_dir, Duration::ZERO);
+        matches!(unlocked, Err(DirError::Busy { .. }))
+    };
+
+    while is_busy() && !is_served(config).await? {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Whether an agent serves the model directory. Fails if that agent has another model.
+async fn is_served(config: &Config) -> Result<bool, Error> {
+    let path = &config.files.model_dir;
+    let Ok(status) = ossc_status::Client::new(path).status().await else { return Ok(false) };
+
+    // The directories in a cache belong to one model, however its URL is written.
+    let is_in_cache = config.hub_cache.is_some() || config.version.is_some();
+    if status.source != config.urls() && !is_in_cache {
+        return Err(DirError::Busy { path: path.clone(), pid: Some(status.agent.pid) }.into());
+    }
+    Ok(true)
+}
+
+/// Whether there are objects, and each has a file of its size.
+fn are_visible(objects: &[Object], model_dir: &Path) -> bool {
+    let has_file = |object: &Object| {
+        fs::metadata(model_dir.join(&object.name))
+            .is_ok_and(|file| file.is_dir() || file.len() == object.size)
+    };
+    !objects.is_empty() && objects.iter().all(has_file)
+}
+
+/// Records the objects of the plan, and logs the first line.
+struct Observer<'a> {
+    reason: &'a str,
+    is_announced: &'a mut bool,
+    objects: Vec<Object>,
+    stop: StopSignals,
+}
+
+impl Observer<'_> {
+    fn first_line(&self, plan: &Plan<'_>) -> FirstLine<'_> {
+        let Self { reason, objects, .. } = self;
+        let model_dir = &plan.spec().files.model_dir;
+        let (file_count, _) = plan.listing.totals();
+        let has_client_files = plan.listing.hub.as_ref().is_some_and(|hub| !hub.left_to_client.is_empty());
+
+        if plan.listing.is_recorded {
+            FirstLine::LocalFiles
+        } else if file_count == 0 && !has_client_files {
+            FirstLine::NoFiles
+        } else if objects.is_empty() || are_visible(objects, model_dir) {
+            FirstLine::Copy
+        } else if has_earlier_weights(model_dir) {
+            FirstLine::UpdateFirst { reason }
+        } else {
+            FirstLine::DownloadFirst { bytes: plan.bytes_to_fetch(), reason }
+        }
+    }
+}
+
+impl DownloadObserver for Observer<'_> {
+    async fn planned(&mut self, plan: &mut Plan<'_>) -> Result<(), LoadError> {
+        self.objects.clone_from(&plan.listing.objects);
+
+        let spec = plan.spec();
+        if !*self.is_announced && !is_loaded_by_other_user(&spec.files.model_dir) {
+            self.first_line(plan).log(spec);
+        }
+        *self.is_announced = true;
+        Ok(())
+    }
+
+    async fn next_demand(&mut self) -> Option<Vec<String>> {
+        self.stop.next_demand().await
+    }
+}

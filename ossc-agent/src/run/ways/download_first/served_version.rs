@@ -1,0 +1,98 @@
+//! Compares the files that another process's agent serves with the source.
+//!
+//! That agent cannot switch versions while its program runs. A second program may share its files only if the weights
+//! and the configuration are current.
+
+use std::collections::HashMap;
+use std::fs;
+use std::path::Path;
+
+use crate::error::LoadError;
+use ossc_base::Object;
+use ossc_config::Config;
+use ossc_load::other_users::is_loaded_by_other_user;
+use ossc_load::version::Basis;
+use ossc_load::{Purpose, SourceAnswer};
+use ossc_modeldir::is_essential;
+use ossc_origin::Observers;
+
+/// How the served files differ from the listed objects.
+struct Difference<'a> {
+    /// Served files that the source has replaced or removed.
+    replaced: Vec<&'a Object>,
+    /// A listed object that is not served in its current version.
+    added: Option<&'a Object>,
+}
+
+/// Lists the source, unless there is an `answer`, and calls [`compare`] if the source has a whole model.
+pub(super) async fn check(config: &Config, answer: Option<SourceAnswer>) -> Result<(), LoadError> {
+    let plan = ossc_load::plan_from(answer, config, Purpose::Join, Observers::default()).await?;
+    if plan.basis != Basis::Current {
+        return Ok(());
+    }
+    compare(config, &plan.listing.objects, &plan.listing.excluded)
+}
+
+/// Fails if the agent serves other weights or another configuration than the listing has. Warns about any other
+/// difference.
+pub(super) fn compare(config: &Config, objects: &[Object], excluded: &[Object]) -> Result<(), LoadError> {
+    let model_dir = &config.files.model_dir;
+    let served = served_objects(config);
+    let Difference { replaced, added } = match &served {
+        Some(served) => compare_records(served, objects, excluded),
+        None => compare_times(model_dir, objects),
+    };
+
+    if replaced.iter().any(|object| is_essential(&object.name, object.size)) {
+        return Err(LoadError::ServedVersionOutdated { url: config.urls(), model_dir: model_dir.clone() });
+    }
+
+    if let Some(object) = added.or(replaced.first().copied()) {
+        tracing::warn!(
+            event = "served_version_outdated",
+            file = %object.name,
+            "the program reads an earlier or partial version of {}, which the other ossc-agent serves; \
+             hint: to load the new version, stop that process first, or give another --model-dir",
+            config.urls()
+        );
+    }
+    Ok(())
+}
+
+/// The objects that the agent has recorded. `None` if this user cannot read its records.
+fn served_objects(config: &Config) -> Option<Vec<Object>> {
+    let model_dir = &config.files.model_dir;
+    if is_loaded_by_other_user(model_dir) {
+        return None;
+    }
+
+    // The directory may also contain other models, which do not count.
+    let from_this_url = ossc_load::recorded::objects(config, model_dir, None).ok();
+    from_this_url.or_else(|| ossc_modeldir::recorded_objects(model_dir).ok())
+}
+
+fn compare_records<'a>(served: &'a [Object], objects: &'a [Object], excluded: &[Object]) -> Difference<'a> {
+    let listed_tags: HashMap<_, _> = objects.iter().chain(excluded).map(|it| (&it.key, &it.etag)).collect();
+    let served_tags: HashMap<_, _> = served.iter().map(|it| (&it.name, &it.etag)).collect();
+
+    Difference {
+        replaced: served.iter().filter(|it| listed_tags.get(&it.key) != Some(&&it.etag)).collect(),
+        added: files(objects).find(|it| served_tags.get(&it.name) != Some(&&it.etag)),
+    }
+}
+
+/// Compares without records. A load gives each file the modification time of its object, and restores that time after
+/// each write. Only a time after the file's creation proves nothing.
+fn compare_times<'a>(model_dir: &Path, objects: &'a [Object]) -> Difference<'a> {
+    let has_other_time = |object: &&Object| {
+        let Ok(file) = fs::metadata(model_dir.join(&object.name)) else { return false };
+        let created = file.created().unwrap_or(object.modified);
+        file.modified().is_ok_and(|time| time != object.modified && time < created)
+    };
+    Difference { replaced: files(objects).filter(has_other_time).collect(), added: None }
+}
+
+/// The objects without the markers of folders.
+fn files(objects: &[Object]) -> impl Iterator<Item = &Object> {
+    objects.iter().filter(|object| !object.name.ends_with('/'))
+}

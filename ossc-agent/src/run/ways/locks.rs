@@ -1,0 +1,182 @@
+//! Starts the program at once, and lets huggingface_hub wait at its own lock files.
+//!
+//! A helper takes the lock of each missing file, and releases it when the file is complete. If the helper fails or is
+//! killed, the client gets the locks and downloads the rest.
+
+use std::fs::File;
+
+use super::attempt::Attempt;
+use crate::agent::FirstLine;
+use crate::agent::dependents::{Evidence, has_joined_program};
+use crate::agent::download::{StopSignals, block_on, log_completion, with_monitor};
+use crate::error::{Error, LoadError};
+use crate::run::job::{Helpers, Task};
+use crate::run::model::Model;
+use crate::run::program::{self, POLL_INTERVAL};
+use crate::run::ready::wait_mark::Wait;
+use ossc_base::text::parse_bool;
+use ossc_base::{Object, error_chain};
+use ossc_config::{Config, Environment, HubCache};
+use ossc_hub_cache::BlobLocks;
+use ossc_load::download::DownloadObserver;
+use ossc_load::{Plan, SourceAnswer};
+
+/// Starts the helper, and does not wait for it.
+pub(in crate::run) fn start(model: &Model, helpers: &Helpers) -> Attempt {
+    // Before the helper starts, because its own load must not count as another one.
+    program::join_load(&model.config);
+
+    match helpers.start(Task::Locks(model.load_job())).and_then(program::pass_on) {
+        Ok(()) => Attempt::Ready(Vec::new()),
+        Err(error) => Attempt::Failed(ossc_sys::Error::context("start the download")(error).into()),
+    }
+}
+
+/// The helper's work for the process `program`. Logs its error.
+pub(crate) fn download(config: &Config, answer: Option<SourceAnswer>, program: u32) {
+    let Some(cache) = &config.hub_cache else { return };
+
+    match download_behind_locks(config, cache, answer, program) {
+        Ok(()) => {}
+        Err(Error::Load(LoadError::ModelDir(ossc_modeldir::Error::Busy { .. }))) => {
+            FirstLine::OtherLoad.log(config);
+        }
+        Err(error) => FirstLine::LeftToClient { cause: &error_chain(&error) }.log(config),
+    }
+}
+
+/// Downloads the model until it is complete, or no program needs it. If another `run` is downloading it, continues
+/// when that one exits. Fails with [`ossc_modeldir::Error::Busy`] if an agent or `download` is loading it.
+fn download_behind_locks(
+    config: &Config,
+    cache: &HubCache,
+    mut answer: Option<SourceAnswer>,
+    program: u32,
+) -> Result<(), Error> {
+    let locks = BlobLocks::new(cache);
+
+    // Two downloads could share the blobs among them, but only one can own the model directory.
+    let has_other_download = !locks.try_reserve();
+    if has_other_download {
+        FirstLine::OtherLoad.log(config);
+        // The listing is old by the time that download ends.
+        answer = None;
+        if !wait_for_reservation(&locks, program) {
+            return Ok(());
+        }
+    }
+
+    ossc_sys::process::raise_nofile_limit()
+        .map_err(ossc_sys::Error::context("raise the limit of open descriptors"))?;
+
+    block_on(async {
+        let stop = StopSignals::listen()?;
+        let mut downloader =
+            LockDownloader { cache, locks, program, stop, is_announced: has_other_download, wait_mark: None };
+        log_completion(&with_monitor(config, answer, &mut downloader).await?);
+
+        // Such a client moves each blob into its snapshot, which leaves files to remove when it is done.
+        if cache.has_no_symlinks && downloader.stop.received.is_none() {
+            while downloader.next_demand().await.is_some() {}
+            ossc_hub_cache::remove_moved_blobs(cache);
+        }
+        Ok(())
+    })
+}
+
+/// Waits until the other download has ended. Returns false if the program exits first.
+fn wait_for_reservation(locks: &BlobLocks, program: u32) -> bool {
+    while !locks.try_reserve() {
+        let _mark = Wait::Unknown.mark(program);
+        if !program::is_alive(program) {
+            return false;
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    true
+}
+
+/// The part of the download that serves the program's client.
+struct LockDownloader<'a> {
+    cache: &'a HubCache,
+    locks: BlobLocks,
+    program: u32,
+    stop: StopSignals,
+    /// Whether the first line has been logged.
+    is_announced: bool,
+    /// Exists while the client waits at a lock.
+    wait_mark: Option<File>,
+}
+
+impl LockDownloader<'_> {
+    /// Links the objects that another repository of the cache has, and removes them from the download.
+    fn link_shared_blobs(&mut self, objects: &mut Vec<Object>) {
+        // Without Xet, the client keeps the files of repositories apart.
+        if Environment::from_process().get("HF_HUB_DISABLE_XET").and_then(parse_bool) == Some(true) {
+            return;
+        }
+
+        let cache = self.cache;
+        for object in
+            objects.extract_if(.., |object| ossc_hub_cache::link_from_other_repository(cache, object))
+        {
+            self.completed(&object);
+        }
+    }
+
+    /// Whether any program needs the download. The client of an engine in the background, or of a second server,
+    /// would have to begin its file again.
+    fn is_needed(&mut self) -> bool {
+        let has_programs = self.locks.is_awaited() || program::is_alive(self.program);
+        let has_joined_program = !has_programs && has_joined_program(&self.cache.model_dir());
+        Evidence { has_programs, has_joined_program, ..Evidence::default() }.need().is_some()
+    }
+}
+
+impl DownloadObserver for LockDownloader<'_> {
+    async fn planned(&mut self, plan: &mut Plan<'_>) -> Result<(), LoadError> {
+        if let Some(hub) = &plan.listing.hub {
+            self.locks.commit.clone_from(&hub.commit);
+        }
+
+        let objects = &mut plan.listing.objects;
+        let missing_count = objects.len();
+        *objects = self.locks.take(std::mem::take(objects))?;
+        let has_client_begun = objects.len() < missing_count;
+        self.link_shared_blobs(objects);
+
+        let first_line = if !objects.is_empty() {
+            FirstLine::Locks { bytes: plan.bytes_to_fetch() }
+        } else if has_client_begun {
+            FirstLine::ClientIsLoading
+        } else {
+            FirstLine::Cached
+        };
+        if !self.is_announced {
+            first_line.log(plan.spec());
+        }
+        Ok(())
+    }
+
+    fn completed(&mut self, object: &Object) {
+        self.locks.release(object);
+        self.wait_mark = None;
+    }
+
+    async fn next_demand(&mut self) -> Option<Vec<String>> {
+        loop {
+            let names = self.locks.new_demands();
+            self.wait_mark = if self.locks.is_tried() { Wait::Model.mark(self.program) } else { None };
+            if !names.is_empty() {
+                return Some(names);
+            }
+
+            if !self.is_needed() {
+                return None;
+            }
+            if let Ok(stopped) = tokio::time::timeout(POLL_INTERVAL, self.stop.next_demand()).await {
+                return stopped;
+            }
+        }
+    }
+}

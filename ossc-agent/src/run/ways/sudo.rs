@@ -1,0 +1,92 @@
+//! `run --sudo`: starts the agent through sudo, and the program without it.
+//!
+//! [`crate::sudo`] starts the elevated process, and `request` turns it into an agent. The agent writes a line when the
+//! files are visible. It exits when its standard input closes, as happens if the launcher is killed.
+
+pub(crate) mod request;
+mod supervisor;
+
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::process::{Child, ChildStdout};
+
+use self::request::Request;
+use super::attempt::Attempt;
+use crate::agent::{Outcome, READY_LINE};
+use crate::error::Error;
+use crate::run::model::Model;
+use crate::run::oom_watcher;
+use crate::run::reasons::NoAgent;
+use crate::sudo::{self, Elevated, Failure, Task};
+use ossc_base::error_chain;
+use ossc_config::Config;
+use ossc_load::SavedListing;
+use ossc_modeldir::UsageLock;
+use ossc_sys::command::shell_status;
+use ossc_sys::file::FileSystem;
+use ossc_sys::privileges::Capability;
+
+/// Starts the agent, and runs the program until both have exited. `is_source_error` tells the exit statuses with which
+/// an agent reports that no load can get the model.
+pub(in crate::run) fn start(model: &Model, is_source_error: fn(u8) -> bool) -> Result<Attempt, Error> {
+    let config = model.settings.for_agent()?;
+
+    match start_agent(&config, model.listing()) {
+        Ok(sudo) => {
+            let status = oom_watcher::around_agent(&config, || supervisor::run(sudo, &config))?;
+            Ok(Attempt::Finished(Outcome::CommandExited(status)))
+        }
+        Err(Failure::Exited(status)) if is_source_error(status) => Ok(Attempt::Exited(status)),
+        Err(Failure::Exited(_)) if UsageLock::is_held(&config.files.model_dir) => {
+            Ok(Attempt::Unavailable("another process is loading this model".to_owned()))
+        }
+        Err(failure) => Ok(Attempt::Unavailable(error_chain(&failure))),
+    }
+}
+
+/// Returns the process of sudo once the files are visible. sudo may ask for a password on the terminal.
+fn start_agent(config: &Config, listing: Option<SavedListing>) -> Result<Child, Failure> {
+    let request = Request::new(config, listing)?;
+    let Elevated { mut process, socket } = sudo::start(Task::Run)?;
+
+    if request.send(socket).is_ok()
+        && let Some(output) = process.stdout.take()
+        && wait_until_ready(output)?
+    {
+        return Ok(process);
+    }
+    Err(Failure::Exited(shell_status(process.wait()?)))
+}
+
+/// Reads the agent's output up to its [`READY_LINE`]. Returns false if the agent exits first.
+///
+/// All other lines, also later ones, come from `--audit-path -`, and go to this process's standard output.
+fn wait_until_ready(output: ChildStdout) -> io::Result<bool> {
+    let mut output = BufReader::new(output);
+    let mut line = Vec::new();
+
+    while output.read_until(b'\n', &mut line)? > 0 {
+        if line == READY_LINE.as_bytes() {
+            std::thread::Builder::new().spawn(move || io::copy(&mut output, &mut io::stdout()))?;
+            return Ok(true);
+        }
+
+        // A closed standard output must not stop the start.
+        io::stdout().write_all(&line).ok();
+        line.clear();
+    }
+    Ok(false)
+}
+
+/// Why a launcher without privileges has no agent. It suggests `--sudo` only where that can work.
+pub(in crate::run) fn why_no_agent(config: &Config) -> NoAgent {
+    let mut folders = config.files.model_dir.ancestors();
+    let file_system = folders.find_map(|path| File::open(path).and_then(FileSystem::of).ok());
+    let can_hold_readers = config.in_memory || !matches!(file_system, Some(FileSystem::Other(_)));
+
+    if can_hold_readers && sudo::can_provide(Capability::CAP_SYS_ADMIN) {
+        NoAgent::NeedsSudo
+    } else {
+        NoAgent::Because("readers cannot wait in the kernel here".to_owned())
+    }
+}

@@ -1,0 +1,115 @@
+//! Passes the launcher's command line, environment and listing to the agent behind sudo.
+//!
+//! They travel through a socket, so sudo neither logs nor filters them. The elevated process then executes the
+//! launcher's command line, as an agent does when it restarts.
+
+use std::convert::Infallible;
+use std::env;
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io::{self, BufReader, Read as _, Write as _};
+use std::os::fd::{IntoRawFd as _, RawFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+
+use nix::sys::memfd::{MFdFlags, memfd_create};
+use nix::sys::stat::{Mode, umask};
+use serde::{Deserialize, Serialize};
+
+use crate::agent;
+use crate::run::caller::Caller;
+use ossc_base::env_vars::internal::{OSSC_RUN_LISTING, OSSC_RUN_VERSION};
+use ossc_config::Config;
+use ossc_load::{SavedListing, SourceAnswer};
+use ossc_sys::systemd;
+
+/// The size limit of a request. Arguments and environment take at most 6 MiB (execve(2)), and JSON makes that four
+/// times as much. The rest is for a listing of a few million objects.
+const MAX_BYTES: u64 = 1 << 30;
+
+/// What the elevated process needs to become the agent.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Request {
+    arguments: Vec<OsString>,
+    environment: Vec<(OsString, OsString)>,
+    umask: u32,
+    listing: Option<SavedListing>,
+}
+
+impl Request {
+    /// The request of this process.
+    pub(super) fn new(config: &Config, listing: Option<SavedListing>) -> io::Result<Self> {
+        // Root must not load the engine's libraries, and the service manager expects messages from the program.
+        let is_passed = |(name, _): &(OsString, OsString)| {
+            !name.as_bytes().starts_with(b"LD_") && !systemd::ENV_VARS.iter().any(|variable| name == variable)
+        };
+        let mut environment: Vec<_> = env::vars_os().filter(is_passed).collect();
+
+        let (name, role) = Caller::Sudo { launcher: std::process::id() }.variable();
+        environment.push((name.into(), role.into()));
+        if let Some(version) = &config.run.chosen_version {
+            environment.push((OSSC_RUN_VERSION.into(), serde_json::to_string(version)?.into()));
+        }
+
+        // Setting the mask is the only way to read it.
+        let mask = umask(Mode::empty());
+        umask(mask);
+
+        Ok(Self { arguments: env::args_os().skip(1).collect(), environment, umask: mask.bits(), listing })
+    }
+
+    /// Sends the request, and closes the socket.
+    pub(super) fn send(&self, mut socket: UnixStream) -> io::Result<()> {
+        socket.write_all(&serde_json::to_vec(self)?)
+    }
+
+    fn receive(socket: UnixStream) -> io::Result<Self> {
+        // The parser's error might quote a secret.
+        serde_json::from_reader(BufReader::new(socket.take(MAX_BYTES)))
+            .map_err(|_| io::ErrorKind::InvalidData.into())
+    }
+}
+
+/// In `ossc-agent elevate`: receives the request, and executes its command line.
+pub(crate) fn execute(socket: UnixStream) -> io::Result<Infallible> {
+    let request = Request::receive(socket)?;
+    umask(Mode::from_bits_truncate(request.umask));
+
+    let mut command = Command::new(env::current_exe()?);
+    command.args(request.arguments).env_clear().envs(request.environment);
+
+    // New entries of a hub cache belong to this user.
+    for name in ["SUDO_UID", "SUDO_GID"] {
+        if let Some(value) = env::var_os(name) {
+            command.env(name, value);
+        }
+    }
+    if let Some(listing) = &request.listing {
+        command.env(OSSC_RUN_LISTING, store_listing(listing)?.to_string());
+    }
+    Err(command.exec())
+}
+
+/// Writes the listing into an anonymous file that survives execve(2). It may be too large for an environment variable.
+fn store_listing(listing: &SavedListing) -> io::Result<RawFd> {
+    let mut file = File::from(memfd_create("ossc-listing", MFdFlags::empty())?);
+    file.write_all(&serde_json::to_vec(listing)?)?;
+    Ok(file.into_raw_fd())
+}
+
+/// In the agent: takes the listing that [`execute`] has stored. Without one, the agent lists the source itself.
+pub(crate) fn take_listing() -> Option<SourceAnswer> {
+    // The first start has closed the descriptor, and a restart is meant to list again.
+    if agent::is_restarted() {
+        return None;
+    }
+
+    let descriptor: RawFd = env::var(OSSC_RUN_LISTING).ok()?.parse().ok()?;
+    let bytes = fs::read(format!("/proc/self/fd/{descriptor}"));
+    nix::unistd::close(descriptor).ok()?;
+
+    let listing = serde_json::from_slice(&bytes.ok()?).ok()?;
+    Some(SourceAnswer::Listed(listing))
+}
