@@ -14,11 +14,11 @@ use ossc_sys::memory::OomCounter;
 
 /// Exists while a model is in memory. It holds the boot ID and the machine's count of out-of-memory (OOM) kills, or
 /// [`KILLED`].
-const OOM: Marker = Marker("oom");
+const OOM: Marker = Marker::Oom;
 const KILLED: &str = "killed";
 
 /// Holds the number of loads into memory that began since the last complete one.
-const ATTEMPTS: Marker = Marker("memory-attempts");
+const ATTEMPTS: Marker = Marker::MemoryAttempts;
 /// One interruption is often a typo in the engine's options, after which memory is still the fastest way. More of them
 /// suggest a health check. Each start would then spend its time refilling memory, and might never finish.
 const MAX_ATTEMPTS: u32 = 2;

@@ -1,9 +1,11 @@
 //! Small text files in the state directory, which tell a later start about an earlier one.
 //!
-//! A marker needs no lock, and is replaced in one step. It may be lost in a power failure, or when another user takes
-//! over the directory, so nothing but a choice between two correct ways may depend on it.
+//! A marker needs no lock, and is replaced in one step. It may be lost in a power failure, and another user may have
+//! written it, so nothing but a choice between two correct ways may depend on it.
 
+use std::fs::File;
 use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::{OFlag, renameat};
@@ -15,40 +17,76 @@ use super::object_path::STATE_DIR;
 /// No marker is longer.
 const MAX_BYTES: u64 = 256;
 
-/// A marker, identified by its file name.
+/// A marker. The crate `load` defines its text.
 #[derive(Debug, Clone, Copy)]
-pub struct Marker(pub &'static str);
+pub enum Marker {
+    /// Tells of an out-of-memory (OOM) kill while the model was in memory.
+    Oom,
+    /// Counts the unfinished loads into memory.
+    MemoryAttempts,
+}
 
 impl Marker {
+    const ALL: [Self; 2] = [Self::Oom, Self::MemoryAttempts];
+
+    fn file_name(self) -> &'static str {
+        match self {
+            Self::Oom => "oom",
+            Self::MemoryAttempts => "memory-attempts",
+        }
+    }
+
     /// The path of the marker, for messages.
     #[must_use]
     pub fn path(self, model_dir: &Path) -> PathBuf {
-        model_dir.join(STATE_DIR).join(self.0)
+        model_dir.join(STATE_DIR).join(self.file_name())
     }
 
     /// The text of the marker. `None` if it is absent or unreadable.
     #[must_use]
     pub fn read(self, model_dir: &Path) -> Option<String> {
-        let file = open_for_reading(&state_dir(model_dir).ok()?, self.0).ok()?;
+        self.read_in(&state_dir(model_dir).ok()?)
+    }
+
+    /// Creates or replaces the marker.
+    pub fn write(self, model_dir: &Path, text: &str) -> io::Result<()> {
+        self.write_in(&state_dir(model_dir)?, text)
+    }
+
+    /// Removes the marker, if it exists.
+    pub fn remove(self, model_dir: &Path) -> io::Result<()> {
+        remove_if_exists(state_dir(model_dir)?, self.file_name())
+    }
+
+    fn read_in(self, state: &File) -> Option<String> {
+        let file = open_for_reading(state, self.file_name()).ok()?;
+        // The user may have put a hard link to a file of root here, whose text must not be copied.
+        if file.metadata().ok()?.nlink() != 1 {
+            return None;
+        }
+
         let mut text = String::new();
         file.take(MAX_BYTES).read_to_string(&mut text).ok()?;
         Some(text)
     }
 
-    /// Creates or replaces the marker.
-    pub fn write(self, model_dir: &Path, text: &str) -> io::Result<()> {
-        let state = state_dir(model_dir)?;
-        let temporary = format!("{}.tmp", self.0);
-        remove_if_exists(&state, &temporary)?;
+    fn write_in(self, state: &File, text: &str) -> io::Result<()> {
+        let temporary = format!("{}.tmp", self.file_name());
+        remove_if_exists(state, &temporary)?;
 
         // Never open an existing entry, which may be a link to another file.
         let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL;
-        create_in(&state, &temporary, flags, Mode::from_bits_truncate(0o644))?.write_all(text.as_bytes())?;
-        Ok(renameat(&state, temporary.as_str(), &state, self.0)?)
+        create_in(state, &temporary, flags, Mode::from_bits_truncate(0o644))?.write_all(text.as_bytes())?;
+        Ok(renameat(state, temporary.as_str(), state, self.file_name())?)
     }
+}
 
-    /// Removes the marker, if it exists.
-    pub fn remove(self, model_dir: &Path) -> io::Result<()> {
-        remove_if_exists(state_dir(model_dir)?, self.0)
+/// Copies the markers of a state directory into the one that replaces it.
+pub(super) fn copy_all(old: &File, new: &File) {
+    for marker in Marker::ALL {
+        if let Some(text) = marker.read_in(old) {
+            // A marker may be lost.
+            marker.write_in(new, &text).ok();
+        }
     }
 }

@@ -19,6 +19,7 @@ use super::layout::{FILE_MODE, INCOMING_DIR, LOCK_FILE, READY_DIR, open_director
 use super::lock::busy;
 use crate::dir::{create_in, file_names, open_dir, open_for_reading, open_path, remove_if_exists};
 use crate::error::{Context, Error, Result};
+use crate::marker;
 use crate::model_dir::ModelDir;
 use crate::object_path::STATE_DIR;
 use crate::rollback::Rollback;
@@ -93,6 +94,8 @@ pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc
         owned.map_err(failed())?;
         unlinkat(old, name, UnlinkatFlags::RemoveDir).unwrap_or_default();
     }
+
+    marker::copy_all(old, &new);
 
     // The files are moved, and a start that is interrupted here continues with the new directory.
     rollback.disarm();

@@ -26,12 +26,18 @@ const INTO_MEMORY: &str = "into memory";
 impl Site {
     /// A start for which ossc itself chooses memory, because the kernel seems to allow almost no dirty pages.
     fn start_on_slow_disk(&self) -> anyhow::Result<AgentCommand> {
+        self.start_on_slow_disk_behind(&user::SETPRIV)
+    }
+
+    /// The same as root, behind further wrappers.
+    fn start_on_slow_disk_behind(&self, wrappers: &[&str]) -> anyhow::Result<AgentCommand> {
         let limit = self.machine.site.scratch_dir().join("dirty_bytes");
         fs::write(&limit, "8192")?;
 
         let script =
             format!(r#"mount --bind {} /proc/sys/vm/dirty_bytes && exec "$0" "$@""#, limit.display());
-        let wrappers = ["unshare", "--mount", "sh", "-c", &script].into_iter().chain(user::SETPRIV);
+        let wrappers =
+            ["unshare", "--mount", "sh", "-c", &script].into_iter().chain(wrappers.iter().copied());
         Ok(self.as_root().wrapped_by(wrappers))
     }
 
@@ -213,6 +219,19 @@ fn after_two_interrupted_loads_the_model_goes_to_the_disk() -> anyhow::Result<()
         site.run(&site.start_on_slow_disk()?)?.expect_event(WAY_CHOSEN, &[INTO_MEMORY])?;
     }
     Ok(())
+}
+
+#[test]
+fn interruptions_count_although_root_takes_over_the_cache_of_a_user_at_each_start() -> anyhow::Result<()> {
+    let site = Site::new(Dialect::HuggingFace, SMALL_BYTES)?;
+    let start = site.start_on_slow_disk_behind(&[])?.env("XDG_CACHE_HOME", site.machine.site.state_dir());
+    let start = start.env("HF_HUB_CACHE", site.machine.cache());
+    site.kill_during_load(site.start_on_slow_disk()?)?;
+    site.kill_during_load(start.clone())?;
+
+    let ended = site.run(&start)?;
+    ended.expect_event(MEMORY_AVOIDED, &["interrupted"])?;
+    site.expect(&ended, "v1", "disk")
 }
 
 #[test]
