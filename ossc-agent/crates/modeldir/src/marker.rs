@@ -1,4 +1,4 @@
-//! Small text files in the state directory, which tell a later start about an earlier one.
+//! Small files in the state directory that tell a start about earlier ones.
 //!
 //! A marker needs no lock, and is replaced in one step. It may be lost in a power failure, and another user may have
 //! written it, so nothing but a choice between two correct ways may depend on it.

@@ -1,4 +1,4 @@
-//! Tests that a model in memory depends on no tidying up, and is no worse than one on the disk.
+//! Tests of stops, kills and edits while a model is in memory.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, lchown, symlink};
