@@ -66,6 +66,7 @@ pub async fn download_from<O: DownloadObserver>(
     let policy = spec.wait_mode.policy();
     // Never restart under a running program: it is waiting for the files that were laid out first.
     let mut restarts = if policy.has_running_program { MAX_RESTARTS } else { 0 };
+    let mut may_fall_back = policy.accepts_earlier_version && !policy.has_running_program;
 
     loop {
         let planned = plan_from(answer.take(), spec, Purpose::Download(target), observers.clone());
@@ -106,6 +107,13 @@ pub async fn download_from<O: DownloadObserver>(
                             "another node is loading into this directory; comparing its files"
                         );
                         restarts += 1;
+                        continue;
+                    }
+                    // The source was overwritten during the update. The next plan falls back to the old version, as it
+                    // does for a source that is incomplete from the beginning.
+                    Err(error @ Error::IncompleteUpdate { .. }) if may_fall_back => {
+                        may_fall_back = false;
+                        answer = Some(SourceAnswer::Failed(error));
                         continue;
                     }
                     result => return result,

@@ -328,6 +328,27 @@ fn a_listing_in_the_middle_of_an_upload_does_not_become_a_version_slow() -> anyh
 }
 
 #[test]
+fn an_upload_during_the_update_of_a_directory_starts_the_program_on_the_old_version() -> anyhow::Result<()> {
+    let machine = machine()?;
+    let start = serve_directory(&machine, machine.run());
+    load(&machine, &start, "v1")?;
+
+    put(&machine, SHARDS[0], "v2\nthe first half of the upload");
+    let stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
+    let running = start.spawn()?;
+    ensure!(stall.wait_held(1, TIMEOUT), "the update has not begun");
+    put(&machine, SHARDS[1], "v2\nthe second half");
+    stall.remove();
+
+    let ended = running.wait()?;
+    expect_version(&ended, "v1")?;
+    ended.expect_event("incomplete_update_skipped", &["has changed during the update"])?;
+    machine.wait_until_idle()?;
+
+    load(&machine, &start, "v2").map(drop)
+}
+
+#[test]
 fn a_second_user_starts_no_program_on_other_weights_during_a_load_of_root() -> anyhow::Result<()> {
     let machine = machine()?;
     let server = machine.site.origin().server();
