@@ -11,7 +11,7 @@ pub const WAKE_INTERVAL_MS: u16 = 5;
 /// Maximum number of target processes: half of the default `kernel.pid_max`. The preallocated map takes about 1
 /// MiB.
 pub const TARGETS_MAX: u32 = 16384;
-/// Maximum number of threads whose states are tracked. Only `trace` allocates this map, which takes about 4 MiB.
+/// Maximum number of threads whose states are tracked. Only `trace` allocates this map, which takes about 6 MiB.
 pub const THREADS_MAX: u32 = 65_536;
 /// Maximum number of watched files. The largest models consist of a few hundred shards.
 pub const WATCHED_MAX: u32 = 16384;

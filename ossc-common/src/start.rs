@@ -4,9 +4,8 @@
 
 /// A thread changed its state. `address` is a `STATE_` value, and `offset` and `length` contain the process name.
 pub const KIND_STATE: u32 = 12;
-/// A thread entered open(2), mkdir(2), or mmap(2) of a watched file. `address` is a `PATH_` value. For
-/// [`PATH_WEIGHTS`] and [`PATH_HUB_LOCK`], the record is followed by [`PATH_BYTES`] bytes with the NUL-terminated
-/// path.
+/// A thread entered open(2), mkdir(2), or mmap(2) of a watched file. `address` is a `PATH_` value. For weights and
+/// locks, the record is followed by [`PATH_BYTES`] bytes with the NUL-terminated path.
 pub const KIND_CALL: u32 = 13;
 /// A Python bytecode file does not exist, so the thread compiles the module next.
 pub const KIND_NO_BYTECODE: u32 = 14;
@@ -14,6 +13,20 @@ pub const KIND_NO_BYTECODE: u32 = 14;
 pub const KIND_WEIGHTS: u32 = 15;
 /// The thread listens on the TCP port `address`.
 pub const KIND_LISTEN: u32 = 16;
+/// The thread tried to take the lock that it opened last. `address` is an `ATTEMPT_` value.
+pub const KIND_LOCK_ATTEMPT: u32 = 17;
+/// The thread is going to sleep, and its last page fault was at `address`.
+pub const KIND_FAULTED: u32 = 18;
+/// The thread sent or received a DNS message. The record is followed by [`PATH_BYTES`] bytes, of which the first
+/// `length` are the beginning of the message.
+pub const KIND_DNS: u32 = 19;
+
+/// flock(2) did not find the lock taken.
+pub const ATTEMPT_PASSED: u32 = 0;
+/// flock(2) found the lock taken.
+pub const ATTEMPT_HELD: u32 = 1;
+/// The lock file could not be created, because it exists.
+pub const ATTEMPT_EXISTS: u32 = 2;
 
 /// The thread waits for the model: at a gate, in the preloaded library, or for a lock of a hub's client.
 pub const STATE_MODEL: u32 = 0;
@@ -40,6 +53,8 @@ pub const PATH_BYTECODE: u32 = 2;
 pub const PATH_WEIGHTS: u32 = 3;
 /// huggingface_hub's lock of a blob.
 pub const PATH_HUB_LOCK: u32 = 4;
+/// Any other file whose name ends in `lock`.
+pub const PATH_LOCK: u32 = 5;
 
 /// Maximum length of a path, including its NUL. Longer paths count as [`PATH_OTHER`]. The programs copy the path to
 /// their stack, which is limited to 512 bytes.

@@ -10,6 +10,7 @@
 #![no_main]
 #![expect(unsafe_code, reason = "kernel memory is read through raw pointers")]
 
+mod dns;
 mod filter;
 mod folio;
 mod holes;

@@ -6,8 +6,8 @@ use aya_ebpf::{
     maps::{Array, CgroupArray, HashMap, LruHashMap, PerCpuArray, RingBuf},
 };
 use ossc_common::{
-    CALLS_IN_FLIGHT_MAX, CGROUPS_MAX, Inode, LOSSES, LOST_RECORDS, READERS_MAX, RING_BYTES, Record, Settings,
-    Span, TARGETS_MAX, WAKE_INTERVAL_MS, WATCHED_MAX,
+    CALLS_IN_FLIGHT_MAX, CGROUPS_MAX, Inode, LOSSES, LOST_RECORDS, PATH_BYTES, READERS_MAX, RING_BYTES,
+    Record, Settings, Span, TARGETS_MAX, WAKE_INTERVAL_MS, WATCHED_MAX,
 };
 
 /// The ids of the target processes. The values are unused.
@@ -52,19 +52,32 @@ pub(crate) static MAPPED: HashMap<u32, Span> = HashMap::with_max_entries(TARGETS
 
 /// The current activity of a target thread.
 #[repr(C)]
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub(crate) struct Activity {
+    /// The address of its last page fault, until that is reported; otherwise 0.
+    pub(crate) fault_address: u64,
+    /// The buffer of its current recvfrom(2).
+    pub(crate) receive_buffer: u64,
     /// One of the `STATE_` values.
     pub(crate) state: u32,
     /// The `PATH_` value of its last open(2).
     pub(crate) path: u32,
     /// 1 if its next sleep is a wait for the model.
     pub(crate) awaits_model: u32,
+    /// Always zero, because the verifier refuses to copy uninitialised bytes into a map.
+    pub(crate) padding: u32,
 }
 
 /// The target threads, by thread id. The loader enlarges the map if `Settings::starts` is set.
 #[map]
 pub(crate) static THREADS: HashMap<u32, Activity> = HashMap::with_max_entries(1, 0);
+
+/// A record that is followed by a path or a DNS message.
+#[repr(C)]
+pub(crate) struct LongRecord {
+    pub(crate) record: Record,
+    pub(crate) bytes: [u8; PATH_BYTES],
+}
 
 /// The ring buffer that carries records to user space.
 #[map]

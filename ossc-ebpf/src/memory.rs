@@ -111,6 +111,7 @@ pub(crate) fn process_exec(ctx: RawTracePointContext) {
 pub(crate) fn page_fault(ctx: RawTracePointContext) {
     let thread = Thread::current();
     let address = ctx.arg(0);
+    threads::remember_fault(thread.tid(), address);
 
     if overlaps_watched(thread.tgid(), address, 1) {
         let mut record = thread.record(NO_FILE, KIND_PAGE_FAULT);

@@ -11,13 +11,13 @@ use aya_ebpf::{
     programs::TracePointContext,
 };
 use ossc_common::{
-    KIND_CALL, KIND_NO_BYTECODE, KIND_WEIGHTS, LOST_RECORDS, PATH_BYTECODE, PATH_BYTES, PATH_HUB_LOCK,
-    PATH_OTHER, PATH_SOURCE, PATH_WEIGHTS, Record,
+    ATTEMPT_EXISTS, KIND_CALL, KIND_NO_BYTECODE, KIND_WEIGHTS, LOST_RECORDS, PATH_BYTECODE, PATH_BYTES,
+    PATH_HUB_LOCK, PATH_LOCK, PATH_OTHER, PATH_SOURCE, PATH_WEIGHTS, Record,
 };
 
 use crate::filter::{NO_FILE, Thread, now_ns, watched};
 use crate::kernel::{Address, file_of_descriptor, identity, inode_of_file, member, read};
-use crate::maps::{RECORDS, WATCHED, count_loss, send, setting, wake};
+use crate::maps::{LongRecord, RECORDS, WATCHED, count_loss, send, setting, wake};
 use crate::syscall::{argument, result};
 use crate::threads;
 
@@ -30,15 +30,10 @@ const WEIGHTS_BYTES_MIN: u64 = 64 << 10;
 const FOUND: u32 = 1 << 31;
 /// include/uapi/asm-generic/errno-base.h and errno.h.
 const ENOENT: u64 = 2;
+const EEXIST: u64 = 17;
 const ELOOP: u64 = 40;
 #[expect(clippy::cast_possible_truncation, reason = "the length is small")]
 const PATH_LIMIT: u32 = PATH_BYTES as u32;
-
-#[repr(C)]
-struct RecordWithPath {
-    record: Record,
-    path: [u8; PATH_BYTES],
-}
 
 #[tracepoint]
 pub(crate) fn openat_enter(ctx: TracePointContext) -> Option<()> {
@@ -98,13 +93,13 @@ fn enter(path: Address) -> Option<()> {
 /// stack is too small for it.
 #[inline(always)]
 fn send_path(kind: u32, path: Address) {
-    let Some(mut entry) = RECORDS.reserve::<RecordWithPath>(0) else {
+    let Some(mut entry) = RECORDS.reserve::<LongRecord>(0) else {
         count_loss(LOST_RECORDS);
         return;
     };
 
     // SAFETY: the entry is reserved for this program, and any bytes are a valid one.
-    let RecordWithPath { record, path: to } = unsafe { entry.assume_init_mut() };
+    let LongRecord { record, bytes: to } = unsafe { entry.assume_init_mut() };
     *record = call(kind);
     // SAFETY: the buffer has this size, and the helper checks the address itself.
     unsafe { generated::bpf_probe_read_kernel_str(to.as_mut_ptr().cast(), PATH_LIMIT, path.cast()) };
@@ -125,6 +120,7 @@ fn classify(end: Address) -> Option<u32> {
         b".pyc" => PATH_BYTECODE,
         b"sors" | b"gguf" | b"onnx" | b".bin" | b".pth" | [_, b'.', b'p', b't'] => PATH_WEIGHTS,
         b"lock" if is_blob_lock() => PATH_HUB_LOCK,
+        b"lock" => PATH_LOCK,
         _ => PATH_OTHER,
     };
     Some(kind)
@@ -138,6 +134,7 @@ pub(crate) fn exit(ctx: &TracePointContext) -> Option<()> {
 
     match (activity.path, errno) {
         (PATH_BYTECODE, ENOENT) => send(&Thread::current().record(NO_FILE, KIND_NO_BYTECODE)),
+        (PATH_LOCK, EEXIST) => threads::report_lock_attempt(ATTEMPT_EXISTS),
         (PATH_WEIGHTS, ELOOP) => activity.path = BEHIND_PLACEHOLDER,
         (PATH_WEIGHTS | BEHIND_PLACEHOLDER, _) => {
             let file = file_of_descriptor(result(ctx)?)?;

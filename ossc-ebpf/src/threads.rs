@@ -11,8 +11,9 @@ use aya_ebpf::{
     programs::{RawTracePointContext, TracePointContext},
 };
 use ossc_common::{
-    KIND_LISTEN, KIND_STATE, PATH_HUB_LOCK, PATH_OTHER, STATE_ASLEEP, STATE_BLOCKED, STATE_DISK, STATE_ENDED,
-    STATE_MODEL, STATE_RUNNABLE, STATE_RUNNING,
+    ATTEMPT_HELD, ATTEMPT_PASSED, KIND_FAULTED, KIND_LISTEN, KIND_LOCK_ATTEMPT, KIND_STATE, PATH_HUB_LOCK,
+    PATH_LOCK, PATH_OTHER, STATE_ASLEEP, STATE_BLOCKED, STATE_DISK, STATE_ENDED, STATE_MODEL, STATE_RUNNABLE,
+    STATE_RUNNING,
 };
 
 use crate::filter::{NO_FILE, Thread};
@@ -23,6 +24,8 @@ use crate::syscall::{argument, result};
 /// Bits of a task's state (include/linux/sched.h).
 const TASK_UNINTERRUPTIBLE: u32 = 0x2;
 const TASK_DEAD: u32 = 0x80;
+/// include/uapi/asm-generic/errno.h.
+const EWOULDBLOCK: u64 = 11;
 /// include/net/tcp_states.h.
 const TCP_LISTEN: u32 = 10;
 /// Offset of the local port in a `struct sock` (`skc_num` in include/net/sock.h).
@@ -39,6 +42,9 @@ pub(crate) fn thread_switch(ctx: RawTracePointContext) -> Option<()> {
     // The thread that leaves the CPU is still the current one.
     if let Some(activity) = current() {
         let state = state_after_switch(&ctx, activity).unwrap_or(STATE_ASLEEP);
+        if state != STATE_RUNNABLE {
+            report_fault(activity);
+        }
         report(ctx.arg(1), activity, state);
     }
 
@@ -83,13 +89,47 @@ pub(crate) fn ppoll_exit(_ctx: TracePointContext) -> Option<()> {
     Some(())
 }
 
-/// Detects a wait for a hub's lock. The hub's client opens the lock file, fails to lock it, and sleeps before it
-/// retries.
+/// Detects a thread that polls a lock: it opens the lock file, fails to lock it, and sleeps before it retries. If
+/// the lock is a hub's, that sleep is a wait for the model.
 #[tracepoint]
 pub(crate) fn flock_exit(ctx: TracePointContext) -> Option<()> {
     let activity = current()?;
     activity.awaits_model = (activity.path == PATH_HUB_LOCK && result(&ctx).is_none()).into();
+
+    if activity.path == PATH_LOCK {
+        let is_held = argument::<0>(&ctx).wrapping_neg() == EWOULDBLOCK;
+        report_lock_attempt(if is_held { ATTEMPT_HELD } else { ATTEMPT_PASSED });
+    }
     Some(())
+}
+
+/// Reports the `ATTEMPT_` value of the current thread's attempt to take a lock.
+#[inline(always)]
+pub(crate) fn report_lock_attempt(attempt: u32) {
+    let mut record = Thread::current().record(NO_FILE, KIND_LOCK_ATTEMPT);
+    record.address = attempt.into();
+    send(&record);
+}
+
+/// Remembers the address of a page fault, because /proc does not show it while the thread sleeps in that fault.
+#[inline(always)]
+pub(crate) fn remember_fault(tid: u32, address: u64) {
+    if setting!(starts) != 0
+        && let Some(activity) = activity_of(tid)
+    {
+        activity.fault_address = address;
+    }
+}
+
+/// Reports the last page fault of the current thread, which is going to sleep.
+#[inline(always)]
+fn report_fault(activity: &mut Activity) {
+    if activity.fault_address != 0 {
+        let mut record = Thread::current().record(NO_FILE, KIND_FAULTED);
+        record.address = activity.fault_address;
+        activity.fault_address = 0;
+        send(&record);
+    }
 }
 
 /// TP_PROTO(const struct sock *sk, const int oldstate, const int newstate), include/trace/events/sock.h.
@@ -143,7 +183,8 @@ fn activity_of(tid: u32) -> Option<&'static mut Activity> {
 
 #[inline(always)]
 fn add(tid: u32) -> Option<&'static mut Activity> {
-    THREADS.insert(tid, Activity { state: STATE_RUNNING, path: PATH_OTHER, awaits_model: 0 }, 0).ok()?;
+    let activity = Activity { state: STATE_RUNNING, path: PATH_OTHER, ..Activity::default() };
+    THREADS.insert(tid, activity, 0).ok()?;
     activity_of(tid)
 }
 

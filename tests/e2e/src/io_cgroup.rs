@@ -1,4 +1,4 @@
-//! A cgroup whose processes read slowly from one disk.
+//! A cgroup whose processes read or write slowly on one disk.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -19,13 +19,23 @@ pub struct IoCgroup {
 impl IoCgroup {
     /// Limits the reads from the disk of `folder` to `rate` bytes per second (blkio-controller.rst, cgroup-v2.rst).
     pub fn with_read_limit(folder: &Path, rate: u64) -> anyhow::Result<Self> {
+        Self::with_limit(folder, ("blkio.throttle.read_bps_device", "rbps="), rate)
+    }
+
+    /// Limits the synchronous writes to the disk of `folder` to `rate` bytes per second.
+    pub fn with_write_limit(folder: &Path, rate: u64) -> anyhow::Result<Self> {
+        Self::with_limit(folder, ("blkio.throttle.write_bps_device", "wbps="), rate)
+    }
+
+    /// The limit is named by its file in cgroup v1, and by its key in cgroup v2.
+    fn with_limit(folder: &Path, (v1_file, v2_key): (&'static str, &str), rate: u64) -> anyhow::Result<Self> {
         let root = Path::new("/sys/fs/cgroup");
         let device = folder.metadata()?.dev();
         let (parent, limit_file, key) = if root.join("blkio").is_dir() {
-            (root.join("blkio"), "blkio.throttle.read_bps_device", "")
+            (root.join("blkio"), v1_file, "")
         } else {
             fs::write(root.join("cgroup.subtree_control"), "+io").context("the io controller")?;
-            (root.to_owned(), "io.max", "rbps=")
+            (root.to_owned(), "io.max", v2_key)
         };
 
         let path = parent.join(format!("ossc-e2e-io-{}", std::process::id()));

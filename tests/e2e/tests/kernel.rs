@@ -11,6 +11,7 @@ mod node;
 mod readers;
 mod single_reads;
 mod trace;
+mod waits;
 mod warm;
 
 use anyhow::{Context, ensure};

@@ -33,6 +33,7 @@ mod sidecar;
 mod signals;
 mod sudo;
 mod trace;
+mod trace_causes;
 mod trace_ready;
 mod trace_sudo;
 mod url_cache;

@@ -76,7 +76,8 @@ const MISSES_CHILDREN: &str = "which child processes the targets start, and when
 const MISSES_THREAD_STATES: &str = "where the time of a start goes";
 const MISSES_OPENED_PATHS: &str = "which weights are opened, and the time of Python's imports";
 const MISSES_LIBRARY_WAITS: &str = "the time waiting for the model in the library, which counts as idle";
-const MISSES_HUB_LOCK_WAITS: &str = "the time waiting for the model at a hub's lock, which counts as idle";
+const MISSES_HUB_LOCK_WAITS: &str = "the time spent polling a lock, which counts as sleep";
+const MISSES_HOST_NAMES: &str = "the names of hosts, which are shown by their addresses";
 const MISSES_PORTS: &str = "when a program listens, and so is ready";
 
 /// Child processes of the targets; not needed if all processes are targets. Attached first, because a child that starts
@@ -136,13 +137,17 @@ const HOLE_PROBES: [Probe; 2] = [
 const OLD_PROBES: [Probe; 1] = [call("sys_exit_open", "open_exit", MISSES_OPENS)];
 
 /// What explains a start. The probes that end a state come before those that begin it.
-const START_PROBES: [Probe; 9] = [
+const START_PROBES: [Probe; 13] = [
     raw("sched_wakeup", "thread_wakeup", MISSES_THREAD_STATES),
     raw("sched_switch", "thread_switch", MISSES_THREAD_STATES),
     raw("sched_wakeup_new", "thread_new", MISSES_THREAD_STATES),
     call("sys_exit_ppoll", "ppoll_exit", MISSES_LIBRARY_WAITS),
     call("sys_enter_ppoll", "ppoll_enter", MISSES_LIBRARY_WAITS),
     call("sys_exit_flock", "flock_exit", MISSES_HUB_LOCK_WAITS),
+    call("sys_enter_sendto", "sendto_enter", MISSES_HOST_NAMES),
+    call("sys_enter_sendmmsg", "sendmmsg_enter", MISSES_HOST_NAMES),
+    call("sys_enter_recvfrom", "recvfrom_enter", MISSES_HOST_NAMES),
+    call("sys_exit_recvfrom", "recvfrom_exit", MISSES_HOST_NAMES),
     raw("inet_sock_set_state", "socket_state", MISSES_PORTS),
     call("sys_enter_openat", "openat_enter", MISSES_OPENED_PATHS),
     call(

@@ -37,6 +37,18 @@ pub enum Step {
     OpensModel(PathBuf),
     /// That path leads to weights of this size, which are watched with this id.
     FoundWeights(FileId, u64),
+    /// The thread opens any other lock file by this path.
+    OpensLock(PathBuf),
+    /// It cannot create that file, because the file exists.
+    LockExists,
+    /// flock(2) finds that file locked.
+    LockIsHeld,
+    /// flock(2) does not find that file locked.
+    LockIsFree,
+    /// The thread is going to sleep, and its last page fault was at this address.
+    Faulted(u64),
+    /// The thread sends or receives a DNS message that begins with these bytes.
+    Dns(Vec<u8>),
     /// The thread opens any other file, creates a folder, or maps a watched file.
     OtherCall,
     /// The thread listens on this TCP port; 0 if the kernel has yet to choose it.
@@ -62,11 +74,15 @@ pub enum ThreadState {
     Ended,
 }
 
-/// Decodes a record, and the path that follows it. `None` for records of other kinds.
+/// Decodes a record, and the path or message that follows it. `None` for records of other kinds.
 pub(super) fn decode(record: &Record, path: &[u8]) -> Option<ThreadEvent> {
     use ThreadState::{Asleep, Blocked, Disk, Ended, Model, Runnable, Running};
 
-    let step = match (record.kind, u32::try_from(record.address).ok()?) {
+    let to_path = || path.split(|byte| *byte == 0).next().map(|path| PathBuf::from(OsStr::from_bytes(path)));
+    // In most records, the address field contains a small constant.
+    let code = u32::try_from(record.address).unwrap_or(u32::MAX);
+
+    let step = match (record.kind, code) {
         (common::KIND_STATE, state) => {
             let name = [record.offset, record.length].map(u64::to_ne_bytes);
             let state = *[Model, Disk, Runnable, Running, Blocked, Asleep, Ended].get(state as usize)?;
@@ -75,9 +91,13 @@ pub(super) fn decode(record: &Record, path: &[u8]) -> Option<ThreadEvent> {
         (common::KIND_CALL, common::PATH_OTHER) => Step::OtherCall,
         (common::KIND_CALL, common::PATH_SOURCE) => Step::OpensSource,
         (common::KIND_CALL, common::PATH_BYTECODE) => Step::OpensBytecode,
-        (common::KIND_CALL, _) => {
-            Step::OpensModel(OsStr::from_bytes(path.split(|byte| *byte == 0).next()?).into())
-        }
+        (common::KIND_CALL, common::PATH_LOCK) => Step::OpensLock(to_path()?),
+        (common::KIND_CALL, common::PATH_WEIGHTS | common::PATH_HUB_LOCK) => Step::OpensModel(to_path()?),
+        (common::KIND_LOCK_ATTEMPT, common::ATTEMPT_EXISTS) => Step::LockExists,
+        (common::KIND_LOCK_ATTEMPT, common::ATTEMPT_HELD) => Step::LockIsHeld,
+        (common::KIND_LOCK_ATTEMPT, common::ATTEMPT_PASSED) => Step::LockIsFree,
+        (common::KIND_FAULTED, _) => Step::Faulted(record.address),
+        (common::KIND_DNS, _) => Step::Dns(path.get(..usize::try_from(record.length).ok()?)?.to_vec()),
         (common::KIND_NO_BYTECODE, _) => Step::LacksBytecode,
         (common::KIND_WEIGHTS, _) => Step::FoundWeights(FileId(record.file), record.length),
         (common::KIND_LISTEN, _) => Step::Listens(record.address),

@@ -95,6 +95,38 @@ pub fn cgroup_limit() -> Option<(PathBuf, u64)> {
         .min_by_key(|(_, limit)| *limit)
 }
 
+/// A cgroup whose memory usage is close to its limit.
+#[derive(Debug)]
+pub struct FullCgroup {
+    /// Its directory.
+    pub dir: PathBuf,
+    /// Its limit in bytes.
+    pub limit: u64,
+    /// How many evicted pages it has read again. Older kernels do not count them in cgroup v1.
+    pub refaults: Option<u64>,
+}
+
+/// The innermost cgroup of a process that uses at least nine tenths of its memory limit.
+#[must_use]
+pub fn full_cgroup_of(pid: u32) -> Option<FullCgroup> {
+    let membership = super::procfs::read(pid, "cgroup").ok()?;
+
+    for cgroup in limited_cgroups(&membership, &own_mount_table().ok()?) {
+        let Some(limit) = cgroup.files.limits.iter().filter_map(|file| cgroup.number(file)).min() else {
+            continue;
+        };
+        if cgroup.number(cgroup.files.usage)? < limit / 10 * 9 {
+            continue;
+        }
+
+        let stat = fs::read_to_string(cgroup.dir.join("memory.stat")).ok()?;
+        let names = &cgroup.files.refaults;
+        let refaults = field(&stat, names[0]).map(|_| sum_of_fields(&stat, names));
+        return Some(FullCgroup { dir: cgroup.dir, limit, refaults });
+    }
+    None
+}
+
 /// The kernel's count of the processes that the OOM killer killed.
 #[derive(Debug)]
 pub struct OomCounter(PathBuf);
@@ -132,6 +164,8 @@ struct MemoryFiles {
     events: &'static str,
     /// Fields of `memory.stat` that add up to the page cache on disks, without that on a tmpfs.
     page_cache: [&'static str; 2],
+    /// Fields of `memory.stat` that count the evicted pages that were read again.
+    refaults: [&'static str; 2],
 }
 
 /// Documentation/admin-guide/cgroup-v1/memory.rst.
@@ -140,6 +174,7 @@ const V1: MemoryFiles = MemoryFiles {
     usage: "memory.usage_in_bytes",
     events: "memory.oom_control",
     page_cache: ["total_inactive_file", "total_active_file"],
+    refaults: ["total_workingset_refault_file", "total_workingset_refault_anon"],
 };
 /// Documentation/admin-guide/cgroup-v2.rst.
 const V2: MemoryFiles = MemoryFiles {
@@ -147,6 +182,7 @@ const V2: MemoryFiles = MemoryFiles {
     usage: "memory.current",
     events: "memory.events",
     page_cache: ["inactive_file", "active_file"],
+    refaults: ["workingset_refault_file", "workingset_refault_anon"],
 };
 
 /// A cgroup that may have a memory limit.

@@ -18,7 +18,7 @@ use std::{fs, io};
 
 pub use activity::{OpenFile, activity, open_files, tcp_listeners};
 pub use fanotify_group::{FanotifyGroup, FanotifyMark, MarkedObject, fanotify_groups};
-pub use maps::{FileMapping, file_mappings, mapped_paths, touched_code};
+pub use maps::{FileMapping, file_mappings, mapped_paths, path_mapped_at, touched_code};
 pub use mountinfo::{Mount, mount_id_in_table, mount_table_of, own_mount_table, parse_mounts};
 pub use syscall::{ThreadState, WaitingCall, thread_state};
 use text::OWN;

@@ -10,6 +10,7 @@ use std::io::{self, Write};
 
 use serde_json::{Value, json};
 
+use super::advice::advice;
 use super::coalesce::CoalescedAccess;
 use super::files::TracedFile;
 use super::format_writer::{FormatWriter, TraceInfo};
@@ -146,7 +147,7 @@ fn page_data(plot: &mut Plot, info: &TraceInfo, summary: &Summary) -> Value {
         "threads": threads,
         "files": files,
         "tensors": tensors,
-        "start": summary.start.as_ref().map(|start| (start, start.headline(), start.lines(), start.advice())),
+        "start": summary.start.as_ref().map(|start| (start, start.headline(), start.lines(), advice(start))),
     })
 }
 

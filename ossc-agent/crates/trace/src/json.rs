@@ -6,11 +6,12 @@ use std::io::{self, Write};
 
 use serde::Serialize;
 
+use super::advice::{Advice, advice};
 use super::arrivals::Arrival;
 use super::coalesce::CoalescedAccess;
 use super::files::TracedFile;
 use super::format_writer::{FormatWriter, TraceInfo, kind_name};
-use super::start::{Advice, Start};
+use super::start::Start;
 use super::summary::{FileSummary, Summary};
 use super::threads::Thread;
 use ossc_order::model_header::Tensor;
@@ -125,7 +126,7 @@ impl FormatWriter for Json {
         }
 
         if let Some(start) = &summary.start {
-            write(&Record::Start { start, advice: start.advice() }, out)?;
+            write(&Record::Start { start, advice: advice(start) }, out)?;
         }
         write(&Record::Summary(summary), out)
     }

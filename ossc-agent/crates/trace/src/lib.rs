@@ -8,28 +8,40 @@
 //! lines, and each state of a thread to a [`timeline`]. An event loop writes these lines in the requested format, and
 //! the summary at the end. The summary always states what the probes lost and what this kernel does not show.
 //!
+//! The [`sampler`] finds out what sleeping threads wait for. At the end, [`attribution`] divides the measured waits
+//! among these causes, and [`advice`] draws conclusions from them.
+//!
 //! [`readiness`] decides when a start is over, also for the line of `ossc-agent run`.
 
 mod access_pattern;
+mod advice;
 mod arrivals;
+mod attribution;
+mod causes;
 mod channel;
 mod coalesce;
 mod config;
+mod dns;
 mod error;
 mod files;
 mod format_writer;
 mod html;
 mod json;
+mod live_threads;
 mod load_poller;
 mod output;
 pub mod pace;
 mod perfetto;
 mod plot;
+mod programs;
 mod range_set;
 pub mod readiness;
 pub mod ready_command;
 mod recorder;
+mod rows;
 mod run;
+mod sampler;
+mod samples;
 mod start;
 mod start_end;
 mod summary;

@@ -10,9 +10,10 @@ use std::io::{self, Write};
 
 use serde_json::{Value, json};
 
+use super::advice::advice;
 use super::coalesce::CoalescedAccess;
 use super::format_writer::{FormatWriter, TraceInfo, kind_name};
-use super::start::{Interval, Row};
+use super::rows::{Interval, Row};
 use super::summary::Summary;
 use super::threads::Thread;
 use ossc_base::AccessKind;
@@ -58,7 +59,7 @@ impl Perfetto {
         Ok(())
     }
 
-    /// Writes a slice for each interval of a process, with the name of its longest row.
+    /// Writes a slice for each interval of a process, with the name of its longest row and of its cause.
     fn write_rows(
         &mut self,
         pid: u32,
@@ -73,8 +74,12 @@ impl Perfetto {
             out,
         )?;
 
-        for Interval { begin_ns, times } in intervals {
-            let name = Row::ALL.into_iter().max_by_key(|row| times[*row]).map(Row::label);
+        for Interval { begin_ns, times, waited_for } in intervals {
+            let row = Row::ALL.into_iter().max_by_key(|row| times[*row]).unwrap_or(Row::Idle);
+            let name = match waited_for {
+                Some(cause) => format!("{}: {cause}", row.label()),
+                None => row.label().to_owned(),
+            };
             let ts = microseconds(*begin_ns);
             let dur = microseconds(times.total());
             let slice = json!({
@@ -176,7 +181,7 @@ impl FormatWriter for Perfetto {
 
             metadata["start"] = json!({
                 "duration_ns": start.duration_ns, "end": start.end, "rows_ns": start.times, "python": start.python,
-                "waits": start.waits, "advice": start.advice(),
+                "waits": start.waits, "causes": start.causes, "programs": start.programs, "advice": advice(start),
             });
         }
 

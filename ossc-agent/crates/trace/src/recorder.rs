@@ -12,14 +12,17 @@ use std::path::{Path, PathBuf};
 
 use super::coalesce::{CoalescedAccess, Coalescer};
 use super::files::{self, TracedFile};
+use super::live_threads::{LiveThreads, Snapshot};
+use super::samples::{Sample, Samples};
 use super::summary::{FileCounts, Summary};
 use super::threads::{Thread, Threads};
 use super::timeline::Timeline;
 use super::waits::Waits;
+use super::{attribution, programs};
 use ossc_base::{Access, AccessKind, FileId};
 use ossc_bpf::{Stall, Step, ThreadEvent};
 use ossc_sys::anonymous_file::PATH_IN_PROC;
-use ossc_sys::procfs;
+use ossc_sys::{memory, procfs};
 
 /// Maximum number of unwritten lines: about 100 MB, or ten seconds of a machine that only does random reads.
 const MAX_PENDING: usize = 1 << 20;
@@ -46,6 +49,8 @@ pub(super) struct Recorder {
     pub(super) paths: Vec<PathBuf>,
     pub(super) timeline: Timeline,
     pub(super) waits: Waits,
+    pub(super) samples: Samples,
+    live_threads: LiveThreads,
     threads: Threads,
     /// Threads that were first seen since the last batch.
     new_threads: Vec<Thread>,
@@ -79,6 +84,8 @@ impl Recorder {
             paths: Vec::new(),
             timeline: Timeline::default(),
             waits: Waits::default(),
+            samples: Samples::default(),
+            live_threads: LiveThreads::default(),
             threads: Threads::new(),
             new_threads: Vec::new(),
             coalescer: Coalescer::default(),
@@ -158,6 +165,7 @@ impl Recorder {
         self.timeline.record(event, at_ns);
 
         let is_ossc = self.timeline.is_ossc(event.pid);
+        self.live_threads.record(event, at_ns, is_ossc);
         if !is_ossc || matches!(event.step, Step::OpensModel(_)) {
             self.waits.is_closed = !self.timeline.is_running_at(at_ns);
             self.waits.record(event.tid, &event.step, at_ns);
@@ -223,6 +231,41 @@ impl Recorder {
     pub(super) fn possible_loads(&self) -> (Vec<u32>, BTreeSet<PathBuf>) {
         let weights = self.weights.values().filter_map(|file| self.files[file.index()].0.path.parent());
         (self.timeline.ossc_pids(), weights.map(Path::to_owned).collect())
+    }
+
+    /// The threads for the sampler to examine. `None` once the start has ended.
+    pub(super) fn live_threads(&self) -> Option<Snapshot> {
+        self.timeline.is_running_at(u64::MAX).then(|| self.live_threads.snapshot())
+    }
+
+    /// Records what the program waited for at this `CLOCK_MONOTONIC` time.
+    pub(super) fn record_sample(&mut self, at_ns: u64, sample: Sample) {
+        if let Some(start_ns) = self.start_ns {
+            self.samples.add(at_ns.saturating_sub(start_ns), sample);
+        }
+    }
+
+    /// Adds the causes of its waits, and its groups of short processes, to the start of a summary.
+    pub(super) fn explain(&self, summary: &mut Summary) {
+        let Some(start) = &mut summary.start else { return };
+        attribution::name_waits(start, &self.samples);
+        start.programs = programs::group(start);
+
+        let touched_bytes = summary.files.iter().map(|file| file.touched).fold(0, u64::saturating_add);
+        let fits_machine = memory::available_bytes().is_none_or(|available| touched_bytes <= available);
+        start.has_room_for_cache = fits_machine && !self.samples.was_memory_full;
+
+        if let Some(reason) = &self.samples.why_missing {
+            summary
+                .blind_spots
+                .push(format!("the names of waits, most of which count as idle (/proc: {reason})"));
+        }
+        if self.samples.lacks_refault_counter {
+            let reason = "this kernel does not count refaults in cgroup v1";
+            summary
+                .blind_spots
+                .push(format!("whether the memory limit caused the reads (memory.stat: {reason})"));
+        }
     }
 
     /// Records a call that was held.

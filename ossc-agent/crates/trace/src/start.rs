@@ -1,87 +1,18 @@
-//! The explanation of a start, and the advice that follows from it. Its fields are those of a `start` record
-//! (docs/reference/trace.md). Times are nanoseconds, and moments count from the start of the trace.
+//! The explanation of a start.
+//!
+//! Its fields are those of a `start` record (docs/reference/trace.md). Times are nanoseconds, and moments count
+//! from the start of the trace.
 
-use std::cmp::Reverse;
-use std::ops::{Index, IndexMut};
+use serde::Serialize;
 
-use serde::{Serialize, Serializer};
+use super::causes::Cause;
+use super::rows::{Interval, Row, Times};
+use ossc_base::text::escape_control;
 
-/// Advice is given only for a cause that takes at least this long, and at least a twentieth of the start.
-const ADVICE_MIN_NS: u64 = 100_000_000;
-
-/// What the time of a start went to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum Row {
-    Model,
-    Disk,
-    Processor,
-    BeforeWeights,
-    Afterwards,
-    Idle,
-}
-
-impl Row {
-    pub(super) const ALL: [Self; 6] =
-        [Self::Model, Self::Disk, Self::Processor, Self::BeforeWeights, Self::Afterwards, Self::Idle];
-
-    /// The label that is shown to users.
-    pub(super) fn label(self) -> &'static str {
-        match self {
-            Self::Model => "waiting for the model",
-            Self::Disk => "waiting for the disk",
-            Self::Processor => "waiting for a processor",
-            Self::BeforeWeights => "computing before the weights",
-            Self::Afterwards => "computing afterwards",
-            Self::Idle => "idle",
-        }
-    }
-}
-
-/// Nanoseconds of each [`Row`].
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Times([u64; 6]);
-
-impl Times {
-    pub(super) fn total(&self) -> u64 {
-        self.0.iter().sum()
-    }
-
-    /// The times of these intervals, where the rest of `duration_ns` is idle.
-    pub(super) fn sum(intervals: &[Interval], duration_ns: u64) -> Self {
-        let mut sum = Self(Row::ALL.map(|row| intervals.iter().map(|interval| interval.times[row]).sum()));
-        sum[Row::Idle] += duration_ns.saturating_sub(sum.total());
-        sum
-    }
-}
-
-impl Index<Row> for Times {
-    type Output = u64;
-
-    fn index(&self, row: Row) -> &u64 {
-        &self.0[row as usize]
-    }
-}
-
-impl IndexMut<Row> for Times {
-    fn index_mut(&mut self, row: Row) -> &mut u64 {
-        &mut self.0[row as usize]
-    }
-}
-
-impl Serialize for Times {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_map(Row::ALL.iter().zip(self.0).filter(|(_, ns)| *ns > 0))
-    }
-}
-
-/// A short part of a start. It lasts as long as its times together.
-#[derive(Debug, Clone, Serialize)]
-pub(super) struct Interval {
-    pub(super) begin_ns: u64,
-    #[serde(rename = "rows_ns")]
-    pub(super) times: Times,
-}
+/// A row that is split off from another one is shown only if it rounds to at least 0.01 s.
+const SHOWN_MIN_NS: u64 = 5_000_000;
+/// Maximum number of parts that are shown below a row.
+const PARTS_MAX: usize = 3;
 
 /// A process of the program.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -97,6 +28,21 @@ pub(super) struct Process {
     pub(super) times: Times,
     /// The intervals in which it was not idle.
     pub(super) intervals: Vec<Interval>,
+}
+
+/// Many short processes with the same name.
+#[derive(Debug, Clone, Serialize)]
+pub(super) struct Program {
+    pub(super) name: String,
+    pub(super) pids: Vec<u32>,
+    /// When the first of them began.
+    pub(super) begin_ns: u64,
+    /// The sums of their rows.
+    #[serde(rename = "rows_ns")]
+    pub(super) times: Times,
+    /// Their part of the start's rows of computing.
+    #[serde(rename = "share_ns")]
+    pub(super) share_of_start: Times,
 }
 
 /// The time that Python's module loading takes within a row of computing.
@@ -164,16 +110,13 @@ pub(super) struct Start {
     pub(super) processes: Vec<Process>,
     /// The longest first.
     pub(super) waits: Vec<Wait>,
-}
-
-/// What would shorten a start.
-#[derive(Debug, Clone, Copy, Serialize)]
-pub(super) struct Advice {
-    /// A row, or `bytecode`.
-    pub(super) cause: &'static str,
-    /// The time that it concerns.
-    pub(super) concerns_ns: u64,
-    pub(super) text: &'static str,
+    /// The longest first.
+    pub(super) causes: Vec<Cause>,
+    /// The busiest first.
+    pub(super) programs: Vec<Program>,
+    /// Whether the page cache could have held the files that the program read.
+    #[serde(skip)]
+    pub(super) has_room_for_cache: bool,
 }
 
 impl Start {
@@ -205,58 +148,39 @@ impl Start {
         }
     }
 
-    /// Label and time of each row, and of Python's parts below their rows, which have no [`Row`].
-    pub(super) fn lines(&self) -> Vec<(Option<Row>, &'static str, u64)> {
+    /// Label and time of each row, followed by its largest parts, which have no [`Row`].
+    pub(super) fn lines(&self) -> Vec<(Option<Row>, String, u64)> {
         let mut lines = Vec::new();
         for row in Row::ALL {
-            lines.push((Some(row), row.label(), self.times[row]));
-
-            if let Row::BeforeWeights | Row::Afterwards = row {
-                let Python { imports_ns, compiling_ns } = self.python[usize::from(row == Row::Afterwards)];
-                let parts =
-                    [(None, "Python's imports", imports_ns), (None, "compiling bytecode", compiling_ns)];
-                lines.extend(parts.into_iter().filter(|(.., ns)| *ns > self.duration_ns / 100));
+            if !Row::MEASURED.contains(&row) && self.times[row] < SHOWN_MIN_NS {
+                continue;
             }
+            lines.push((Some(row), row.label().to_owned(), self.times[row]));
+
+            let parts = self.parts(row).into_iter().filter(|(_, ns)| *ns > self.duration_ns / 100);
+            lines.extend(parts.take(PARTS_MAX).map(|(label, ns)| (None, label, ns)));
         }
         lines
     }
 
-    /// At most two pieces of advice, the more valuable one first.
-    pub(super) fn advice(&self) -> Vec<Advice> {
-        let compiling_ns = self.python.iter().map(|python| python.compiling_ns).sum();
-        let all = [
-            (
-                "model",
-                self.times[Row::Model],
-                "Load the model before the start (`ossc-agent download`), or faster (`ossc-agent doctor`).",
-            ),
-            (
-                "disk",
-                self.times[Row::Disk],
-                "Keep the files in the page cache (`ossc-agent warm`), or read ahead with `ossc-agent run`.",
-            ),
-            (
-                "processor",
-                self.times[Row::Processor],
-                "Raise the program's CPU limit, or stop other work on its processors.",
-            ),
-            (
-                "bytecode",
-                compiling_ns,
-                "Python lacks bytecode: run `python -m compileall` on its packages, as in the image's build.",
-            ),
-            (
-                "idle",
-                self.times[Row::Idle],
-                "No thread worked: look for a sleep, a timeout, or a download that `ossc-agent run` could do.",
-            ),
-        ];
+    /// Label and time of each known part of a row.
+    fn parts(&self, row: Row) -> Vec<(String, u64)> {
+        let causes = self.causes.iter().filter(|cause| cause.row == row);
+        let mut parts: Vec<_> = causes.map(|cause| (cause.label(), cause.waited_ns)).collect();
 
-        let mut advice = all.map(|(cause, concerns_ns, text)| Advice { cause, concerns_ns, text }).to_vec();
-        advice.retain(|advice| advice.concerns_ns >= ADVICE_MIN_NS.max(self.duration_ns / 20));
-        advice.sort_by_key(|advice| Reverse(advice.concerns_ns));
-        advice.truncate(2);
-        advice
+        if let Row::BeforeWeights | Row::Afterwards = row {
+            let python = self.python[usize::from(row == Row::Afterwards)];
+            parts.push(("Python's imports".to_owned(), python.imports_ns));
+            parts.push(("compiling bytecode".to_owned(), python.compiling_ns));
+
+            for program in &self.programs {
+                let label = format!("{} runs of {}", program.pids.len(), escape_control(&program.name));
+                parts.push((label, program.share_of_start[row]));
+            }
+        }
+
+        parts.sort_by_key(|(_, ns)| std::cmp::Reverse(*ns));
+        parts
     }
 }
 

@@ -5,12 +5,15 @@
 //! written to a file.
 
 use std::cmp::Reverse;
+use std::collections::HashSet;
 use std::io::{self, Write};
 
 use super::access_pattern::AccessPattern;
+use super::advice::advice;
 use super::coalesce::CoalescedAccess;
 use super::format_writer::{FormatWriter, TraceInfo, kind_name};
-use super::start::{Process, Row, Start, seconds};
+use super::rows::{Row, Times};
+use super::start::{Start, seconds};
 use super::summary::{FileSummary, Summary};
 use super::tensors;
 use ossc_base::text::escape_control;
@@ -167,22 +170,54 @@ fn write_start(start: &Start, out: &mut dyn Write) -> io::Result<()> {
     write_advice(start, out)
 }
 
-/// Writes a table of the processes that were busy longest, in the order in which they began.
-fn write_processes(start: &Start, out: &mut dyn Write) -> io::Result<()> {
-    let mut processes: Vec<_> =
-        start.processes.iter().filter(|it| it.duration_ns >= start.duration_ns / 100).collect();
-    processes.sort_by_key(|process| {
-        Reverse(process.duration_ns - process.times[Row::Idle].min(process.duration_ns))
-    });
-    processes.truncate(LISTED_MAX);
-    processes.sort_by_key(|process| process.begin_ns);
+/// A line of the table of processes: one process, or many short ones of one program.
+struct ProcessLine {
+    label: String,
+    processes: usize,
+    begin_ns: u64,
+    times: Times,
+}
 
-    let title = format!("Processes ({} of {})", processes.len(), start.processes.len());
-    writeln!(out, "\n{title:<26}   begins     model      disk processor computing      idle")?;
-    for Process { pid, name, begin_ns, times, .. } in processes {
-        write!(out, "  {:<23}", format!("{} {pid}", escape_control(name)))?;
-        let [model, disk, processor, before, afterwards, idle] = Row::ALL.map(|row| times[row]);
-        for ns in [begin_ns - start.begin_ns, model, disk, processor, before + afterwards, idle] {
+/// The lines of the processes and programs that were busy longest, in the order in which they began.
+fn busiest_processes(start: &Start) -> Vec<ProcessLine> {
+    let mut lines = Vec::new();
+    for program in &start.programs {
+        let label = format!("{} x {}", program.pids.len(), escape_control(&program.name));
+        lines.push(ProcessLine {
+            label,
+            processes: program.pids.len(),
+            begin_ns: program.begin_ns,
+            times: program.times,
+        });
+    }
+
+    let grouped: HashSet<_> = start.programs.iter().flat_map(|program| &program.pids).collect();
+    for process in start.processes.iter().filter(|process| !grouped.contains(&process.pid)) {
+        let label = format!("{} {}", escape_control(&process.name), process.pid);
+        lines.push(ProcessLine { label, processes: 1, begin_ns: process.begin_ns, times: process.times });
+    }
+
+    lines.retain(|line| line.times.total() >= start.duration_ns / 100);
+    lines.sort_by_key(|line| Reverse(line.times.total() - line.times[Row::Idle]));
+    lines.truncate(LISTED_MAX);
+    lines.sort_by_key(|line| line.begin_ns);
+    lines
+}
+
+/// Writes the table of processes. The column `other` is the sum of the rows that have no column.
+fn write_processes(start: &Start, out: &mut dyn Write) -> io::Result<()> {
+    let lines = busiest_processes(start);
+    let listed: usize = lines.iter().map(|line| line.processes).sum();
+
+    let title = format!("Processes ({listed} of {})", start.processes.len());
+    writeln!(out, "\n{title:<26}   begins     model      disk     other  CPU wait computing      idle")?;
+
+    for ProcessLine { label, begin_ns, times, .. } in lines {
+        let [model, disk, processor, _, _, idle] = Row::MEASURED.map(|row| times[row]);
+        let other = times.total() - (model + disk + processor + times.computing() + idle);
+
+        write!(out, "  {label:<23}")?;
+        for ns in [begin_ns - start.begin_ns, model, disk, other, processor, times.computing(), idle] {
             write!(out, "{:>10}", seconds(ns))?;
         }
         writeln!(out)?;
@@ -205,8 +240,8 @@ fn write_waits(start: &Start, out: &mut dyn Write) -> io::Result<()> {
 
 fn write_advice(start: &Start, out: &mut dyn Write) -> io::Result<()> {
     // The title is written only before the first piece of advice.
-    let mut title = "\nAdvice\n";
-    for advice in start.advice() {
+    let mut title = "\nAdvice, and the most that it can save\n";
+    for advice in advice(start) {
         writeln!(out, "{}{:>10}  {}", title, seconds(advice.concerns_ns), advice.text)?;
         title = "";
     }

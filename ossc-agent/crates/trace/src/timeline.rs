@@ -9,7 +9,8 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use super::readiness::Activity;
-use super::start::{End, Interval, Process, Python, Row, Server, Start, Times};
+use super::rows::{Interval, Row, Times};
+use super::start::{End, Process, Python, Server, Start};
 use ossc_bpf::{Step, ThreadEvent, ThreadState};
 
 /// How the names of ossc's processes begin.
@@ -95,7 +96,7 @@ impl Lane {
         let times = std::mem::take(&mut self.times);
         let busy_ns = times.total() - times[Row::Idle];
         if busy_ns > 0 {
-            self.intervals.push(Interval { begin_ns: self.counted_ns - times.total(), times });
+            self.intervals.push(Interval::new(self.counted_ns - times.total(), times));
         }
         busy_ns
     }
@@ -165,7 +166,9 @@ impl Timeline {
             Step::LacksBytecode => {
                 self.compilers.insert(event.tid);
             }
-            Step::OtherCall if self.compilers.contains(&event.tid) => self.count_python(event.tid),
+            Step::OtherCall | Step::OpensLock(_) if self.compilers.contains(&event.tid) => {
+                self.count_python(event.tid)
+            }
             _ => {}
         }
     }
@@ -387,6 +390,9 @@ impl Timeline {
             intervals: program.intervals,
             processes: listed.map(|(process, lane)| close(process, lane)).collect(),
             waits: Vec::new(),
+            causes: Vec::new(),
+            programs: Vec::new(),
+            has_room_for_cache: false,
         })
     }
 }
@@ -421,7 +427,7 @@ mod tests {
     }
 
     fn ms(times: &Times) -> [u64; 6] {
-        Row::ALL.map(|row| times[row] / MS)
+        Row::MEASURED.map(|row| times[row] / MS)
     }
 
     #[test]

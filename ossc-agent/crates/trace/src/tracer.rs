@@ -26,7 +26,7 @@ use super::start::{End, Start};
 use super::start_end::StartEnd;
 use super::summary::Summary;
 use super::timeline::OSSC_PREFIX;
-use super::{load_poller, recorder, tensors, weights_finder};
+use super::{load_poller, recorder, sampler, tensors, weights_finder};
 use ossc_base::{error_chain, lock};
 use ossc_bpf::{MAX_WATCHED_FILES, PermissionMarks, ProbeEvent, Probes};
 use ossc_sys::process::monotonic_ns;
@@ -74,6 +74,9 @@ async fn trace(caller: &mut Channel<Reply, Request>) -> Result<Reply, Error> {
 
     let output = begin(caller, &config, files, &recorder).await?;
     let start_end = config.ready.is_none().then(|| StartEnd::new(output.info.start_ns));
+    if config.has_target() {
+        sampler::start(&recorder);
+    }
     caller.send(&Reply::Done, &[]);
 
     if !config.command.is_empty() {
@@ -254,6 +257,7 @@ impl Session<'_> {
         let mut summary = Summary { blind_spots, ..self.summary(dropped, duration_ns) };
         self.output.info.tensors = tensors::read(&self.output.info.files, &summary.files);
         summary.start = self.take_start();
+        lock(self.recorder).explain(&mut summary);
 
         match written.and_then(|()| self.output.end(&summary)) {
             // The reader of the output closed it.

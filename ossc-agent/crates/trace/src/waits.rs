@@ -1,14 +1,15 @@
 //! Finds the file and the tensor for which a thread waited.
 //!
 //! A wait belongs to the last access of its thread. A thread that waits in open(2), in mmap(2) or in the preloaded
-//! library has not made its access yet, so such a wait belongs to the next one.
+//! library has not made its access yet, so such a wait belongs to the file of the next one.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 
 use super::format_writer::TraceInfo;
-use super::start::{Row, Wait};
+use super::rows::Row;
+use super::start::Wait;
 use super::summary::position;
 use super::tensors;
 use ossc_base::text::escape_control;
@@ -82,6 +83,7 @@ impl Waits {
                     _ => None,
                 };
             }
+            Step::Faulted(_) => {}
             _ => thread.place = None,
         }
     }
@@ -90,10 +92,11 @@ impl Waits {
     pub(super) fn access(&mut self, access: &Access) -> u64 {
         let Some(thread) = self.threads.get_mut(&access.tid) else { return 0 };
         let place = Place::File(access.file, position(access));
-        thread.place = if access.kind == AccessKind::Unmap { None } else { Some(place.clone()) };
+        thread.place = if access.kind == AccessKind::Unmap { None } else { Some(place) };
 
+        // The thread waited for the file as a whole, even if this access is the first fault of MAP_POPULATE.
         let waited_ns = std::mem::take(&mut thread.unplaced_ns);
-        self.add(Row::Model, place, waited_ns);
+        self.add(Row::Model, Place::File(access.file, None), waited_ns);
         waited_ns
     }
 

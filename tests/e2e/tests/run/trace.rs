@@ -181,7 +181,7 @@ fn computing_sleep_and_missing_bytecode_are_told_apart_slow() -> anyhow::Result<
     let traced = disk.trace(&["env", "STEP_FACTOR=4"], "module sleep touch busy")?;
     traced.expect("before the weights", traced.row("before_weights"), traced.computing("module", "run"))?;
     traced.expect("afterwards", traced.row("afterwards"), traced.computing("busy", "running"))?;
-    traced.expect("idle", traced.row("idle"), traced.cost("sleep", "asleep"))?;
+    traced.expect("sleep", traced.row("sleep"), traced.cost("sleep", "asleep"))?;
     let start = traced.record("start");
     traced.expect(
         "compiling",
@@ -217,7 +217,7 @@ fn a_slow_disk_has_its_row_and_the_names_of_tensors_slow() -> anyhow::Result<()>
     page_cache::drop_cache(&disk.path(WEIGHTS))?;
     let traced = disk.trace(&slow.wrapper().each_ref().map(String::as_str), "sleep backwards")?;
     traced.expect("disk", traced.row("disk"), traced.cost("backwards", "asleep"))?;
-    traced.expect("idle", traced.row("idle"), traced.cost("sleep", "asleep"))?;
+    traced.expect("sleep", traced.row("sleep"), traced.cost("sleep", "asleep"))?;
     let wait = &traced.record("start")["waits"][0];
     let has_tensor = wait["tensor"].as_str().is_some_and(|name| name.starts_with("layers.00"));
     ensure!(wait["row"] == "disk" && wait["name"] == WEIGHTS && has_tensor, "{wait}");
@@ -448,7 +448,7 @@ fn a_running_process_and_a_cgroup_have_a_start_too_slow() -> anyhow::Result<()> 
         fs::write(disk.path("trace"), records)?;
         let output = std::io::read_to_string(program.child().stdout.take().context("no output")?)?;
         let traced = Traced::read(&disk.path("trace"), &output)?;
-        traced.expect(option, traced.row("idle"), traced.cost("sleep", "asleep"))?;
+        traced.expect(option, traced.row("sleep"), traced.cost("sleep", "asleep"))?;
         ensure!(traced.record("start")["end"] == if option == "--pid" { "exited" } else { "listens" });
     }
     Ok(())

@@ -34,6 +34,15 @@ pub fn mapped_paths(pid: u32) -> HashSet<PathBuf> {
     maps.lines().filter_map(path_in_line).map(PathBuf::from).collect()
 }
 
+/// The path of the file that a process maps at this address. `None` for memory without a file.
+pub fn path_mapped_at(pid: u32, address: u64) -> io::Result<Option<PathBuf>> {
+    let maps = super::read(pid, "maps")?;
+    let contains = |mapping: FileMapping| (mapping.memory.start()..mapping.memory.end()).contains(&address);
+
+    let line = maps.lines().find(|line| parse_line(line).is_some_and(contains));
+    Ok(line.and_then(path_in_line).map(PathBuf::from))
+}
+
 /// Finds the parts of its programs and libraries that a process touched.
 ///
 /// Returns one entry per mapped range: the file's path, and the indexes of the touched grains, of `grain` bytes each. A

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::os::fd::BorrowedFd;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// A line of a mount table. In the text fields, the kernel escapes spaces, tabs, line feeds and backslashes in octal,
 /// for example `\040`.
@@ -57,6 +57,13 @@ impl<'t> Mount<'t> {
             source,
             super_options: fields.next().unwrap_or_default(),
         })
+    }
+
+    /// The mount point, without escapes.
+    #[must_use]
+    pub fn path(&self) -> PathBuf {
+        let path = self.mount_point.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n");
+        path.replace("\\134", "\\").into()
     }
 
     /// Whether this path is the mount point.

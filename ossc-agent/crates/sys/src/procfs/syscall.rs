@@ -47,6 +47,12 @@ impl WaitingCall {
         self.number
     }
 
+    /// The call's arguments. `None` for a thread of the kernel, and outside of any call.
+    #[must_use]
+    pub fn arguments(self) -> Option<[u64; 6]> {
+        self.arguments
+    }
+
     /// Whether it is open(2) or openat(2) for reads through the page cache.
     #[must_use]
     pub fn is_buffered_open(self) -> bool {

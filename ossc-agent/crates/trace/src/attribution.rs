@@ -1,0 +1,195 @@
+//! Divides the measured waiting time of a start among the causes that were sampled.
+//!
+//! The timeline measures exactly how long the program waited for the disk, and how long it was idle. The samples only
+//! say what it waited for. This module moves time from those two rows to the rows of the causes, so the sum of the
+//! rows does not change, and time without a named sample stays where it is. The module is pure.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap};
+
+use super::causes::{Blocker, Cause};
+use super::rows::{Interval, Row, Times, share};
+use super::samples::{Samples, Span};
+use super::start::Start;
+use ossc_base::text::escape_control;
+
+/// Maximum number of causes that are listed.
+const LISTED_MAX: usize = 20;
+
+/// The spans of the two rows that samples explain.
+#[derive(Debug, Default)]
+struct Spans<'s> {
+    disk: Vec<Span<'s>>,
+    idle: Vec<Span<'s>>,
+}
+
+/// The time that was attributed to one blocker.
+#[derive(Debug, Default)]
+struct Total {
+    waited_ns: u64,
+    longest_ns: u64,
+}
+
+type Totals<'s> = HashMap<&'s Blocker, Total>;
+
+/// Moves the time of the named waits to their rows, for the program and for each process, and lists their causes.
+pub(super) fn name_waits(start: &mut Start, samples: &Samples) {
+    let spans = Spans { disk: samples.spans(Row::Disk), idle: samples.spans(Row::Idle) };
+
+    let totals = attribute(&mut start.intervals, start.begin_ns, start.duration_ns, &spans);
+    start.times = Times::sum(&start.intervals, start.duration_ns);
+    start.causes = causes(totals);
+
+    let mut by_process: HashMap<u32, Spans<'_>> = HashMap::new();
+    for span in &spans.disk {
+        by_process.entry(span.pid).or_default().disk.push(*span);
+    }
+    for span in &spans.idle {
+        by_process.entry(span.pid).or_default().idle.push(*span);
+    }
+
+    for process in &mut start.processes {
+        if let Some(spans) = by_process.get(&process.pid) {
+            attribute(&mut process.intervals, process.begin_ns, process.duration_ns, spans);
+            process.times = Times::sum(&process.intervals, process.duration_ns);
+        }
+    }
+}
+
+/// Attributes the waits in the intervals of one lane, and the idle time between these intervals.
+fn attribute<'s>(
+    intervals: &mut Vec<Interval>,
+    begin_ns: u64,
+    duration_ns: u64,
+    spans: &Spans<'s>,
+) -> Totals<'s> {
+    add_idle_intervals(intervals, begin_ns, begin_ns + duration_ns, &spans.idle);
+
+    let mut totals = Totals::new();
+    for interval in intervals {
+        let measured = interval.clone();
+        let length_ns = measured.times.total();
+
+        for (row, spans) in [(Row::Disk, &spans.disk), (Row::Idle, &spans.idle)] {
+            for span in overlapping(spans, measured.begin_ns, measured.end_ns()) {
+                let overlap_ns = span.end_ns.min(measured.end_ns()) - span.begin_ns.max(measured.begin_ns);
+                let waited_ns = share(measured.times[row], overlap_ns, length_ns);
+                if waited_ns == 0 {
+                    continue;
+                }
+
+                interval.times[row] -= waited_ns;
+                interval.times[span.blocker.kind.row()] += waited_ns;
+                if waited_ns > length_ns / 2 {
+                    interval.waited_for = Some(span.blocker.name.clone());
+                }
+
+                let total = totals.entry(span.blocker).or_default();
+                total.waited_ns += waited_ns;
+                total.longest_ns = total.longest_ns.max(span.sampled_ns.min(total.waited_ns));
+            }
+        }
+    }
+    totals
+}
+
+/// The timeline omits intervals that are entirely idle. This adds them where a span names them.
+fn add_idle_intervals(intervals: &mut Vec<Interval>, begin_ns: u64, end_ns: u64, spans: &[Span<'_>]) {
+    let gap_begins = [begin_ns].into_iter().chain(intervals.iter().map(Interval::end_ns));
+    let gap_ends = intervals.iter().map(|interval| interval.begin_ns).chain([end_ns]);
+
+    let mut added = Vec::new();
+    for (gap_begin_ns, gap_end_ns) in gap_begins.zip(gap_ends).filter(|(begin, end)| begin < end) {
+        for span in overlapping(spans, gap_begin_ns, gap_end_ns) {
+            let begin_ns = span.begin_ns.max(gap_begin_ns);
+            let mut times = Times::default();
+            times[Row::Idle] = span.end_ns.min(gap_end_ns) - begin_ns;
+            added.push(Interval::new(begin_ns, times));
+        }
+    }
+
+    intervals.append(&mut added);
+    intervals.sort_by_key(|interval| interval.begin_ns);
+}
+
+/// The spans that overlap a period.
+fn overlapping<'a, 's>(
+    spans: &'a [Span<'s>],
+    begin_ns: u64,
+    end_ns: u64,
+) -> impl Iterator<Item = &'a Span<'s>> {
+    let first = spans.partition_point(|span| span.end_ns <= begin_ns);
+    spans[first..].iter().take_while(move |span| span.begin_ns < end_ns)
+}
+
+/// Merges the blockers that differ only in their file or holder. The longest cause comes first.
+fn causes(totals: Totals<'_>) -> Vec<Cause> {
+    // The longest blocker of each cause comes first, and provides its detail.
+    let mut totals = Vec::from_iter(totals);
+    totals.sort_by_key(|(_, total)| Reverse(total.waited_ns));
+
+    let mut merged = BTreeMap::new();
+    for (blocker, total) in totals {
+        let cause = merged.entry((blocker.kind, &blocker.name)).or_insert_with(|| Cause {
+            row: blocker.kind.row(),
+            kind: blocker.kind,
+            name: escape_control(&blocker.name),
+            detail: blocker.detail.as_deref().map(escape_control),
+            details: 0,
+            waited_ns: 0,
+            longest_ns: 0,
+            is_indirect: blocker.is_indirect,
+        });
+        cause.details += usize::from(blocker.detail.is_some());
+        cause.waited_ns += total.waited_ns;
+        cause.longest_ns = cause.longest_ns.max(total.longest_ns);
+    }
+
+    let mut causes = Vec::from_iter(merged.into_values());
+    causes.sort_by_key(|cause| Reverse(cause.waited_ns));
+    causes.truncate(LISTED_MAX);
+    causes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::causes::Kind;
+    use crate::samples::Sample;
+
+    const MS: u64 = 1_000_000;
+
+    fn interval(begin_ms: u64, rows: &[(Row, u64)]) -> Interval {
+        let mut times = Times::default();
+        for (row, ms) in rows {
+            times[*row] = ms * MS;
+        }
+        Interval::new(begin_ms * MS, times)
+    }
+
+    #[test]
+    fn measured_time_goes_to_the_nearest_sample_and_the_rest_stays() {
+        let mut samples = Samples::default();
+        for (ms, row, kind) in [
+            (50, Row::Disk, Some(Kind::Device)),
+            (200, Row::Idle, Some(Kind::Lock)),
+            (400, Row::Idle, Some(Kind::Lock)),
+            (600, Row::Idle, None),
+            (2000, Row::Idle, Some(Kind::Sleep)),
+            (9000, Row::Idle, Some(Kind::Connect)),
+        ] {
+            samples.add(ms * MS, Sample { row, wait: kind.map(|kind| (1, Blocker::new(kind, "a\n"))) });
+        }
+        let spans = Spans { disk: samples.spans(Row::Disk), idle: samples.spans(Row::Idle) };
+        let mut intervals =
+            vec![interval(0, &[(Row::Disk, 60), (Row::Afterwards, 40)]), interval(1000, &[(Row::Disk, 100)])];
+
+        let causes = causes(attribute(&mut intervals, 0, 3000 * MS, &spans));
+
+        let times = Times::sum(&intervals, 3000 * MS);
+        let rows = [Row::Device, Row::Disk, Row::Lock, Row::Sleep, Row::Network, Row::Idle];
+        assert_eq!(rows.map(|row| times[row] / MS), [60, 100, 400, 500, 0, 1900]);
+        assert_eq!(times.total(), 3000 * MS);
+        assert_eq!(Vec::from_iter(causes.iter().map(Cause::label)), ["in a\\n", "a\\n", "a\\n"]);
+    }
+}

@@ -1,0 +1,123 @@
+//! What the probes know about each live thread, for the sampler of waits.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+use std::path::Path;
+use std::sync::Arc;
+
+use super::dns;
+use ossc_bpf::{Step, ThreadEvent, ThreadState};
+
+/// Maximum number of addresses whose host names are remembered.
+const HOSTS_MAX: usize = 1 << 16;
+
+/// A live thread of the program.
+#[derive(Debug, Clone)]
+pub(super) struct LiveThread {
+    pub(super) pid: u32,
+    pub(super) tid: u32,
+    pub(super) state: ThreadState,
+    /// When it entered that state.
+    pub(super) changed_ns: u64,
+    /// When it was first seen.
+    pub(super) begin_ns: u64,
+    pub(super) is_ossc: bool,
+    /// The address of its last page fault; 0 if that is unknown.
+    pub(super) fault_address: u64,
+    /// The host name in its last DNS query.
+    pub(super) resolving: Option<Arc<str>>,
+    /// The lock file that it opened last, unless it has opened another file since.
+    lock: Option<(Arc<Path>, Attempt)>,
+}
+
+/// The result of a thread's last attempt to take a lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Attempt {
+    NotRefused,
+    /// flock(2) found the lock taken.
+    Locked,
+    /// The file could not be created, because it exists.
+    Exists,
+}
+
+impl LiveThread {
+    /// The lock that the thread failed to take. If it sleeps next, it polls that lock.
+    pub(super) fn refused_lock(&self) -> Option<(&Path, Attempt)> {
+        let (path, attempt) = self.lock.as_ref()?;
+        (*attempt != Attempt::NotRefused).then_some((&**path, *attempt))
+    }
+
+    fn set_attempt(&mut self, result: Attempt) {
+        if let Some((_, attempt)) = &mut self.lock {
+            *attempt = result;
+        }
+    }
+}
+
+/// The live threads, and the host names that the program has resolved.
+#[derive(Debug, Default)]
+pub(super) struct LiveThreads {
+    threads: BTreeMap<u32, LiveThread>,
+    hosts: Arc<HashMap<IpAddr, String>>,
+}
+
+/// A copy of [`LiveThreads`], which the sampler examines without blocking the probes.
+#[derive(Debug)]
+pub(super) struct Snapshot {
+    pub(super) threads: Vec<LiveThread>,
+    pub(super) hosts: Arc<HashMap<IpAddr, String>>,
+}
+
+impl LiveThreads {
+    /// Records a step of a thread. `is_ossc` says whether its process belongs to ossc.
+    pub(super) fn record(&mut self, event: &ThreadEvent, at_ns: u64, is_ossc: bool) {
+        if let Step::State(state, _) = event.step {
+            self.set_state(event, state, at_ns, is_ossc);
+            return;
+        }
+
+        let Some(thread) = self.threads.get_mut(&event.tid) else { return };
+        match &event.step {
+            Step::Faulted(address) => thread.fault_address = *address,
+            Step::OpensLock(path) => thread.lock = Some((path.as_path().into(), Attempt::NotRefused)),
+            Step::LockIsHeld => thread.set_attempt(Attempt::Locked),
+            Step::LockExists => thread.set_attempt(Attempt::Exists),
+            Step::Dns(message) => {
+                let Some(dns::Message { name, addresses }) = dns::parse(message) else { return };
+                thread.resolving = Some(name.as_str().into());
+
+                if self.hosts.len() < HOSTS_MAX {
+                    let named = addresses.into_iter().map(|address| (address, name.clone()));
+                    Arc::make_mut(&mut self.hosts).extend(named);
+                }
+            }
+            _ => thread.lock = None,
+        }
+    }
+
+    fn set_state(&mut self, event: &ThreadEvent, state: ThreadState, at_ns: u64, is_ossc: bool) {
+        if state == ThreadState::Ended {
+            self.threads.remove(&event.tid);
+            return;
+        }
+
+        let thread = self.threads.entry(event.tid).or_insert(LiveThread {
+            pid: event.pid,
+            tid: event.tid,
+            state,
+            changed_ns: at_ns,
+            begin_ns: at_ns,
+            is_ossc,
+            fault_address: 0,
+            resolving: None,
+            lock: None,
+        });
+        thread.state = state;
+        thread.changed_ns = at_ns;
+        thread.is_ossc = is_ossc;
+    }
+
+    pub(super) fn snapshot(&self) -> Snapshot {
+        Snapshot { threads: self.threads.values().cloned().collect(), hosts: Arc::clone(&self.hosts) }
+    }
+}

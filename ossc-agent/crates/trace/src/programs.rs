@@ -1,0 +1,69 @@
+//! Groups the many short processes of a start by their program, such as a compiler.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use super::rows::{Interval, Row, Times, share};
+use super::start::{Process, Program, Start};
+
+/// Minimum number of processes in a group.
+const RUNS_MIN: usize = 5;
+
+/// The programs that ran many times, for at most a quarter of the start each time. The busiest comes first.
+pub(super) fn group(start: &Start) -> Vec<Program> {
+    let mut by_name: BTreeMap<&str, Vec<&Process>> = BTreeMap::new();
+    for process in &start.processes {
+        if process.duration_ns <= start.duration_ns / 4 {
+            by_name.entry(&process.name).or_default().push(process);
+        }
+    }
+    by_name.retain(|_, processes| processes.len() >= RUNS_MIN);
+
+    let all_computing = computing_by_interval(&start.intervals, &start.processes);
+    let mut programs = Vec::new();
+
+    for (name, processes) in by_name {
+        let mut times = Times::default();
+        for process in &processes {
+            times.add(&process.times);
+        }
+
+        // Processes may run in parallel, so they share the computing of each interval.
+        let own_computing = computing_by_interval(&start.intervals, processes.iter().copied());
+        let mut share_of_start = Times::default();
+        for (index, interval) in start.intervals.iter().enumerate() {
+            for row in [Row::BeforeWeights, Row::Afterwards] {
+                share_of_start[row] += share(interval.times[row], own_computing[index], all_computing[index]);
+            }
+        }
+
+        let pids = processes.iter().map(|process| process.pid).collect();
+        programs.push(Program {
+            name: name.to_owned(),
+            pids,
+            begin_ns: processes[0].begin_ns,
+            times,
+            share_of_start,
+        });
+    }
+
+    programs.sort_by_key(|program| Reverse(program.times.computing()));
+    programs
+}
+
+/// How long these processes computed together in each interval of the start.
+fn computing_by_interval<'p>(
+    intervals: &[Interval],
+    processes: impl IntoIterator<Item = &'p Process>,
+) -> Vec<u64> {
+    let mut computing_ns = vec![0; intervals.len()];
+
+    // The timeline cuts the intervals of all processes together, so each lies within one interval of the start.
+    for part in processes.into_iter().flat_map(|process| &process.intervals) {
+        let index = intervals.partition_point(|interval| interval.end_ns() <= part.begin_ns);
+        if let Some(sum) = computing_ns.get_mut(index) {
+            *sum += part.times.computing();
+        }
+    }
+    computing_ns
+}

@@ -1,0 +1,139 @@
+//! Samples what the sleeping threads of a program wait for.
+//!
+//! The probes measure how long threads sleep, but not why. About every 10 ms, this thread reads the system call of each
+//! sleeping thread from /proc, and follows its arguments to a file, a socket or a process. A thread that has not woken
+//! since the last sample is not examined again. Many short waits are sampled in proportion to their total time.
+//!
+//! The sampler never accesses a FUSE mount or a share, which may hang. Some files of /proc can block as long as the
+//! program does, so nothing waits for this thread, and it holds no lock while it reads.
+
+mod call;
+mod children;
+mod choice;
+mod examine;
+mod locks;
+mod memory;
+mod sockets;
+mod storage;
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, Weak};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use self::choice::{Examined, Wait};
+use self::examine::{Examiner, Sleep};
+use self::memory::MemoryWatch;
+use super::live_threads::{LiveThread, Snapshot};
+use super::recorder::Recorder;
+use super::rows::Row;
+use super::samples::Sample;
+use ossc_base::lock;
+use ossc_bpf::ThreadState;
+use ossc_sys::process::monotonic_ns;
+use ossc_sys::{privileges, procfs};
+
+/// The pause after a sample is this many times as long as the sample took, so the sampler uses 2 % of one CPU.
+const PAUSE_FACTOR: u32 = 50;
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_millis(100);
+
+/// Starts the sampler, which runs until the recorder is dropped or the start has ended. If it cannot work on this
+/// machine, the summary says why.
+pub(super) fn start(recorder: &Arc<Mutex<Recorder>>) {
+    if let Err(reason) = spawn(recorder) {
+        lock(recorder).samples.why_missing = Some(reason);
+    }
+}
+
+fn spawn(recorder: &Arc<Mutex<Recorder>>) -> Result<(), String> {
+    if !procfs::is_initial_pid_namespace() {
+        return Err("the agent runs in its own pid namespace".into());
+    }
+    if procfs::ptrace_scope() == Some(procfs::NO_PTRACE) {
+        return Err("kernel.yama.ptrace_scope is 3".into());
+    }
+    if !privileges::has(privileges::Capability::CAP_SYS_PTRACE) {
+        return Err("the agent lacks CAP_SYS_PTRACE".into());
+    }
+
+    let recorder = Arc::downgrade(recorder);
+    let spawned = privileges::spawn("ossc-sampler", privileges::caller_inspection(), move || run(&recorder));
+    spawned.map(drop).map_err(|error| format!("cannot start a thread: {error}"))
+}
+
+fn run(recorder: &Weak<Mutex<Recorder>>) {
+    let mut sampler = Sampler::default();
+
+    while let Some(recorder) = recorder.upgrade() {
+        let Some(snapshot) = lock(&recorder).live_threads() else { return };
+
+        let began = Instant::now();
+        let at_ns = monotonic_ns();
+        if let Some(sample) = sampler.sample(&snapshot) {
+            let mut recorder = lock(&recorder);
+            recorder.record_sample(at_ns, sample);
+            recorder.samples.was_memory_full = sampler.memory.was_full;
+            recorder.samples.lacks_refault_counter = sampler.memory.lacks_counter;
+        }
+
+        drop(recorder);
+        thread::sleep((began.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX));
+    }
+}
+
+/// What is remembered between two samples.
+#[derive(Debug, Default)]
+struct Sampler {
+    examiner: Examiner,
+    memory: MemoryWatch,
+    /// The sleep of each thread, and the thread's `changed_ns` when it was examined.
+    sleeps: HashMap<u32, (u64, Sleep)>,
+}
+
+impl Sampler {
+    /// What the program waits for. `None` if it computes, or waits for the model, which the probes name themselves.
+    fn sample(&mut self, snapshot: &Snapshot) -> Option<Sample> {
+        let threads: Vec<_> = snapshot.threads.iter().filter(|thread| !thread.is_ossc).collect();
+        if threads.is_empty() || threads.iter().any(|thread| thread.state == ThreadState::Model) {
+            return None;
+        }
+
+        self.examine_changed(&threads, snapshot);
+        let sleeping: Vec<_> = threads
+            .iter()
+            .filter_map(|thread| {
+                let (_, sleep) = self.sleeps.get(&thread.tid)?;
+                Some(Examined { thread, is_uninterruptible: sleep.is_uninterruptible, wait: &sleep.wait })
+            })
+            .collect();
+
+        let mut sample = if sleeping.iter().any(|thread| thread.is_uninterruptible) {
+            Sample { row: Row::Disk, wait: choice::while_blocked(&sleeping) }
+        } else if sleeping.len() == threads.len() {
+            let child_of = |pid, wait: &Wait| children::awaited(pid, wait, &snapshot.threads);
+            Sample { row: Row::Idle, wait: choice::while_idle(&sleeping, child_of) }
+        } else {
+            return None;
+        };
+
+        sample.wait =
+            sample.wait.and_then(|(pid, blocker)| Some((pid, self.memory.reconsider(pid, blocker)?)));
+        Some(sample)
+    }
+
+    /// Examines the threads that have changed their state, and forgets those that are awake or have exited.
+    fn examine_changed(&mut self, threads: &[&LiveThread], snapshot: &Snapshot) {
+        let mut known = std::mem::take(&mut self.sleeps);
+
+        for thread in threads {
+            let sleep = match known.remove(&thread.tid) {
+                Some((changed_ns, sleep)) if changed_ns == thread.changed_ns => Some(sleep),
+                _ => self.examiner.examine(thread, snapshot),
+            };
+            if let Some(sleep) = sleep {
+                self.sleeps.insert(thread.tid, (thread.changed_ns, sleep));
+            }
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! Decodes the system call in which a thread sleeps. The module is pure.
+
+use nix::libc;
+
+/// The number that /proc/PID/syscall shows outside of any call.
+const NO_CALL: i64 = -1;
+
+/// A system call, reduced to what it waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Call {
+    /// Uses a descriptor, which may be a file, a device, a socket or a pipe.
+    Descriptor(i32, Direction),
+    /// Copies from this descriptor to another one. Either may cause the wait.
+    Copy(i32),
+    /// Takes a lock on the file with this descriptor.
+    Lock(i32),
+    /// Uses the path at `address`, which is relative to the descriptor `directory`.
+    Path { directory: i32, address: u64, direction: Direction },
+    /// poll(2), with the address and the length of its array.
+    Poll { address: u64, count: u64 },
+    /// select(2), with the number of descriptors and the addresses of its read set and its write set.
+    Select { count: u64, sets: [u64; 2] },
+    /// epoll_wait(2) on this descriptor.
+    Epoll(i32),
+    /// Waits for a child process, or for a signal, as shells do.
+    Child,
+    /// Waits only for a timer.
+    Sleep,
+    /// The thread sleeps outside of any call, which happens in a page fault.
+    Fault,
+    /// Any other call, such as futex(2).
+    Other,
+}
+
+/// Whether a call changes a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Direction {
+    Read,
+    Write,
+}
+
+/// Decodes a call from its number and arguments.
+pub(super) fn decode(number: i64, arguments: [u64; 6]) -> Call {
+    let [first, second, third, fourth, fifth, _] = arguments;
+    let path_at = |direction| Call::Path { directory: int(first), address: second, direction };
+
+    match number {
+        NO_CALL => Call::Fault,
+
+        libc::SYS_read
+        | libc::SYS_pread64
+        | libc::SYS_readv
+        | libc::SYS_preadv
+        | libc::SYS_preadv2
+        | libc::SYS_readahead
+        | libc::SYS_getdents64
+        | libc::SYS_fstat
+        | libc::SYS_ioctl
+        | libc::SYS_connect
+        | libc::SYS_recvfrom
+        | libc::SYS_recvmsg => Call::Descriptor(int(first), Direction::Read),
+        libc::SYS_mmap if int(fourth) & libc::MAP_ANONYMOUS == 0 => {
+            Call::Descriptor(int(fifth), Direction::Read)
+        }
+
+        libc::SYS_write
+        | libc::SYS_pwrite64
+        | libc::SYS_writev
+        | libc::SYS_pwritev
+        | libc::SYS_pwritev2
+        | libc::SYS_fsync
+        | libc::SYS_fdatasync
+        | libc::SYS_syncfs
+        | libc::SYS_fallocate
+        | libc::SYS_ftruncate
+        | libc::SYS_sendto
+        | libc::SYS_sendmsg => Call::Descriptor(int(first), Direction::Write),
+
+        libc::SYS_sendfile => Call::Copy(int(second)),
+        libc::SYS_copy_file_range => Call::Copy(int(first)),
+
+        libc::SYS_flock => Call::Lock(int(first)),
+        libc::SYS_fcntl if matches!(int(second), libc::F_SETLKW | libc::F_OFD_SETLKW) => {
+            Call::Lock(int(first))
+        }
+
+        libc::SYS_openat => path_at(direction_of_open(third)),
+        libc::SYS_newfstatat
+        | libc::SYS_statx
+        | libc::SYS_faccessat
+        | libc::SYS_faccessat2
+        | libc::SYS_readlinkat => path_at(Direction::Read),
+        libc::SYS_mkdirat | libc::SYS_unlinkat | libc::SYS_renameat2 => path_at(Direction::Write),
+        libc::SYS_execve => path(first, Direction::Read),
+
+        libc::SYS_ppoll => poll(first, second),
+        libc::SYS_pselect6 => select(arguments),
+        libc::SYS_epoll_pwait | libc::SYS_epoll_pwait2 => Call::Epoll(int(first)),
+
+        libc::SYS_wait4 | libc::SYS_waitid | libc::SYS_rt_sigsuspend => Call::Child,
+        libc::SYS_nanosleep | libc::SYS_clock_nanosleep => Call::Sleep,
+
+        _ => decode_legacy(number, arguments),
+    }
+}
+
+/// Decodes the calls that newer architectures have replaced.
+#[cfg(target_arch = "x86_64")]
+fn decode_legacy(number: i64, arguments: [u64; 6]) -> Call {
+    let [first, second, ..] = arguments;
+
+    match number {
+        libc::SYS_open => path(first, direction_of_open(second)),
+        libc::SYS_stat | libc::SYS_lstat | libc::SYS_access | libc::SYS_readlink => {
+            path(first, Direction::Read)
+        }
+        libc::SYS_mkdir | libc::SYS_unlink | libc::SYS_rename => path(first, Direction::Write),
+        libc::SYS_poll => poll(first, second),
+        libc::SYS_select => select(arguments),
+        libc::SYS_epoll_wait => Call::Epoll(int(first)),
+        _ => Call::Other,
+    }
+}
+
+#[cfg(not(target_arch = "x86_64"))]
+fn decode_legacy(_number: i64, _arguments: [u64; 6]) -> Call {
+    Call::Other
+}
+
+fn path(address: u64, direction: Direction) -> Call {
+    Call::Path { directory: libc::AT_FDCWD, address, direction }
+}
+
+fn direction_of_open(flags: u64) -> Direction {
+    if int(flags) & (libc::O_CREAT | libc::O_TRUNC) == 0 { Direction::Read } else { Direction::Write }
+}
+
+fn poll(address: u64, count: u64) -> Call {
+    if count == 0 { Call::Sleep } else { Call::Poll { address, count } }
+}
+
+/// Python before 3.11 sleeps in select(2) without descriptors.
+fn select([count, read_set, write_set, ..]: [u64; 6]) -> Call {
+    if count == 0 { Call::Sleep } else { Call::Select { count, sets: [read_set, write_set] } }
+}
+
+/// An argument of type `int`.
+#[expect(clippy::cast_possible_truncation, reason = "the kernel ignores the upper half, too")]
+fn int(argument: u64) -> i32 {
+    argument as i32
+}

@@ -1,0 +1,64 @@
+//! Names the child process for which a parent waits.
+
+use std::fs;
+use std::path::PathBuf;
+
+use super::choice::Wait;
+use crate::causes::{Blocker, Kind};
+use crate::live_threads::LiveThread;
+use ossc_sys::procfs;
+
+/// A live process and its parent.
+struct Child<'t> {
+    main: &'t LiveThread,
+    parent: u32,
+}
+
+/// The descendant for which the process `pid` waits, if `wait` is for its children or for their output.
+///
+/// Of several children, a shell waits for the newest. If that is ossc, and it has not started a program yet, the
+/// parent waits for the model.
+pub(super) fn awaited(pid: u32, wait: &Wait, threads: &[LiveThread]) -> Option<Blocker> {
+    let mut processes: Vec<_> = threads
+        .iter()
+        .filter(|thread| thread.tid == thread.pid)
+        .filter_map(|main| Some(Child { main, parent: procfs::parent_pid(main.pid).ok()? }))
+        .collect();
+    processes.sort_by_key(|process| process.main.begin_ns);
+
+    let is_awaited = |child: &&Child<'_>| match wait {
+        Wait::Pipes(pipes) => child.parent == pid && writes_to(child.main.pid, pipes),
+        _ => child.parent == pid,
+    };
+    let child = processes.iter().rfind(is_awaited)?.main;
+
+    if !child.is_ossc {
+        return Some(Blocker::new(Kind::Child, procfs::name_of(child.pid).ok()?));
+    }
+    match program_below(child.pid, &processes) {
+        Some(program) => Some(Blocker::new(Kind::Child, procfs::name_of(program).ok()?)),
+        None => Some(Blocker::new(Kind::Model, "ossc-agent, run by the program")),
+    }
+}
+
+/// Whether the standard output or the standard error of a process is one of these pipes.
+fn writes_to(pid: u32, pipes: &[PathBuf]) -> bool {
+    let targets = [1, 2].map(|descriptor| fs::read_link(format!("/proc/{pid}/fd/{descriptor}")));
+    targets.into_iter().flatten().any(|target| pipes.contains(&target))
+}
+
+/// The first descendant of a process of ossc that is not ossc itself. `processes` lists parents before their children.
+fn program_below(ossc: u32, processes: &[Child<'_>]) -> Option<u32> {
+    let mut family = vec![ossc];
+
+    for process in processes {
+        if !family.contains(&process.parent) {
+            continue;
+        }
+        if !process.main.is_ossc {
+            return Some(process.main.pid);
+        }
+        family.push(process.main.pid);
+    }
+    None
+}

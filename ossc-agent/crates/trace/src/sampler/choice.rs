@@ -1,0 +1,159 @@
+//! Chooses which of many sleeping threads holds up the program. The module is pure.
+//!
+//! Most threads of an engine sleep throughout its start: heartbeats, thread pools, readers of sockets. Naming their waits
+//! would be wrong. So the main thread speaks for each process, and another thread counts only if it plausibly works for
+//! the main thread. In doubt, the moment stays idle.
+
+use std::path::PathBuf;
+
+use crate::causes::{Blocker, Kind};
+use crate::live_threads::LiveThread;
+use crate::rows::Row;
+
+/// A helper thread works for the main thread if it was last awake at most this long before the main thread slept.
+const HANDOVER_NS: u64 = 100_000_000;
+
+/// What one thread waits for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Wait {
+    Named(Blocker),
+    /// The exit of a child process.
+    Children,
+    /// Data in one of these pipes.
+    Pipes(Vec<PathBuf>),
+    /// Anything else, such as another thread or a GPU.
+    Unknown,
+}
+
+/// A sleeping thread.
+#[derive(Debug)]
+pub(super) struct Examined<'s> {
+    pub(super) thread: &'s LiveThread,
+    pub(super) is_uninterruptible: bool,
+    pub(super) wait: &'s Wait,
+}
+
+impl Examined<'_> {
+    fn is_main(&self) -> bool {
+        self.thread.tid == self.thread.pid
+    }
+
+    fn named(&self) -> Option<(u32, Blocker)> {
+        match self.wait {
+            Wait::Named(blocker) => Some((self.thread.pid, blocker.clone())),
+            _ => None,
+        }
+    }
+}
+
+/// The process and the blocker to blame while some thread sleeps uninterruptibly.
+pub(super) fn while_blocked(threads: &[Examined<'_>]) -> Option<(u32, Blocker)> {
+    let blocked = threads.iter().filter(|thread| thread.is_uninterruptible);
+    blocked.filter_map(Examined::named).min_by_key(|(_, blocker)| rank(blocker))
+}
+
+/// The process and the blocker to blame while all threads sleep. `child_of` names the child that a process waits for.
+pub(super) fn while_idle(
+    threads: &[Examined<'_>],
+    child_of: impl Fn(u32, &Wait) -> Option<Blocker>,
+) -> Option<(u32, Blocker)> {
+    // No thread waits for a file just to pass the time.
+    let named = threads.iter().filter_map(Examined::named);
+    let mut candidates: Vec<_> = named.filter(|(_, blocker)| blocker.kind.row() == Row::Disk).collect();
+
+    // The newest process comes first, and wins among equals: it is the one that its ancestors wait for.
+    let mut mains: Vec<_> = threads.iter().filter(|thread| thread.is_main()).collect();
+    mains.sort_by_key(|main| std::cmp::Reverse(main.thread.begin_ns));
+
+    for main in &mains {
+        let pid = main.thread.pid;
+        match main.wait {
+            Wait::Named(_) => candidates.extend(main.named()),
+            Wait::Children | Wait::Pipes(_) => {
+                candidates.extend(child_of(pid, main.wait).map(|child| (pid, child)))
+            }
+            Wait::Unknown => candidates.extend(waits_of_helpers(main, threads)),
+        }
+    }
+
+    // A sleep may be a poll, or a background job, while another process waits for the real cause.
+    if mains.iter().any(|main| *main.wait == Wait::Unknown) {
+        candidates.retain(|(_, blocker)| blocker.kind != Kind::Sleep);
+    }
+    candidates.into_iter().min_by_key(|(_, blocker)| rank(blocker))
+}
+
+/// The waits of the threads to which a main thread has handed its work, such as a pool of downloads.
+fn waits_of_helpers(main: &Examined<'_>, threads: &[Examined<'_>]) -> Vec<(u32, Blocker)> {
+    let is_helper = |other: &&Examined<'_>| {
+        other.thread.pid == main.thread.pid && other.thread.changed_ns + HANDOVER_NS >= main.thread.changed_ns
+    };
+
+    let waits = threads.iter().filter(is_helper).filter_map(Examined::named);
+    waits.filter(|(_, blocker)| blocker.kind != Kind::Sleep).collect()
+}
+
+/// The lowest rank wins. A wait for something outside the program explains the waits within it.
+fn rank(blocker: &Blocker) -> u8 {
+    match blocker.kind {
+        Kind::Mount => 0,
+        Kind::Read | Kind::DirectRead | Kind::Write | Kind::Memory => 1,
+        Kind::Model => 2,
+        Kind::Lock | Kind::Transfer if blocker.is_indirect => 7,
+        Kind::Connect | Kind::Resolve => 3,
+        Kind::Lock | Kind::StaleLock => 4,
+        Kind::Transfer | Kind::Device => 5,
+        Kind::Sleep => 6,
+        Kind::Child => 8,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ossc_bpf::{Step, ThreadEvent, ThreadState};
+
+    use super::*;
+    use crate::live_threads::LiveThreads;
+
+    fn named(kind: Kind) -> Wait {
+        Wait::Named(Blocker::new(kind, "name"))
+    }
+
+    /// Each thread has an id, whose last digit is its process, the second at which it fell asleep, and its wait.
+    fn blamed(waits: &[(u32, u64, Wait)]) -> Option<Kind> {
+        let mut live = LiveThreads::default();
+        for (tid, second, _) in waits {
+            let step = Step::State(ThreadState::Asleep, [0; 16]);
+            live.record(
+                &ThreadEvent { pid: tid % 10, tid: *tid, at_ns: 0, step },
+                second * 1_000_000_000,
+                false,
+            );
+        }
+
+        let threads = live.snapshot().threads;
+        let examined: Vec<_> = threads
+            .iter()
+            .zip(waits)
+            .map(|(thread, (.., wait))| Examined { thread, is_uninterruptible: false, wait })
+            .collect();
+        while_idle(&examined, |_, _| Some(Blocker::new(Kind::Child, "child")))
+            .map(|(_, blocker)| blocker.kind)
+    }
+
+    #[test]
+    fn background_threads_are_not_blamed() {
+        assert_eq!(blamed(&[(1, 5, named(Kind::Sleep)), (11, 6, named(Kind::Connect))]), Some(Kind::Sleep));
+        assert_eq!(blamed(&[(1, 5, Wait::Unknown), (11, 6, named(Kind::Sleep))]), None);
+        assert_eq!(blamed(&[(1, 5, Wait::Unknown), (11, 1, named(Kind::Transfer))]), None);
+        assert_eq!(blamed(&[(1, 5, Wait::Unknown), (2, 6, named(Kind::Sleep))]), None);
+    }
+
+    #[test]
+    fn the_wait_of_a_helper_or_a_child_is_that_of_the_program() {
+        assert_eq!(blamed(&[(1, 5, Wait::Unknown), (11, 5, named(Kind::Transfer))]), Some(Kind::Transfer));
+        assert_eq!(blamed(&[(1, 5, named(Kind::Sleep)), (11, 1, named(Kind::Mount))]), Some(Kind::Mount));
+        assert_eq!(blamed(&[(1, 5, Wait::Children), (2, 6, named(Kind::Sleep))]), Some(Kind::Sleep));
+        assert_eq!(blamed(&[(1, 5, Wait::Children), (2, 6, Wait::Unknown)]), Some(Kind::Child));
+    }
+}

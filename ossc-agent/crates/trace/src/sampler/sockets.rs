@@ -1,0 +1,144 @@
+//! Names the host for which a thread waits on its sockets.
+
+use std::collections::HashMap;
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use crate::causes::{Blocker, Kind};
+use crate::live_threads::LiveThread;
+
+/// States of a socket (include/net/tcp_states.h). A connected UDP socket counts as established.
+const ESTABLISHED: u8 = 1;
+const SYN_SENT: u8 = 2;
+const LISTEN: u8 = 10;
+
+const DNS_PORT: u16 = 53;
+/// Maximum number of cached sockets. The cache is cleared when it is full.
+const CACHED_MAX: usize = 4096;
+
+/// A socket, as far as it explains a wait.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Socket {
+    Connecting(SocketAddr),
+    Connected(SocketAddr),
+    Listening,
+    /// A socket without a peer on the network, such as one of the Unix domain.
+    Other,
+}
+
+/// Looks sockets up by their inodes. It caches them, because the kernel walks all its sockets to print a table.
+#[derive(Debug, Default)]
+pub(super) struct Sockets(HashMap<u64, Socket>);
+
+impl Sockets {
+    /// The host that a thread waits for, if it waits for these descriptor targets.
+    pub(super) fn awaited(
+        &mut self,
+        thread: &LiveThread,
+        targets: &[PathBuf],
+        hosts: &HashMap<IpAddr, String>,
+    ) -> Option<Blocker> {
+        let inodes: Vec<_> = targets.iter().filter_map(|target| socket_inode(target)).collect();
+        let sockets = self.look_up(thread.tid, &inodes);
+
+        let host = |peer: SocketAddr| match hosts.get(&peer.ip()) {
+            Some(name) => format!("{name}:{}", peer.port()),
+            None => peer.to_string(),
+        };
+        let mut peers = Vec::new();
+        for socket in &sockets {
+            match *socket {
+                Socket::Connecting(peer) => return Some(Blocker::new(Kind::Connect, host(peer))),
+                Socket::Connected(peer) => peers.push(peer),
+                Socket::Listening | Socket::Other => {}
+            }
+        }
+
+        // A server waits for any client, and a thread with several hosts for none in particular.
+        let peer = *peers.first()?;
+        if sockets.contains(&Socket::Listening) || peers.iter().any(|other| host(*other) != host(peer)) {
+            return None;
+        }
+
+        if peer.port() == DNS_PORT {
+            let name =
+                thread.resolving.as_deref().map_or_else(|| format!("a name at {}", peer.ip()), str::to_owned);
+            return Some(Blocker::new(Kind::Resolve, name));
+        }
+        Some(Blocker { is_indirect: peer.ip().is_loopback(), ..Blocker::new(Kind::Transfer, host(peer)) })
+    }
+
+    fn look_up(&mut self, tid: u32, inodes: &[u64]) -> Vec<Socket> {
+        let is_settled = |inode| !matches!(self.0.get(inode), None | Some(Socket::Connecting(_)));
+
+        if !inodes.iter().all(is_settled) {
+            if self.0.len() > CACHED_MAX {
+                self.0.clear();
+            }
+            self.0.extend(inodes.iter().map(|inode| (*inode, Socket::Other)));
+
+            for name in ["tcp", "tcp6", "udp", "udp6"] {
+                // A kernel without IPv6 lacks two of the tables.
+                let table = fs::read_to_string(format!("/proc/{tid}/net/{name}")).unwrap_or_default();
+                self.0
+                    .extend(table.lines().filter_map(parse_line).filter(|(inode, _)| inodes.contains(inode)));
+            }
+        }
+        inodes.iter().filter_map(|inode| self.0.get(inode).copied()).collect()
+    }
+}
+
+fn socket_inode(target: &Path) -> Option<u64> {
+    target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
+}
+
+/// Parses `SLOT: LOCAL REMOTE STATE QUEUES TIMER RETRIES USER PROBES INODE ...` (proc_net_tcp.rst).
+fn parse_line(line: &str) -> Option<(u64, Socket)> {
+    let mut fields = line.split_whitespace();
+    let peer = parse_address(fields.nth(2)?)?;
+    let state = u8::from_str_radix(fields.next()?, 16).ok()?;
+    let inode = fields.nth(5)?.parse().ok()?;
+
+    let socket = match state {
+        ESTABLISHED => Socket::Connected(peer),
+        SYN_SENT => Socket::Connecting(peer),
+        LISTEN => Socket::Listening,
+        _ => Socket::Other,
+    };
+    Some((inode, socket))
+}
+
+/// Parses `ADDRESS:PORT` in hexadecimal. The address is printed as 32-bit words in the machine's byte order.
+fn parse_address(text: &str) -> Option<SocketAddr> {
+    let (address, port) = text.split_once(':')?;
+
+    let mut bytes = Vec::new();
+    for word in address.as_bytes().chunks(8) {
+        let word = u32::from_str_radix(str::from_utf8(word).ok()?, 16).ok()?;
+        bytes.extend(word.to_ne_bytes());
+    }
+
+    let ip = match <[u8; 4]>::try_from(bytes.as_slice()) {
+        Ok(octets) => IpAddr::from(octets),
+        Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?),
+    };
+    Some(SocketAddr::new(ip.to_canonical(), u16::from_str_radix(port, 16).ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_of_both_families_are_parsed() {
+        for (text, address) in [
+            ("070200C0:01BB", "192.0.2.7:443"),
+            ("0000000000000000FFFF0000070200C0:01BB", "192.0.2.7:443"),
+            ("B80D0120000000000000000001000000:0035", "[2001:db8::1]:53"),
+        ] {
+            assert_eq!(parse_address(text), address.parse().ok());
+        }
+        assert_eq!(parse_address("rem_address"), None);
+    }
+}
