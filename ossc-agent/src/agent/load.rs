@@ -6,6 +6,7 @@ mod completion;
 mod end;
 mod events;
 mod placement;
+mod status;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -182,7 +183,7 @@ impl<'a> AgentLoop<'a> {
     ) -> (Self, Option<Server>) {
         let (evict, evictions) = unbounded_channel();
         let evictor = Evictor::start(config, &load.model);
-        let (view, server) = super::status_server::serve(config, &load, &mut parts, &evictor, evict);
+        let (view, server) = status::serve(config, &load, &mut parts, &evictor, evict);
 
         let headers = HeaderPrefetch::start(
             &load.model,

@@ -1,6 +1,6 @@
 //! The parts that the agent adds to a running load.
 //!
-//! `startup` creates them, `load` uses them, and `status_server` shows their state.
+//! `startup` creates them, and `load` uses them and shows their state.
 
 use std::fs::File;
 use std::net::TcpListener;

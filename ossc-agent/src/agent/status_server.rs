@@ -10,16 +10,12 @@ use std::time::Instant;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use super::Error;
-use super::evictor::Evictor;
-use super::load_parts::LoadParts;
 use ossc_config::Config;
 use ossc_gate::GateMetrics;
 use ossc_load::{LayerStreams, Load};
 use ossc_modeldir::ModelFiles;
 use ossc_status::snapshot::LoaderKind;
-use ossc_status::{
-    EvictRequest, LoadComponents, LoadInfo, Server, ServerState, StatusCollector, own_host_names,
-};
+use ossc_status::{LoadComponents, LoadInfo, Server, ServerState, StatusCollector, own_host_names};
 
 /// Binds the port of the status server. Called first, so that a port in use leaves nothing to undo.
 pub(super) fn listen(config: &Config) -> Result<Option<TcpListener>, Error> {
@@ -29,41 +25,6 @@ pub(super) fn listen(config: &Config) -> Result<Option<TcpListener>, Error> {
     let address = listener.local_addr().map_err(fail)?;
     tracing::info!(event = "status_address_bound", %address, "the status server is listening for HTTP requests");
     Ok(Some(listener))
-}
-
-/// Starts the server of an agent. Eviction requests of operators are sent to `evict`.
-pub(super) fn serve(
-    config: &Config,
-    load: &Load,
-    parts: &mut LoadParts,
-    evictor: &Evictor,
-    evict: UnboundedSender<EvictRequest>,
-) -> (Arc<StatusCollector>, Option<Server>) {
-    let info = LoadInfo {
-        expire: config.agent.eviction.idle_timeout,
-        budget: config.agent.eviction.memory_budget,
-        ..info(config, &load.model, LoaderKind::Agent)
-    };
-    let components = LoadComponents {
-        prefetch_hits: parts.learner.prefetch_metrics(),
-        evictions: evictor.metrics(),
-        positions: parts.learner.positions(),
-        ..components(load)
-    };
-    let view = Arc::new(StatusCollector::new(info, components, load.initial_bytes_ready, load.started));
-    if let Some(protection) = &parts.protection {
-        protection.show(&view);
-    }
-
-    let cancel = config.command.is_empty().then(|| load.cancel_sender.clone());
-    let state = ServerState { view: Arc::clone(&view), cancel, evict: Some(evict), hosts: hosts(config) };
-    let server = start(state, &load.model, parts.status_listener.take());
-
-    parts.unpacking.stop();
-    if parts.unpacking.is_cancelled() {
-        load.cancel();
-    }
-    (view, server)
 }
 
 /// Starts the server of a download. `readers` wait in the preloaded library.
@@ -119,13 +80,13 @@ impl UnpackingServer {
     }
 }
 
-fn info(config: &Config, model: &ModelFiles, kind: LoaderKind) -> LoadInfo {
+pub(super) fn info(config: &Config, model: &ModelFiles, kind: LoaderKind) -> LoadInfo {
     let model_dir = model.model_dir().display().to_string();
     LoadInfo { kind, source: config.urls(), model_dir, expire: None, budget: None }
 }
 
 /// The components that all kinds of load share.
-fn components(load: &Load) -> LoadComponents {
+pub(super) fn components(load: &Load) -> LoadComponents {
     LoadComponents {
         peers: load.peers.clone(),
         ..LoadComponents::new(&load.model, &load.fetcher, &load.requests)
@@ -133,13 +94,13 @@ fn components(load: &Load) -> LoadComponents {
 }
 
 /// The host names that clients of the port may use.
-fn hosts(config: &Config) -> Vec<String> {
+pub(super) fn hosts(config: &Config) -> Vec<String> {
     let own_names = config.status_address.map(|_| own_host_names());
     config.status_hosts.iter().cloned().chain(own_names.into_iter().flatten()).collect()
 }
 
 /// Starts the server. A failure is only logged, and the load continues.
-fn start(state: ServerState, model: &ModelFiles, port: Option<TcpListener>) -> Option<Server> {
+pub(super) fn start(state: ServerState, model: &ModelFiles, port: Option<TcpListener>) -> Option<Server> {
     match Server::start(state, model.model_dir(), port) {
         Ok(server) => Some(server),
         Err(error) => {
