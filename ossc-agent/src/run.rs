@@ -4,11 +4,9 @@
 //! lets `choice` order the possible `ways`, and tries them. It sends each helper process a `job`, and then becomes the
 //! program. `cli` turns the result into an exit status.
 //!
-//! `cache_entries` and `cached_model` let other commands use the cache of URLs.
+//! A URL in the command gets its folder from `url_cache`. `preload` is the helper's side of the preloaded library.
 
 mod abandoned_load;
-pub(crate) mod cache_entries;
-pub(crate) mod cached_model;
 pub(crate) mod caller;
 pub(crate) mod choice;
 mod facts;
@@ -23,7 +21,6 @@ pub(crate) mod ready;
 mod reasons;
 pub(crate) mod seeder;
 pub(crate) mod sidecar;
-pub(crate) mod url_version;
-mod version_dirs;
+pub(crate) mod url_cache;
 mod warnings;
 pub(crate) mod ways;

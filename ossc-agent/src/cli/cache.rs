@@ -1,6 +1,6 @@
 //! `ossc-agent cache`: lists and removes the models in a user's cache.
 //!
-//! Results go to standard output, errors to standard error. `run/cache_entries.rs` knows the files.
+//! Results go to standard output, errors to standard error. `run/url_cache/entries.rs` knows the files.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::exit::{self, Exit};
 use super::message::{print_all, print_result};
 use crate::agent::is_whole_in_memory;
-use crate::run::cache_entries::{self, Entry};
+use crate::run::url_cache::entries::{self, Entry};
 use ossc_base::ByteSize;
 use ossc_config::{Environment, UrlCache};
 
@@ -53,7 +53,7 @@ impl Cache {
             Ok(roots) => roots,
             Err(exit) => return exit,
         };
-        let mut entries = cache_entries::list(&roots);
+        let mut entries = entries::list(&roots);
 
         match self {
             Self::Dir => print_result(roots[0].display()),
@@ -89,7 +89,7 @@ impl Cache {
 /// The newest model directory of a URL, for `status`.
 pub(super) fn model_dir_of(url: &str) -> Option<PathBuf> {
     let roots = UrlCache::roots(&Environment::from_process()).ok()?;
-    Some(cache_entries::list(&roots).into_iter().find(|entry| entry.has_name(url))?.model_dir)
+    Some(entries::list(&roots).into_iter().find(|entry| entry.has_name(url))?.model_dir)
 }
 
 fn roots() -> Result<Vec<PathBuf>, Exit> {

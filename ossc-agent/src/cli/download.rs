@@ -12,7 +12,7 @@ use super::exit::{self, Exit};
 use super::message::{print_all, print_message, print_result};
 use super::verify;
 use crate::agent::{self, Outcome};
-use crate::run::cached_model;
+use crate::run::url_cache;
 use ossc_base::ByteSize;
 use ossc_config::{AccessFlags, Flags, LogLevel, Subcommand};
 use ossc_fetch::LoadProgress;
@@ -164,9 +164,9 @@ impl Download {
         };
         let result = match &config.run.url_cache {
             Some(cache) if self.tries_all_files && !self.has_all_files => {
-                cached_model::try_all_files(&config, cache, show)
+                url_cache::download::try_all_files(&config, cache, show)
             }
-            Some(cache) => cached_model::download(&config, cache, show),
+            Some(cache) => url_cache::download::download(&config, cache, show),
             None => agent::download::download(&config, &config, target, show),
         };
 

@@ -8,7 +8,7 @@ use std::process::{ExitCode, Termination};
 use super::logging::FATAL_ERROR;
 use super::message::{print_error, print_message};
 use crate::agent::{Error, Outcome, Status};
-use crate::run::cache_entries;
+use crate::run::url_cache;
 use ossc_base::error_chain;
 use ossc_origin::TlsError;
 use ossc_sys::command::{SIGNAL_STATUS_BASE, shell_status};
@@ -122,7 +122,7 @@ impl Termination for Exit {
 /// Reports an error with its causes, once: in the log, and on standard error unless the log goes there
 /// (`log_on_stderr`). Returns the status for this kind of error.
 pub(super) fn report(error: &Error, log_on_stderr: bool) -> Exit {
-    let message = cache_entries::explain(error);
+    let message = url_cache::entries::explain(error);
     tracing::error!(name: FATAL_ERROR, event = "agent_failed", "{message}");
     if !log_on_stderr {
         print_error(&message);

@@ -11,7 +11,7 @@ use super::exit::{self, Exit};
 use super::logging;
 use super::message::{HINT_PREFIX, one_line, print_all, print_message};
 use crate::agent::{self, FileReport, Report, Status};
-use crate::run::cached_model;
+use crate::run::url_cache;
 use ossc_base::{ByteSize, Object};
 use ossc_config::{AccessFlags, Config, Environment, Flags, LoadSpec, LogLevel, VolumeLayout};
 
@@ -54,7 +54,7 @@ impl Verify {
         let volume = ossc_driver::subfolder_of(&config.files.model_dir)
             .map(|folder| VolumeLayout { folder: Some(folder.to_owned()) });
         let verify = |spec| agent::verify(&LoadSpec { volume, ..spec }, self.deep, on_read);
-        match cached_model::newest(&config).and_then(verify) {
+        match url_cache::download::newest(&config).and_then(verify) {
             Ok(report) => print_report(&report, self.json),
             Err(error) => exit::report(&error, true),
         }

@@ -16,9 +16,10 @@ use super::preload::connector;
 use super::preload::library::LdPreload;
 use super::program::{self, Variables};
 use super::reasons::{NoAgent, Reasons};
-use super::url_version::Contents;
+use super::url_cache::entries;
+use super::url_cache::placement::Contents;
 use super::ways::attempt::Attempt;
-use super::{cache_entries, facts, seeder, warnings, ways};
+use super::{facts, seeder, warnings, ways};
 use crate::agent::{FirstLine, Outcome, RUN_VARIABLES};
 use crate::error::Error;
 use ossc_config::{Config, Environment, Flags, HubClient};
@@ -131,11 +132,12 @@ impl Launcher<'_> {
         let has_tmpfs = model.config.in_memory && privileges != Privileges::None;
         let contents = if has_tmpfs { Contents::Empty } else { Contents::EqualFiles };
         if let Err(error) = model.choose_directory(contents, &self.helpers) {
+            // An offline program must not fetch the URL itself.
             return if model.config.offline { Err(error) } else { after_error(&model.config, error) };
         }
 
         let mut reasons = Reasons { no_agent, obstacle: ld_preload.obstacle(&model.config), refusal: None };
-        let mut has_warned = false;
+        let mut is_first_without_agent = true;
 
         // A second round follows only if no agent could start, or if the download has waited for another load.
         loop {
@@ -143,37 +145,42 @@ impl Launcher<'_> {
             let plan = if facts.needs_plan() { model.plan(&facts)? } else { None };
 
             for way in choice::choose(&facts, plan) {
-                if !way.has_agent() && !std::mem::replace(&mut has_warned, true) {
+                if !way.has_agent() && is_first_without_agent {
+                    is_first_without_agent = false;
                     warnings::warn_about_options(&model.config, agent_options, &facts, plan, &reasons);
-                    if let Some(obstacle) = withdraw_abandoned_load(&model.config)? {
-                        return Ok(start_alone(&model.config, &obstacle.to_string()));
+                    if let Some(cause) = withdraw_abandoned_load(&model.config)? {
+                        return Ok(start_alone(&model.config, &cause.to_string()));
                     }
                 }
 
-                let attempt = match way {
-                    Way::Library => ways::library::start(model, ld_preload, &self.helpers)?,
-                    Way::Agent => ways::agent::start(model, self.log_file.clone())?,
-                    Way::Sudo => ways::sudo::start(model, self.is_source_error)?,
-                    Way::Locks => ways::locks::start(model, &self.helpers),
-                    Way::DownloadFirst => {
-                        ways::download_first::start(model, &reasons.for_download_first(&facts, plan))
-                    }
-                    Way::Join => ways::local_files::join(&model.config),
-                    Way::LocalFiles => ways::local_files::start(&model.config)?,
-                };
-
-                match attempt {
+                let why_download_first = reasons.for_download_first(&facts, plan);
+                match self.attempt(way, model, ld_preload, &why_download_first)? {
                     Attempt::Ready(variables) => return Ok(Next::Execute(variables)),
                     Attempt::Finished(outcome) => return Ok(Next::Exit(outcome)),
                     Attempt::Failed(error) => return after_error(&model.config, error),
                     Attempt::Exited(status) => return Ok(after_exit(&model.config, status)),
-                    Attempt::Unavailable(reason) if way.has_agent() => {
-                        reasons.no_agent = NoAgent::Because(reason)
-                    }
-                    Attempt::Unavailable(reason) => reasons.refusal = Some(reason),
+                    Attempt::Unavailable(reason) => reasons.record(way, reason),
                 }
             }
             privileges = Privileges::None;
+        }
+    }
+
+    fn attempt(
+        &self,
+        way: Way,
+        model: &mut Model,
+        ld_preload: LdPreload,
+        why_download_first: &str,
+    ) -> Result<Attempt, Error> {
+        match way {
+            Way::Library => ways::library::start(model, ld_preload, &self.helpers),
+            Way::Agent => ways::agent::start(model, self.log_file.clone()),
+            Way::Sudo => ways::sudo::start(model, self.is_source_error),
+            Way::Locks => Ok(ways::locks::start(model, &self.helpers)),
+            Way::DownloadFirst => Ok(ways::download_first::start(model, why_download_first)),
+            Way::Join => Ok(ways::local_files::join(&model.config)),
+            Way::LocalFiles => ways::local_files::start(&model.config),
         }
     }
 
@@ -211,7 +218,7 @@ fn after_error(config: &Config, error: Error) -> Result<Next, Error> {
     if matches!(error, Error::Interrupted(_)) || !is_load_optional(config) {
         return Err(error);
     }
-    Ok(start_alone(config, &cache_entries::explain(&error)))
+    Ok(start_alone(config, &entries::explain(&error)))
 }
 
 /// What follows a load in another process, which has logged its error and has exited with this status.

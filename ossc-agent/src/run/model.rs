@@ -5,7 +5,9 @@
 
 use super::choice::{Facts, PlanFacts};
 use super::job::{Helpers, LoadJob, Task};
-use super::url_version::{self, Contents, IfIncomplete};
+use super::url_cache::cleaner;
+use super::url_cache::placement::{self, Contents};
+use super::url_cache::version::{self, IfIncomplete};
 use crate::agent::download::unless_stopped;
 use crate::agent::telemetry::Telemetry;
 use crate::error::Error;
@@ -43,11 +45,11 @@ impl Model {
         let config = &self.config;
         let Some(cache) = &config.run.url_cache else { return Ok(()) };
 
-        let listed = url_version::plan(config, config, cache, IfIncomplete::UseCopy);
+        let listed = version::plan(config, config, cache, IfIncomplete::UseCopy);
         let version = unless_stopped(async { Ok(listed.await?) })?;
-        let chosen = url_version::choose_for_program(config, cache, &version, contents)?;
+        let chosen = placement::choose_for_program(config, cache, &version, contents)?;
 
-        if url_version::has_earlier_versions(cache) {
+        if cleaner::has_earlier_versions(cache) {
             // Without the cleaner, the next start removes them.
             helpers.start(Task::Clean(Box::new(self.settings.clone()))).ok();
         }

@@ -1,4 +1,4 @@
-//! Reads ahead the own files of the program of `run`, in a process beside it.
+//! Reads the program's own files into the page cache ahead of it, in a helper process.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -11,63 +11,87 @@ use ossc_sys::process::find_program;
 use ossc_sys::{small_file, standard_error};
 use ossc_warm::start::{StartReport, observe};
 
-/// Largest shell script that is read; a larger file is a compiled program.
+/// The size limit of a shell script. A larger file is a compiled program.
 const MAX_SCRIPT_BYTES: u64 = 256 << 10;
 
-/// The start records of this user.
+/// The store of this user's start records. `None` for a user without a home directory.
 pub(crate) fn start_records() -> Option<PlanStore> {
     PlanStore::of_starts(&Environment::from_process().state_home()?)
 }
 
-/// Serves the start of the process `pid`. Does nothing without a place for records.
+/// Reads ahead for the process `pid`, which runs `command`, and records its start. Does nothing without a store.
 pub(crate) fn read_ahead(
-    words: &[OsString],
+    command: &[OsString],
     pid: u32,
     report: impl FnOnce(StartReport),
 ) -> Result<(), Error> {
-    let found = start_records().and_then(|store| Some((last_record(&store, words)?, store)));
-    // Otherwise its file system could not be unmounted.
+    let Some(store) = start_records() else { return Ok(()) };
+    let Some(record) = last_record(&store, command) else { return Ok(()) };
+
+    // The working directory would keep its file system from being unmounted.
     std::env::set_current_dir("/").ok();
-    found.map_or(Ok(()), |(last, store)| observe(&store, last, pid, report))
+    observe(&store, record, pid, report)
 }
 
 /// The record of the program behind the wrappers of a command. It is empty if the store has none, or a damaged one.
 fn last_record(store: &PlanStore, command: &[OsString]) -> Option<StartRecord> {
-    let folders = std::env::var_os("PATH").unwrap_or_default();
-    let find = |name: &Path| find_program(name, &folders, "".as_ref());
-    let load = |empty: &StartRecord| store.load_start(&empty.id()).ok().flatten();
     let words = command_line::words(command);
     let (_, words) = command_line::split_wrappers(&words);
-    let by_path = StartRecord::new(words, find)?;
-    // A record under the path of a script, as earlier releases name it, stays in use.
-    load(&by_path).or_else(|| {
-        let Some(of_script) = record_of_script(words, find) else { return Some(by_path) };
-        load(&of_script).or(Some(of_script))
-    })
+    let load = |empty: &StartRecord| store.load_start(&empty.id()).ok().flatten();
+
+    // Earlier releases named the record of a script by its path. Such a record stays in use.
+    let by_path = StartRecord::new(words, find_in_path)?;
+    if let Some(record) = load(&by_path) {
+        return Some(record);
+    }
+
+    match script_record(words) {
+        Some(by_text) => load(&by_text).or(Some(by_text)),
+        None => Some(by_path),
+    }
 }
 
-/// The empty record of the shell script that the words run. One in a folder `bin` is an installed program, whose path stays.
-fn record_of_script(words: &[String], find: impl Fn(&Path) -> Option<PathBuf>) -> Option<StartRecord> {
-    let read =
-        |path: PathBuf| String::from_utf8(small_file::read(&path, MAX_SCRIPT_BYTES).ok()?.to_vec()).ok();
+/// The empty record of the shell script that the words run, which is named by the script's text.
+fn script_record(words: &[String]) -> Option<StartRecord> {
     let (program, arguments) = words.split_first()?;
     if is_shell(program) {
-        let words = &arguments[arguments.iter().position(|word| !word.starts_with('-'))?..];
-        // It is the text itself after `-c`.
-        let text = Some(PathBuf::from(&words[0])).filter(|path| path.is_file()).and_then(read);
-        return Some(StartRecord::of_script(text.as_ref().unwrap_or(&words[0]), words));
+        let first_operand = arguments.iter().position(|word| !word.starts_with('-'))?;
+        let operands = &arguments[first_operand..];
+
+        // After `-c`, the operand is the text itself.
+        let path = Path::new(&operands[0]);
+        let text = if path.is_file() { read_script(path) } else { None };
+        return Some(StartRecord::of_script(text.as_ref().unwrap_or(&operands[0]), operands));
     }
-    let text = read(find(program.as_ref()).filter(|path| !path.with_file_name("").ends_with("bin"))?)?;
-    let has_shell = text.lines().next()?.strip_prefix("#!")?.split_whitespace().any(is_shell);
-    has_shell.then(|| StartRecord::of_script(&text, words))
+
+    // A script in a folder `bin` is an installed program, whose path does not change.
+    let path = find_in_path(program.as_ref())?;
+    if path.with_file_name("").ends_with("bin") {
+        return None;
+    }
+
+    let text = read_script(&path)?;
+    let mut interpreter = text.lines().next()?.strip_prefix("#!")?.split_whitespace();
+    if interpreter.any(is_shell) { Some(StartRecord::of_script(&text, words)) } else { None }
 }
 
-/// Logs the report of a cold start, and closes the standard error, for whose end the caller of `run` may wait. After the program's
-/// end only a log file gets the line, because a terminal shows the next prompt by then.
+fn find_in_path(name: &Path) -> Option<PathBuf> {
+    let folders = std::env::var_os("PATH").unwrap_or_default();
+    find_program(name, &folders, "".as_ref())
+}
+
+fn read_script(path: &Path) -> Option<String> {
+    let bytes = small_file::read(path, MAX_SCRIPT_BYTES).ok()?;
+    String::from_utf8(bytes.to_vec()).ok()
+}
+
+/// Logs the report of a cold start, and closes the standard error, which the caller of `run` may read until end of file.
 pub(crate) fn log(report: StartReport) {
+    // Once the program has exited, a terminal shows the next prompt, so only a log file receives the line.
     if report.has_ended {
         standard_error::close();
     }
+
     if report.is_cold {
         tracing::info!(target: RUN_TARGET, event = "program_read_ahead", "{}", report.summary);
     }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::choice::{Facts, Occupant, PlanFacts};
+use super::choice::{Facts, Occupant, PlanFacts, Way};
 use ossc_config::HubClient;
 
 /// Reasons for which the library cannot serve a program that could use it.
@@ -39,6 +39,15 @@ pub(super) struct Reasons {
 }
 
 impl Reasons {
+    /// Records why a way has turned out to be unavailable.
+    pub(super) fn record(&mut self, way: Way, reason: String) {
+        if way.has_agent() {
+            self.no_agent = NoAgent::Because(reason);
+        } else {
+            self.refusal = Some(reason);
+        }
+    }
+
     /// The end of the first line of a program that starts after the download.
     pub(super) fn for_download_first(&self, facts: &Facts, plan: Option<PlanFacts>) -> String {
         let Self { no_agent, obstacle, refusal } = self;

@@ -23,7 +23,7 @@ use super::job::{Helpers, Task};
 use super::model::Model;
 use super::program::POLL_INTERVAL;
 use super::seeder;
-use super::url_version::Contents;
+use super::url_cache::placement::Contents;
 use crate::agent::RUN_TARGET;
 use crate::agent::download::{StopSignals, block_on, log_completion};
 use crate::agent::monitor::Monitor;

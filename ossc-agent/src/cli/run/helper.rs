@@ -12,7 +12,8 @@ use crate::cli::exit::{self, Exit};
 use crate::cli::logging;
 use crate::run::job::{self, Helpers, Job, LoadJob, Task};
 use crate::run::preload::downloader;
-use crate::run::{oom_watcher, readahead, ready, seeder, sidecar, url_version, ways};
+use crate::run::url_cache::cleaner;
+use crate::run::{oom_watcher, readahead, ready, seeder, sidecar, ways};
 use ossc_base::error_chain;
 use ossc_config::Log;
 use ossc_load::SourceAnswer;
@@ -71,7 +72,7 @@ fn carry_out(task: Task, helpers: &Helpers, log_on_stderr: bool) -> Result<(), E
         }
         Task::Sidecar(settings) => sidecar::load(*settings, helpers)?,
         Task::Seed(settings) => seeder::seed(&settings.for_downloader()?, program),
-        Task::Clean(settings) => url_version::remove_earlier_versions(&settings.for_launcher()?, program),
+        Task::Clean(settings) => cleaner::run(&settings.for_launcher()?, program),
         Task::ReadAhead { command } => read_ahead(&command, program),
         Task::Time { folder, began_ns } => ready::report(Path::new(&folder), program, began_ns),
         Task::WatchMemory { model_dir, files, earlier_kills } => {

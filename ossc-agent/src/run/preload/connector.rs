@@ -38,20 +38,20 @@ pub(crate) fn is_own_library(path: &Path) -> io::Result<bool> {
 /// Installs the logger of this process.
 pub(crate) type StartLog = fn(&Log);
 
-/// Replaces this process by the `run` of the process `program`, as the library of release 0.5 asks.
+/// Replaces this process with the `run` of the process `program`, as the library of release 0.5 asks.
 pub(crate) fn attach(program: u32, start_log: StartLog) -> io::Result<Infallible> {
-    let settings = Settings::new(program, command_of(program)?, start_log);
+    let settings = Settings::new(program, read_command(program)?, start_log);
     Err(settings.launcher(&["--in-memory"])?.exec())
 }
 
 /// The arguments of a process.
-pub(super) fn command_of(pid: u32) -> io::Result<Vec<OsString>> {
+pub(super) fn read_command(pid: u32) -> io::Result<Vec<OsString>> {
     let words = fs::read(format!("/proc/{pid}/cmdline"))?;
     let words = words.strip_suffix(&[0]).unwrap_or(&words).split(|byte| *byte == 0);
     Ok(words.map(|word| OsStr::from_bytes(word).to_owned()).collect())
 }
 
-/// The settings with which `run` provides the model of a program that runs already.
+/// The settings with which `run` provides the model of a program that is already running.
 pub(super) struct Settings {
     program: u32,
     command: Vec<OsString>,
@@ -158,12 +158,12 @@ pub(super) fn without_library() -> io::Result<Command> {
     Ok(agent)
 }
 
-/// Has the coordinator keep a descriptor open, which the program of another `run` would inherit.
+/// Asks the coordinator to keep a descriptor open that the program of another `run` would inherit.
 pub(in crate::run) fn pass_to_program(descriptor: impl AsFd) -> io::Result<()> {
     unix_socket::send(io::stdout().as_fd(), &[attached::NOT_YET], &[descriptor.as_fd()], true)
 }
 
-/// Lets the program go on, as if it had these variables.
+/// Lets the program continue, as if it had these variables.
 pub(crate) fn release_program(variables: &Variables) -> io::Result<()> {
     let is_lazy = variables.iter().any(|(name, _)| *name == LAZY_OPEN_VARIABLE);
     let answer = if is_lazy { attached::READY_FOR_LAZY_OPEN } else { attached::READY };

@@ -40,7 +40,7 @@ pub(crate) fn coordinate(start_log: StartLog) -> io::Result<()> {
     let environment = Environment::from_process();
     let Caller::Library { program } = Caller::from_environment(&environment) else { return detach() };
 
-    // The downloader and the seeder become children of this process, which so can stop them.
+    // The downloader and the seeder become children of this process, so that it can stop them.
     nix::sys::prctl::set_child_subreaper(true)?;
     // Each process of the tree takes a descriptor. The usual limit is enough for most trees.
     ossc_sys::process::raise_nofile_limit().ok();
@@ -88,13 +88,13 @@ enum Next {
 }
 
 impl Coordinator {
-    /// Answers requests until the tree has ended.
+    /// Answers requests until the tree has exited.
     fn serve(mut self, listener: BorrowedFd<'_>) -> io::Result<()> {
         loop {
             let has_request = self.wait(listener);
 
             self.members.retain(|member| !is_closed(member));
-            // Reaps a child that has ended, if there is one.
+            // Reaps a child that has exited, if there is one.
             waitpid(None, Some(WaitPidFlag::WNOHANG)).ok();
             if let Some(served) = &mut self.served {
                 served.model.poll();
@@ -110,7 +110,7 @@ impl Coordinator {
         }
     }
 
-    /// Waits for a connection, the end of a member, or the next poll. Returns whether a process has connected.
+    /// Waits for a connection, the exit of a member, or the next poll. Returns whether a process has connected.
     fn wait(&self, listener: BorrowedFd<'_>) -> bool {
         let mut sockets = vec![PollFd::new(listener, PollFlags::POLLIN)];
         sockets.extend(self.members.iter().map(|member| PollFd::new(member.as_fd(), PollFlags::empty())));
@@ -126,7 +126,7 @@ impl Coordinator {
             return true;
         }
 
-        // The caller of that program may read its output up to the end.
+        // The caller of that program may read its output until end of file.
         if standard_error::is_last_writer() {
             standard_error::close();
         }
@@ -144,7 +144,7 @@ impl Coordinator {
         // Every user can connect, but only the processes of the tree know its name.
         let is_member = match &self.served {
             Some(served) => served.tree == request.tree,
-            None => request.is_of_own_user(),
+            None => request.is_from_own_user(),
         };
         if !is_member {
             return Ok(Next::Serve);
@@ -163,7 +163,7 @@ impl Coordinator {
         }
 
         let answer = served.model.provide(&request, connection.as_fd())?;
-        if !request.is_of_own_user() {
+        if !request.is_from_own_user() {
             // A complete model has no socket, and is open to all users.
             ossc_modeldir::admit_group(&self.model_dir, request.sender.gid()).ok();
         }
@@ -174,7 +174,7 @@ impl Coordinator {
             Answer::Failed(status) => (status, None, Next::Exit),
         };
         let descriptors: Vec<_> = lock.iter().map(AsFd::as_fd).collect();
-        // The process may have ended meanwhile.
+        // The process may have exited meanwhile.
         unix_socket::send(connection.as_fd(), &[byte], &descriptors, false).ok();
 
         self.members.push(connection);

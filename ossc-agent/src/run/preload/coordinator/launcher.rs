@@ -13,7 +13,7 @@ use nix::unistd::Pid;
 use ossc_preload::protocol::{attached, tree};
 use ossc_sys::{procfs, unix_socket};
 
-/// How a launcher has ended.
+/// How a launcher has exited.
 pub(super) enum Launched {
     /// The model directory has all names. A downloader stays for as long as this socket is open.
     Ready { downloader: Option<OwnedFd> },
@@ -21,7 +21,7 @@ pub(super) enum Launched {
     Failed(u8),
 }
 
-/// Runs the launcher to its end, or stops it if the waiting process closes its `connection`.
+/// Runs the launcher until it exits, or stops it if the waiting process closes its `connection`.
 pub(super) fn run(mut command: Command, connection: BorrowedFd<'_>) -> io::Result<Launched> {
     let (own, other) = unix_socket::pair()?;
     let mut launcher = command.stdout(other).spawn()?;
@@ -48,7 +48,7 @@ pub(super) fn run(mut command: Command, connection: BorrowedFd<'_>) -> io::Resul
     Ok(Launched::Failed(status.unwrap_or(1).clamp(1, tree::MAX_STATUS)))
 }
 
-/// Ends the launcher, the downloader and the seeder, and waits for that. The child of an ending one is adopted later.
+/// Stops the launcher, the downloader and the seeder, and waits until they exit. Their orphans are adopted later.
 pub(super) fn stop_children() {
     let is_child = |pid: &u32| procfs::parent_pid(*pid).is_ok_and(|parent| parent == std::process::id());
 
@@ -56,7 +56,7 @@ pub(super) fn stop_children() {
     while waitpid(None, Some(WaitPidFlag::WNOHANG)).is_ok() {
         let Some(child) = procfs::process_ids().into_iter().flatten().find(is_child) else { return };
         let child = Pid::from_raw(child.cast_signed());
-        // The child may have ended by itself.
+        // The child may have exited by itself.
         kill(child, Signal::SIGTERM).and_then(|()| waitpid(child, None)).ok();
     }
 }

@@ -17,6 +17,7 @@ use super::launcher::{self, Launched, is_closed, stop_children};
 use super::request::{Access, Request};
 use super::users::{Usage, Users};
 use crate::run::preload::connector::Settings;
+use ossc_base::env_vars::internal::OSSC_RUN_VERSION;
 use ossc_base::{Object, version_of};
 use ossc_config::ChosenVersion;
 use ossc_load::other_users::is_loaded_by_other_user;
@@ -27,13 +28,13 @@ use ossc_modeldir::{
 
 /// What a waiting process is told.
 pub(super) enum Answer {
-    /// It may go on. A process that opens weights gets the lock with which it keeps their version.
+    /// It may continue. A process that opens weights receives the lock that keeps their version.
     Ready(Option<VersionLock>),
-    /// The load cannot start, and has this exit status.
+    /// The load cannot start, and exits with this status.
     Failed(u8),
 }
 
-/// What has to happen before a process goes on.
+/// What has to happen before a process continues.
 enum Action {
     Nothing,
     /// A start that loads only this version.
@@ -98,7 +99,7 @@ impl Model {
         self.start.is_some()
     }
 
-    /// Returns when the sender of a request may go on, or has closed its `connection`.
+    /// Returns when the sender of a request may continue, or has closed its `connection`.
     pub(super) fn provide(&mut self, request: &Request, connection: BorrowedFd<'_>) -> io::Result<Answer> {
         self.users.notice_exec(request.pid(), request.program_id);
         self.forget_ended_users();
@@ -114,7 +115,7 @@ impl Model {
         })
     }
 
-    /// Notices the processes that have ended. Gives up an unused model in memory if another tree waits to replace it.
+    /// Forgets the processes that have exited. Gives up an unused model in memory if another tree waits to replace it.
     pub(super) fn poll(&mut self) {
         self.forget_ended_users();
 
@@ -134,7 +135,7 @@ impl Model {
         }
     }
 
-    /// The rule.
+    /// Decides what has to happen before the sender of a request continues.
     fn choose(&mut self, request: &Request) -> Action {
         if request.access == Access::Open && self.users.has_opened(request.pid()) {
             return Action::Nothing;
@@ -172,7 +173,7 @@ impl Model {
         }
 
         // The process that lists a folder may be a shell, whose exported variables /proc does not show.
-        if request.is_of_own_user() && matches!(request.access, Access::Start | Access::Open) {
+        if request.is_from_own_user() && matches!(request.access, Access::Start | Access::Open) {
             self.settings.adopt_variables_of(request.pid());
         }
 
@@ -180,7 +181,7 @@ impl Model {
             tracing::warn!(
                 event = "recorded_model_used",
                 "using the model in {} without a comparison with its source, because another user has begun an update there; \
-                 start once as that user to finish it",
+                 hint: start once as that user to finish it",
                 self.model_dir.display()
             );
             return Action::Nothing;
@@ -208,7 +209,7 @@ impl Model {
             Difference::Replacements { .. } => tracing::warn!(
                 event = "version_in_use_kept",
                 "{} has a newer version, but a running program uses the one in {}, so this program reads that, too; \
-                 stop the other program first, or give each one its own MODEL_DIR",
+                 hint: stop the other program first, or give each one its own MODEL_DIR",
                 config.urls(),
                 self.model_dir.display()
             ),
@@ -233,16 +234,16 @@ impl Model {
         let size = *self.start.as_ref()?.files.get(&request.name)?;
 
         let is_continuation = is_weights(&request.name, size) && !pass.names.contains(&request.name);
-        is_continuation.then(|| pass.version.clone())
+        if is_continuation { Some(pass.version.clone()) } else { None }
     }
 
     /// A listing by another user is a look, too: root's update would close the directory to the user of the engine.
     fn is_look(&self, request: &Request) -> bool {
-        let is_of_other_user = || {
+        let is_from_other_user = || {
             let state = self.model_dir.join(STATE_DIR).metadata();
-            request.is_of_own_user() && state.is_ok_and(|state| state.uid() != request.sender.uid())
+            request.is_from_own_user() && state.is_ok_and(|state| state.uid() != request.sender.uid())
         };
-        request.access == Access::Look || request.access == Access::List && is_of_other_user()
+        request.access == Access::Look || request.access == Access::List && is_from_other_user()
     }
 
     /// Whether a look finds all names of a model from this source, whoever has loaded it.
@@ -268,11 +269,11 @@ impl Model {
         let start = self.start.as_ref()?;
         let size = start.files.get(&request.name).copied();
         // The names are unknown if the state of another user's load is closed.
-        let is_of_model = size.is_some() || start.files.is_empty();
+        let is_model_file = size.is_some() || start.files.is_empty();
         let usage = match request.access {
             Access::Look => return None,
             Access::Start => Usage::Started,
-            Access::Open if is_of_model && is_weights(&request.name, size.unwrap_or(0)) => {
+            Access::Open if is_model_file && is_weights(&request.name, size.unwrap_or(0)) => {
                 Usage::OpenedWeights
             }
             Access::Open if size.is_some() => Usage::OpenedFile,
@@ -293,8 +294,10 @@ impl Model {
             self.is_source_down = false;
             reader_lock = VersionLock::mark_in_use(&self.model_dir, &self.url);
         }
+
+        let is_starting = self.users.is_starting();
         self.starting_lock =
-            self.users.is_starting().then(|| VersionLock::mark_in_use(&self.model_dir, &self.url)).flatten();
+            if is_starting { VersionLock::mark_in_use(&self.model_dir, &self.url) } else { None };
         reader_lock
     }
 
@@ -318,7 +321,7 @@ impl Model {
 
         let options: &[_] = if is_offline { &[] } else { &[medium_option(request), "--keep-edited"] };
         let mut command = self.settings.launcher(options)?;
-        command.env(ChosenVersion::VARIABLE, serde_json::to_string(&chosen)?);
+        command.env(OSSC_RUN_VERSION, serde_json::to_string(&chosen)?);
 
         // With this lock of a standby, the waiting readers of the earlier start ask the next downloader.
         let hidden_files = File::open(self.model_dir.join(STATE_DIR).join(INCOMING_DIR)).ok();

@@ -11,7 +11,7 @@ use std::time::Duration;
 use nix::sys::socket::{UnixCredentials, getsockopt, sockopt::PeerCredentials};
 use nix::unistd::geteuid;
 
-use crate::run::preload::connector::command_of;
+use crate::run::preload::connector::read_command;
 use ossc_base::command_line::program_name;
 use ossc_config::Preload;
 use ossc_preload::protocol::tree;
@@ -37,7 +37,7 @@ pub(super) enum Access {
     Unknown,
 }
 
-/// The request of a process to go on.
+/// The request of a process to continue.
 #[derive(Clone)]
 pub(super) struct Request {
     pub(super) access: Access,
@@ -80,7 +80,7 @@ impl Request {
             tree: tree.to_owned(),
             source: source.to_owned(),
             sender,
-            command: command_of(sender.pid().unsigned_abs()).unwrap_or_default(),
+            command: read_command(sender.pid().unsigned_abs()).unwrap_or_default(),
         })
     }
 
@@ -89,7 +89,7 @@ impl Request {
         self.sender.pid().unsigned_abs()
     }
 
-    pub(super) fn is_of_own_user(&self) -> bool {
+    pub(super) fn is_from_own_user(&self) -> bool {
         self.sender.uid() == geteuid().as_raw()
     }
 
@@ -98,9 +98,9 @@ impl Request {
         self.command.first().is_some_and(|program| program_name(&program.to_string_lossy()) == "sudo")
     }
 
-    /// The answer with which the process goes on. Only the owner of a hidden file can open it early.
+    /// The answer with which the process continues. Only the owner of a hidden file can open it early.
     pub(super) fn ready(&self) -> u8 {
-        let is_lazy = self.is_of_own_user() && Preload::of_command(&self.command) == Preload::Headers;
+        let is_lazy = self.is_from_own_user() && Preload::of_command(&self.command) == Preload::Headers;
         if is_lazy { tree::READY_FOR_LAZY_OPEN } else { tree::READY }
     }
 }

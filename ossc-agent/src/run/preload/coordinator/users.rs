@@ -45,7 +45,7 @@ impl Users {
         // While the version is kept, nothing is compared with the source, so no later start can rely on this one.
         let awaits_reader = usage >= Usage::OpenedFile || !self.keeps_version();
 
-        // The process may have ended, or be outside of this pid namespace.
+        // The process may have exited, or be outside of this pid namespace.
         let Ok(start_time) = procfs::start_time(pid) else { return };
         let is_new_usage =
             self.0.get(&pid).is_none_or(|user| usage > user.usage || user.usage == Usage::Listed);
@@ -62,7 +62,7 @@ impl Users {
         }
     }
 
-    /// Forgets the processes that have ended.
+    /// Forgets the processes that have exited.
     pub(super) fn remove_ended(&mut self) {
         self.0.retain(|pid, user| {
             procfs::is_alive(*pid) && procfs::start_time(*pid).is_ok_and(|time| time == user.start_time)

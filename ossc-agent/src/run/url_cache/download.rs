@@ -1,17 +1,19 @@
-//! Points `download --cache` and `verify URL` at the directory that `run` uses for a URL.
+//! Lets `download --cache` and `verify URL` use the directory that `run` uses for a URL.
 //!
-//! `url_version` chooses the version and its directory. These commands know no engine, so this file chooses the weights.
+//! These commands know no engine, so this file chooses the weights.
 //!
-//! With `--try-all-files`, which Python's functions pass, the files that engines do not read are optional. A trainer's checkpoints may
-//! exceed the disk, be unfinished or archived, or be missing from a read-only cache. None of that is a reason to withhold the model.
+//! With `--try-all-files`, which Python's functions pass, the files that engines do not read are optional. A trainer's
+//! checkpoints may exceed the disk, be unfinished or archived, or be missing from a read-only cache. None of that is a
+//! reason to withhold the model.
 
 use std::collections::{BTreeSet, HashSet};
 use std::path::PathBuf;
 
 use nix::sys::signal::Signal;
 
-use super::url_version::{self, Contents, IfIncomplete, Version};
-use super::version_dirs::VersionDirs;
+use super::dirs::{self, LockedFolder};
+use super::placement::{self, Contents};
+use super::version::{self, IfIncomplete, Version};
 use crate::agent::{self, Outcome};
 use crate::error::{Error, LoadError};
 use ossc_base::text::escape_control;
@@ -27,7 +29,7 @@ use ossc_sys::start_state;
 /// Replaces the progress bar.
 type ShowProgress = Option<fn(&LoadProgress)>;
 
-/// Downloads the version that the source has, unless a place of the cache has it.
+/// Downloads the source's current version, unless the cache has it in any of its places.
 pub(crate) fn download(
     config: &Config,
     cache: &UrlCache,
@@ -54,13 +56,13 @@ pub(crate) fn try_all_files(
         Err(error) => return Err(error),
     };
 
-    // The failed download has left handlers behind, which would swallow these signals. A kill loses only the blocks in flight.
-    start_state::restore_actions([Signal::SIGINT, Signal::SIGTERM])
+    // The failed download has left its handlers behind, which would swallow these signals during the next plan.
+    start_state::suspend_handlers([Signal::SIGINT, Signal::SIGTERM])
         .map_err(ossc_sys::Error::context("restore the actions of signals"))?;
 
     let Ok(part) = plan(config, &for_engines, IfIncomplete::UseCopy) else { return Err(cause) };
     if let Some(whole) = &whole {
-        // The source has failed during the load, or the model itself is the cause.
+        // The source failed during the load, or the model itself is the cause.
         let has_same_files = !whole.has_layers() && part.objects.len() == whole.objects.len();
         if part.is_offline() || has_same_files {
             return Err(cause);
@@ -68,7 +70,7 @@ pub(crate) fn try_all_files(
     }
 
     let (outcome, downloaded) = load(config, &for_engines, &part, show)?;
-    // The plan has warned of an earlier version.
+    // For an earlier version, the plan has logged a warning.
     if downloaded.is_complete && !part.is_offline() {
         tracing::warn!(
             event = "optional_files_skipped",
@@ -81,7 +83,8 @@ pub(crate) fn try_all_files(
     Ok((outcome, downloaded))
 }
 
-/// Whether the files that engines do not read may have caused this error. `whole` is the version with all files, if it is known.
+/// Whether the files that engines do not read may have caused this error. `whole` is the version with all files, if the
+/// source has listed it.
 fn may_succeed_with_fewer_files(error: &Error, whole: Option<&Version>) -> bool {
     match error {
         Error::Cache { .. } => true,
@@ -97,7 +100,7 @@ fn may_succeed_with_fewer_files(error: &Error, whole: Option<&Version>) -> bool 
     }
 }
 
-/// Names the files and top-level folders that `part` lacks, except those that the user's patterns leave out of `whole`, too.
+/// Names the files and top-level folders that `part` lacks. Omits those that the user's patterns exclude from `whole`.
 fn describe_skipped(part: &Version, whole: Option<&Version>) -> String {
     let unwanted: HashSet<_> = whole.iter().flat_map(|whole| &whole.excluded).map(|it| &it.name).collect();
     let skipped: Vec<&Object> = part.excluded.iter().filter(|it| !unwanted.contains(&it.name)).collect();
@@ -115,7 +118,7 @@ fn describe_skipped(part: &Version, whole: Option<&Version>) -> String {
 
 fn plan(config: &Config, cache: &UrlCache, if_incomplete: IfIncomplete) -> Result<Version, Error> {
     let spec = with_weights(config, cache.weights.clone());
-    agent::download::block_on(async { Ok(url_version::plan(config, &spec, cache, if_incomplete).await?) })
+    agent::download::block_on(async { Ok(version::plan(config, &spec, cache, if_incomplete).await?) })
 }
 
 /// Gives the version a directory, and fetches the files that it lacks.
@@ -125,7 +128,7 @@ fn load(
     version: &Version,
     show: ShowProgress,
 ) -> Result<(Outcome, Download), Error> {
-    let model_dir = url_version::choose_dir(config, cache, version, Contents::EqualFiles)?.path;
+    let model_dir = placement::choose_dir(config, cache, version, Contents::EqualFiles)?.path;
     if version.is_offline() || !model_dir.starts_with(&cache.folder) {
         let total = total_size(&version.objects);
         let mut progress = LoadProgress { ready: total, total, ..LoadProgress::default() };
@@ -139,33 +142,41 @@ fn load(
     let result = agent::download::download(config, &spec, Target::ModelDir, show);
 
     // If this fails, the next download removes the earlier versions.
-    VersionDirs::lock(cache, &config.url()).map(|dirs| dirs.prune()).ok();
+    if let Ok(folder) = LockedFolder::lock(cache, &config.url()) {
+        folder.prune();
+    }
     result
 }
 
-/// The load to compare with its source. For a URL in the cache, that of its newest directory of any choice, with the forms of the weights
-/// that this directory has.
+/// The load that `verify` compares with its source. For a URL in the cache, it is that of the newest directory of any
+/// choice, with the weight formats that this directory contains.
 pub(crate) fn newest(config: &Config) -> Result<LoadSpec, Error> {
-    let Some(cache) = &config.run.url_cache else { return Ok(LoadSpec::clone(config)) };
-    let newest =
-        url_version::all_dirs(cache).into_iter().next().ok_or(Error::NotCached { url: config.url() })?;
+    let Some(cache) = &config.run.url_cache else { return Ok(config.load.clone()) };
+    let newest = dirs::everywhere(cache).into_iter().next().ok_or(Error::NotCached { url: config.url() })?;
+
     let objects = recorded_objects(&newest.path).unwrap_or_default();
-    let has = |start| {
-        objects.iter().any(|object| object.name.starts_with(start) && object.name.ends_with(".safetensors"))
-    };
-    let weights = match (has("consolidated"), has("model")) {
-        _ if newest.has_prefix(&cache.all_files_prefix) => Weights::All,
-        (true, true) => Weights::AllSafetensors,
-        (true, false) => Weights::Consolidated,
-        (false, _) => Weights::Indexed,
+    let has_safetensors =
+        |prefix| objects.iter().any(|it| it.name.starts_with(prefix) && it.name.ends_with(".safetensors"));
+
+    let weights = if newest.has_prefix(&cache.all_files_prefix) {
+        Weights::All
+    } else if !has_safetensors("consolidated") {
+        Weights::Indexed
+    } else if has_safetensors("model") {
+        Weights::AllSafetensors
+    } else {
+        Weights::Consolidated
     };
     Ok(in_dir(with_weights(config, weights), newest.path))
 }
 
-/// `--include` replaces the choice, as it does for `run`.
+/// The same load with this choice of weights, unless `--include` replaces the choice, as it does for `run`.
 fn with_weights(spec: &LoadSpec, weights: Weights) -> LoadSpec {
-    let is_chosen = spec.sources.iter().all(|source| source.include.is_empty());
-    LoadSpec { weights: is_chosen.then_some(weights).or(spec.weights.clone()), ..spec.clone() }
+    let mut spec = spec.clone();
+    if spec.sources.iter().all(|source| source.include.is_empty()) {
+        spec.weights = Some(weights);
+    }
+    spec
 }
 
 fn in_dir(spec: LoadSpec, model_dir: PathBuf) -> LoadSpec {

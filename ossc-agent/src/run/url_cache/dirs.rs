@@ -1,0 +1,299 @@
+//! The model directories of one URL in a user's cache, one for each version.
+//!
+//! A directory never changes its version. The file `NAME_1.version` contains the version of the directory `NAME_1`,
+//! and its modification time is when the source last listed that version. Each program that uses the directory
+//! inherits a shared flock(2) on that file.
+//!
+//! Programs that choose other files of the URL have directories of their own, which are not versions of each other. A
+//! directory from release 0.4 counts as the oldest version of every choice.
+//!
+//! A new version takes the lowest number that no program uses, because vLLM recompiles its model for each new path.
+
+use std::cmp::Reverse;
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::unistd::geteuid;
+
+use crate::run::program::FIRST_DESCRIPTOR;
+use ossc_base::Object;
+use ossc_config::UrlCache;
+use ossc_load::other_users::is_unfinished;
+use ossc_modeldir::{UsageLock, listed_version, recorded_objects};
+use ossc_sys::file::{create_public_dirs, ignore_missing};
+use ossc_sys::file_tree::FileTree;
+use ossc_sys::procfs;
+
+/// The mode of each folder.
+const PRIVATE: u32 = 0o700;
+/// The unit of `st_blocks` (stat(2)).
+pub(super) const BLOCK_BYTES: u64 = 512;
+/// The file that contains the URL. Its lock protects the directories, and its modification time is their last use.
+pub(super) const URL_FILE: &str = "url";
+
+/// The folder of a URL, while this process holds its lock.
+#[derive(Debug)]
+pub(super) struct LockedFolder<'a> {
+    cache: &'a UrlCache,
+    _lock: File,
+}
+
+/// The model directory of one version.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct VersionDir {
+    pub(super) path: PathBuf,
+    /// Created by release 0.4, which wrote no version file.
+    pub(super) is_legacy: bool,
+}
+
+impl<'a> LockedFolder<'a> {
+    /// Waits for the lock. Creates the folder if it is missing.
+    pub(super) fn lock(cache: &'a UrlCache, url: &str) -> io::Result<Self> {
+        let folder = &cache.folder;
+        create_public_dirs(folder.parent().unwrap_or(folder), |_| ())?;
+        DirBuilder::new().recursive(true).mode(PRIVATE).create(folder)?;
+        // Kubernetes opens the folders of a volume to its `fsGroup`. Only their owner can close them again.
+        fs::set_permissions(folder, Permissions::from_mode(PRIVATE)).ok();
+
+        let mut lock = open_for_lock(&folder.join(URL_FILE))?;
+        lock.lock()?;
+        if lock.metadata()?.len() == 0 {
+            lock.write_all(format!("{url}\n").as_bytes())?;
+        }
+        Ok(Self { cache, _lock: lock })
+    }
+
+    /// Creates an empty directory without a version. An unused directory that has its number moves to a higher one.
+    pub(super) fn create(&self) -> io::Result<VersionDir> {
+        let dir = self.lowest(|dir| !dir.path.exists() || (!dir.is_in_use() && self.move_away(dir)));
+
+        ignore_missing(fs::remove_file(dir.version_file()))?;
+        DirBuilder::new().mode(PRIVATE).create(&dir.path)?;
+        Ok(dir)
+    }
+
+    /// The directory with the lowest number that `fits`.
+    fn lowest(&self, mut fits: impl FnMut(&VersionDir) -> bool) -> VersionDir {
+        let UrlCache { folder, dir_prefix, .. } = self.cache;
+        let mut number = 0;
+        loop {
+            number += 1;
+            let dir = VersionDir { path: folder.join(format!("{dir_prefix}{number}")), is_legacy: false };
+            if fits(&dir) {
+                return dir;
+            }
+        }
+    }
+
+    /// Gives a directory a free number. Returns false if it cannot be renamed, like the mount of a model in memory.
+    fn move_away(&self, dir: &VersionDir) -> bool {
+        let free = self.lowest(|other| !other.path.exists());
+        if fs::rename(&dir.path, &free.path).is_err() {
+            return false;
+        }
+
+        // A directory whose creation was interrupted has no version file.
+        fs::rename(dir.version_file(), free.version_file()).ok();
+        true
+    }
+
+    /// Removes the unused directories of all choices.
+    pub(super) fn remove_unused(&self) {
+        for dir in own(self.cache) {
+            dir.remove_if_unused();
+        }
+    }
+
+    /// Removes the unused versions except the newest. Until that is complete, the newest complete version stays, too,
+    /// for a start during an outage.
+    pub(super) fn prune(&self) {
+        let versions = versions(self.cache);
+        let earlier = versions.get(1..).unwrap_or_default();
+        if earlier.iter().all(VersionDir::is_in_use) {
+            return;
+        }
+
+        let newest_complete = versions.iter().find(|dir| dir.is_complete());
+        for dir in earlier.iter().filter(|dir| Some(*dir) != newest_complete) {
+            dir.remove_if_unused();
+        }
+    }
+}
+
+/// The directories in one folder of a URL, the newest version first. Like the other lists, it needs no lock.
+pub(super) fn in_folder(folder: &Path) -> Vec<VersionDir> {
+    let Ok(entries) = fs::read_dir(folder) else { return Vec::new() };
+    let paths = entries.flatten().map(|entry| entry.path()).filter(|path| path.is_dir());
+
+    let mut dirs: Vec<_> = paths.map(|path| VersionDir { path, is_legacy: false }).collect();
+    dirs.sort_by_cached_key(|dir| Reverse(dir.last_listed()));
+    dirs
+}
+
+/// The directories that this user's starts may change and remove, for all choices of files.
+pub(super) fn own(cache: &UrlCache) -> Vec<VersionDir> {
+    let is_own = |path: &&PathBuf| path.metadata().is_ok_and(|it| it.uid() == geteuid().as_raw());
+
+    let mut dirs = in_folder(&cache.folder);
+    dirs.extend(cache.legacy_dirs.iter().filter(is_own).cloned().map(VersionDir::legacy));
+    dirs
+}
+
+/// The directories of [`own`] that have the program's choice of files.
+pub(super) fn versions(cache: &UrlCache) -> Vec<VersionDir> {
+    own(cache).into_iter().filter(|dir| dir.is_legacy || dir.has_prefix(&cache.dir_prefix)).collect()
+}
+
+/// The directories of the URL in all places of the cache and for all choices of files, the newest first.
+pub(super) fn everywhere(cache: &UrlCache) -> Vec<VersionDir> {
+    let folders = std::iter::once(&cache.folder).chain(&cache.other_folders);
+    let mut dirs: Vec<_> = folders.flat_map(|folder| in_folder(folder)).collect();
+
+    // The directory in an image may belong to another user.
+    dirs.extend(cache.legacy_dirs.iter().filter(|path| path.is_dir()).cloned().map(VersionDir::legacy));
+    dirs.sort_by_cached_key(|dir| Reverse(dir.last_listed()));
+    dirs
+}
+
+/// The directories of [`everywhere`] that include the program's choice of files.
+pub(super) fn usable(cache: &UrlCache) -> Vec<VersionDir> {
+    let is_usable =
+        |dir: &VersionDir| dir.is_legacy || dir.has_prefix(&cache.dir_prefix) || dir.is_superset(cache);
+    everywhere(cache).into_iter().filter(is_usable).collect()
+}
+
+/// Whether a process has this path in its command line, except as the argument of `cache rm`.
+fn is_named_by_process(path: &Path) -> bool {
+    let names_path = |pid| {
+        let Ok(words) = fs::read_to_string(format!("/proc/{pid}/cmdline")) else { return false };
+        words.contains(&*path.to_string_lossy()) && !words.contains("\0cache\0rm\0")
+    };
+    procfs::process_ids().into_iter().flatten().any(names_path)
+}
+
+/// Opens or creates a file. NFS locks only a file that is open for writing (flock(2)).
+fn open_for_lock(path: &Path) -> io::Result<File> {
+    File::options().read(true).append(true).create(true).open(path)
+}
+
+impl VersionDir {
+    /// A model directory from release 0.4.
+    pub(super) fn legacy(path: PathBuf) -> Self {
+        Self { path, is_legacy: true }
+    }
+
+    fn version_file(&self) -> PathBuf {
+        self.path.with_added_extension("version")
+    }
+
+    /// Opens the [`URL_FILE`] of its folder. A directory from release 0.4 has none.
+    fn url_file(&self) -> io::Result<File> {
+        File::options().append(true).open(self.path.with_file_name(URL_FILE))
+    }
+
+    /// Takes the lock of its URL. Returns `None` if the cache is read-only.
+    pub(super) fn lock_url(&self) -> Option<File> {
+        let file = self.url_file().ok()?;
+        file.lock().ok()?;
+        Some(file)
+    }
+
+    /// Whether it has the choice of files with this [`UrlCache::dir_prefix`].
+    pub(super) fn has_prefix(&self, prefix: &str) -> bool {
+        self.path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(prefix))
+    }
+
+    /// Whether it has another choice of files, which includes the program's.
+    pub(super) fn is_superset(&self, cache: &UrlCache) -> bool {
+        cache.superset_prefixes.iter().any(|prefix| self.has_prefix(prefix))
+    }
+
+    /// Whether it is in another place of the cache, or in another user's folder.
+    pub(super) fn is_elsewhere(&self, cache: &UrlCache) -> bool {
+        let real_parent = |path: &Path| path.parent()?.canonicalize().ok();
+        // Release 0.4 put its directories beside the folders of URLs.
+        let own_place =
+            if self.is_legacy { real_parent(&cache.folder) } else { cache.folder.canonicalize().ok() };
+        real_parent(&self.path) != own_place
+    }
+
+    /// When the source last listed its version.
+    pub(super) fn last_listed(&self) -> Option<SystemTime> {
+        if self.is_legacy {
+            return None;
+        }
+        self.version_file().metadata().ok()?.modified().ok()
+    }
+
+    pub(super) fn has_version(&self, version: &str) -> bool {
+        fs::read(self.version_file()).is_ok_and(|text| text == version.as_bytes())
+    }
+
+    /// Records the version, and that the source has just listed it.
+    pub(super) fn set_version(&self, version: &str) -> io::Result<()> {
+        // Without truncation, so that a kill or a full disk cannot empty the file.
+        let mut file = File::options().write(true).create(true).truncate(false).open(self.version_file())?;
+        file.write_all(version.as_bytes())
+    }
+
+    /// The objects of its version, if a load has laid out all of them.
+    pub(super) fn objects(&self) -> Option<Vec<Object>> {
+        let objects = recorded_objects(&self.path).ok()?;
+        let is_whole = self.is_legacy || self.has_version(&listed_version(&self.path, &objects));
+        if is_whole { Some(objects) } else { None }
+    }
+
+    /// Whether a load has completed its version.
+    pub(super) fn is_complete(&self) -> bool {
+        !is_unfinished(&self.path) && self.objects().is_some()
+    }
+
+    /// Whether a load or a program uses it.
+    pub(super) fn is_in_use(&self) -> bool {
+        let path = self.version_file();
+        let file = File::options().write(true).open(&path).or_else(|_| File::open(&path));
+
+        UsageLock::is_held(&self.path)
+            || file.is_ok_and(|file| file.try_lock().is_err())
+            || (self.is_legacy && is_named_by_process(&self.path))
+    }
+
+    /// Removes the directory. The caller holds the lock of the URL.
+    pub(super) fn remove(&self) -> io::Result<()> {
+        // The version file goes first, so that an interrupted removal leaves no version.
+        ignore_missing(fs::remove_file(self.version_file()))?;
+        fs::remove_dir_all(&self.path)
+    }
+
+    fn remove_if_unused(&self) {
+        if !self.is_in_use() {
+            // The next start tries again.
+            self.remove().ok();
+        }
+    }
+
+    /// The space that its removal would free.
+    pub(super) fn unshared_bytes(&self) -> u64 {
+        // After an error, the tree has the files that were found until then.
+        let mut tree = FileTree::default();
+        tree.add(&self.path, |_| false).ok();
+
+        let files = tree.files.iter().map(|(_, file)| file);
+        files.filter(|file| file.nlink() == 1).map(|file| file.blocks() * BLOCK_BYTES).sum()
+    }
+
+    /// Marks the directory as used until this process's program and its children have exited.
+    pub(super) fn reserve_for_program(&self) -> io::Result<()> {
+        // The cache may be the read-only one of an image, where the time of the last use cannot be set either.
+        let file = open_for_lock(&self.version_file()).or_else(|_| File::open(self.version_file()))?;
+        file.lock_shared()?;
+        self.url_file().and_then(|url| url.set_modified(SystemTime::now())).ok();
+
+        fcntl(file, FcntlArg::F_DUPFD(FIRST_DESCRIPTOR))?;
+        Ok(())
+    }
+}

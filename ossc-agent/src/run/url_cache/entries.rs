@@ -1,0 +1,182 @@
+//! Lists and removes the model directories in all places of a user's cache.
+//!
+//! A place may be a folder that contains other things, too. A directory counts as an entry only if it has a name that
+//! `dirs` or release 0.4 would give it. `cli` prints the entries.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+use std::{fs, io};
+
+use jiff::Timestamp;
+
+use super::dirs::{self, BLOCK_BYTES, URL_FILE, VersionDir};
+use crate::error::{Error, LoadError};
+use ossc_base::{ByteSize, error_chain};
+use ossc_config::{Environment, UrlCache};
+use ossc_load::other_users::is_unfinished;
+use ossc_modeldir::Error::{NoMemory, NoSpace};
+use ossc_modeldir::recorded_objects;
+use ossc_sys::file_tree::FileTree;
+
+/// The maximum number of models that the message about a full disk names.
+const MAX_NAMED: usize = 5;
+/// The number of digits of the hash in the name of a folder.
+const HASH_DIGITS: usize = 16;
+
+/// One version of a URL.
+#[derive(Debug)]
+pub(crate) struct Entry {
+    /// Without a final slash.
+    pub(crate) url: String,
+    pub(crate) model_dir: PathBuf,
+    /// Created by release 0.4.
+    is_legacy: bool,
+    /// Equal for all versions that share a user, a URL, an endpoint and a choice of files.
+    pub(crate) series: String,
+    /// When the source last listed this version.
+    pub(crate) last_listed: Option<SystemTime>,
+    /// Space on the disk. A file that versions share counts for each of them.
+    pub(crate) bytes: u64,
+    /// The last start on any version in the folder of the URL.
+    pub(crate) last_used: Timestamp,
+    pub(crate) is_complete: bool,
+    pub(crate) is_in_use: bool,
+}
+
+/// The entries in these places. The most recently used URL comes first, and among its versions the newest.
+pub(crate) fn list(roots: &[PathBuf]) -> Vec<Entry> {
+    // An entry that is listed twice would count as its own earlier version.
+    let roots: BTreeSet<_> = roots.iter().flat_map(fs::canonicalize).collect();
+    let folders = roots.iter().flat_map(fs::read_dir).flatten().flatten();
+
+    let mut entries = Vec::new();
+    for folder in folders.filter_map(|folder| UrlFolder::read(&folder.path())) {
+        entries.extend(folder.dirs.iter().filter_map(|dir| folder.entry(dir)));
+    }
+    entries.sort_by_key(|entry| Reverse(entry.last_used));
+    entries
+}
+
+/// The folder of a URL. In release 0.4, that folder was the only model directory.
+struct UrlFolder {
+    name: String,
+    url: String,
+    dirs: Vec<VersionDir>,
+    last_used: Timestamp,
+}
+
+impl UrlFolder {
+    /// Returns `None` for a folder of another program or user.
+    fn read(folder: &Path) -> Option<Self> {
+        if !UrlCache::is_trusted(folder) {
+            return None;
+        }
+        let name = folder.file_name()?.to_str()?.to_owned();
+
+        // Release 0.4 kept the URL only in the name, with `--` for each special character.
+        if let Some((escaped, hash)) = name.rsplit_once("--")
+            && is_hash(hash)
+        {
+            let url = escaped.replacen("--", "://", 1).replace("--", "/");
+            let dirs = vec![VersionDir::legacy(folder.to_owned())];
+            return Some(Self { name, url, dirs, last_used: modified(folder)? });
+        }
+
+        let url_file = folder.join(URL_FILE);
+        let url = fs::read_to_string(&url_file).ok()?;
+        Some(Self { name, url, dirs: dirs::in_folder(folder), last_used: modified(&url_file)? })
+    }
+
+    /// Returns `None` if ossc has not created the directory.
+    fn entry(&self, dir: &VersionDir) -> Option<Entry> {
+        let choice =
+            if dir.is_legacy { "" } else { parse_choice(&self.name, dir.path.file_name()?.to_str()?)? };
+
+        // After an error, the tree has the files that were found until then.
+        let mut tree = FileTree::default();
+        tree.add(&dir.path, |_| false).ok();
+
+        Some(Entry {
+            url: self.url.trim_end_matches(['/', '\n']).to_owned(),
+            model_dir: dir.path.clone(),
+            is_legacy: dir.is_legacy,
+            series: format!("{}/{choice}", self.name),
+            last_listed: dir.last_listed(),
+            bytes: tree.files.iter().map(|(_, file)| file.blocks() * BLOCK_BYTES).sum(),
+            last_used: self.last_used,
+            is_complete: !is_unfinished(&dir.path) && has_recorded_files(&dir.path),
+            is_in_use: dir.is_in_use(),
+        })
+    }
+}
+
+fn modified(path: &Path) -> Option<Timestamp> {
+    let time = path.metadata().ok()?.modified().ok()?;
+    Some(time.try_into().unwrap_or_default())
+}
+
+/// Whether a load has recorded objects in the directory, and each of them has a file.
+fn has_recorded_files(model_dir: &Path) -> bool {
+    let objects = recorded_objects(model_dir).unwrap_or_default();
+    !objects.is_empty() && objects.iter().all(|object| model_dir.join(&object.name).exists())
+}
+
+/// The hash of the choice of files, if the folder is named `NAME_HASH` and its directory `NAME_CHOICE_NUMBER`.
+fn parse_choice<'a>(folder: &str, dir: &'a str) -> Option<&'a str> {
+    let (name, hash) = folder.rsplit_once('_')?;
+    let (choice, number) = dir.strip_prefix(name)?.strip_prefix('_')?.split_once('_')?;
+
+    let is_valid = is_hash(hash) && is_hash(choice) && number.parse::<u32>().is_ok();
+    if is_valid { Some(choice) } else { None }
+}
+
+fn is_hash(text: &str) -> bool {
+    text.len() == HASH_DIGITS && u64::from_str_radix(text, 16).is_ok()
+}
+
+impl Entry {
+    /// Whether `name` is its URL, or a path to its directory.
+    pub(crate) fn has_name(&self, name: &str) -> bool {
+        self.url == name.trim_end_matches('/')
+            || fs::canonicalize(name).is_ok_and(|path| path == self.model_dir)
+    }
+
+    /// Removes the directory unless a program or a load uses it. A dry run only checks that.
+    pub(crate) fn remove(&self, is_dry_run: bool) -> io::Result<()> {
+        let dir = VersionDir { path: self.model_dir.clone(), is_legacy: self.is_legacy };
+        let _lock = dir.lock_url();
+
+        if dir.is_in_use() {
+            return Err(io::Error::other("it is in use; hint: stop its program or its download first"));
+        }
+        if is_dry_run { Ok(()) } else { dir.remove() }
+    }
+}
+
+/// The message of an error. If space is lacking, a hint names unused models on that file system, the longest unused
+/// first.
+pub(crate) fn explain(error: &Error) -> String {
+    let message = error_chain(error);
+    let Error::Load(LoadError::ModelDir(NoSpace { path, .. } | NoMemory { path, .. })) = error else {
+        return message;
+    };
+
+    let mut roots = UrlCache::roots(&Environment::from_process()).unwrap_or_default();
+    // An option of the engine may have chosen another place, which only the path of the version shows.
+    if let Some(root) = path.ancestors().nth(2) {
+        roots.push(root.to_owned());
+    }
+
+    let device = |path: &Path| path.ancestors().find_map(|above| Some(above.metadata().ok()?.dev()));
+    let entries = list(&roots);
+    let unused = entries.iter().rev().filter(|it| !it.is_in_use && device(&it.model_dir) == device(path));
+    let named: Vec<_> =
+        unused.take(MAX_NAMED).map(|it| format!("{} ({})", it.url, ByteSize(it.bytes))).collect();
+    if named.is_empty() {
+        return message;
+    }
+    format!("{message}; hint: `ossc-agent cache rm URL` removes an unused model: {}", named.join(", "))
+}

@@ -1,0 +1,218 @@
+//! Gives a version of a URL its model directory, and reserves that for the program.
+//!
+//! A complete copy in another place of the cache is used where it is. So is the copy of `download --cache`, which has
+//! more files than most programs choose, if the source is not asked or if its files cannot be linked. Any other
+//! version gets a directory of its own, which begins with hard links to the equal files of other versions.
+
+use std::collections::HashSet;
+use std::io;
+
+use super::dirs::{self, LockedFolder, VersionDir};
+use super::version::Version;
+use crate::error::Error;
+use ossc_base::{Object, total_size};
+use ossc_config::{ChosenVersion, Config, UrlCache};
+use ossc_load::medium::space_needed;
+use ossc_modeldir::{compare_read_only, copy_equal_files, link_equal_files, recorded_objects};
+use ossc_sys::file::FreeSpace;
+
+/// What the new directory of a version contains before its load.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::run) enum Contents {
+    /// Hard links to the equal files of other versions.
+    EqualFiles,
+    /// Nothing, because an agent mounts a tmpfs there.
+    Empty,
+}
+
+/// Chooses the directory for the program of `run`, and says how a load may use it.
+pub(in crate::run) fn choose_for_program(
+    config: &Config,
+    cache: &UrlCache,
+    version: &Version,
+    contents: Contents,
+) -> Result<ChosenVersion, Error> {
+    let dir = choose_dir(config, cache, version, contents)?;
+
+    // No load may change the directory of another choice of files.
+    let is_offline = version.is_offline() || dir.is_superset(cache);
+    let other_copies = version.other_copies(cache, &dir.path);
+    Ok(ChosenVersion { model_dir: dir.path, version: version.name(), is_offline, other_copies })
+}
+
+/// Chooses the model directory of a version, and reserves it for this process.
+pub(super) fn choose_dir(
+    config: &Config,
+    cache: &UrlCache,
+    version: &Version,
+    contents: Contents,
+) -> Result<VersionDir, Error> {
+    let reserve = |dir: &VersionDir| {
+        let _lock = dir.lock_url();
+        reserve_if_complete(cache, dir, version)
+    };
+
+    let is_used_in_place = |dir: &VersionDir| match &version.copy {
+        Some(copy) => dir.path == *copy && (dir.is_elsewhere(cache) || dir.is_superset(cache)),
+        None => dir.is_elsewhere(cache),
+    };
+    if let Some(copy) = dirs::usable(cache).into_iter().filter(is_used_in_place).find(reserve) {
+        return Ok(copy);
+    }
+
+    let error = match reserve_own_dir(config, cache, version, contents) {
+        Ok(dir) => return Ok(dir),
+        Err(error) => error,
+    };
+
+    // The cache may be full, or the read-only one of an image. Any directory with all files serves then, but layers do
+    // not tell whether that of another choice has them.
+    let others = if version.has_layers() { dirs::usable(cache) } else { dirs::everywhere(cache) };
+    others.into_iter().find(reserve).ok_or(error)
+}
+
+/// Reserves a directory if it has all files of the version, and none that the source has dropped. The caller holds the
+/// lock of its URL.
+fn reserve_if_complete(cache: &UrlCache, dir: &VersionDir, version: &Version) -> bool {
+    let is_complete = if version.has_layers() {
+        // The copy for an engine comes from the same layers as one with all files.
+        let may_lack_files = cache.dir_prefix == cache.all_files_prefix && dir.is_superset(cache);
+        !may_lack_files
+            && dir.has_version(&version.name())
+            && dir.objects().is_some_and(|files| compare_read_only(&dir.path, &files).is_some())
+    } else {
+        let listed: HashSet<_> = version.objects.iter().chain(&version.excluded).map(|it| &it.name).collect();
+        recorded_objects(&dir.path).is_ok_and(|files| files.iter().all(|it| listed.contains(&it.name)))
+            && compare_read_only(&dir.path, &version.objects).is_some()
+    };
+
+    if is_complete {
+        // In a read-only place, nobody can remove the directory either.
+        dir.reserve_for_program().ok();
+    }
+    is_complete
+}
+
+/// Finds or creates the directory of a version in the URL's own folder, and reserves it.
+fn reserve_own_dir(
+    config: &Config,
+    cache: &UrlCache,
+    version: &Version,
+    contents: Contents,
+) -> Result<VersionDir, Error> {
+    let failed = |source: io::Error| Error::Cache { path: cache.folder.clone(), source };
+    let folder = LockedFolder::lock(cache, &config.url()).map_err(failed)?;
+    let name = version.name();
+
+    // A directory whose load never laid out the files may lack links and space. It may have unpacked layers, though.
+    let has_begun = |dir: &VersionDir| dir.is_in_use() || dir.objects().is_some() || version.has_layers();
+    let existing = dirs::versions(cache).into_iter().find(|dir| dir.has_version(&name) && has_begun(dir));
+
+    let mut missing_bytes = 0;
+    let dir = if let Some(dir) = existing {
+        if !version.is_offline() {
+            // This only renews the time, and a full disk must not keep a program from a model that is there.
+            dir.set_version(&name).ok();
+        }
+        dir
+    } else {
+        let dir = folder.create().map_err(failed)?;
+        if contents == Contents::EqualFiles {
+            match fill(cache, &dir, version).inspect_err(|_| discard(&dir))? {
+                Filled::Except { bytes } => missing_bytes = bytes,
+                Filled::Unneeded { copy } => {
+                    discard(&dir);
+                    return Ok(copy);
+                }
+            }
+        }
+        dir.set_version(&name).map_err(failed)?;
+        dir
+    };
+
+    dir.reserve_for_program().map_err(failed)?;
+    folder.prune();
+    if needs_space_of_unused(cache, missing_bytes, version.objects.len()) {
+        folder.remove_unused();
+    }
+    Ok(dir)
+}
+
+/// Removes a new directory that is not used after all. If that fails, it has no version, and a later start prunes it.
+fn discard(dir: &VersionDir) {
+    dir.remove().ok();
+}
+
+/// How far a new directory could be filled from others.
+enum Filled {
+    /// The load has to fetch this many bytes.
+    Except { bytes: u64 },
+    /// A complete copy, whose files cannot be linked, is reserved in its place.
+    Unneeded { copy: VersionDir },
+}
+
+/// Gives a new directory the files that other directories of the URL have.
+fn fill(cache: &UrlCache, dir: &VersionDir, version: &Version) -> Result<Filled, Error> {
+    let others: Vec<_> = dirs::everywhere(cache).into_iter().map(|other| other.path).collect();
+    let mut bytes = link_equal_files(&dir.path, &version.objects, &others)?;
+    if bytes == 0 {
+        return Ok(Filled::Except { bytes });
+    }
+
+    // The files of an image have new inodes, so they are not linked.
+    let can_stand_in =
+        |other: &VersionDir| other.is_superset(cache) && reserve_if_complete(cache, other, version);
+    if let Some(copy) = dirs::in_folder(&cache.folder).into_iter().find(can_stand_in) {
+        return Ok(Filled::Unneeded { copy });
+    }
+
+    if let Some((copy, files)) = find_unlinked_files(cache, dir, version) {
+        // The copy must not be removed to make room: it has the model if the other files cannot be loaded.
+        copy.reserve_for_program().ok();
+        if FreeSpace::has_room(&cache.folder, bytes) {
+            copy_equal_files(&dir.path, &files, &copy.path)?;
+            bytes = bytes.saturating_sub(total_size(&files));
+        }
+    }
+    Ok(Filled::Except { bytes })
+}
+
+/// For a new directory with all files: finds the engines' copy of the same version, and those of its files that could
+/// not be linked. Such a copy is in an image, on another file system, or another user's.
+fn find_unlinked_files(
+    cache: &UrlCache,
+    dir: &VersionDir,
+    version: &Version,
+) -> Option<(VersionDir, Vec<Object>)> {
+    let for_engines = cache.for_engines()?;
+    let listed: HashSet<_> = version.objects.iter().map(|it| (&it.name, it.etag.as_str())).collect();
+
+    for copy in dirs::everywhere(cache).into_iter().filter(|copy| copy.has_prefix(&for_engines.dir_prefix)) {
+        let Some(mut files) = copy.objects() else { continue };
+        if !files.iter().all(|it| listed.contains(&(&it.name, it.etag.as_str()))) {
+            continue;
+        }
+
+        files.retain(|file| !dir.path.join(&file.name).exists());
+        if !files.is_empty() && compare_read_only(&copy.path, &files).is_some() {
+            return Some((copy, files));
+        }
+    }
+    None
+}
+
+/// Whether `bytes`, in at most `file_count` files, fit only without the unused versions. Otherwise those versions stay,
+/// for a start during an outage.
+fn needs_space_of_unused(cache: &UrlCache, bytes: u64, file_count: usize) -> bool {
+    if bytes == 0 {
+        return false;
+    }
+    let Some(free) = FreeSpace::bytes_in(&cache.folder) else { return false };
+
+    // Each file may end with a single byte that takes a whole page.
+    let needed = space_needed(std::iter::repeat_n(1, file_count).chain([bytes]));
+    let unused = dirs::own(cache).into_iter().filter(|dir| !dir.is_in_use());
+    let freed: u64 = unused.map(|dir| dir.unshared_bytes()).sum();
+
+    free < needed && free + freed >= bytes
+}

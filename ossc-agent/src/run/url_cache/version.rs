@@ -1,0 +1,120 @@
+//! Finds out which version of a URL a program gets.
+//!
+//! That is the source's version, or during an outage the newest complete one in the cache.
+
+use std::path::{Path, PathBuf};
+
+use super::dirs::{self, VersionDir};
+use crate::agent::telemetry::Telemetry;
+use crate::error::LoadError;
+use ossc_base::{Object, version_of};
+use ossc_config::{Config, UrlCache};
+use ossc_load::version::Basis;
+use ossc_load::{CachedVersions, LoadSpec, Plan, Purpose, SourceAnswer, recorded};
+use ossc_modeldir::{compare_read_only, listed_version};
+
+/// The objects that the program gets.
+#[derive(Debug)]
+pub(in crate::run) struct Version {
+    pub(super) objects: Vec<Object>,
+    /// The other objects of the source.
+    pub(super) excluded: Vec<Object>,
+    /// The directory that has the objects, if they come from an earlier load.
+    pub(super) copy: Option<PathBuf>,
+    /// The listing for the load, unless the objects come from an earlier load.
+    pub(in crate::run) answer: Option<SourceAnswer>,
+}
+
+impl Version {
+    /// Whether the source has not confirmed it.
+    pub(super) fn is_offline(&self) -> bool {
+        self.copy.is_some()
+    }
+
+    /// Whether compressed layers stand for files, whose names only a load finds out.
+    pub(super) fn has_layers(&self) -> bool {
+        self.objects.iter().any(Object::is_layer)
+    }
+
+    /// The directories from which a load into `model_dir` copies the files of equal layers. Other equal files are
+    /// linked before the load.
+    pub(super) fn other_copies(&self, cache: &UrlCache, model_dir: &Path) -> Vec<PathBuf> {
+        if !self.has_layers() {
+            return Vec::new();
+        }
+        dirs::everywhere(cache).into_iter().map(|dir| dir.path).filter(|path| path != model_dir).collect()
+    }
+
+    /// The name under which its directory records it.
+    pub(super) fn name(&self) -> String {
+        match &self.copy {
+            Some(dir) => listed_version(dir, &self.objects),
+            None => version_of(&self.objects),
+        }
+    }
+}
+
+/// What a plan does if the source provably has no whole model.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::run) enum IfIncomplete {
+    /// It falls back to the newest complete version in the cache.
+    UseCopy,
+    /// It fails, because the caller has a smaller choice of files to try.
+    Fail,
+}
+
+/// Lists the source of `spec`, and chooses the version. `config` names the audit log.
+pub(in crate::run) async fn plan(
+    config: &Config,
+    spec: &LoadSpec,
+    cache: &UrlCache,
+    if_incomplete: IfIncomplete,
+) -> Result<Version, LoadError> {
+    let mut telemetry = Telemetry::default();
+    // The load reports an audit log that cannot be opened.
+    telemetry.open_audit_log(config).ok();
+
+    let cached = Cached { spec, cache, if_incomplete };
+    let Plan { listing, basis, destination, answer, .. } =
+        ossc_load::plan(spec, Purpose::Cache(&cached), telemetry.observers.clone()).await?;
+
+    let copy = if basis == Basis::Current { None } else { Some(destination.model_dir().to_owned()) };
+    Ok(Version { objects: listing.objects, excluded: listing.excluded, copy, answer })
+}
+
+/// The versions of a URL in all places of the cache.
+#[derive(Debug)]
+struct Cached<'a> {
+    spec: &'a LoadSpec,
+    cache: &'a UrlCache,
+    if_incomplete: IfIncomplete,
+}
+
+impl CachedVersions for Cached<'_> {
+    fn newest_complete(&self, basis: Basis) -> Option<(PathBuf, Vec<Object>)> {
+        if basis == Basis::IncompleteSource && self.if_incomplete == IfIncomplete::Fail {
+            return None;
+        }
+
+        let in_cache = |dir: VersionDir| dir.objects().map(|objects| (dir.path, objects));
+        let in_copy_dir = |dir: &PathBuf| Some((dir.clone(), recorded::objects(self.spec, dir, None).ok()?));
+        let mut copies = dirs::usable(self.cache)
+            .into_iter()
+            .filter_map(in_cache)
+            .chain(self.spec.copy_dir.iter().filter_map(in_copy_dir));
+
+        copies.find(|(dir, objects)| !objects.is_empty() && compare_read_only(dir, objects).is_some())
+    }
+
+    fn replaced(&self) -> Vec<PathBuf> {
+        let mut replaced = dirs::versions(self.cache);
+
+        // Versions in other places, or of other choices, are never pruned. One counts only while it is the newest.
+        if let Some(newest) = dirs::usable(self.cache).into_iter().find(VersionDir::is_complete)
+            && !replaced.contains(&newest)
+        {
+            replaced.insert(0, newest);
+        }
+        replaced.into_iter().map(|dir| dir.path).collect()
+    }
+}
