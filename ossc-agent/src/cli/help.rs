@@ -150,8 +150,16 @@ fn abridged_options(command: Command) -> Command {
 
     // The first source of `download` is a positional argument, and `--from` names further ones.
     let is_download = has(&command, "source");
-    command.mut_args(|arg| {
-        if is_download && arg.get_id() == "from" { arg.hide_short_help(true) } else { abridged_option(arg) }
+    // `run` shows `--on-disk`, and so also its opposite.
+    let is_run = has(&command, "on_disk");
+
+    command.mut_args(|arg| match arg.get_id().as_str() {
+        "from" if is_download => arg.hide_short_help(true),
+        "in_memory" if is_run => {
+            let long = arg.get_help().cloned().unwrap_or_default();
+            arg.long_help(long).help("Load the model into memory")
+        }
+        _ => abridged_option(arg),
     })
 }
 
@@ -208,6 +216,13 @@ mod tests {
             let text = shown(&format!("{} -h", below.get_name()));
             assert!(text.lines().count() <= 30, "{text}");
         }
+    }
+
+    #[test]
+    fn the_short_help_of_run_has_both_places_and_no_sidecar() {
+        let text = shown("run -h");
+        assert!(text.contains("--in-memory") && text.contains("--on-disk"), "{text}");
+        assert!(!text.contains("--sidecar") && shown("run --help").contains("--sidecar"), "{text}");
     }
 
     #[test]

@@ -22,6 +22,11 @@ pub(super) fn print_message(message: impl Display) {
     print_lines("", message);
 }
 
+/// Prints a hint that belongs to the message before it.
+pub(super) fn print_hint(hint: impl Display) {
+    writeln!(stderr(), "{HINT_PREFIX}{}", one_line(hint)).ok();
+}
+
 /// Prints the error that ends the program on standard error.
 pub(super) fn print_error(message: impl Display) {
     // The journal priority, as in the lines of the log.

@@ -376,6 +376,7 @@ fn first_mistakes_get_the_command_that_works() -> anyhow::Result<()> {
     for (typed, working) in [
         ("vllm serve org/name --port 1", "ossc-agent run vllm serve org/name --port 1"),
         ("--from hf://org/name python 'a b.py'", "ossc-agent run --from hf://org/name python 'a b.py'"),
+        ("rnu vllm serve org/name", "hint: did you mean: ossc-agent run vllm serve org/name"),
         ("-- vllm serve org/name", "ossc-agent run -- vllm serve org/name"),
         ("--from hf://org/name", "sudo ossc-agent --from hf://org/name"),
         ("run A=0 vllm bench", "ossc-agent run env A=0 vllm bench"),

@@ -1,39 +1,50 @@
 //! Hints that turn a first mistake into the command that works.
 
 use std::ffi::OsString;
+use std::io::ErrorKind;
 use std::path::Path;
 
 use clap::error::{ContextKind, ContextValue};
 
 use crate::agent::Error;
 use crate::cli::exit::{self, Exit};
-use crate::cli::message::print_message;
+use crate::cli::message::print_hint;
 use crate::error::{is_secret_name, without_secret};
 
-/// Reports a mistake in the arguments. If the first one is not a subcommand, it probably is a program.
+/// Reports a mistake in the arguments. If the first one is not a subcommand, it is a typo or a program.
 pub(in crate::cli) fn suggest_for(
     error: &clap::Error,
     arguments: &[OsString],
     command: &clap::Command,
 ) -> Exit {
-    let own = arguments.get(1..).unwrap_or_default();
     let typed = error.get(ContextKind::InvalidArg).or_else(|| error.get(ContextKind::InvalidSubcommand));
-    let Some(ContextValue::String(typed)) = typed else { return exit::of_clap(error) };
+    let (Some(ContextValue::String(typed)), [_, first, rest @ ..]) = (typed, arguments) else {
+        return exit::of_clap(error);
+    };
 
-    let is_subcommand = |word: &OsString| command.find_subcommand(word).is_some();
-    if typed.starts_with('-')
-        || own.first().is_none_or(is_subcommand)
-        || error.get(ContextKind::SuggestedSubcommand).is_some()
-    {
+    let has_subcommand = command.find_subcommand(first).is_some();
+    if typed.starts_with('-') || has_subcommand || error.get(ContextKind::SuggestedSubcommand).is_some() {
         return exit::of_clap(error);
     }
 
-    print_message(format_args!(
-        "'{}' is not a command of ossc-agent; to start it as a program: ossc-agent run {}",
-        without_secret(typed),
-        shell_words(own)
-    ));
-    Exit::USAGE
+    // Clap finds no similar name for a word as short as `rnu`.
+    let mut names = command.get_subcommands().map(clap::Command::get_name);
+    let hint = match names.find(|name| has_swapped_letters(typed, name)) {
+        Some(name) => format!("did you mean: ossc-agent {name} {}", shell_words(rest)),
+        None => format!("to start it as a program: ossc-agent run {}", shell_words(&arguments[1..])),
+    };
+    let message =
+        format_args!("'{}' is not a command of ossc-agent; hint: {}", without_secret(typed), hint.trim_end());
+    exit::with_message(message, Exit::USAGE)
+}
+
+/// Whether swapping two neighboring letters of `typed` gives `name`.
+fn has_swapped_letters(typed: &str, name: &str) -> bool {
+    (1..typed.len()).any(|at| {
+        let mut letters = typed.as_bytes().to_vec();
+        letters.swap(at - 1, at);
+        letters == name.as_bytes()
+    })
 }
 
 /// After a load failed for lack of privileges, suggests the commands that need none, or that acquire them.
@@ -45,76 +56,120 @@ pub(in crate::cli) fn suggest_without_privileges(error: &Error, arguments: &[OsS
     let own = arguments.get(1..).unwrap_or_default();
     let words = shell_words(own);
     if own.iter().any(|word| word == "--") {
-        print_message(format_args!("this needs no privileges: ossc-agent run {words}"));
+        print_hint(format_args!("this needs no privileges: ossc-agent run {words}"));
     } else {
-        print_message(format_args!(
+        print_hint(format_args!(
             "as root: sudo ossc-agent {words}; without privileges: ossc-agent run {words} PROGRAM"
         ));
     }
 }
 
-/// Suggests the command that works if the program of `run` is a script, an assignment, a URL, a model or a whole
-/// command line, or is not in the `PATH` that sudo set.
-pub(super) fn suggest_for_missing_program(error: &Error, arguments: &[OsString]) {
-    let Error::Command { program, source } = error else { return };
-    let mut words = arguments.get(1..).unwrap_or_default().to_vec();
-    let Some(at) = words.iter().position(|word| word == program.as_str()) else { return };
+/// What a user has typed in place of a program.
+enum Mistake {
+    /// A Python file that is not executable.
+    PythonFile,
+    /// A file in the working directory, without `./`.
+    LocalFile,
+    /// The name or the URL of a model.
+    Model { url: String },
+    /// A whole command line in quotes.
+    QuotedCommand,
+    /// `NAME=VALUE`.
+    Assignment,
+    /// A program that is not in the `PATH` that sudo has set.
+    OutsideSudoPath,
+}
 
-    if Path::new(program).is_file() {
-        if Path::new(program).extension().is_some_and(|extension| extension == "py") {
-            words.insert(at, "python3".into());
-        } else if !program.contains('/') {
-            words.splice(at..=at, [format!("./{program}").into()]);
+impl Mistake {
+    /// Guesses why `program` could not be started.
+    fn find(program: &str, error: ErrorKind) -> Option<Self> {
+        let path = Path::new(program);
+        let has_slash = program.contains('/');
+        if path.is_file() {
+            if path.extension().is_some_and(|extension| extension == "py") {
+                return Some(Self::PythonFile);
+            }
+            return if has_slash { None } else { Some(Self::LocalFile) };
+        }
+        if error != ErrorKind::NotFound {
+            return None;
+        }
+
+        let is_in_folder = program.split_once('/').is_none_or(|(folder, _)| Path::new(folder).exists());
+        if !is_in_folder && ossc_config::is_repository(program) {
+            Some(Self::Model { url: format!("hf://{program}") })
+        } else if program.contains("://") && !program.contains(' ') {
+            Some(Self::Model { url: program.to_owned() })
+        } else if program.split_once(' ').is_some_and(|(first, _)| !first.contains(['/', '='])) {
+            Some(Self::QuotedCommand)
+        } else if program.split_once('=').is_some_and(|(name, _)| !name.contains('/')) {
+            Some(Self::Assignment)
+        } else if !has_slash && std::env::var_os("SUDO_COMMAND").is_some() {
+            Some(Self::OutsideSudoPath)
         } else {
-            return;
+            None
         }
-        return print_message(format_args!("to start this file: ossc-agent {}", shell_words(&words)));
-    }
-
-    if source.kind() != std::io::ErrorKind::NotFound {
-        return;
-    }
-
-    let is_model = program.split_once('/').is_some_and(|(owner, _)| !Path::new(owner).exists())
-        && ossc_config::is_repository(program);
-    if is_model || (program.contains("://") && !program.contains(' ')) {
-        let url = if is_model { format!("hf://{program}") } else { program.clone() };
-        words.splice(at..=at, ["--from".into(), url.into()]);
-        if words.len() == at + 2 {
-            words.push("PROGRAM".into());
-        }
-        print_message(format_args!("to name the model: ossc-agent {}", shell_words(&words)));
-    } else if program.split_once(' ').is_some_and(|(first, _)| !first.contains(['/', '='])) {
-        words.splice(at..=at, program.split_whitespace().map(OsString::from));
-        print_message(format_args!("write the command without quotes: ossc-agent {}", shell_words(&words)));
-    } else if program.split_once('=').is_some_and(|(name, _)| !name.contains('/')) {
-        words.insert(at, "env".into());
-        print_message(format_args!("to set a variable for the program: ossc-agent {}", shell_words(&words)));
-    } else if !program.contains('/') && std::env::var_os("SUDO_COMMAND").is_some() {
-        words.insert(1, "--sudo".into());
-        print_message(format_args!(
-            "sudo has replaced PATH; this keeps yours: ossc-agent {}",
-            shell_words(&words)
-        ));
     }
 }
 
-/// The words as a shell reads them back, without secrets.
+/// Suggests the command that works, if the program of `run` could not be started because of a [`Mistake`].
+pub(super) fn suggest_for_missing_program(error: &Error, arguments: &[OsString]) {
+    let Error::Command { program, source } = error else { return };
+    let Some(mistake) = Mistake::find(program, source.kind()) else { return };
+
+    let mut words = arguments.get(1..).unwrap_or_default().to_vec();
+    let Some(at) = words.iter().position(|word| word == program.as_str()) else { return };
+
+    let advice = match mistake {
+        Mistake::PythonFile => {
+            words.insert(at, "python3".into());
+            "to start this file"
+        }
+        Mistake::LocalFile => {
+            words[at] = format!("./{program}").into();
+            "to start this file"
+        }
+        Mistake::Model { url } => {
+            if words.len() == at + 1 {
+                words.push("PROGRAM".into());
+            }
+            words.splice(at..=at, ["--from".into(), url.into()]);
+            "to name the model"
+        }
+        Mistake::QuotedCommand => {
+            words.splice(at..=at, program.split_whitespace().map(OsString::from));
+            "write the command without quotes"
+        }
+        Mistake::Assignment => {
+            words.insert(at, "env".into());
+            "to set a variable for the program"
+        }
+        Mistake::OutsideSudoPath => {
+            words.insert(1, "--sudo".into());
+            "sudo has replaced PATH; this keeps yours"
+        }
+    };
+    print_hint(format_args!("{advice}: ossc-agent {}", shell_words(&words)));
+}
+
+/// Quotes the words for a shell, and hides their secrets.
 pub(in crate::cli) fn shell_words(words: &[OsString]) -> String {
     let is_plain = |letter: char| letter.is_alphanumeric() || "-_./:=@,+%".contains(letter);
     let mut follows_secret_option = false;
-    let quote = |word: &OsString| {
+    let mut quoted = Vec::new();
+
+    for word in words {
         let word = without_secret(&word.to_string_lossy());
         let is_secret_value = follows_secret_option;
         follows_secret_option = word.starts_with('-') && is_secret_name(&word);
 
         if is_secret_value {
-            "...".to_owned()
+            quoted.push("...".to_owned());
         } else if !word.is_empty() && word.chars().all(is_plain) {
-            word
+            quoted.push(word);
         } else {
-            format!("'{}'", word.replace('\'', r"'\''"))
+            quoted.push(format!("'{}'", word.replace('\'', r"'\''")));
         }
-    };
-    words.iter().map(quote).collect::<Vec<_>>().join(" ")
+    }
+    quoted.join(" ")
 }

@@ -124,3 +124,35 @@ fn the_status_of_a_program_that_fails_does_not_wait_for_slow_requests() -> anyho
     let ended = running.wait()?;
     ended.expect_status(7).and(ended.expect_event("requests_aborted", &["500ms"]))
 }
+
+/// Runs its arguments with a terminal as standard error, and prints all that the terminal has shown.
+const IN_TERMINAL: &str = "
+import os, subprocess, sys
+terminal, stderr = os.openpty()
+subprocess.run(sys.argv[1:], stderr=stderr, check=True)
+os.close(stderr)
+try:
+    while text := os.read(terminal, 4096): sys.stdout.buffer.write(text)
+except OSError: pass
+";
+
+#[test]
+fn a_load_that_stops_with_its_program_writes_nothing_on_the_next_prompt() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    let stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
+    machine.install("vllm", &format!("#!/bin/sh\n{WAIT_IN_SHELL}\n"))?;
+
+    let go = machine.home().join("go");
+    let interpreter = python::interpreter()?.to_string_lossy().into_owned();
+    let wrapper = [&[&*interpreter, "-c", IN_TERMINAL][..], &user::SETPRIV].concat();
+    let start = machine.run_as_root().wrapped_by(wrapper).env("WAIT_FOR", &go);
+    let running = start.command(["vllm", "serve", "."]).spawn()?;
+
+    // The downloader aborts these requests when the program has exited, and warns about that.
+    ensure!(stall.wait_held(1, TIMEOUT), "no request");
+    fs::write(go, "")?;
+
+    let shown = running.wait()?.output;
+    ensure!(shown.contains("while the program starts") && !shown.contains("the load is stopping"), "{shown}");
+    machine.wait_until_idle()
+}

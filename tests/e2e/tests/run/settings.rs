@@ -4,10 +4,11 @@ use std::fs;
 
 use anyhow::{Context, ensure};
 use e2e::agent::{ALL_COMPLETE, exit};
+use e2e::events::named;
 use e2e::origin::{ModelFile, from_store};
 use oss_server::{Config, Dialect};
 
-use super::machine::{Machine, WAIT_IN_SHELL, WEIGHT_BYTES, wait_for_end_of_load};
+use super::machine::{Machine, WAIT_IN_SHELL, WAY_CHOSEN, WEIGHT_BYTES, wait_for_end_of_load};
 
 const LLAMA: [&str; 3] = ["llama-server", "-hf", "org/name"];
 
@@ -95,5 +96,35 @@ fn a_program_that_sudo_has_taken_from_the_path_gets_the_command_that_works() -> 
     let ended = machine.run_as_root().env("SUDO_COMMAND", "ossc-agent").command(["of-a-venv"]).run()?;
     ended.expect_status(127)?;
     ensure!(ended.log_text().contains("ossc-agent run --sudo "), "{}", ended.log_text());
+    Ok(())
+}
+
+#[test]
+fn a_misspelled_key_gets_one_warning_with_and_without_privileges() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    let file = machine.home().join("config.json");
+    fs::write(&file, r#"{"inMemroy": true}"#)?;
+
+    for start in [machine.run(), machine.run().option("--ld-preload", "on"), machine.run_as_root()] {
+        let ended = start.option("--config", &file).command(["true"]).run()?;
+        ended.expect_status(exit::OK)?;
+        machine.wait_until_idle()?;
+
+        let warnings =
+            named(&ended.log, "needless_setting_found").filter(|it| it.line().contains("inMemroy"));
+        ensure!(warnings.count() == 1, "{}", ended.log_text());
+    }
+    Ok(())
+}
+
+#[test]
+fn a_repository_without_gguf_files_is_not_called_a_copy() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    machine.install("llama-server", "#!/bin/sh\n")?;
+
+    let ended = machine.run().command(LLAMA).run()?;
+    ended.expect_status(exit::OK)?;
+    let first_line = named(&ended.log, WAY_CHOSEN).next().context("no first line")?.line();
+    ensure!(first_line.contains("has no GGUF file"), "{first_line}");
     Ok(())
 }
