@@ -7,6 +7,7 @@ use std::path::{Component, Path, PathBuf};
 use nix::fcntl::OFlag;
 
 use crate::settings::{SettingError, Variables};
+use ossc_base::env_vars;
 use ossc_sys::file::{current_metadata, open_with_flags};
 use ossc_sys::procfs::fd_path;
 
@@ -26,12 +27,10 @@ pub struct DirectoryAccess {
 }
 
 impl DirectoryAccess {
-    /// Environment variable with the roots for the volume of a pod, one per line. The CSI driver sets it.
-    pub const ROOTS_VARIABLE: &str = "OSSC_VOLUME_ROOTS";
-
     pub(crate) fn of(source: &Path, env: &dyn Variables) -> Result<Self, SettingError> {
-        let roots: Option<Vec<_>> =
-            env.get_raw(Self::ROOTS_VARIABLE).map(|text| text.lines().map(PathBuf::from).collect());
+        let roots: Option<Vec<_>> = env
+            .get_raw(env_vars::internal::OSSC_VOLUME_ROOTS)
+            .map(|text| text.lines().map(PathBuf::from).collect());
         let is_below = |root: &PathBuf| {
             source.starts_with(root) && source.components().all(|part| part != Component::ParentDir)
         };

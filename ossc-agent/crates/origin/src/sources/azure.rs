@@ -12,7 +12,7 @@ pub(crate) mod url;
 use crate::config::{Config, Kind};
 use crate::error::Error;
 use crate::provider::{Provider, Reaction};
-use ossc_base::Polynomial;
+use ossc_base::env_vars;
 
 /// `az://CONTAINER/PREFIX/`, and the other forms of `url`.
 pub static AZURE: Kind = Kind {
@@ -31,7 +31,7 @@ pub static AZURE: Kind = Kind {
         c"IDENTITY_HEADER",
         c"MSI_SECRET",
         // Holds the URLs with a SAS that were on the command line.
-        c"OSSC_SIGNED_URLS",
+        env_vars::secret::OSSC_SIGNED_URLS,
     ],
     key_variables: &[
         "AZURE_STORAGE_KEY",
@@ -59,7 +59,7 @@ static PROVIDER: Provider = Provider {
     name: "Azure",
     scheme: "az",
     id_prefix: "az:",
-    polynomial: Polynomial::Nvme,
+    polynomial: page::POLYNOMIAL,
     codes: &[
         (
             "AuthenticationFailed",

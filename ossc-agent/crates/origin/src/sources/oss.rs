@@ -16,6 +16,7 @@ use crate::credentials::oidc::Oidc;
 use crate::credentials::source::CredentialSource;
 use crate::location::{Location, Parsed, WebAddress};
 use crate::settings::{SettingError, Settings, Variables};
+use ossc_base::env_vars;
 
 /// `oss://BUCKET/PREFIX/`.
 pub static OSS: Kind = Kind {
@@ -157,7 +158,7 @@ fn ecs(role: Option<&str>, env: &dyn Variables) -> CredentialSource {
     let allow_v1 = !env.get_bool("ALIBABA_CLOUD_IMDSV1_DISABLED").unwrap_or(false);
     let mut source =
         InstanceRole { role: role.map(str::to_owned), allow_v1, ..InstanceRole::new(&ALIBABA_CLOUD) };
-    if let Some(url) = env.get("OSSC_ECS_METADATA_ENDPOINT") {
+    if let Some(url) = env.get(env_vars::OSSC_ECS_METADATA_ENDPOINT) {
         url.clone_into(&mut source.base_url);
     }
     CredentialSource::InstanceRole(source)
@@ -175,7 +176,7 @@ fn oidc(env: &dyn Variables) -> Option<CredentialSource> {
     }
 
     let vpc = env.get_bool("ALIBABA_CLOUD_VPC_ENDPOINT_ENABLED").unwrap_or(false);
-    match (env.get("OSSC_STS_ENDPOINT"), env.get("ALIBABA_CLOUD_STS_REGION")) {
+    match (env.get(env_vars::OSSC_STS_ENDPOINT), env.get("ALIBABA_CLOUD_STS_REGION")) {
         (Some(url), _) => url.clone_into(&mut role.sts_url),
         (None, Some(region)) if vpc => role.sts_url = format!("https://sts-vpc.{region}.aliyuncs.com"),
         (None, Some(region)) => role.sts_url = format!("https://sts.{region}.aliyuncs.com"),

@@ -7,11 +7,13 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 
-use super::PROVIDER;
 use crate::list::listed::ListedObject;
 use crate::sources::bucket::page::{Cursor, Page, checked_object};
-use ossc_base::{Algorithm, Digest, Object};
+use ossc_base::{Algorithm, Digest, Object, Polynomial};
 use ossc_http::uri;
+
+/// The polynomial of Azure's CRC-64.
+pub(super) const POLYNOMIAL: Polynomial = Polynomial::Nvme;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -82,7 +84,7 @@ pub(crate) fn parse(body: &[u8], base: &str) -> Result<Page, String> {
         }
 
         let modified = httpdate::parse_http_date(&properties.modified).ok();
-        let object = checked_object(key, base, size, &properties.etag, modified, PROVIDER.polynomial)?;
+        let object = checked_object(key, base, size, &properties.etag, modified, POLYNOMIAL)?;
         let object = Object { digest: md5(&properties.blob_type, &properties.md5), ..object };
         let is_archived = properties.access_tier == "Archive";
         if !object.name.is_empty() {
