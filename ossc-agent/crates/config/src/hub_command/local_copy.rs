@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::path::Path;
 
-use super::Start;
+use super::start::Start;
 use crate::source_url;
 
 /// The option by which vLLM and SGLang keep the name that their clients use.

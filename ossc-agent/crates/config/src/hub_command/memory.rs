@@ -1,7 +1,7 @@
 //! Tells from a command and its environment what its program does with memory.
 
 use super::arguments::Arguments;
-use super::{Start, environment};
+use super::start::{Start, environment};
 use crate::Environment;
 use ossc_base::command_line::{self, program_name};
 use ossc_spec::{MemoryUse, ProgramMemory};

@@ -3,8 +3,8 @@
 use std::ffi::OsString;
 use std::net::IpAddr;
 
-use super::Start;
 use super::arguments::Arguments;
+use super::start::Start;
 use crate::Environment;
 use ossc_base::command_line::strip_command;
 use ossc_preload::protocol::VLLM_READY_TIMEOUT;

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use super::nodes::is_ray_start;
-use super::{Start, environment};
+use super::start::{Start, environment};
 use crate::Environment;
 use ossc_base::command_line::{self, Wrapper, program_name};
 

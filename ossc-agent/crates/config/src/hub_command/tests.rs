@@ -1,5 +1,7 @@
 //! Tests of the command lines of engines.
 
+use std::path::Path;
+
 use super::*;
 
 /// A part of the line in backticks is one word.

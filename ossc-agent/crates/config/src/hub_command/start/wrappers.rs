@@ -1,18 +1,18 @@
 //! Decides whether an engine behind a wrapper such as gosu or srun finds a load.
 //!
 //! The model that a command names is loaded only into a cache that the engine will read. Behind gosu, that is the
-//! target user's cache. Behind a scheduler, it is a cache on a shared file system. `hub_command` calls this module, and
-//! `ossc_base::command_line` lists the wrappers.
+//! target user's cache. Behind a scheduler, it is a cache on a shared file system. `ossc_base::command_line` lists
+//! the wrappers.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 
 use nix::unistd::User;
 
-use super::arguments::Arguments;
-use super::{Start, environment};
+use super::Start;
 use crate::Environment;
-use ossc_base::command_line::{self, Wrapper};
+use crate::hub_command::arguments::Arguments;
+use ossc_base::command_line::{self, Wrapper, program_name};
 use ossc_origin::{HUGGING_FACE, MODELSCOPE};
 use ossc_sys::file::FileSystem;
 
@@ -21,7 +21,7 @@ const CACHE_VARIABLES: [&str; 3] = ["HF_HUB_CACHE", "HF_HOME", "XDG_CACHE_HOME"]
 
 impl Start<'_> {
     /// The first wrapper after which the engine may not find the cache that a load would fill.
-    pub(super) fn foreign_wrapper(&self) -> Option<&'static str> {
+    pub(crate) fn foreign_wrapper(&self) -> Option<&'static str> {
         known_wrappers(self.wrappers).find_map(|(wrapper, name, arguments)| {
             let finds_cache = match wrapper {
                 Wrapper::Local(_) => true,
@@ -35,7 +35,7 @@ impl Start<'_> {
     }
 
     /// The first wrapper that may start the engine as another user or on another machine.
-    pub(super) fn nonlocal_wrapper(&self) -> Option<&'static str> {
+    pub(crate) fn nonlocal_wrapper(&self) -> Option<&'static str> {
         let (_, name, _) =
             known_wrappers(self.wrappers).find(|(wrapper, ..)| !matches!(wrapper, Wrapper::Local(_)))?;
         Some(name)
@@ -60,6 +60,28 @@ impl Start<'_> {
     }
 }
 
+/// The environment after each env(1) among the wrappers has changed it.
+pub(crate) fn environment(wrappers: &[String], env: &Environment) -> Environment {
+    let mut words = wrappers.iter().map(String::as_str);
+    let mut env = env.clone();
+    let mut is_inside_env = false;
+
+    while let Some(word) = words.next() {
+        match (word, word.split_once('=')) {
+            ("-u" | "--unset", _) if is_inside_env => env = env.without(words.next().unwrap_or_default()),
+            (_, Some(("--unset", name))) if is_inside_env => env = env.without(name),
+            ("-C" | "--chdir", _) if is_inside_env => _ = words.next(),
+            // Keep `HOME`: the program falls back to the user's home directory.
+            ("-i" | "-" | "--ignore-environment", _) if is_inside_env => {
+                env = env.get("HOME").map(|home| ("HOME", home)).into_iter().collect();
+            }
+            (_, Some((name, value))) if is_inside_env => env = env.with(name, value),
+            _ => is_inside_env = program_name(word) == "env" || (is_inside_env && word.starts_with('-')),
+        }
+    }
+    env
+}
+
 /// The environment that the engine inherits from its wrappers: env(1) changes variables, and gosu sets `HOME`.
 pub(super) fn engine_environment(wrappers: &[String], inherited: &Environment, is_run: bool) -> Environment {
     let env = environment(wrappers, inherited);
@@ -79,7 +101,7 @@ pub(super) fn engine_environment(wrappers: &[String], inherited: &Environment, i
 }
 
 /// The environment with the home directory that the words set, if they begin with a wrapper such as gosu.
-pub(super) fn with_home(words: &[String], env: Environment) -> Environment {
+pub(crate) fn with_home(words: &[String], env: Environment) -> Environment {
     if matches!(command_line::wrapper(words), Some((Wrapper::OtherUser, _)))
         && let Some(user) = user_of(&words[1..])
     {

@@ -1,0 +1,115 @@
+//! Finds a known engine in a PROGRAM, and reads its options and environment variables.
+
+mod wrappers;
+
+pub(super) use self::wrappers::{environment, with_home};
+use super::arguments::Arguments;
+use super::engines::{ENGINES, Engine};
+use crate::Environment;
+use ossc_base::command_line::strip_command;
+use ossc_base::text::parse_bool;
+use ossc_origin::Variables as _;
+use ossc_spec::Weights;
+
+/// A PROGRAM that starts a known engine.
+pub(super) struct Start<'a> {
+    /// All words of the PROGRAM.
+    pub(super) words: &'a [String],
+    /// The programs that start it, with their arguments.
+    pub(super) wrappers: &'a [String],
+    /// Whether `ossc-agent run` starts it.
+    pub(super) is_run: bool,
+    pub(super) program: &'static str,
+    pub(super) engine: &'static Engine,
+    pub(super) arguments: Arguments,
+    /// The engine's environment, in the variables of huggingface_hub.
+    pub(super) env: Environment,
+}
+
+impl<'a> Start<'a> {
+    /// Finds the engine behind any programs, because an unknown one, such as `uv run`, usually starts it here.
+    pub(super) fn find(words: &'a [String], is_run: bool, env: &Environment) -> Option<Self> {
+        (0..words.len()).find_map(|at| {
+            let (wrappers, rest) = words.split_at(at);
+            ENGINES.iter().find_map(|engine| {
+                let (program, rest) =
+                    engine.programs.iter().find_map(|it| Some((*it, strip_command(rest, it)?)))?;
+                let rest = engine.subcommands.iter().find_map(|it| strip_command(rest, it))?;
+                let arguments = Arguments::with_config_file(rest);
+                let env = wrappers::engine_environment(wrappers, env, is_run);
+                Some(Self { words, wrappers, is_run, program, engine, arguments, env }.with_variables())
+            })
+        })
+    }
+
+    /// Translates the variables of the engine into its options, and its settings into the variables of huggingface_hub.
+    fn with_variables(mut self) -> Self {
+        for &(variable, option) in self.engine.option_variables {
+            if let Some(value) = self.env.get(variable) {
+                self.arguments.set_default(option, value);
+            }
+        }
+
+        for &(name, variable) in self.engine.variables {
+            // vLLM also takes `--hf-token true`, for the stored token.
+            if let Some((_, value)) = self.setting(&[name])
+                && !value.is_empty()
+                && parse_bool(value).is_none()
+            {
+                self.env = self.env.clone().with(variable, value);
+            }
+        }
+
+        let is_on = |name: &&str| self.arguments.has(name) || self.env.get_bool(name) == Some(true);
+        if self.engine.offline.iter().any(is_on) {
+            self.env = self.env.with("HF_HUB_OFFLINE", "1");
+        }
+        self
+    }
+
+    /// The first of these options and variables that is set, and its value.
+    pub(super) fn setting(&self, names: &[&'static str]) -> Option<(&'static str, &str)> {
+        names
+            .iter()
+            .find_map(|name| Some((*name, self.arguments.value(name).or_else(|| self.env.get(name))?)))
+    }
+
+    /// The value that names the model, and the words around it.
+    pub(super) fn named(&self) -> Result<(&str, String), &'static str> {
+        // Beside that option, a later word is one of several values of an unknown option.
+        let has_option = self.engine.model.iter().any(|option| self.arguments.is_given(option));
+        let positional = if self.engine.is_positional { self.arguments.positional(has_option) } else { None };
+        // Where the subcommand is optional, a name without an organization may be another subcommand.
+        let positional =
+            positional.filter(|name| name.contains('/') || !self.engine.subcommands.contains(&""));
+
+        match (positional, self.setting(self.engine.model)) {
+            (Some(_), _) if has_option => Err("names two models"),
+            (Some(name), _) => Ok((name, name.to_owned())),
+            (None, Some((option, name))) => Ok((name, format!("{option} {name}"))),
+            (None, None) => Err("names no model of a hub"),
+        }
+    }
+
+    /// The name in `ORG/NAME[:TAG]`, and its weights. Only GGUF models have tags.
+    pub(super) fn split_tag<'n>(&self, named: &'n str) -> (&'n str, Weights) {
+        let (name, tag) = named.split_once(':').filter(|(_, tag)| !tag.contains('/')).unzip();
+        let weights = (self.engine.weights)(&self.arguments, tag);
+
+        match name {
+            Some(name) if matches!(weights, Weights::Gguf { .. }) => (name, weights),
+            _ => (named, weights),
+        }
+    }
+
+    /// Whether the engine looks up model names on ModelScope.
+    pub(super) fn uses_modelscope(&self) -> bool {
+        let (variable, values) = self.engine.modelscope;
+        self.env.get(variable).is_some_and(|value| values.contains(&&*value.to_lowercase()))
+    }
+
+    pub(super) fn has_ray_workers(&self) -> bool {
+        let backends = ["--distributed-executor-backend", "--data-parallel-backend", "-dpb"];
+        backends.iter().any(|it| self.arguments.value(it) == Some("ray")) || self.arguments.has("--use-ray")
+    }
+}
