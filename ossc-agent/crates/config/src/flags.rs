@@ -300,7 +300,7 @@ pub struct Flags {
 
     /// Sharing blocks with other nodes.
     #[command(flatten)]
-    pub peers: super::peers::PeerFlags,
+    pub peers: super::peer_flags::PeerFlags,
 
     /// Program to start when the files are visible; when it exits, the agent exits with its status
     #[arg(last = true, value_name = "PROGRAM")]

@@ -19,6 +19,7 @@ mod lenient;
 mod merge;
 mod model_settings;
 mod paths;
+mod peer_flags;
 mod peers;
 mod portable;
 mod resolve;

@@ -9,7 +9,7 @@ use serde::de::value::MapDeserializer;
 use serde::de::{Deserialize, Deserializer, Error as _, Visitor};
 use serde::forward_to_deserialize_any;
 
-use crate::peers::PeerFlags;
+use crate::peer_flags::PeerFlags;
 use crate::{Environment, Flags, PrefetchFlags, config_file, merge};
 
 const CONFIGURATION: &str = include_str!("../../../../../docs/reference/configuration.md");
