@@ -36,6 +36,7 @@ use clap::error::{ContextKind, ContextValue};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::agent;
+use ossc_base::env_vars;
 use ossc_base::error_chain;
 use ossc_config::{Environment, Flags, Volume};
 use ossc_sys::privileges;
@@ -192,7 +193,7 @@ pub fn run() -> Exit {
     }
 
     let report = |error: &agent::Error, log_on_stderr| {
-        if let Some(path) = environment.get_raw(Volume::ERROR_FILE_VARIABLE) {
+        if let Some(path) = environment.get_raw(env_vars::internal::OSSC_VOLUME_ERROR_FILE) {
             // If the file cannot be written, the driver reports the exit status instead.
             File::create_new(path).and_then(|mut file| write!(file, "{}", error_chain(error))).ok();
         }

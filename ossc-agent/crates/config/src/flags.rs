@@ -12,43 +12,43 @@ use super::layer::settings;
 use super::lenient::{self, patterns, size};
 use super::{Addressing, DiskCopy, LogFormat, LogLevel, OnChange};
 use ossc_base::text::{normalize_key, unquote};
-use ossc_base::{ByteSize, Nic};
+use ossc_base::{ByteSize, Nic, env_vars};
 use ossc_origin::KINDS;
 
 /// Environment variables, and the keys of the JSON file that they override. If several map to one key, the last one
 /// wins. The variables of a kind of source precede these.
 pub(super) const VARIABLES: &[(&str, &str)] = &[
     ("OSS_PATH", "from"),
-    ("OSSC_FROM", "from"),
-    ("OSSC_ENDPOINT", "endpoint"),
-    ("OSSC_REGION", "region"),
-    ("OSSC_SIGNATURE_VERSION", "signatureVersion"),
-    ("OSSC_PATH_STYLE", "pathStyle"),
-    ("OSSC_ADDRESSING", "addressing"),
-    ("OSSC_REQUEST_PAYER", "requestPayer"),
-    ("OSSC_INCLUDE", "include"),
-    ("OSSC_EXCLUDE", "exclude"),
-    ("OSSC_ORIGIN_PROXY", "originProxy"),
+    (env_vars::OSSC_FROM, "from"),
+    (env_vars::OSSC_ENDPOINT, "endpoint"),
+    (env_vars::OSSC_REGION, "region"),
+    (env_vars::OSSC_SIGNATURE_VERSION, "signatureVersion"),
+    (env_vars::OSSC_PATH_STYLE, "pathStyle"),
+    (env_vars::OSSC_ADDRESSING, "addressing"),
+    (env_vars::OSSC_REQUEST_PAYER, "requestPayer"),
+    (env_vars::OSSC_INCLUDE, "include"),
+    (env_vars::OSSC_EXCLUDE, "exclude"),
+    (env_vars::OSSC_ORIGIN_PROXY, "originProxy"),
     ("MODEL_DIR", "modelDir"),
-    ("OSSC_STATE_DIR", "stateDir"),
+    (env_vars::OSSC_STATE_DIR, "stateDir"),
     ("HTTP_SOURCE_IP", "nics"),
-    ("OSSC_NIC", "nics"),
-    ("OSSC_KEEP_EDITED", "keepEdited"),
-    ("OSSC_FORCE_UPDATE", "forceUpdate"),
-    ("OSSC_IN_MEMORY", "inMemory"),
-    ("OSSC_COPY_DIR", "copyDir"),
-    ("OSSC_DISK_COPY", "diskCopy"),
-    ("OSSC_WARM", "warm"),
-    ("OSSC_FSYNC", "fsync"),
-    ("OSSC_HTTP", "http"),
-    ("OSSC_HTTP_HOST", "httpHost"),
-    ("OSSC_PEERS_LISTEN", "peers.listen"),
-    ("OSSC_PEERS", "peers.seeds"),
-    ("OSSC_PEERS_ADVERTISE", "peers.advertise"),
-    ("OSSC_PEERS_CLUSTER", "peers.cluster"),
-    ("OSSC_PEERS_NODE", "peers.node"),
-    ("OSSC_PEERS_ZONE", "peers.zone"),
-    ("OSSC_PEERS_PSK_FILE", "peers.pskFile"),
+    (env_vars::OSSC_NIC, "nics"),
+    (env_vars::OSSC_KEEP_EDITED, "keepEdited"),
+    (env_vars::OSSC_FORCE_UPDATE, "forceUpdate"),
+    (env_vars::OSSC_IN_MEMORY, "inMemory"),
+    (env_vars::OSSC_COPY_DIR, "copyDir"),
+    (env_vars::OSSC_DISK_COPY, "diskCopy"),
+    (env_vars::OSSC_WARM, "warm"),
+    (env_vars::OSSC_FSYNC, "fsync"),
+    (env_vars::OSSC_HTTP, "http"),
+    (env_vars::OSSC_HTTP_HOST, "httpHost"),
+    (env_vars::OSSC_PEERS_LISTEN, "peers.listen"),
+    (env_vars::OSSC_PEERS, "peers.seeds"),
+    (env_vars::OSSC_PEERS_ADVERTISE, "peers.advertise"),
+    (env_vars::OSSC_PEERS_CLUSTER, "peers.cluster"),
+    (env_vars::OSSC_PEERS_NODE, "peers.node"),
+    (env_vars::OSSC_PEERS_ZONE, "peers.zone"),
+    (env_vars::OSSC_PEERS_PSK_FILE, "peers.pskFile"),
 ];
 
 settings! {

@@ -36,7 +36,6 @@ pub use model_settings::ModelSettings;
 pub use ossc_spec::{
     CopyRule, Hub, HubCache, HubClient, LoadSpec, VolumeLayout, WaitMode, Weights, is_commit,
 };
-pub use peers::PEERS_KEY_VARIABLE;
 pub use resolve::{
     DEFAULT_STATE_DIR, log, model_dir, peers_without_model, resolve, resolve_json, state_dir, warmup,
 };

@@ -13,6 +13,7 @@ use super::layer::Layer;
 use super::source_url::{self, SourceUrl};
 use super::{ChosenVersion, Environment, Error, Flags, Subcommand, Volume, lenient};
 use ossc_base::Json;
+use ossc_base::env_vars;
 use ossc_base::text::escape_control;
 use ossc_origin::OSS;
 
@@ -225,7 +226,7 @@ fn advice_for(command: &[OsString]) -> &'static str {
 
 /// The URLs of the flags, else those of the environment.
 pub(super) fn given_urls(flags: &Flags, env: &Environment) -> Vec<String> {
-    let env_urls = env.get("OSSC_FROM").or_else(|| env.get("OSS_PATH")).map(source_url::split);
+    let env_urls = env.get(env_vars::OSSC_FROM).or_else(|| env.get("OSS_PATH")).map(source_url::split);
     let flag_urls: Vec<String> = flags.from.iter().flat_map(|text| source_url::split(text)).collect();
     flag_urls.over(env_urls.unwrap_or_default())
 }

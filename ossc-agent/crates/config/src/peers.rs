@@ -4,26 +4,23 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::num::NonZeroU32;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use super::peer_flags::{Discovery, PeerFlags};
-use super::{Environment, Error, Flags, Volume};
-use ossc_base::{ByteSize, Nic};
+use super::{Environment, Error, Flags};
+use ossc_base::{Nic, env_vars};
 use ossc_origin::Secret;
 use ossc_peer::{Config, DEFAULT_PORT, ManifestFiles, Name, Security, TestHooks, TlsFiles};
 
-/// The variable with the key that all nodes share.
-pub const PEERS_KEY_VARIABLE: &str = "OSSC_PEERS_KEY";
 /// Two for each of eight nodes; with more slots, each block would only arrive later.
 const DEFAULT_SERVE_SLOTS: u32 = 16;
 
 /// Whether a shared key turns sharing on. A key file in the node's configuration file does not, because it may be meant
 /// for other loads.
 pub(super) fn has_key(flags: &Flags, env: &Environment) -> bool {
-    let has_file = flags.peers.peers_psk_file.is_some() || env.get("OSSC_PEERS_PSK_FILE").is_some();
-    env.get(Volume::VERSION_VARIABLE).is_none()
-        && (env.get(PEERS_KEY_VARIABLE).is_some() || flags.subcommand.is_run() && has_file)
+    let has_file = flags.peers.peers_psk_file.is_some() || env.get(env_vars::OSSC_PEERS_PSK_FILE).is_some();
+    env.get(env_vars::internal::OSSC_VOLUME_VERSION).is_none()
+        && (env.get(env_vars::OSSC_PEERS_KEY).is_some() || flags.subcommand.is_run() && has_file)
 }
 
 /// Resolves the settings, or returns `None` if sharing is off. `first_node` is the host of an engine's first node.
@@ -54,9 +51,10 @@ pub(super) fn resolve(
         return Err(Error::invalid_value("peers gbps", weight.to_string(), "write a number above 0"));
     }
 
-    let cluster = parse_name("OSSC_PEERS_CLUSTER", settings.peers_cluster.as_deref().unwrap_or("ossc"))?;
+    let cluster =
+        parse_name(env_vars::OSSC_PEERS_CLUSTER, settings.peers_cluster.as_deref().unwrap_or("ossc"))?;
     let optional_name = |setting, text: Option<&str>| text.map(|text| parse_name(setting, text)).transpose();
-    let key = env.get(PEERS_KEY_VARIABLE).map(|key| Security::Key(Secret::new(key)));
+    let key = env.get(env_vars::OSSC_PEERS_KEY).map(|key| Security::Key(Secret::new(key)));
 
     Ok(Some(Config {
         listen,
@@ -65,8 +63,8 @@ pub(super) fn resolve(
         gossip: settings.peers_discovery != Some(Discovery::List),
         advertise: settings.peers_advertise.as_deref().map(advertise).transpose()?,
         cluster,
-        node: optional_name("OSSC_PEERS_NODE", settings.peers_node.as_deref())?,
-        zone: optional_name("OSSC_PEERS_ZONE", settings.peers_zone.as_deref())?,
+        node: optional_name(env_vars::OSSC_PEERS_NODE, settings.peers_node.as_deref())?,
+        zone: optional_name(env_vars::OSSC_PEERS_ZONE, settings.peers_zone.as_deref())?,
         weight,
         serve_rate: settings.peers_serve_rate.map(|rate| rate.0),
         serve_slots: settings
@@ -118,7 +116,7 @@ fn parse_name(setting: &'static str, text: &str) -> Result<Name, Error> {
 /// The advertised address. An IP address alone, as from a pod's `status.podIP`, is paired with port 0.
 fn advertise(text: &str) -> Result<SocketAddr, Error> {
     let address = text.parse().or_else(|_| with_port(text, 0).parse());
-    address.map_err(|_| Error::invalid_value("OSSC_PEERS_ADVERTISE", text, "write IP or IP:PORT"))
+    address.map_err(|_| Error::invalid_value(env_vars::OSSC_PEERS_ADVERTISE, text, "write IP or IP:PORT"))
 }
 
 fn with_port(host: &str, port: u16) -> String {
@@ -146,8 +144,8 @@ fn manifest(settings: &PeerFlags) -> Result<Option<ManifestFiles>, Error> {
 /// Test hooks, as the tests' variables set them.
 #[cfg(debug_assertions)]
 fn test_hooks(env: &Environment) -> TestHooks {
-    let start = env.get("OSSC_TEST_PEERS_START").and_then(|text| text.parse().ok());
-    let what = env.get("OSSC_TEST_PEERS");
+    let start = env.get(env_vars::internal::OSSC_TEST_PEERS_START).and_then(|text| text.parse().ok());
+    let what = env.get(env_vars::internal::OSSC_TEST_PEERS);
     TestHooks {
         start: start.map(|millis| std::time::UNIX_EPOCH + Duration::from_millis(millis)),
         owners_only: what == Some("owners-only"),
@@ -250,7 +248,7 @@ mod tests {
                     .flags;
             crate::resolve(&flags, &variables.iter().copied().collect()).unwrap().load.peers
         };
-        let (home, key) = (("HOME", "/h"), (PEERS_KEY_VARIABLE, "0123456789abcdef"));
+        let (home, key) = (("HOME", "/h"), (env_vars::OSSC_PEERS_KEY, "0123456789abcdef"));
         assert!(peers(&[home, ("OSSC_PEERS", "n1")]).is_none());
         let found = peers(&[home, key]).unwrap();
         assert_eq!(

@@ -12,14 +12,13 @@ use hyper::Uri;
 use zeroize::Zeroizing;
 
 use super::merge::{Merged, given_urls, merge};
-use super::peers::PEERS_KEY_VARIABLE;
 use super::{
     AgentSettings, ChosenVersion, Config, DEFAULT_CONFIG_PATH, DiskCopy, Environment, Error, EvictionLimits,
     Flags, HubClient, LoadSpec, Log, LogFormat, LogLevel, OnChange, RunSettings, SecretVariables, Subcommand,
     Targets, UrlCache, Volume, WaitMode, Weights, config_file, hub, paths, source, source_url,
 };
 use ossc_base::text::{escape_control, normalize_key, unquote};
-use ossc_base::{BlockSize, ByteSize, Json};
+use ossc_base::{BlockSize, ByteSize, Json, env_vars};
 use ossc_origin::{CredentialSource, SettingError, Variables as _};
 use ossc_spec::{CopyRule, ProgramMemory, VolumeLayout};
 use ossc_telemetry::spans;
@@ -86,7 +85,7 @@ fn check_directories(spec: &mut LoadSpec, flags: &Flags, env: &Environment) -> R
         if let Some(text) = env.get("OSS_PATH")
             && text.starts_with(['/', '.'])
             && flags.from.is_empty()
-            && env.get("OSSC_FROM").is_none()
+            && env.get(env_vars::OSSC_FROM).is_none()
         {
             let why = "it does not begin with oss://, s3:// or gs://; hint: name a directory with --from";
             return Err(Error::OssPath { text: escape_control(text), kind: "an OSS path", why });
@@ -142,7 +141,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
             url_cache,
             chosen_version: merged.chosen_version.clone(),
             preload: program.preload,
-            has_other_nodes: program.nodes.has_others || env.get("OSSC_PEERS").is_some(),
+            has_other_nodes: program.nodes.has_others || env.get(env_vars::OSSC_PEERS).is_some(),
             is_ray_node: program.nodes.is_ray_node,
             variables: program.nodes.variables.clone(),
         },
@@ -246,7 +245,7 @@ fn load_spec(
     let Merged { settings, further, named_by, program, .. } = merged;
     // A source that the settings name does not receive the keys and tokens of the program.
     let engine_env = if named_by.is_some() { &program.env } else { env };
-    let volume_version = env.get(Volume::VERSION_VARIABLE).map(str::to_owned);
+    let volume_version = env.get(env_vars::internal::OSSC_VOLUME_VERSION).map(str::to_owned);
     let is_volume = volume_version.is_some();
 
     let fetch = fetch(settings, is_volume)?;
@@ -279,8 +278,9 @@ fn load_spec(
             Some(OnChange::Restart) => volume_version,
             _ => volume_version.or(chosen.map(|chosen| chosen.version)),
         },
-        volume: is_volume
-            .then(|| VolumeLayout { folder: env.get(Volume::FOLDER_VARIABLE).map(str::to_owned) }),
+        volume: is_volume.then(|| VolumeLayout {
+            folder: env.get(env_vars::internal::OSSC_VOLUME_FOLDER).map(str::to_owned),
+        }),
         program_memory: ProgramMemory {
             can_stream: program.local_copy.as_ref().is_some_and(|copy| copy.can_stream),
             ..program.memory.clone()
@@ -317,8 +317,12 @@ fn load_spec(
         Subcommand::Download => spec.caller = env.sudo_caller(),
         Subcommand::Service => {
             spec.wait_mode = WaitMode::Service;
-            spec.other_copies
-                .extend(env.get_raw(Volume::COPIES_VARIABLE).unwrap_or_default().lines().map(PathBuf::from));
+            spec.other_copies.extend(
+                env.get_raw(env_vars::internal::OSSC_VOLUME_COPIES)
+                    .unwrap_or_default()
+                    .lines()
+                    .map(PathBuf::from),
+            );
         }
         Subcommand::Run => {
             spec.wait_mode = WaitMode::Launcher(client);
@@ -367,7 +371,7 @@ fn agent_settings(settings: &Flags, env: &Environment, client: HubClient) -> Res
         observe: !settings.no_observe || !settings.pids.is_empty() || !settings.cgroups.is_empty(),
         exit_when_complete: settings.exit_when_complete,
         #[cfg(debug_assertions)]
-        is_gate_disabled: env.get("OSSC_TEST_GATE") == Some("off"),
+        is_gate_disabled: env.get(env_vars::internal::OSSC_TEST_GATE) == Some("off"),
     })
 }
 
@@ -437,12 +441,12 @@ pub fn warmup(flags: &Flags, env: &Environment) -> Option<Log> {
 /// # Errors
 /// If the configuration file is absent or invalid, because it may name a model, or if a setting is invalid.
 pub fn peers_without_model(flags: &Flags, env: &Environment) -> Result<Option<ossc_peer::Config>, Error> {
-    if flags.peers.seeds.is_empty() && env.get("OSSC_PEERS").is_none() {
+    if flags.peers.seeds.is_empty() && env.get(env_vars::OSSC_PEERS).is_none() {
         return Ok(None);
     }
     // Even without a key, a peer's refusal shows that it is reachable.
-    let key = env.get(PEERS_KEY_VARIABLE).unwrap_or("this node has no key");
-    let env = env.clone().with(PEERS_KEY_VARIABLE, key);
+    let key = env.get(env_vars::OSSC_PEERS_KEY).unwrap_or("this node has no key");
+    let env = env.clone().with(env_vars::OSSC_PEERS_KEY, key);
 
     let (file, path) = match read_file(flags, &env) {
         // Any user may try a peer, and the file of the node's service may be closed to all but root.
@@ -464,7 +468,7 @@ pub fn peers_without_model(flags: &Flags, env: &Environment) -> Result<Option<os
 
 /// The state directory alone, for commands that need no model. Called by `cli`.
 pub fn state_dir(flags: &Flags, env: &Environment) -> Result<PathBuf, Error> {
-    let named = directory(flags.state_dir.as_ref(), "OSSC_STATE_DIR", "stateDir", flags, env)?;
+    let named = directory(flags.state_dir.as_ref(), env_vars::OSSC_STATE_DIR, "stateDir", flags, env)?;
     Ok(env.path("state directory", &named.unwrap_or_else(|| DEFAULT_STATE_DIR.into()))?)
 }
 
@@ -695,7 +699,7 @@ fn status_address(settings: &Flags) -> Result<Option<SocketAddr>, Error> {
 /// Host names under which programs may request the status page. A port is dropped, because a name is valid for any
 /// port.
 fn status_hosts(settings: &Flags) -> Result<Vec<String>, Error> {
-    let hosts = source::patterns("OSSC_HTTP_HOST", &settings.http_host)?;
+    let hosts = source::patterns(env_vars::OSSC_HTTP_HOST, &settings.http_host)?;
 
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     let check = |host: &String| match host.split_once(':').map_or(&**host, |(name, _)| name) {

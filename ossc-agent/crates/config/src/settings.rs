@@ -10,6 +10,7 @@ use std::time::Duration;
 use hyper::Uri;
 use zeroize::Zeroizing;
 
+use ossc_base::env_vars;
 use ossc_spec::LoadSpec;
 
 /// Configuration file that is read without `--config`, if it exists.
@@ -109,20 +110,12 @@ impl Volume {
     /// How long readers wait for new keys. The kubelet passes a changed secret on within 90 s (`syncFrequency` and its
     /// jitter).
     pub const REFUSAL_TIMEOUT: Duration = Duration::from_secs(180);
-    /// Variable by which the driver passes [`LoadSpec::version`] to its agents.
-    pub const VERSION_VARIABLE: &str = "OSSC_VOLUME_VERSION";
-    /// Variable by which the driver passes [`ossc_spec::VolumeLayout::folder`].
-    pub const FOLDER_VARIABLE: &str = "OSSC_VOLUME_FOLDER";
-    /// Variable by which the driver passes [`LoadSpec::other_copies`], with one path on each line.
-    pub const COPIES_VARIABLE: &str = "OSSC_VOLUME_COPIES";
-    /// Variable with the path of a new file, into which the agent writes its fatal error.
-    pub const ERROR_FILE_VARIABLE: &str = "OSSC_VOLUME_ERROR_FILE";
 
     /// The variable with the `credentials`, or the default `endpoint`, of a volume's sources of one kind. The ordinary
     /// settings of these names apply only to the store of the first source.
     #[must_use]
     pub fn store_variable(kind: &ossc_origin::Kind, key: &str) -> String {
-        format!("OSSC_VOLUME_{}_{key}", kind.scheme).to_ascii_uppercase()
+        format!("{}{}_{key}", env_vars::internal::OSSC_VOLUME_, kind.scheme).to_ascii_uppercase()
     }
 }
 

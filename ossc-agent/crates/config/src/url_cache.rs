@@ -8,10 +8,9 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{Environment, Error, Weights};
+use ossc_base::env_vars;
 use ossc_origin::Variables as _;
 
-/// Environment variable that overrides the location of the cache.
-const VARIABLE: &str = "OSSC_CACHE_DIR";
 /// Maximum number of characters that a folder name takes from its URL. transformers makes a Python package of that
 /// name.
 const MAX_NAME_LETTERS: usize = 32;
@@ -56,12 +55,12 @@ impl UrlCache {
             hub_caches.chain(env.cache_home()).map(|base| base.join("ossc/models")).collect();
         roots.sort_by_key(|root| !is_writable(root));
 
-        let named_root = path_in(VARIABLE).transpose()?;
+        let named_root = path_in(env_vars::OSSC_CACHE_DIR).transpose()?;
         // Processes of `run` change their working directory.
         let roots: Vec<_> = named_root.into_iter().chain(roots).flat_map(std::path::absolute).collect();
         if roots.is_empty() {
             return Err(Error::invalid_value(
-                VARIABLE,
+                env_vars::OSSC_CACHE_DIR,
                 "",
                 "this user has no home directory; hint: name a folder",
             ));
@@ -173,7 +172,7 @@ pub struct ChosenVersion {
 impl ChosenVersion {
     /// Environment variable that passes this value as JSON to a `run` that ossc executes: an agent that restarts, the
     /// agent behind sudo, or the launcher of the Connector's coordinator. The program does not inherit it.
-    pub const VARIABLE: &str = "OSSC_RUN_VERSION";
+    pub const VARIABLE: &str = env_vars::internal::OSSC_RUN_VERSION;
 
     pub(crate) fn of(env: &Environment) -> Option<Self> {
         serde_json::from_str(env.get_raw(Self::VARIABLE)?).ok()
