@@ -1,17 +1,22 @@
-//! Custom lint rules for the project's source tree. They check file headers, where `unsafe` is allowed,
-//! comments on dependencies, links in the documentation, the contracts of releases, and the lists of supported kernels,
-//! of tests and of log events. `cargo xtask lint` runs them.
+//! Custom lint rules for the project's source tree. They check file headers, where `unsafe` is allowed, circles of
+//! imports, the names of environment variables, comments on dependencies, links in the documentation, the contracts of
+//! releases, and the lists of supported kernels, of tests and of log events. `cargo xtask lint` runs them.
 //!
 //! Every check reads a [`Tree`] in memory and returns [`Finding`]s, so that each rule can be tested on trees of a few
 //! lines. All checks run, and their findings are printed in one list.
 
+mod circles;
 mod contracts;
+mod env_vars;
 mod files;
 mod kernels;
 mod links;
 mod log_events;
 mod manifest;
+mod modules;
+mod paths;
 mod test_lists;
+mod tokens;
 mod tree;
 
 use std::path::Path;
@@ -62,8 +67,12 @@ pub(crate) fn write_log_events(root: &Path) -> Result<()> {
 
 /// Runs all checks. Returns the findings sorted by path and line.
 fn check(tree: &Tree) -> Vec<Finding> {
+    let modules = modules::of_product(tree);
+
     let mut findings = Vec::new();
     findings.extend(files::check(tree));
+    findings.extend(circles::check(&modules));
+    findings.extend(env_vars::check(tree, &modules));
     findings.extend(manifest::check(tree));
     findings.extend(links::check(tree));
     findings.extend(kernels::check(tree));

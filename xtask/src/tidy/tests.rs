@@ -2,7 +2,7 @@
 //! code that does not.
 
 use super::tree::Tree;
-use super::{Finding, check, log_events};
+use super::{Finding, check, env_vars, log_events};
 
 /// Findings in the format `path:line: rule`.
 fn places<const N: usize>(files: [(&str, &str); N]) -> Vec<String> {
@@ -173,4 +173,46 @@ fn a_release_has_a_contract_that_is_not_edited() {
 
     assert!(!has_finding([(TESTS, &tests), (CONTRACT, &contract)], TESTS));
     assert!(has_finding([(TESTS, "//! No tests.\n"), (CONTRACT, &contract)], TESTS));
+}
+
+#[test]
+fn the_product_names_a_variable_by_its_constant() {
+    for (code, is_stray) in [
+        (r#"fn f() { get("OSSC_FROM"); }"#, true),
+        (r#"const NAME: &CStr = c"OSSC_FROM";"#, true),
+        (r##"const NAME: &str = r#"OSSC_FROM"#;"##, true),
+        (r#"fn f() { format!("OSSC_FROM={url}"); }"#, true),
+        (r#"fn f() { format!("OSSC_VOLUME_{key}"); }"#, true),
+        (r#"struct A { #[arg(env = "OSSC_FROM")] a: u8 }"#, true),
+        (r#"fn f<'a>() { g('"', '\'', "\"", "OSSC_FROM"); }"#, true),
+        (r#"#[cfg(test)] mod tests {} fn f() { get("OSSC_FROM"); }"#, true),
+        (r#"struct A { #[cfg(test)] a: u8 } fn f() { get("OSSC_FROM"); }"#, true),
+        (r#"#[cfg(test)] fn f<A, B>() { get("OSSC_FROM"); }"#, false),
+        (r#"fn f() { get(env_vars::OSSC_FROM); } // "OSSC_FROM""#, false),
+        (r#"fn f() { bail!("set OSSC_FROM", "OSSC_FROM is empty"); }"#, false),
+        (r#"const OBJECT: &str = env!("OSSC_EBPF_OBJECT");"#, false),
+    ] {
+        let expected = Vec::from_iter(is_stray.then_some("ossc-agent/src/lib.rs:2: env-vars"));
+        assert_eq!(in_file("ossc-agent/src/lib.rs", code), expected, "{code}");
+    }
+
+    assert_eq!(in_file("xtask/src/lib.rs", r#"fn f() { get("OSSC_FROM"); }"#), [""; 0]);
+}
+
+#[test]
+fn the_reference_mentions_each_public_variable() {
+    let declarations = r#"//! Variables.
+pub const OSSC_HTTP: &str = "OSSC_HTTP";
+pub mod internal {
+    pub const OSSC_TREE: &str = "OSSC_TREE";
+}"#;
+    let with_page = |path, text| {
+        let root = ("ossc-agent/crates/base/src/lib.rs", "//! Base.\npub mod env_vars;");
+        places([root, (env_vars::DECLARATIONS, declarations), (path, text)])
+    };
+    let missing = [format!("{}:2: env-vars", env_vars::DECLARATIONS)];
+
+    assert_eq!(with_page("docs/reference/a.md", "Set `OSSC_HTTP`."), [""; 0]);
+    assert_eq!(with_page("docs/reference/a.md", "Set `OSSC_HTTP_HOST`."), missing);
+    assert_eq!(with_page("README.md", "Set `OSSC_HTTP`."), missing);
 }
