@@ -1,7 +1,7 @@
-//! A single access of a reader to a model file.
+//! A single access to a model file by a reader, such as an inference engine.
 //!
-//! Both sources of accesses, the gate (held calls) and the eBPF probes, yield this type, so that neither depends on the
-//! module that records them.
+//! Two sources observe accesses: the gate (the fanotify listener that blocks readers until their bytes have arrived)
+//! and the probes (eBPF programs). Both produce this type, so that neither depends on the module that records accesses.
 
 use super::{ByteRange, FileId};
 
@@ -12,9 +12,9 @@ pub enum AccessKind {
     Open,
     /// mmap(2).
     Map,
-    /// mremap(2), with the range that is mapped behind it.
+    /// mremap(2). The access's range is the part of the file that is mapped after the call.
     Remap,
-    /// munmap(2), or another mapping over this one.
+    /// munmap(2), or a new mapping that replaces this mapping.
     Unmap,
     /// A read system call.
     Read,
@@ -27,7 +27,8 @@ pub enum AccessKind {
 pub struct Access {
     /// The file.
     pub file: FileId,
-    /// The accessed bytes; the whole file if the source does not know them.
+    /// The accessed bytes. The range covers the whole file if the gate or the probe does not know which bytes were
+    /// accessed.
     pub range: ByteRange,
     /// Kind of access.
     pub kind: AccessKind,

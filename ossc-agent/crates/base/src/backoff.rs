@@ -33,8 +33,11 @@ impl Backoff {
     }
 }
 
-/// The delays of one request after "too many requests" (QPS and bandwidth limits). Jitter shortens each delay by at
-/// most half, so that many clients together really send fewer requests, and do not retry in step.
+/// The delays between the retries of one request that the server throttled (limits on requests per second or on
+/// bandwidth).
+///
+/// Jitter shortens each delay by at most half. The lower bound ensures that many clients together really send fewer
+/// requests, and the jitter keeps them from retrying at the same moment.
 #[derive(Debug, Clone, Copy)]
 pub struct ThrottleBackoff {
     backoff: Backoff,
@@ -45,13 +48,14 @@ pub struct ThrottleBackoff {
 }
 
 impl ThrottleBackoff {
-    /// Waits of `backoff` whose sum is at most `max_total`.
+    /// Creates a schedule that takes its delays from `backoff`, and ends when their sum reaches `max_total`.
     #[must_use]
     pub const fn new(backoff: Backoff, max_total: Duration) -> Self {
         Self { backoff, max_total, retries: 0, waited: Duration::ZERO }
     }
 
-    /// The wait before the next retry, for a `jitter` in `0.0..1.0`. `None` after `max_total`.
+    /// Returns the delay before the next retry, for a `jitter` in `0.0..1.0`. Returns `None` once the delays add up to
+    /// `max_total`.
     pub fn next_delay(&mut self, jitter: f64) -> Option<Duration> {
         let left = self.max_total.saturating_sub(self.waited);
         let wait = self.backoff.delay(self.retries, 0.5 + jitter / 2.0).min(left);

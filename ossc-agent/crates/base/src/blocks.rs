@@ -5,7 +5,8 @@
 use std::fmt;
 use std::ops::Range;
 
-/// Index of a file in the catalog of one load; stable while the agent runs.
+/// Index of a file in the catalog, which lists the files of the model being loaded. The index is stable while the agent
+/// runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct FileId(pub u32);
 
@@ -21,8 +22,10 @@ impl FileId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct BlockIndex(pub u32);
 
-/// Size of a block in bytes: a power of two and a multiple of the kernel's 64 KiB fault-around window (`mm/memory.c`,
-/// `fault_around_bytes`). Blocks below a huge page are only for small models on slow links.
+/// Size of a block in bytes.
+///
+/// The size is a power of two, and a multiple of the kernel's 64 KiB fault-around window (`mm/memory.c`,
+/// `fault_around_bytes`). Blocks that are smaller than a huge page are meant only for small models on slow links.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct BlockSize(u32);
 
@@ -31,10 +34,11 @@ impl BlockSize {
     pub const MIN_AUTOMATIC: Self = Self(2 << 20);
     /// 128 KiB: the smallest size that a user may set.
     pub const MIN_ALLOWED: Self = Self(128 << 10);
-    /// 16 MiB: at 664 GB still under 42 000 blocks, and about 1 ms on a 100 Gbit/s wire.
+    /// 16 MiB: the largest size. With it, a model of 664 GB has fewer than 42,000 blocks, and a block takes about 1 ms
+    /// on a 100 Gbit/s link.
     pub const MAX: Self = Self(16 << 20);
 
-    /// The size if it is a power of two within the limits.
+    /// Returns `None` unless `bytes` is a power of two between [`Self::MIN_ALLOWED`] and [`Self::MAX`].
     #[must_use]
     pub fn new(bytes: u64) -> Option<Self> {
         let bytes = u32::try_from(bytes).ok()?;
@@ -42,21 +46,22 @@ impl BlockSize {
         if is_allowed && bytes.is_power_of_two() { Some(Self(bytes)) } else { None }
     }
 
-    /// The size for a model of `total` bytes: about 4096 blocks, within the limits.
+    /// Chooses the block size for a model of `total` bytes. Aims at about 4096 blocks, but stays between
+    /// [`Self::MIN_AUTOMATIC`] and [`Self::MAX`].
     #[must_use]
     pub fn for_model(total: u64) -> Self {
         let target = (total / 4096).clamp(u64::from(Self::MIN_AUTOMATIC.0), u64::from(Self::MAX.0));
         Self::new(target.next_power_of_two()).unwrap_or(Self::MAX)
     }
 
-    /// Bytes.
+    /// The size in bytes.
     #[must_use]
     pub fn bytes(self) -> u64 {
         u64::from(self.0)
     }
 }
 
-/// How a file of some size divides into blocks; the last one may be short.
+/// How a file of a given size is divided into blocks. The last block may be shorter than the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Layout {
     size: u64,
@@ -65,24 +70,24 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// Bytes of a slice, the smallest part of a block that a reader can receive before the rest. A block holds at most
-    /// 128 slices.
+    /// Size of a slice in bytes. A slice is the smallest part of a block that a reader can use before the rest of the
+    /// block has arrived. A block has at most 128 slices.
     pub const SLICE_BYTES: u64 = BlockSize::MIN_ALLOWED.0 as u64;
 
-    /// The layout, unless the file has more than `u32::MAX` blocks (8 PiB at the smallest size).
+    /// Creates the layout. Returns `None` if the file has more than `u32::MAX` blocks (8 PiB with blocks of 2 MiB).
     #[must_use]
     pub fn new(size: u64, block_size: BlockSize) -> Option<Self> {
         let blocks = u32::try_from(size.div_ceil(block_size.bytes())).ok()?;
         Some(Self { size, block_size, blocks })
     }
 
-    /// Bytes of the file.
+    /// Size of the file in bytes.
     #[must_use]
     pub fn size(self) -> u64 {
         self.size
     }
 
-    /// Bytes of a full block.
+    /// Size of every block except possibly the last.
     #[must_use]
     pub fn block_size(self) -> BlockSize {
         self.block_size
@@ -122,12 +127,12 @@ impl Layout {
 
         let first = range.start() / self.block_size.bytes();
         let end = range.end().div_ceil(self.block_size.bytes());
-        // Both are at most `self.blocks`, which is a u32.
+        // The fallback is never used: `first` and `end` are at most `self.blocks`, which is a u32.
         let cast = |block: u64| u32::try_from(block).unwrap_or(self.blocks);
         cast(first)..cast(end)
     }
 
-    /// The slices of a block that hold any byte of `range`, one bit for each.
+    /// Returns a bit mask of the slices of `block` that overlap `range`. Bit 0 stands for the first slice.
     #[must_use]
     pub fn slices_of(self, block: BlockIndex, range: ByteRange) -> u128 {
         let whole = self.range_of(block);
@@ -199,13 +204,13 @@ impl ByteRange {
         self.end - self.start
     }
 
-    /// Whether there is no byte in it.
+    /// Whether the range contains no bytes.
     #[must_use]
     pub fn is_empty(self) -> bool {
         self.start == self.end
     }
 
-    /// The part of it that lies in a file of `size` bytes.
+    /// The part of this range that lies within a file of `size` bytes.
     #[must_use]
     pub fn clip(self, size: u64) -> Self {
         Self::new(self.start.min(size), self.end.min(size))

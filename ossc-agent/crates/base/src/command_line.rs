@@ -1,6 +1,7 @@
-//! Looks through the wrappers of a command line, such as env(1) and `sh -c`.
+//! Finds the program behind wrappers in a command line, such as env(1) and `sh -c`.
 //!
-//! `config` finds the engine behind them, and `order` the program that a start record is named after.
+//! The crate `config` uses this module to find the inference engine. The crate `order` uses it to name a start record,
+//! which lists the files that a program reads while it starts.
 
 use std::ffi::OsString;
 
@@ -30,7 +31,8 @@ const WRAPPERS: &[(Wrapper, &[&str])] = &[
     (Wrapper::Elsewhere, &["sudo", "setpriv", "ssh"]),
     (Wrapper::Elsewhere, &["docker", "podman", "nerdctl", "crictl", "kubectl"]),
 ];
-/// With any of these characters, a shell line may contain several commands, or words that only the shell can expand.
+/// Characters with a special meaning in a shell. A line with any of them may contain several commands, or words that
+/// only the shell can expand.
 const SHELL_SYNTAX: &str = "$`;&|<>()~*?\n";
 
 /// The name of a program, without its folder, and without the version in `uvx vllm@latest`.
@@ -45,7 +47,7 @@ pub fn is_shell(word: &str) -> bool {
     ["sh", "bash", "dash"].contains(&program_name(word))
 }
 
-/// The words after `command`, such as `vllm serve`, if they begin with it.
+/// If `words` begins with `command`, such as `vllm serve`, returns the remaining words.
 #[must_use]
 pub fn strip_command<'a>(words: &'a [String], command: &str) -> Option<&'a [String]> {
     let mut remaining = words;
@@ -59,7 +61,7 @@ pub fn strip_command<'a>(words: &'a [String], command: &str) -> Option<&'a [Stri
     Some(remaining)
 }
 
-/// The wrapper with which the words begin, with its name.
+/// If `words` begins with a wrapper, returns the wrapper's kind and name.
 #[must_use]
 pub fn wrapper(words: &[String]) -> Option<(Wrapper, &'static str)> {
     for (wrapper, names) in WRAPPERS {
@@ -70,7 +72,8 @@ pub fn wrapper(words: &[String]) -> Option<(Wrapper, &'static str)> {
     None
 }
 
-/// The words of a command. `sh -c LINE` becomes `env` and the words of LINE, if that is one command without expansions.
+/// Returns the words of a command. If LINE is a single command without expansions, `sh -c LINE` is replaced by `env`
+/// and the words of LINE.
 #[must_use]
 pub fn words(command: &[OsString]) -> Vec<String> {
     let words: Vec<String> = command.iter().map(|word| word.to_string_lossy().into_owned()).collect();
@@ -96,7 +99,8 @@ fn split_shell_call(call: &[String]) -> Option<Vec<String>> {
     shlex::split(&line)
 }
 
-/// Splits off the assignments and the local wrappers in front of the program, with their options and numbers.
+/// Splits `words` just before the program. The first part contains variable assignments and local wrappers, together
+/// with the wrappers' options and numeric arguments.
 #[must_use]
 pub fn split_wrappers(words: &[String]) -> (&[String], &[String]) {
     let mut at = 0;

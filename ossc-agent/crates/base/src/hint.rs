@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-/// Stands in front of each hint of a message.
+/// The text that precedes each hint in a message.
 pub const SEPARATOR: &str = "; hint: ";
 
 /// A message, split into its problem and its hints. It is displayed in one line.

@@ -1,10 +1,11 @@
 //! JSON parser that accepts comments and trailing commas.
 //!
-//! Apart from these, the input must be valid JSON. They are replaced by blanks, so that an error names the right line
-//! and column.
+//! Apart from these extensions, the input must be valid JSON. The parser replaces comments and trailing commas with
+//! spaces, so that an error still reports the right line and column.
 //!
-//! The names of our settings may be spelled in any way, so a file of ossc must not have two spellings of one key. The
-//! files of other tools also have keys that are data, such as host names, and these are compared exactly.
+//! The names of ossc's settings may be spelled in several ways, such as `modelDir` and `model_dir`. A configuration
+//! file of ossc therefore must not contain two spellings of one key. In the files of other tools, some keys are data,
+//! such as host names, so their keys are compared exactly.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -34,14 +35,15 @@ pub enum Json {
 }
 
 impl Json {
-    /// Parses a document whose keys are all settings of ossc. Two spellings of one key are an error. The error has
-    /// line, column and cause, and contains no value.
+    /// Parses a document whose keys are all settings of ossc. Two spellings of one key are an error.
+    ///
+    /// An error states the line, the column and the cause. It never quotes a value.
     pub fn parse(text: &str) -> Result<Self, serde_json::Error> {
         Self::parse_with(text, Keys::Settings)
     }
 
-    /// Parses a document of another tool. Its keys are compared exactly, and the last of equal keys counts, as in Go
-    /// and Python.
+    /// Parses a document of another tool. Keys are compared exactly. If a key occurs several times, its last value
+    /// wins, as in Go and Python.
     pub fn parse_foreign(text: &str) -> Result<Self, serde_json::Error> {
         Self::parse_with(text, Keys::Foreign)
     }
@@ -76,7 +78,7 @@ impl Json {
 /// Replaces comments (`//`, `#`, `/* */`) and commas before a closing bracket by blanks.
 fn to_strict_json(text: &str) -> Zeroizing<String> {
     let mut strict = Zeroizing::new(String::with_capacity(text.len()));
-    // Position of the last comma, if only blanks came after it.
+    // Position of the last comma, as long as only white space and comments have followed it.
     let mut comma = None;
     let mut rest = text;
 
@@ -121,12 +123,12 @@ fn string_length(text: &str) -> usize {
     end.map_or(text.len(), |end| end + 2)
 }
 
-/// What the keys of a document are, which decides when two of them are the same.
+/// The kind of keys in a document. It determines when two keys count as the same key.
 #[derive(Clone, Copy)]
 enum Keys {
     /// Names of settings, in any spelling.
     Settings,
-    /// Any text.
+    /// Keys of another tool, which may be any text and are compared exactly.
     Foreign,
 }
 

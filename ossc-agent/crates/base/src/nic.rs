@@ -1,13 +1,14 @@
-//! Network interfaces for outgoing connections, and samples of these connections.
+//! Network interfaces for outgoing connections, and statistics about these connections.
 //!
-//! A `Nic` is a pure value: `sys::socket` binds sockets to it, and `fetch` spreads connections over several.
+//! A `Nic` is a plain value that does no I/O. The module `sys::socket` binds sockets to a `Nic`, and the crate `fetch`
+//! spreads connections over several of them.
 
 use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 use std::time::Duration;
 
-/// Longest name of an interface, bytes (`IFNAMSIZ` less the NUL, netdevice(7)).
+/// Maximum length of an interface name in bytes (`IFNAMSIZ` without the NUL, netdevice(7)).
 const MAX_NAME_LEN: usize = 15;
 
 /// How connections leave this machine.
@@ -27,8 +28,8 @@ pub struct ParseNicError(String);
 impl FromStr for Nic {
     type Err = ParseNicError;
 
-    /// An interface's name is what dev_valid_name() in net/core/dev.c accepts. Numbers with dots, and everything with a
-    /// colon, are taken for mistyped addresses.
+    /// Accepts an IP address, or an interface name that dev_valid_name() in net/core/dev.c accepts. Numbers with dots,
+    /// and any text with a colon, are rejected as mistyped addresses.
     fn from_str(text: &str) -> Result<Self, ParseNicError> {
         let text = text.trim();
         if let Ok(address) = text.parse() {
@@ -82,9 +83,10 @@ impl<'de> serde::Deserialize<'de> for Nic {
 pub struct TcpSample {
     /// Shortest round-trip time of the connection.
     pub min_rtt: Duration,
-    /// How much longer a round trip takes at present. Pauses of the sender add to it.
+    /// How much longer than `min_rtt` a round trip currently takes. Pauses of the sender increase this value too.
     pub queueing_delay: Duration,
-    /// Bytes received. Those after a lost segment count when they arrive, and their number is an estimate.
+    /// Number of bytes received. Bytes that follow a lost segment are counted when they arrive, and their number is an
+    /// estimate.
     pub bytes: u64,
     /// The part of `bytes` that arrived after a missing segment.
     pub out_of_order_bytes: u64,

@@ -1,11 +1,14 @@
-//! Priority of a block, by the reason why it is fetched. Used by `fetch` to choose work, and by logs.
+//! The priority of a block, which depends on why the block is fetched.
+//!
+//! The crate `fetch` uses the priority to choose its next request. Logs report it too.
 
 /// Priority of a fetch; earlier variants are more urgent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Priority {
-    /// A reader is held until the block is there.
+    /// A reader is blocked until the block has arrived.
     Demand,
-    /// According to the learned or default order, a reader needs the block soon.
+    /// A reader will need the block soon, according to the read order that was learned from earlier runs, or to the
+    /// default order.
     Planned,
     /// The rest of the model, in file order.
     Background,

@@ -1,4 +1,4 @@
-//! Text in and out: decodes files, cleans typed values, sorts names, formats errors.
+//! Helpers for text: decoding files, cleaning up user input, sorting names, formatting errors.
 //!
 //! All files and settings that users write for the agent pass through here, so that every place accepts the same
 //! byte-order marks, encodings, quotes and blanks.
@@ -27,7 +27,7 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextDecodeError> {
     match bytes {
         [0xFF, 0xFE, rest @ ..] => decode_utf_16(rest, u16::from_le_bytes).map(Cow::Owned),
         [0xFE, 0xFF, rest @ ..] => decode_utf_16(rest, u16::from_be_bytes).map(Cow::Owned),
-        // Two ASCII characters in UTF-16 without a mark.
+        // There is no byte-order mark, but the file begins with two ASCII characters in UTF-16.
         [1..=255, 0, 1..=255, 0, ..] => decode_utf_16(bytes, u16::from_le_bytes).map(Cow::Owned),
         [0, 1..=255, 0, 1..=255, ..] => decode_utf_16(bytes, u16::from_be_bytes).map(Cow::Owned),
         _ => {
@@ -40,8 +40,9 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextDecodeError> {
     }
 }
 
-/// Converts a file to UTF-8; bytes in no known encoding stay as they are. For parsers of formats such as PEM, which
-/// search for ASCII among arbitrary bytes.
+/// Converts a file to UTF-8. Bytes in an unknown encoding are returned unchanged.
+///
+/// This suits parsers of formats such as PEM, which search for ASCII text among arbitrary bytes.
 #[must_use]
 pub fn to_utf_8(bytes: &[u8]) -> Cow<'_, [u8]> {
     match decode(bytes) {
@@ -113,7 +114,8 @@ pub fn escape_control(text: &str) -> String {
     text.chars().map(escaped).collect()
 }
 
-/// Replaces control characters: names come from stores and from programs, and could control a terminal.
+/// Replaces control characters with `?`. Names come from stores and from programs, and their control characters could
+/// manipulate a terminal.
 #[must_use]
 pub fn printable(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { '?' } else { c }).collect()
@@ -135,10 +137,10 @@ pub fn normalize_key(name: &str) -> String {
     name.chars().filter(|c| !matches!(c, '_' | '-' | ' ')).flat_map(char::to_lowercase).collect()
 }
 
-/// Joins the messages of the error and of its causes with colons, and puts the hints of all of them last.
+/// Joins the messages of an error and of its causes with colons, and moves all their hints to the end.
 ///
-/// A cause is left out if the message before it already ends with it, as with errors of aya
-/// (`#[error("map error: {0}")]` on a `#[from]` field).
+/// A cause is left out if the preceding message already ends with the cause's text. This happens with the errors of the
+/// crate aya (`#[error("map error: {0}")]` on a `#[from]` field).
 #[must_use]
 pub fn error_chain(error: &dyn Error) -> String {
     let mut message = Message::parse(&error.to_string());
@@ -157,10 +159,11 @@ pub fn error_chain(error: &dyn Error) -> String {
     message.to_string()
 }
 
-/// Compares two names in natural order. Only equal names are equal.
+/// Compares two names in natural order, in which digits are compared as numbers. The result is `Equal` only for
+/// identical names.
 ///
-/// Engines such as vLLM read the shards of a model in this order. Some models number them without leading zeros, as in
-/// `model-2-of-61.safetensors`.
+/// Inference engines such as vLLM read the shards of a model in this order. Some models number their shards without
+/// leading zeros, as in `model-2-of-61.safetensors`.
 #[must_use]
 pub fn natural_order(a: &str, b: &str) -> Ordering {
     let mut left = a.as_bytes();

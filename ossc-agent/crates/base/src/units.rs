@@ -26,7 +26,8 @@ impl fmt::Display for ByteSize {
     }
 }
 
-/// Whole milliseconds as `u64`, which every log format shows as a number, unlike the `u128` of `Duration::as_millis`.
+/// Converts a duration to whole milliseconds. Every log format shows a `u64` as a number, which is not true of the
+/// `u128` that `Duration::as_millis` returns.
 #[must_use]
 pub fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
@@ -59,7 +60,7 @@ impl FromStr for ByteSize {
     }
 }
 
-/// Bytes in a second at this speed; 0 if no time has passed.
+/// Returns the rate in bytes per second, or 0 if no time has passed.
 #[must_use]
 pub fn per_second(bytes: u64, time: Duration) -> u64 {
     (u128::from(bytes) * 1_000_000_000)
