@@ -1,11 +1,15 @@
-//! Parses the address of an HTTP server. Pure. Used for endpoints, proxies and credential services.
+//! Parses the address of an HTTP server, without any I/O. Endpoints, proxies and credential services have such
+//! addresses.
 
 use std::net::{IpAddr, Ipv4Addr};
 
 /// Default port of http.
 const HTTP_PORT: u16 = 80;
 const HTTPS_PORT: u16 = 443;
-/// Metadata services outside the link-local ranges: the address of Alibaba Cloud's, and the IPv6 network of AWS's.
+/// The address of Alibaba Cloud's metadata service.
+///
+/// The next constant is the IPv6 network of AWS's metadata service. Both lie outside the link-local ranges, so
+/// [`is_local`] must test for them separately.
 const METADATA_V4: Ipv4Addr = Ipv4Addr::new(100, 100, 100, 200);
 const METADATA_V6: [u16; 2] = [0xfd00, 0x0ec2];
 const NO_ADDRESS: &str = "expected [http://|https://]host[:port] without a path";
@@ -36,7 +40,7 @@ pub fn parse(text: &str) -> Result<(bool, String, u16), &'static str> {
     Ok((tls, host.to_ascii_lowercase(), port))
 }
 
-/// The port of an address that names none.
+/// Returns the port to use if an address does not specify a port.
 pub(crate) fn default_port(tls: bool) -> u16 {
     if tls { HTTPS_PORT } else { HTTP_PORT }
 }
@@ -52,7 +56,7 @@ pub(crate) fn is_local(ip: IpAddr) -> bool {
     }
 }
 
-/// Splits `host[:port]`, `[v6][:port]`.
+/// Splits `host[:port]` or `[IPv6 address][:port]` into the host and the port.
 fn split_port(text: &str) -> Result<(&str, Option<u16>), &'static str> {
     let parse = |port: &str| match port.parse::<u16>() {
         Ok(port) if port != 0 => Ok(Some(port)),
@@ -74,7 +78,10 @@ fn split_port(text: &str) -> Result<(&str, Option<u16>), &'static str> {
     }
 }
 
-/// Letters, digits, `-`, `_` and `.`, no empty label (RFC 1123, plus `_` which inner networks use).
+/// Whether the text is a valid host name.
+///
+/// A name consists of letters, digits, `-`, `_` and `.`, and none of its labels is empty. This is the rule of RFC 1123,
+/// except that `_` is allowed because private networks use it.
 pub fn is_host_name(text: &str) -> bool {
     let valid_label = |label: &str| {
         !label.is_empty() && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')

@@ -1,4 +1,4 @@
-//! Small HTTPS requests to an API that is not a store.
+//! Sends small HTTPS requests to an API that is not an object store.
 //!
 //! The CSI driver calls the Kubernetes API server with this client. It uses no proxy, and retries no request.
 
@@ -14,10 +14,11 @@ use super::exchange::{self, Limits, Request};
 use super::request_observer::{Observers, Operation, RequestInfo, RequestObserver};
 use super::{tls, uri};
 
-/// The size fits the metadata of 5,000 nodes, the most in a Kubernetes cluster.
+/// The limits of each request. The body limit is large enough for the metadata of 5,000 nodes, which is the maximum
+/// size of a Kubernetes cluster.
 const LIMITS: Limits = Limits { timeout: Duration::from_secs(5), max_body_bytes: 64 << 20 };
 
-/// Client of one server, which keeps its connection between requests.
+/// A client for one server. The client keeps its connection open between requests.
 #[derive(Debug)]
 pub struct ApiClient {
     dialer: Dialer,
@@ -25,7 +26,8 @@ pub struct ApiClient {
 }
 
 impl ApiClient {
-    /// Creates a client for `HOST:PORT`, whose certificate is signed by an authority in `ca_file`. Sends nothing.
+    /// Creates a client for `HOST:PORT`, without sending anything. The server's certificate must be signed by an
+    /// authority in `ca_file`.
     pub fn new(address: &str, ca_file: &Path) -> io::Result<Self> {
         let server = Authority::parse(address)
             .map_err(|reason| io::Error::other(format!("server '{address}' cannot be used: {reason}")))?;
@@ -52,7 +54,9 @@ impl ApiClient {
     }
 }
 
-/// The server of an endpoint in the form of `Client::servers` of `origin`; None if the text is not an address.
+/// Returns the server of an endpoint as `SCHEME://HOST[:PORT]`, or `None` if the text is not an address.
+///
+/// `Client::servers` in the crate `origin` uses the same form.
 #[must_use]
 pub fn origin_of(endpoint: &str) -> Option<String> {
     let (address, _path) = uri::split_address(endpoint.trim());

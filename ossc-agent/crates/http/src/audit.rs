@@ -2,8 +2,10 @@
 //!
 //! A separate thread writes the lines. The task that finishes a request puts its line into a bounded queue and
 //! continues. If the queue is full, the line is dropped, and the next line that is written reports the number of
-//! dropped lines. `request_observer` drives the log, and `peer` does so for requests to peers.
-//! docs/reference/monitoring.md describes the fields.
+//! dropped lines.
+//!
+//! The module `request_observer` adds the lines for requests to the store. The crate `peer` adds the lines for requests
+//! to peers, which are other nodes that load the same model. docs/reference/monitoring.md describes the fields.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex};
@@ -16,9 +18,10 @@ use ossc_base::{ByteRange, Priority, error_chain, ignore_poison, lock};
 use ossc_sys::log_file::LogFile;
 use ossc_sys::privileges;
 
-/// Most lines that wait to be written: some seconds of the fastest loads, and a few MiB.
+/// Maximum number of lines that wait to be written. The fastest downloads need a few seconds to produce this many
+/// lines, which take a few MiB of memory.
 const QUEUE_CAPACITY: usize = 8192;
-/// Most lines per write.
+/// Maximum number of lines in one write to the file.
 const BATCH_RECORDS: usize = 128;
 
 /// One request and its outcome. Never contains a header or a query of a request.
@@ -26,17 +29,18 @@ const BATCH_RECORDS: usize = 128;
 pub(crate) struct AuditRecord {
     /// Start of the request: RFC 3339, UTC, milliseconds.
     pub time: String,
-    /// get, head, list, credentials, probe or peer.
+    /// The purpose of the request: `get`, `head`, `list`, `credentials`, `probe` or `peer`.
     pub operation: &'static str,
-    /// Name of the node that was asked instead of OSS.
+    /// Name of the peer, if the request went to another node instead of the store.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peer: Option<String>,
-    /// Key of the object, prefix of a listing, path or action of a request for credentials.
+    /// What was requested: the key of an object, the prefix of a listing, or the path or action of a request for
+    /// credentials.
     pub key: String,
-    /// As in the `Range` header.
+    /// The requested bytes, in the format of the `Range` header.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub range: Option<String>,
-    /// NIC of the connection, as configured.
+    /// The network interface of the connection, as the configuration names it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nic: Option<String>,
     /// Local address and port of the connection.
@@ -45,7 +49,7 @@ pub(crate) struct AuditRecord {
     /// HTTP status, if there was a response.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub status: Option<u16>,
-    /// `x-oss-request-id`.
+    /// The id that the store gave the request, for example in `x-oss-request-id`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request_id: Option<String>,
     /// Received bytes of the response body.
@@ -57,7 +61,7 @@ pub(crate) struct AuditRecord {
     pub(crate) lane: Option<&'static str>,
     /// Number of the attempt, starting at 1.
     pub attempt: u32,
-    /// `Code` of OSS's error.
+    /// The `Code` in the store's error response.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub code: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -88,8 +92,8 @@ impl AuditRecord {
         self.error = (status >= 400).then(|| format!("status {status}"));
     }
 
-    /// Completes the record. `duration` is the time until the whole response or an error, or `None` if the request was
-    /// dropped before that.
+    /// Completes the record. `duration` is the time until the whole response arrived or an error occurred. It is `None`
+    /// if the request was dropped before either happened.
     pub(crate) fn finish(&mut self, duration: Option<Duration>, started_at: Instant) {
         if duration.is_none() {
             self.error = Some("given up before its end".to_owned());
@@ -111,7 +115,7 @@ struct SerializedRecord<'a> {
     lost: Option<u64>,
 }
 
-/// The audit log of a run; clones share it.
+/// The audit log of this process. Clones write to the same log.
 #[derive(Debug, Clone)]
 pub struct AuditLog(Arc<Queue>);
 
@@ -126,7 +130,7 @@ struct Queue {
 struct State {
     lines: VecDeque<AuditRecord>,
     dropped: u64,
-    /// The writer holds lines that are not in the file yet.
+    /// Whether the writer thread has taken lines from the queue that are not in the file yet.
     is_writing: bool,
     is_closed: bool,
 }
@@ -161,8 +165,10 @@ impl AuditLog {
         }
     }
 
-    /// Stops the writer, and waits until all lines are in the file, but at most for `limit`: a disk that hangs must not
-    /// delay the agent's exit. The agent calls this after the last request.
+    /// Stops the writer thread, and waits at most `limit` until all lines are in the file.
+    ///
+    /// The wait is limited because a disk that hangs must not delay the agent's exit. The agent calls this function
+    /// after its last request.
     pub fn shutdown(&self, limit: Duration) {
         let mut state = lock(&self.0.state);
         state.is_closed = true;
@@ -185,8 +191,9 @@ impl AuditLog {
         }
     }
 
-    /// Starts the line of a request to the node `peer` for a range of an object. `attempt` counts the requests for this
-    /// range, and `is_urgent` means that a reader is waiting.
+    /// Starts the record of a request that asks the node `peer` for a range of an object.
+    ///
+    /// `attempt` counts the requests for this range. `is_urgent` means that a reader is waiting for the range.
     #[must_use]
     pub fn start_peer_request(
         &self,
@@ -263,7 +270,7 @@ fn to_json_lines(lines: &[AuditRecord], lost: u64) -> Vec<u8> {
 
         match serde_json::to_writer(&mut text, &SerializedRecord { line, lost }) {
             Ok(()) => text.push(b'\n'),
-            // Cannot happen: every key of a line is text.
+            // This cannot happen, because every key of a line is a string.
             Err(error) => {
                 tracing::error!(
                     event = "audit_line_invalid",
@@ -277,13 +284,13 @@ fn to_json_lines(lines: &[AuditRecord], lost: u64) -> Vec<u8> {
     text
 }
 
-/// A request to a peer in progress. Dropping it writes its line.
+/// A request to a peer that is in progress. Dropping this value queues the request's line for the log.
 #[derive(Debug)]
 pub struct PeerRequest {
     audit: AuditLog,
     record: AuditRecord,
     started_at: Instant,
-    /// Time until the whole response or an error; None before that.
+    /// Time until the whole response arrived or an error occurred. `None` while the request is running.
     duration: Option<Duration>,
 }
 
@@ -298,7 +305,7 @@ impl PeerRequest {
         self.record.bytes += bytes;
     }
 
-    /// Ends the request, with an error if the response is not complete.
+    /// Ends the request. The caller passes an error if the response is incomplete.
     pub fn finish(&mut self, error: Option<&dyn std::error::Error>) {
         self.duration.get_or_insert_with(|| self.started_at.elapsed());
         if let Some(error) = error {

@@ -1,4 +1,6 @@
-//! Address of a server, directly or through an HTTP proxy. Requests take their `Host` header and target from it.
+//! The address of a server, and the HTTP proxy through which it is reached.
+//!
+//! Requests take their `Host` header and their target from this address.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -9,7 +11,7 @@ use super::proxy::Proxy;
 /// Address of a server, and how to reach it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Authority {
-    /// Use TLS.
+    /// Whether the connection uses TLS.
     pub tls: bool,
     /// Host name or IP address, without brackets.
     pub host: String,
@@ -26,7 +28,7 @@ impl Authority {
         Ok(Self { tls, host, port, proxy: None })
     }
 
-    /// The `Host` header, with the port only if it is not the scheme's default.
+    /// The value of the `Host` header. It includes the port only if the port is not the scheme's default.
     pub fn host_header(&self) -> String {
         if self.port == address::default_port(self.tls) {
             self.bracketed().into_owned()
@@ -50,7 +52,7 @@ impl Authority {
         if self.host.contains(':') { format!("[{}]", self.host).into() } else { self.host.as_str().into() }
     }
 
-    /// Host and port to connect to: those of the proxy, if one is set.
+    /// The host and port to connect to. If a proxy is set, they are the proxy's host and port.
     pub fn next_hop(&self) -> (&str, u16) {
         match &self.proxy {
             Some(proxy) => (&proxy.host, proxy.port),
@@ -58,12 +60,14 @@ impl Authority {
         }
     }
 
-    /// The proxy, if it forwards plain HTTP requests; None if it only tunnels TLS.
+    /// Returns the proxy if it forwards plain HTTP requests. Returns `None` if there is no proxy, or if the proxy only
+    /// tunnels a TLS connection.
     pub fn forward_proxy(&self) -> Option<&Proxy> {
         if self.tls { None } else { self.proxy.as_deref() }
     }
 
-    /// The target in the request line for this path and query: the whole URL if a proxy forwards the request.
+    /// Returns the target of the request line for this path and query. The target is the whole URL if a proxy forwards
+    /// the request.
     pub fn request_target<'a>(&self, path: &'a str) -> Cow<'a, str> {
         match self.forward_proxy() {
             Some(_) => format!("http://{}{path}", self.host_header()).into(),

@@ -1,8 +1,8 @@
-//! Pool of receive buffers, one for each thread.
+//! Pools of receive buffers. Each thread has its own pool.
 //!
-//! A connection that waits for bytes holds no buffer. When a piece is ready in the kernel, the connection takes the
-//! buffer that was returned last, which is still in the CPU cache. So a thread works in one hot buffer for any number
-//! of connections, and needs a second one only while a piece waits to be written.
+//! A connection holds no buffer while it waits for bytes. When a piece of the body is ready in the kernel, the
+//! connection takes the most recently returned buffer, which is still in the CPU cache. A thread therefore uses a
+//! single cached buffer for any number of connections. It needs a second buffer only while a piece waits to be written.
 //!
 //! Used by `piece_buffer` and `tls_stream`. The memory is freed when the thread exits.
 
@@ -13,20 +13,22 @@ use ossc_sys::file::AlignedBuffer;
 
 /// Size of a large buffer, in bytes: the largest piece that a caller can receive.
 pub(crate) const LARGE_BYTES: usize = 2 << 20;
-/// Size of a small buffer, in bytes. Each size is pooled apart, because a buffer keeps the memory of its largest piece.
+/// Size of a small buffer, in bytes. Small and large buffers are pooled separately, because a buffer keeps as much
+/// memory as the largest piece that it ever held.
 pub(crate) const SMALL_BYTES: usize = 256 << 10;
-/// Idle buffers that a thread keeps, small and large ones; any more are freed.
+/// Maximum numbers of small and of large idle buffers that a thread keeps. Additional buffers are freed.
 const MAX_IDLE_BUFFERS: [usize; 2] = [8, 2];
 
 thread_local! {
     static IDLE: RefCell<[Vec<AlignedBuffer>; 2]> = const { RefCell::new([Vec::new(), Vec::new()]) };
 }
 
-/// One buffer; returns to its thread's pool when dropped.
+/// A buffer that returns to the current thread's pool when it is dropped.
 pub struct PooledBuffer(AlignedBuffer);
 
 impl PooledBuffer {
-    /// Reuses the buffer of this size class that was returned last, if its size is `bytes`. Otherwise allocates one.
+    /// Returns a buffer of `bytes` bytes. Reuses the most recently returned buffer of this size class if it has exactly
+    /// that size, and otherwise allocates a new buffer.
     pub fn acquire(bytes: usize) -> Self {
         let last_returned = IDLE.with_borrow_mut(|idle| idle[size_class(bytes)].pop());
         let reusable = last_returned.filter(|buffer| buffer.len() == bytes);
@@ -45,7 +47,8 @@ impl Drop for PooledBuffer {
                 idle.push(buffer);
             }
         });
-        // This fails if the thread is exiting and its pool is already destroyed.
+        // `try_with` fails if the thread is exiting and its pool is already destroyed. The buffer is then simply freed,
+        // so the error does not matter.
         returned.unwrap_or_default();
     }
 }

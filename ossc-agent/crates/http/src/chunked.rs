@@ -1,6 +1,6 @@
 //! Decoder of bodies that arrive in chunks (RFC 9112, section 7.1).
 //!
-//! Some gateways and proxies send such bodies. Used by `body`.
+//! Some gateways and proxies send such bodies. The module `body` in the crate `origin` uses this decoder.
 
 use std::io;
 
@@ -8,7 +8,8 @@ use tokio::io::AsyncReadExt as _;
 
 use crate::dial::Stream;
 
-/// Room for the line with the size of a chunk. What arrives with it is copied once more.
+/// Buffer space, in bytes, for the line that states the size of a chunk. Body bytes that arrive together with this line
+/// need an extra copy.
 const LINE_ROOM: usize = 4 << 10;
 
 /// The position of a connection in a chunked body.
@@ -16,12 +17,13 @@ const LINE_ROOM: usize = 4 << 10;
 pub struct ChunkedDecoder {
     /// Bytes of the current chunk that were not received yet.
     remaining: u64,
-    /// A chunk was started, so a line break precedes the next size.
+    /// Whether a chunk was started. If so, a line break precedes the size of the next chunk.
     is_started: bool,
 }
 
 impl ChunkedDecoder {
-    /// Receives the next bytes of the body, at least one. Returns 0 after the last chunk. Cancel safe.
+    /// Receives at least one more byte of the body, and returns the number of bytes. Returns 0 after the last chunk.
+    /// Cancel safe.
     pub async fn receive(&mut self, stream: &mut Stream, room: &mut [u8]) -> io::Result<usize> {
         if self.remaining == 0 {
             self.remaining = self.next_size(stream).await?;
@@ -37,13 +39,13 @@ impl ChunkedDecoder {
         Ok(count)
     }
 
-    /// Receives the end of a body whose bytes have all been received.
+    /// Receives the final empty chunk. Call this after all bytes of the body have been received.
     pub async fn finish(mut self, stream: &mut Stream) -> io::Result<()> {
         if self.remaining > 0 || self.next_size(stream).await? > 0 {
             return Err(invalid("the body is longer than the range"));
         }
 
-        // Trailers are rare, and the connection is not used again after them.
+        // Trailers are rare. They count as an error here, so that the connection is not reused after them.
         while stream.received.len() < 2 {
             receive_more(stream).await?;
         }

@@ -1,6 +1,6 @@
-//! Sends the spans of a load to an OpenTelemetry collector.
+//! Sends the trace spans of a model load to an OpenTelemetry collector.
 //!
-//! The exporter calls the client on the thread that sends batches and does nothing else, so it may block.
+//! The exporter calls the client on a thread that does nothing but send batches of spans, so the client may block.
 
 use std::io;
 use std::sync::Mutex;
@@ -20,19 +20,19 @@ use super::uri;
 use ossc_base::lock;
 use ossc_telemetry::spans::{TIMEOUT, TraceExporter};
 
-/// The size limit is small, because a response that names rejected spans is short.
+/// The limits of each request. The body limit is small, because even a response that reports rejected spans is short.
 const LIMITS: Limits = Limits { timeout: TIMEOUT, max_body_bytes: 64 << 10 };
 
-/// Sends batches, each over a connection of its own.
+/// Sends batches of spans, each over its own connection.
 #[derive(Debug)]
 struct CollectorClient {
     runtime: Runtime,
     dialer: Dialer,
-    /// Why the last batch failed. Only the first failure in a row is logged.
+    /// The reason why the last batch failed, if it failed. Only the first of several consecutive failures is logged.
     last_failure: Mutex<Option<String>>,
 }
 
-/// Starts the trace of a load, whose spans go to this collector.
+/// Starts the trace of a model load, and exports its spans to this collector.
 pub fn export_spans(collector: &Uri) -> io::Result<TraceExporter> {
     let client = CollectorClient {
         runtime: ossc_sys::wait::event_loop()?,

@@ -1,9 +1,16 @@
 //! Opens TCP and TLS connections, through an HTTP proxy if one is set.
 //!
-//! The dialer resolves the host name, connects to one of its addresses and does the TLS handshake, for control requests
-//! (`http`) and for the data path (`connection`). An idle connection from `pool` saves these round trips. Threads with
-//! their own runtimes share one dialer. Failures are plain I/O errors, and the callers add the object that the
-//! connection was for.
+//! To dial a server means to resolve its host name, connect to one of its addresses and do the TLS handshake. The
+//! dialer does this for two kinds of requests: control requests for listings, metadata and credentials (`exchange`),
+//! and requests for object data (`connection` in the crate `origin`). Reusing an idle connection from `pool` saves
+//! these round trips.
+//!
+//! Several threads, each with its own runtime, share one dialer. Failures are plain I/O errors, to which the callers
+//! add the name of the object that they wanted.
+//!
+//! Terms in this file: A *source* is the local network interface or address through which a connection leaves this
+//! machine. A *hub* is a model registry such as Hugging Face, which redirects downloads to other servers. Connections
+//! are *scarce* if a recent connection attempt got no answer, as happens behind a NAT that is full.
 
 mod pool;
 mod resolver;
@@ -33,32 +40,34 @@ use super::{address, proxy, with_timeout};
 use ossc_base::{Nic, lock};
 use ossc_sys::socket::{HappyEyeballs, Remote};
 
-/// Timeout of each step of a dial: name lookup, TCP connect, proxy tunnel, TLS handshake (py SDK v2 `defaults.py`:
-/// connect timeout 10 s).
+/// Timeout of each step of a dial: the name lookup, the TCP connect, the proxy tunnel and the TLS handshake.
+///
+/// The value is the connect timeout of Alibaba Cloud's OSS Python SDK v2 (`defaults.py`).
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Makes connections; shared by all threads of a client.
+/// Opens connections. All threads of a client share one dialer.
 #[derive(Debug, Default)]
 pub struct Dialer {
     tls: Option<Arc<rustls::ClientConfig>>,
     resolver: Resolver,
     /// Chooses among the addresses of a server.
     pub addresses: HappyEyeballs,
-    /// Connections that were opened ahead, or whose control request has ended.
+    /// Idle connections. They were opened in advance, or their control request has ended.
     pub(crate) pool: ConnectionPool,
-    /// What the TCP handshakes show about the path.
+    /// Measurements of the TCP handshakes, which describe the network path to the servers.
     pub stats: DialStats,
-    /// [`Dialer::next_source`] returns these in turn.
+    /// The configured local network interfaces. [`Dialer::next_source`] returns them in turn.
     sources: Vec<Nic>,
     next_source: AtomicUsize,
-    /// The proxies of the environment. They apply to every server for which no setting names a proxy.
+    /// The proxies that environment variables specify. They apply to every server for which no setting specifies a
+    /// proxy.
     pub proxies: ProxyVariables,
-    /// Records each request. It lives here because every sender of requests owns a dialer.
+    /// Records each request. The observer is part of the dialer because all code that sends requests owns a dialer.
     pub observer: Arc<RequestObserver>,
 }
 
 impl Dialer {
-    /// `tls` is needed only for https addresses.
+    /// Creates a dialer. `tls` is needed only for https addresses.
     pub fn new(
         tls: Option<Arc<rustls::ClientConfig>>,
         sources: Vec<Nic>,
@@ -67,13 +76,14 @@ impl Dialer {
         Self { tls, sources, observer, ..Self::default() }
     }
 
-    /// The next of the configured sources, for a request that is not bound to one.
+    /// Returns the configured local interfaces in turn, for requests that may use any of them.
     pub fn next_source(&self) -> Option<&Nic> {
         let turn = self.next_source.fetch_add(1, Ordering::Relaxed);
         self.sources.get(turn % self.sources.len().max(1))
     }
 
-    /// Opens a connection for a later request. Ignores a failure, which that request will hit too and report.
+    /// Opens a connection and puts it into the pool for a later request. A failure is ignored, because the later
+    /// request will fail in the same way and report the error.
     pub async fn connect_ahead(&self, to: &Authority) {
         let source = self.next_source();
         if let Ok(stream) = self.connect_anew(to, source).await {
@@ -83,7 +93,8 @@ impl Dialer {
 
     /// Returns a connection to the pool. No response may be outstanding on it.
     pub fn keep(&self, to: &Authority, source: Option<&Nic>, mut stream: Stream) {
-        // Reset the window limit and the low watermark: a body may have set both, and a control request sets neither.
+        // The code that received the last body may have limited the receive window and raised the low watermark. Reset
+        // both, because a control request that reuses this connection does not set them itself.
         stream.limit_window(None);
         if ossc_sys::socket::set_low_watermark(stream.io.socket(), 1).is_ok() {
             self.pool.put(to, source, stream, self.stats.is_scarce());
@@ -92,14 +103,15 @@ impl Dialer {
 
     /// Takes an idle connection from the pool, or else opens a new one, bound to `source` if given.
     ///
-    /// `hub` is the hub that named the server, if any. Only a hub on this machine may name a server on this machine.
+    /// If a hub redirected the request to the server `to`, then `hub` is that hub. Only a hub on this machine may
+    /// redirect to a server on this machine.
     pub async fn connect(
         &self,
         to: &Authority,
         hub: Option<&Authority>,
         source: Option<&Nic>,
     ) -> io::Result<Stream> {
-        // A server that a hub names bypasses the pool, because its address must be checked.
+        // Bypass the pool after a redirect by a hub, because `dial` must check the server's address.
         if hub.is_none()
             && let Some(stream) = self.pool.take(to, source)
         {
@@ -109,15 +121,19 @@ impl Dialer {
         self.dial(to, hub, source, Some(&Mutex::default())).await
     }
 
-    /// Opens one more connection, and takes none from the pool.
+    /// Opens a new connection, even if the pool contains an idle connection.
     pub async fn connect_anew(&self, to: &Authority, source: Option<&Nic>) -> io::Result<Stream> {
         self.dial(to, None, source, None).await
     }
 
-    /// Opens a connection. If the proxy tunnel or the TLS handshake fails at one address, falls back to the others.
+    /// Opens a connection. If the proxy tunnel or the TLS handshake fails at one address of the server, tries the other
+    /// addresses.
     ///
-    /// A request passes the addresses that it `tried`. The dial skips these, and appends the address that it connects
-    /// to. If the dial of a request is not answered, the request takes a connection that arrives in the pool instead.
+    /// `tried` is `Some` if a request is waiting for the connection. It lists the addresses that this request has
+    /// already used. This function skips those addresses, and appends the address that it connects to.
+    ///
+    /// A waiting request also accepts a connection from the pool: if another request returns a connection while the TCP
+    /// handshake is still pending, this function returns that connection.
     pub(crate) async fn dial(
         &self,
         to: &Authority,
@@ -138,7 +154,7 @@ impl Dialer {
 
         candidates.retain(|address| !lock(tried).contains(address));
         loop {
-            // Race the dial against the pool, in which another request may leave its connection.
+            // Race the dial against the pool, because another request may return its connection to the pool first.
             let idle = self.wait_for_pooled(to, source, &candidates, tried);
             let connected = tokio::select! {
                 biased;
@@ -155,9 +171,11 @@ impl Dialer {
             let (stream, remote) = connected.map_err(|error| with_context(&context, &error))?;
             lock(tried).push(remote.address());
 
-            // A load balancer may complete the handshake for a server that is silent, so this is not an answer yet.
+            // `watch` records whether the address responds. A completed handshake never counts as a response, because a
+            // load balancer may complete the handshake for a server that does not respond.
             let is_answer = |_: &_| false;
-            // Boxed, because the state of a handshake would make the future of each request large.
+            // The future is boxed, because the state of a handshake would otherwise enlarge the future of every
+            // request.
             match remote.watch(Box::pin(self.secure(to, stream)), is_answer).await {
                 Ok(mut stream) => {
                     stream.remote = Some(remote);
@@ -176,7 +194,7 @@ impl Dialer {
         }
     }
 
-    /// Like [`Self::resolve`], but fails if a `hub` on another machine named a server on this one.
+    /// Like [`Self::resolve`], but fails if a `hub` on another machine redirected to a server on this machine.
     async fn resolve_allowed(&self, to: &Authority, hub: Option<&Authority>) -> io::Result<Vec<SocketAddr>> {
         let name = match &to.proxy {
             Some(proxy) => proxy.to_string(),
@@ -195,8 +213,10 @@ impl Dialer {
         Ok(addresses)
     }
 
-    /// Waits for a connection in the pool that can replace a dial to `candidates`. Unless connections are scarce, it
-    /// first waits until that dial is overdue.
+    /// Waits until the pool contains a connection that can replace a dial to `candidates`.
+    ///
+    /// Normally the dial gets a head start of [`stats::OVERDUE`]. If connections are scarce, the pool is checked at
+    /// once.
     async fn wait_for_pooled(
         &self,
         to: &Authority,
@@ -214,7 +234,7 @@ impl Dialer {
         self.pool.next(to, source, is_allowed).await
     }
 
-    /// Addresses of the server, or of the proxy in front of it.
+    /// Returns the addresses of the server, or the addresses of its proxy if it has one.
     async fn resolve(&self, to: &Authority) -> io::Result<Vec<SocketAddr>> {
         with_timeout(CONNECT_TIMEOUT, self.resolver.resolve(to.next_hop())).await
     }

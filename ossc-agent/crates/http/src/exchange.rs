@@ -1,10 +1,13 @@
-//! Sends one small HTTP request and reads its whole response: listings, metadata, credentials.
+//! Sends one small HTTP request and reads its whole response.
 //!
-//! Each request is bounded in time and size, and returns its connection to the dialer's pool. Object data does not come
-//! through here (see `connection`). Failures are plain I/O errors, and the callers add the object.
+//! Listings, metadata and credentials are requested in this way.
 //!
-//! An address may accept a connection and never answer. So a GET or HEAD without a response is hedged: it is also sent
-//! to another address of the host, and the first response wins.
+//! Each request is limited in time and size, and returns its connection to the dialer's pool. Requests for object data
+//! use `connection` in the crate `origin` instead. Failures are plain I/O errors, to which the callers add the name of
+//! the object.
+//!
+//! A server may accept a connection at one of its addresses and never respond. A GET or HEAD that gets no response in
+//! time is therefore hedged: the request is also sent to another address of the host, and the first response wins.
 
 use std::io;
 use std::net::SocketAddr;
@@ -54,36 +57,36 @@ pub struct Request<'a> {
     pub method: Method,
     /// The server.
     pub authority: &'a Authority,
-    /// The hub or registry that named this server, as for [`Dialer::connect`].
+    /// The model hub or container registry that redirected to this server, if any. See [`Dialer::connect`].
     pub hub: Option<&'a Authority>,
     /// Request target: path and query, encoded.
     pub target: &'a str,
     /// Headers beyond `Host`, `User-Agent` and `Accept-Encoding`.
     pub headers: &'a [(&'a str, &'a str)],
-    /// Empty for most requests.
+    /// The request body, which is empty for most requests.
     pub body: Bytes,
-    /// For the audit log, the metrics and the trace.
+    /// Describes the request for the audit log, the metrics and the trace.
     pub info: RequestInfo<'a>,
 }
 
 /// Limits of one exchange.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// From the dial to the last byte of the response.
+    /// Maximum time from the start of connecting to the last byte of the response.
     pub timeout: Duration,
-    /// Size of the response body. A larger one is an error of the kind [`io::ErrorKind::FileTooLarge`].
+    /// Maximum size of the response body. A larger body causes an error of the kind [`io::ErrorKind::FileTooLarge`].
     pub max_body_bytes: usize,
 }
 
-/// A response with its whole body, which may contain keys and is wiped on drop.
+/// A response with its whole body.
 pub struct Response {
     /// The status code.
     pub status: u16,
     /// The response headers.
     pub headers: HeaderMap,
-    /// Wiped when dropped, because it may contain keys.
+    /// The body. It is wiped when dropped, because it may contain access keys.
     pub body: Zeroizing<Vec<u8>>,
-    /// The finished request; the caller may still add an error that the response contains.
+    /// The record of the finished request. The caller may still add an error that it finds in the response.
     pub observed: ObservedRequest,
 }
 
@@ -129,7 +132,8 @@ pub async fn send(dialer: &Dialer, request: Request<'_>, limits: Limits) -> io::
     // Boxed, because the future of each data request contains several of these futures.
     match with_timeout(limits.timeout, Box::pin(work)).await {
         Ok((Received { head, body, address }, hedge)) => {
-            // Addresses that received the request after the winner did were not slower, so they do not count as silent.
+            // Some addresses received the request later than the address that won. They were not necessarily slower, so
+            // they must not count as unresponsive.
             let tried = lock(&exchange.tried);
             let tried_later = tried.iter().skip_while(|tried| Some(**tried) != address).skip(1);
             for address in tried_later {
@@ -178,7 +182,7 @@ impl Exchange<'_> {
         if let Some(idle) = self.dialer.pool.take(to, self.source) {
             lock(&self.tried).extend(idle.remote.as_ref().map(Remote::address));
             match self.send(idle, observed).await {
-                // The server may just have closed the idle connection (RFC 9112, 9.3.1).
+                // The server may just have closed the idle connection (RFC 9112, 9.3.1), so retry on a new connection.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => lock(&self.tried).clear(),
                 result => return result,
             }
@@ -188,15 +192,16 @@ impl Exchange<'_> {
         self.send(stream, observed).await
     }
 
-    /// Sends the request to another address after `delay`, and to further addresses later. Completes only with a
-    /// response: the first attempt reports errors.
+    /// Sends the request to another address after `delay`, and to further addresses later. The future completes only if
+    /// a response arrives, because only the first attempt reports errors.
     fn hedge(
         &self,
         delay: Duration,
     ) -> Pin<Box<dyn Future<Output = (Received, ObservedRequest)> + Send + '_>> {
         Box::pin(async move {
             tokio::time::sleep(delay).await;
-            // The dialer itself skips addresses that accept no connection.
+            // Do not hedge before the first attempt has connected, because the dialer itself skips addresses that
+            // accept no connection. Do not hedge after a response head has arrived either.
             while lock(&self.tried).is_empty() || self.has_head.load(Ordering::Relaxed) {
                 tokio::time::sleep(delay).await;
             }
@@ -264,8 +269,8 @@ fn build_request(request: &Request<'_>) -> io::Result<HttpRequest<Full<Bytes>>> 
 
 /// Sends `request` over `io`. Returns the response, and the connection if it can be reused.
 ///
-/// `ConnectionAborted` means that the connection closed without a response. `remote` records whether the server
-/// answers, and `has_head` is set when the head arrives.
+/// The error `ConnectionAborted` means that the connection closed without a response. This function records in `remote`
+/// whether the server responded, and sets `has_head` when the response head arrives.
 pub async fn round_trip<Io: AsyncRead + AsyncWrite + Unpin>(
     io: Io,
     remote: Option<&Remote>,
@@ -290,7 +295,8 @@ pub async fn round_trip<Io: AsyncRead + AsyncWrite + Unpin>(
             io::Result::Ok((head, Zeroizing::new(Vec::from(body))))
         });
 
-        // Polling the connection drives the exchange, which also reports its failure.
+        // The exchange makes progress only while the connection is polled. If the connection fails, the exchange
+        // reports the error, so the connection's own result is ignored.
         tokio::select! {
             biased;
             result = &mut exchange => result?,
@@ -307,7 +313,7 @@ pub async fn round_trip<Io: AsyncRead + AsyncWrite + Unpin>(
         .get(CONNECTION)
         .is_some_and(|value| !value.as_bytes().eq_ignore_ascii_case(b"keep-alive"));
     let rest = connection.into_parts();
-    // The retry after an error should be free to reach another server.
+    // Do not reuse the connection after an error status, so that the retry can reach another server.
     let is_error = is_error(&head);
     let is_reusable =
         head.version == Version::HTTP_11 && !server_closes && !is_error && rest.read_buf.is_empty();
@@ -318,8 +324,8 @@ fn is_error(head: &Parts) -> bool {
     head.status.is_client_error() || head.status.is_server_error()
 }
 
-/// Reads a body of at most `limit` bytes. An error page that exceeds the limit counts as empty, because its status
-/// explains the failure.
+/// Reads a body of at most `limit` bytes. An error page that exceeds the limit counts as empty, because the HTTP status
+/// is enough to explain the failure.
 async fn read_body(head: &Parts, body: Incoming, limit: usize) -> io::Result<Bytes> {
     match Limited::new(body, limit).collect().await {
         Ok(collected) => Ok(collected.to_bytes()),

@@ -1,7 +1,7 @@
-//! Transport of HTTP clients: dialing, TLS, proxies, and the record of each request.
+//! The transport layer of HTTP clients: connecting, TLS, proxies, and recording each request.
 //!
-//! `origin` builds its store client on this crate, `peer` uses its streams, and `csi` uses its API client. The crate
-//! knows no protocol above HTTP, and signs no request.
+//! The crate `origin` builds its client for object stores on this crate, `peer` uses the streams, and `csi` uses the
+//! API client. This crate knows no protocol above HTTP, and signs no requests.
 
 pub mod address;
 mod api_client;

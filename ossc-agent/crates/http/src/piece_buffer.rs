@@ -1,7 +1,8 @@
-//! Received bytes of a body, lent to its consumer piece by piece.
+//! Buffers the received bytes of a body, and lends them out piece by piece.
 //!
-//! A connection takes a buffer from the thread's pool (`buffer_pool`) only when bytes are ready in the kernel, and
-//! returns the buffer when the next piece is requested. Used by `body`, and for the blocks that peers send.
+//! A connection takes a buffer from the thread's pool (`buffer_pool`) only when bytes are ready in the kernel. It
+//! returns the buffer when the consumer asks for the next piece. This type receives the bodies from object stores
+//! (`body` in the crate `origin`), and the blocks that other nodes send.
 
 use std::future::poll_fn;
 use std::io;
@@ -13,20 +14,20 @@ use super::chunked::ChunkedDecoder;
 use super::dial::Stream;
 use ossc_sys::file::ALIGNMENT;
 
-/// The bytes that were received and not lent yet, and those that were lent last.
+/// Holds the piece that was lent last, and the received bytes that were not lent yet.
 #[derive(Default)]
 pub struct PieceBuffer {
-    /// Held only while it contains bytes.
+    /// The buffer. It is held only while it contains bytes.
     buffer: Option<PooledBuffer>,
     /// Bytes in the buffer that were not lent yet: `start..end`.
     start: usize,
     end: usize,
-    /// The next buffer is a small one.
+    /// Whether the next buffer from the pool will be a small buffer.
     is_small: bool,
 }
 
 impl PieceBuffer {
-    /// Announces that no piece will be larger, so that a small buffer may do.
+    /// Announces that no piece will be larger than `bytes`, so that a small buffer can be used if it is large enough.
     pub fn limit_pieces(&mut self, bytes: usize) {
         self.is_small = bytes <= SMALL_BYTES;
     }
@@ -37,8 +38,10 @@ impl PieceBuffer {
         self.buffer.as_ref().map_or(next, |buffer| buffer.len())
     }
 
-    /// Number of bytes to receive before [`Self::lend`] returns `max` bytes. It is lower if the buffer fills up or the
-    /// body ends first. `remaining` is the number of bytes of the body that were not received yet.
+    /// Returns how many more bytes must be received before [`Self::lend`] can return `max` bytes.
+    ///
+    /// The result is lower if the buffer would fill up or the body would end first. `remaining` is the number of bytes
+    /// of the body that were not received yet.
     pub fn missing(&mut self, max: usize, remaining: u64) -> usize {
         if self.start == self.end {
             self.buffer = None;
@@ -95,13 +98,13 @@ impl PieceBuffer {
         Ok(count)
     }
 
-    /// Appends bytes that were unpacked elsewhere, at most as many as [`Self::missing`] returned.
+    /// Appends bytes that were unpacked elsewhere. There must be no more bytes than [`Self::missing`] returned.
     pub fn push(&mut self, bytes: &[u8]) {
         self.room(bytes.len()).copy_from_slice(bytes);
         self.end += bytes.len();
     }
 
-    /// Takes a buffer that was filled elsewhere, in place of one whose bytes were all lent.
+    /// Replaces the buffer with a buffer that was filled elsewhere. All bytes of the old buffer must have been lent.
     pub fn replace(&mut self, buffer: PooledBuffer, received: std::ops::Range<usize>) {
         self.buffer = Some(buffer);
         self.start = received.start;

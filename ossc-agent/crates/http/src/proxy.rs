@@ -1,10 +1,11 @@
 //! HTTP proxy support: address, authentication and CONNECT tunnels.
 //!
 //! For an http endpoint, each request goes to the proxy with the whole URL in its first line (`authority`, RFC 9112
-//! section 3.2.2). For an https endpoint, this file opens a tunnel (CONNECT, RFC 9110 section 9.3.6), with TLS to the
-//! store inside. In either case the `Host` header and the signature are those for the store.
+//! section 3.2.2). For an https endpoint, this module opens a tunnel (CONNECT, RFC 9110 section 9.3.6), which carries a
+//! TLS connection to the object store. In both cases, the `Host` header and the signature are the same as without a
+//! proxy.
 //!
-//! Driven by `dial`. `proxy_variables` chooses a proxy from the environment variables.
+//! The module `dial` opens the tunnels. The module `proxy_variables` chooses a proxy from the environment variables.
 
 use std::pin::pin;
 use std::{fmt, io};
@@ -72,7 +73,7 @@ impl Proxy {
         self.authorization.as_ref().map(Secret::expose)
     }
 
-    /// Opens a tunnel to OSS, at `to` (`host:port`), through a connection to the proxy.
+    /// Opens a tunnel to the server `to` (`host:port`). `stream` is a connection to the proxy.
     pub(crate) async fn connect_tunnel(&self, stream: TcpStream, to: &str) -> io::Result<TcpStream> {
         let request = self.tunnel_request(to)?;
         let (mut sender, connection) =
@@ -88,7 +89,8 @@ impl Proxy {
             hyper::upgrade::on(response).await.map_err(io::Error::other)
         });
 
-        // Polling the connection drives the exchange, which also reports its failure.
+        // The exchange makes progress only while the connection is polled. If the connection fails, the exchange
+        // reports the error, so the connection's own result is ignored.
         let upgraded = tokio::select! {
             biased;
             result = &mut exchange => result,
@@ -99,7 +101,7 @@ impl Proxy {
             .downcast::<TokioIo<TcpStream>>()
             .map_err(|_| io::Error::other("the tunnel is not the TCP connection that was opened for it"))?;
         if !parts.read_buf.is_empty() {
-            // In TLS the client speaks first.
+            // In TLS the client sends first, so these bytes cannot come from the server.
             return Err(io::Error::other("the proxy sent data into the tunnel before the TLS handshake"));
         }
         Ok(parts.io.into_inner())
@@ -131,7 +133,8 @@ impl fmt::Debug for Proxy {
     }
 }
 
-/// What to do about an error status from the proxy, with the separator in front.
+/// Returns a hint for an error status from the proxy, including the leading `; hint: `. Returns an empty string if
+/// there is no hint.
 pub fn advice(status: u16) -> &'static str {
     match status {
         407 => "; hint: check the user and password in the origin proxy's address",

@@ -1,7 +1,8 @@
 //! Proxies in `HTTPS_PROXY`, `HTTP_PROXY` and `ALL_PROXY`, and the exceptions in `NO_PROXY`.
 //!
-//! The rules are those of Python's urllib, which the `aws` command and the hubs' clients use. Networks such as
-//! `10.0.0.0/8` work too, as in curl. Servers on this machine and its metadata service never use a proxy.
+//! The rules are the same as in Python's urllib, which the `aws` command and the clients of the model hubs use. As in
+//! curl, `NO_PROXY` may also list networks such as `10.0.0.0/8`. Requests to this machine and to the cloud's metadata
+//! service never use a proxy.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use super::address;
 use super::authority::Authority;
 use super::proxy::Proxy;
 
-/// The proxies of the environment.
+/// The proxies that the environment variables specify.
 #[derive(Debug, Clone, Default)]
 pub struct ProxyVariables {
     /// For servers without TLS.
@@ -22,7 +23,7 @@ pub struct ProxyVariables {
 }
 
 impl ProxyVariables {
-    /// The server, with the proxy to reach it through.
+    /// Returns `server` with its `proxy` field set according to the environment variables.
     pub fn apply(&self, server: Authority) -> Authority {
         let is_local = server.host == "localhost" || server.host.parse().is_ok_and(address::is_local);
         let is_direct = is_local || self.no_proxy.split([',', ' ']).any(|entry| is_exception(entry, &server));
@@ -38,7 +39,7 @@ impl ProxyVariables {
     }
 }
 
-/// Whether an entry of `NO_PROXY` is this server, a domain above it, or its network.
+/// Whether an entry of `NO_PROXY` matches this server, one of its parent domains, or its network.
 fn is_exception(entry: &str, server: &Authority) -> bool {
     if let Some((network, prefix_length)) = entry.split_once('/')
         && let Ok(host) = server.host.parse::<IpAddr>()

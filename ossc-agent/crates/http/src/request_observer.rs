@@ -1,8 +1,8 @@
 //! Records each request for the audit log, the metrics and the trace.
 //!
-//! A record begins when the request is sent, is filled in as the response arrives, and is passed on when the request
-//! ends, whatever the outcome. A request whose future is dropped ends too. Driven by `exchange`, and by `connection` of
-//! `origin`.
+//! A record begins when the request is sent, and is filled in as the response arrives. It is reported when the request
+//! ends, whatever the outcome. Dropping the future of a request also ends the request. The callers are the module
+//! `exchange`, and the module `connection` in the crate `origin`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ pub enum Operation {
     List,
     /// Access keys, from the metadata service or STS.
     Credentials,
-    /// Connectivity check by the doctor.
+    /// A connectivity check by `ossc-agent doctor`, or a request to a server that is not an object store.
     Probe,
 }
 
@@ -53,9 +53,9 @@ pub struct RequestInfo<'a> {
     pub operation: Operation,
     /// Key, prefix, or path without its query.
     pub key: &'a str,
-    /// `None` unless it reads an object.
+    /// The requested bytes. `None` unless the request reads an object.
     pub range: Option<ByteRange>,
-    /// `None` unless the request reads an object.
+    /// How urgently the bytes are needed. `None` unless the request reads an object.
     pub priority: Option<Priority>,
     /// Number of the attempt, starting at 1.
     pub attempt: u32,
@@ -68,7 +68,7 @@ impl<'a> RequestInfo<'a> {
     }
 }
 
-/// Audit log and trace, which record each request besides the metrics.
+/// The audit log and the trace. They record requests in addition to the metrics.
 #[derive(Debug, Clone, Default)]
 pub struct Observers {
     /// Receives one line per request.
@@ -83,12 +83,12 @@ pub struct RequestObserver {
     observers: Observers,
     /// Counters of all requests.
     pub metrics: metrics::RequestMetrics,
-    /// Responses that are not a sign of an outage.
+    /// Counts the responses that do not indicate an outage, that is, all statuses except 408, 429 and 5xx.
     pub answers: Counter,
 }
 
 impl RequestObserver {
-    /// For a client that uses these NICs.
+    /// Creates an observer for a client that uses these network interfaces.
     pub fn new(observers: Observers, nics: &[Nic]) -> Arc<Self> {
         Arc::new(Self { observers, metrics: metrics::RequestMetrics::new(nics), answers: Counter::default() })
     }
@@ -118,20 +118,20 @@ impl RequestObserver {
     }
 }
 
-/// A request in progress. Dropping it ends it.
+/// The record of a request in progress. Dropping the record ends the request and reports it.
 #[derive(Debug)]
 pub struct ObservedRequest {
     observer: Arc<RequestObserver>,
     operation: Operation,
-    /// None if neither the audit log nor the trace is on.
+    /// The details for the audit log and the trace. `None` if both are disabled.
     record: Option<Box<AuditRecord>>,
     started_at: Instant,
-    /// Time until the whole response or an error; None before that.
+    /// Time until the whole response arrived or an error occurred. `None` while the request is running.
     duration: Option<Duration>,
     status: Option<u16>,
-    /// `Code` of OSS's error.
+    /// The `Code` in the store's error response.
     code: Option<String>,
-    /// Counts bytes of objects; None for any other response.
+    /// The counter for received bytes of objects. `None` if the response does not contain object data.
     received_bytes: Option<Counter>,
 }
 

@@ -10,13 +10,13 @@ use zeroize::Zeroizing;
 pub struct Secret(Zeroizing<String>);
 
 impl Secret {
-    /// Copies the text; the caller must wipe its own.
+    /// Copies the text. The caller must wipe the original.
     #[must_use]
     pub fn new(text: &str) -> Self {
         Self(Zeroizing::new(text.to_owned()))
     }
 
-    /// The text. Only for signing and sending.
+    /// Returns the text. Use it only to sign or send a request.
     pub fn expose(&self) -> &str {
         &self.0
     }

@@ -1,7 +1,7 @@
 //! Byte stream over TCP or TLS, which carries bulk data in HTTP/1.1 messages.
 //!
-//! The connections to OSS (`dial`) and those between nodes (`ossc-peer`) are such streams. Each side parses its own
-//! heads.
+//! The connections to object stores (`dial`) and the connections between nodes (`ossc-peer`) are such streams. Each
+//! user of a stream brings its own parser for message heads.
 
 use std::error::Error;
 use std::future::poll_fn;
@@ -25,7 +25,7 @@ pub enum MaybeTlsStream {
 }
 
 impl MaybeTlsStream {
-    /// The TCP connection, also below TLS.
+    /// The underlying TCP connection, whether or not TLS is used.
     pub fn socket(&self) -> &TcpStream {
         match self {
             Self::Plain(socket) => socket,
@@ -33,7 +33,7 @@ impl MaybeTlsStream {
         }
     }
 
-    /// Moves the connection to the runtime of the calling task. The runtime that opened it may be busy.
+    /// Moves the connection to the runtime of the calling task, because the runtime that opened it may be busy.
     ///
     /// # Errors
     /// If the kernel refuses to watch the socket.
@@ -44,7 +44,7 @@ impl MaybeTlsStream {
         })
     }
 
-    /// Whether a kept-alive connection is open and silent. One system call that does not block.
+    /// Whether an idle connection is still open and has received no bytes. Makes one system call, which does not block.
     pub(crate) async fn is_silent(&mut self) -> bool {
         let mut byte = [0; 1];
         poll_fn(|cx| {
@@ -57,7 +57,8 @@ impl MaybeTlsStream {
     /// Receives into `received` until `parse` finds a head at its start, and removes that head. The start of the body
     /// may remain. Returns `None` if the connection closed before the first byte.
     ///
-    /// Reserves `room` bytes in `received`, which grows only if the head is longer. `parse` limits the head's length.
+    /// This function reserves `room` bytes in `received`. The buffer grows further only if the head is longer. `parse`
+    /// must limit the head's length.
     ///
     /// # Errors
     /// If the connection fails or closes within the head. `InvalidData` if `parse` fails.

@@ -1,8 +1,9 @@
 //! TLS configuration of the client, with its trusted root certificates.
 //!
-//! It is built once per client and shared by all connections, so that a new connection resumes an earlier session
-//! instead of doing a full handshake. It trusts the system's roots and those of the given CA file. Without any root,
-//! creating the client fails before anything is sent.
+//! Each client builds the configuration once and shares it among all connections. A new connection can therefore resume
+//! an earlier session instead of doing a full handshake. The client trusts the system's root certificates and the
+//! certificates in the given CA file. If there is no root certificate at all, creating the client fails before anything
+//! is sent.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,7 +19,8 @@ use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStor
 use ossc_base::text;
 use ossc_sys::small_file;
 
-/// ALPN of HTTP/1.1 (RFC 7301): a server must not pick HTTP/2, which the data path does not speak.
+/// The ALPN identifier of HTTP/1.1 (RFC 7301). It is the only protocol offered, because the code that downloads objects
+/// does not support HTTP/2.
 const ALPN_HTTP_1_1: &[u8] = b"http/1.1";
 
 /// Largest CA file that is read, in bytes. The system's own bundle is smaller than 1 MiB.
@@ -79,7 +81,7 @@ pub fn client_config(ca_file: Option<&Path>) -> Result<Arc<ClientConfig>, TlsErr
 }
 
 /// Adds all certificates of a PEM or DER file to `roots`, and returns them. A file without a certificate is an error,
-/// because the user expects it to add one.
+/// because the user expects the file to add a certificate.
 fn add_ca_file(roots: &mut RootCertStore, path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
     let bytes = small_file::read(path, MAX_FILE_BYTES)?;
     // Windows also saves certificates as plain DER.
@@ -100,8 +102,9 @@ fn add_ca_file(roots: &mut RootCertStore, path: &Path) -> io::Result<Vec<Certifi
     Ok(certificates)
 }
 
-/// Verifies as rustls does. Like OpenSSL, it also accepts a server that presents a trusted root itself, which is what
-/// `openssl req -x509` makes.
+/// Verifies certificates as rustls does, but also accepts a trusted root as the server's own certificate.
+///
+/// OpenSSL accepts this too, and `openssl req -x509` creates such certificates.
 #[derive(Debug)]
 struct Verifier {
     chains: Arc<WebPkiServerVerifier>,
@@ -118,7 +121,8 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         match self.chains.verify_server_cert(end_entity, intermediates, name, ocsp, now) {
-            // webpki already checked the validity period (`check_issuer_independent_properties`).
+            // The server presented a trusted root as its own certificate. Only the name remains to be checked, because
+            // webpki checks the validity period first (`check_issuer_independent_properties`).
             Err(rustls::Error::InvalidCertificate(CertificateError::Other(cause)))
                 if format!("{cause:?}").contains("CaUsedAsEndEntity")
                     && self.trusted.iter().any(|root| **root == **end_entity) =>

@@ -1,9 +1,11 @@
-//! TLS over TCP for bulk data. Used for connections to OSS (`dial`) and between nodes (`ossc-peer`).
+//! TLS over TCP for bulk data. Connections to object stores (`dial`) and between nodes (`ossc-peer`) use it.
 //!
-//! rustls implements the whole protocol: handshake, certificates, key updates, session tickets and alerts. This file
-//! only moves the bytes. It receives many records with one system call into a buffer of the thread's pool, where rustls
-//! decrypts them. While a connection waits, it keeps only the first part of a record and the plaintext that did not fit
-//! into its reader's buffer.
+//! rustls implements the whole protocol: handshake, certificates, key updates, session tickets and alerts. This module
+//! only moves the bytes. It receives many TLS records with one system call into a buffer from the thread's pool, where
+//! rustls decrypts them.
+//!
+//! A waiting connection holds no such buffer. It keeps only the beginning of an incomplete record, and the plaintext
+//! that did not fit into the caller's buffer.
 
 use std::os::fd::AsRawFd as _;
 use std::pin::Pin;
@@ -28,15 +30,16 @@ use ossc_sys::file::ALIGNMENT;
 #[cfg(test)]
 mod tests;
 
-/// Most bytes that are received at once. They stay in the CPU cache until they are decrypted.
+/// Maximum number of bytes to receive with one system call. This amount stays in the CPU cache until it is decrypted.
 const MAX_RECEIVED: usize = 128 << 10;
-/// Least number of bytes that are received at once, if there are as many: a whole record.
+/// Minimum number of bytes to ask the kernel for with one system call: a whole record.
 const MIN_RECEIVED: usize = MAX_RECORD;
 /// Longest record, with its header (RFC 5246, section 6.2.3).
 const MAX_RECORD: usize = 5 + (16 << 10) + 2048;
-/// Longest incomplete handshake message, which may span several records. It is also the limit of rustls's own buffers.
+/// Maximum length of an incomplete handshake message, which may span several records. rustls limits its own buffers to
+/// the same size.
 const MAX_PENDING: usize = 64 << 10;
-/// Most bytes that are encrypted at once.
+/// Maximum number of bytes to encrypt at once.
 const MAX_ENCRYPTED: usize = 64 << 10;
 const _: () = assert!(MAX_PENDING + MAX_RECEIVED <= SMALL_BYTES);
 
@@ -192,10 +195,10 @@ impl Records {
         let mut buffer = PooledBuffer::acquire(SMALL_BYTES);
         loop {
             // Receive at a page boundary, because the kernel copies faster to an aligned address. The pending bytes go
-            // directly in front of it.
+            // directly in front of that boundary.
             let free_start = self.pending.len().next_multiple_of(ALIGNMENT);
             let start = free_start - self.pending.len();
-            // Records are longer than their content.
+            // Ask for slightly more than the caller has room for, because records are longer than their plaintext.
             let wanted = room.remaining() + room.remaining() / 512;
             let end = free_start + wanted.clamp(MIN_RECEIVED, MAX_RECEIVED);
             let (head, free) =
@@ -215,7 +218,8 @@ impl Records {
             let used = match self.process(records, room, None) {
                 Ok(used) => used,
                 Err(error) => {
-                    // Send the alert that tells the other end why, if the socket accepts it.
+                    // Try to send the alert that tells the other end what went wrong. A failure to send it does not
+                    // matter, because the connection has failed anyway.
                     socket.try_write(&self.outgoing).unwrap_or_default();
                     return Err(error);
                 }
@@ -242,8 +246,10 @@ impl Records {
         Ok(())
     }
 
-    /// Passes received records and a message to send to rustls. Decrypted bytes go into `room` and `plaintext`, and
-    /// bytes to send into `outgoing`. Returns the length of the records that rustls is done with.
+    /// Passes received records, and optionally a message to send, to rustls.
+    ///
+    /// Decrypted bytes go into `room`, and into `plaintext` once `room` is full. Bytes to send go into `outgoing`.
+    /// Returns the length of the records that rustls has consumed.
     fn process(
         &mut self,
         records: &mut [u8],
@@ -317,7 +323,7 @@ fn step<Data>(
             ConnectionState::EncodeTlsData(mut data) => {
                 append(outgoing, MAX_RECORD, |room| data.encode(room).map_err(io::Error::other))?;
             }
-            // The records are in `outgoing`, which is sent in order.
+            // The records count as transmitted, because they are in `outgoing`, which is sent in order.
             ConnectionState::TransmitTlsData(data) => data.done(),
             ConnectionState::WriteTraffic(mut traffic) => match message.take() {
                 Some(Message::Data(bytes)) => {
@@ -408,7 +414,8 @@ impl AsyncWrite for TlsStream {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // Only the first call has an effect.
+        // This method may be polled several times, but only the first call queues the alert. An error is ignored, so
+        // that the socket is shut down in any case.
         self.records.send(Message::CloseNotify).unwrap_or_default();
         ready!(self.poll_send(cx))?;
         Pin::new(&mut self.socket).poll_shutdown(cx)

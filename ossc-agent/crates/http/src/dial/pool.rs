@@ -1,8 +1,11 @@
-//! Pool of idle connections, which saves later requests the round trips of a new one.
+//! Pool of idle connections, which saves later requests the round trips of connecting.
 //!
-//! The dialer fills the pool while the listing runs, and control requests return their connections to it. A connection
-//! of the data path stays with its worker, unless connections are scarce. A request whose dial is not answered takes
-//! the next connection that arrives here (late binding).
+//! The dialer fills the pool while the model's files are being listed. Control requests (listings, metadata,
+//! credentials) return their connections to the pool. A connection for object data stays with its worker, unless
+//! connections are scarce, as they are behind a NAT that is full.
+//!
+//! If a request's attempt to connect gets no answer, the request takes the next connection that enters the pool (late
+//! binding).
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -17,17 +20,22 @@ use crate::authority::Authority;
 use ossc_base::{Nic, lock};
 use ossc_sys::socket::Remote;
 
-/// How long a connection stays in the pool. S3 closes idle connections after 20 s ("RequestTimeout").
+/// Maximum time that a connection stays in the pool. S3 closes idle connections after 20 s ("RequestTimeout").
 const MAX_IDLE_TIME: Duration = Duration::from_secs(15);
-/// After this time, a connection stays only if it is one of the newest `KEPT`. A load takes the connections that it
-/// needs at its start, and the others would occupy slots in a NAT.
+/// Time after which an idle connection is closed, unless it is among the newest `KEPT` connections.
+///
+/// A download takes the connections that it needs when it starts. The remaining connections would only occupy slots in
+/// a NAT.
 const SURPLUS_IDLE_TIME: Duration = Duration::from_secs(4);
 const KEPT: usize = 2;
-/// How long a connection stays while connections are scarce: until the next request of a running load. Other nodes wait
-/// for its slot.
+/// Time after which an idle connection is closed while connections are scarce.
+///
+/// This is long enough for the next request of a running download. It is short because other nodes are waiting for the
+/// connection's slot in the NAT.
 const SCARCE_IDLE_TIME: Duration = Duration::from_millis(200);
 
-/// Idle connections, the newest last. There are no more than were opened ahead or were in use at the same time.
+/// Idle connections, with the newest last. Their number needs no limit: it cannot exceed the number of connections that
+/// were opened in advance or were in use at the same time.
 #[derive(Default)]
 pub(crate) struct ConnectionPool {
     idle: Arc<Mutex<Vec<IdleConnection>>>,
@@ -44,14 +52,15 @@ struct IdleConnection {
 /// One pass of the task that closes expired connections.
 #[derive(Clone, Copy)]
 struct Sweep {
-    /// Time since the connection entered the pool.
+    /// When this pass runs, measured from the moment when the connection entered the pool.
     after: Duration,
     /// How many of the newest connections stay, even if they are expired.
     kept: usize,
 }
 
 impl ConnectionPool {
-    /// Keeps a connection on which no response is outstanding. A task of the calling runtime closes it when it expires.
+    /// Adds a connection on which no response is outstanding. Spawns a task on the caller's runtime that closes the
+    /// connection when it expires.
     pub(super) fn put(&self, to: &Authority, source: Option<&Nic>, stream: Stream, is_scarce: bool) {
         let mut idle = lock(&self.idle);
         // Read the clock under the lock, so that the connections stay sorted by time.
@@ -82,13 +91,16 @@ impl ConnectionPool {
         });
     }
 
-    /// Takes a connection to this server from this source, for the calling runtime. Drops connections that the server
-    /// closed, and connections to a silent address.
+    /// Takes a connection to the server `to` through the local interface `source`, and moves it to the caller's
+    /// runtime.
+    ///
+    /// Drops connections that the server has closed, and connections to an address that has stopped responding.
     pub(crate) fn take(&self, to: &Authority, source: Option<&Nic>) -> Option<Stream> {
         self.take_if(|idle| idle.to == *to && idle.source.as_ref() == source)
     }
 
-    /// Waits for such a connection to an address that `is_allowed`. Cancel safe.
+    /// Like [`Self::take`], but waits for a connection, and accepts only addresses for which `is_allowed` returns true.
+    /// Cancel safe.
     pub(super) async fn next(
         &self,
         to: &Authority,

@@ -1,8 +1,10 @@
 //! Resolves host names, with one look-up for many connections.
 //!
-//! Each call of getaddrinfo(3) takes a thread, and in a Kubernetes pod (`ndots:5`) some ten queries. It does not report
-//! the time to live of its answer, so an answer is cached only briefly. Stores spread their clients by changing the
-//! answer, so a burst of connections repeats the look-up as long as that returns new addresses.
+//! Each call of getaddrinfo(3) occupies a thread. In a Kubernetes pod (`ndots:5`), it also sends about ten DNS queries.
+//! The call does not report the time to live of its answer, so the resolver caches an answer only briefly.
+//!
+//! Object stores spread their clients over many servers by changing the answer. During a burst of connections, the
+//! resolver therefore repeats the look-up for as long as it returns new addresses.
 
 use std::collections::HashMap;
 use std::io;
@@ -14,16 +16,19 @@ use tokio::time::Instant;
 
 use ossc_base::lock;
 
-/// How long an answer is cached. No record that may be cached has a shorter time to live (RFC 1035, 3.2.1).
+/// How long an answer is cached. This is the shortest time to live that a cacheable DNS record can have (RFC 1035,
+/// 3.2.1).
 const MAX_AGE: Duration = Duration::from_secs(1);
-/// How many connections may use each address of an answer, unless the previous answer was the same.
+/// How many connections may use each address of an answer before the look-up is repeated. The limit does not apply if
+/// the answer contained no new address.
 const CONNECTIONS_PER_ADDRESS: usize = 32;
 
-/// The latest answers. Threads with their own runtimes share it.
+/// The latest answer for each host. Several threads, each with its own runtime, share one resolver.
 #[derive(Debug, Default)]
 pub(super) struct Resolver(Mutex<HashMap<(String, u16), Arc<Latest>>>);
 
-/// The latest answer for one host. It is locked during a look-up, so that other connections wait for that one.
+/// The latest answer for one host. The mutex is locked during a look-up, so that other connections wait for that
+/// look-up instead of starting their own.
 type Latest = tokio::sync::Mutex<Option<Answer>>;
 
 #[derive(Debug)]
@@ -42,7 +47,7 @@ impl Resolver {
 
     /// Drops the answer for a host, because none of its addresses accepts connections. The server may have moved.
     pub(super) fn forget(&self, host: (&str, u16)) {
-        // A look-up that holds the lock brings a new answer anyway.
+        // If the lock is taken, a running look-up is about to replace the answer anyway.
         if let Ok(mut latest) = self.latest(host).try_lock() {
             *latest = None;
         }
@@ -85,7 +90,8 @@ impl Resolver {
         let host = (name.to_owned(), port);
 
         if !hosts.contains_key(&host) {
-            // Evict answers that are neither in use nor recent, because a hub may name any number of servers.
+            // Evict answers that are neither in use nor recent. The map could otherwise grow without limit, because a
+            // model hub may redirect to any number of servers.
             let is_recent = |answer: &Answer| answer.at.elapsed() < MAX_AGE;
             hosts.retain(|_, latest| {
                 Arc::strong_count(latest) > 1

@@ -1,4 +1,7 @@
-//! Measures TCP handshakes. The quickest shows the round trip; many overdue ones show a NAT.
+//! Measures how long dials, that is TCP handshakes, take.
+//!
+//! The quickest handshake shows the round-trip time. Many overdue handshakes indicate a NAT that limits the number of
+//! connections.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -9,9 +12,11 @@ use tokio::time::Instant;
 
 use ossc_base::lock;
 
-/// A dial is overdue after this time, which is longer than a round trip and shorter than its request's first timeout.
+/// Time after which a dial counts as overdue. It is longer than a round trip, and shorter than the first timeout of the
+/// request that waits for the dial.
 pub(super) const OVERDUE: Duration = Duration::from_millis(500);
-/// By this time, a lost SYN was retransmitted and answered: the first timeout is 1 s (RFC 6298, 2.1).
+/// Time after which a dial counts as unanswered. TCP retransmits a lost SYN after 1 s (RFC 6298, 2.1), so the answer to
+/// the second SYN should have arrived by then.
 const UNANSWERED: Duration = Duration::from_millis(1500);
 /// How long connections count as scarce after an unanswered dial.
 const SCARCE_TIME: Duration = Duration::from_secs(30);
@@ -55,7 +60,8 @@ impl DialStats {
         lock(&self.0.scarce_until).is_some_and(|until| Instant::now() < until)
     }
 
-    /// Whether the listing was late, so that connections for many small objects were opened ahead.
+    /// Whether the listing of the model's files was late. In that case, connections for many small objects were opened
+    /// in advance.
     #[must_use]
     pub fn was_listing_late(&self) -> bool {
         self.0.was_listing_late.load(Ordering::Relaxed)
@@ -73,7 +79,8 @@ impl DialStats {
         (micros < u32::MAX).then(|| Duration::from_micros(micros.into()))
     }
 
-    /// Times a dial, or counts it from when it is overdue until it ends or is dropped.
+    /// Runs a dial, and records its duration if it is quick. Otherwise the dial counts as overdue until it ends or is
+    /// dropped.
     pub(super) async fn track<T>(&self, dial: impl Future<Output = T>) -> T {
         let mut dial = pin!(dial);
         let began = Instant::now();

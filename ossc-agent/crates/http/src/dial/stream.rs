@@ -1,6 +1,7 @@
 //! An open connection that sends requests and receives responses with few wake-ups.
 //!
-//! The dialer creates the connections to a store, and `peer` creates those between nodes.
+//! The dialer creates the connections to an object store, and the crate `peer` creates the connections between nodes. A
+//! large body is received in pieces, so that the task wakes up once per piece instead of once per packet.
 
 use std::error::Error;
 use std::io;
@@ -18,23 +19,26 @@ use crate::stream::MaybeTlsStream;
 use ossc_base::TcpSample;
 use ossc_sys::socket::{Remote, TcpSampler};
 
-/// Smallest low watermark (SO_RCVLOWAT) that is worth its system call, in bytes. Below it, any byte ends the wait.
+/// Smallest low watermark (SO_RCVLOWAT), in bytes, that is worth the system call to set it. If the watermark would be
+/// lower, the first byte ends the wait.
 const MIN_LOW_WATERMARK: usize = 128 << 10;
 
-/// Longest wait for a whole piece. After it, the available bytes are received.
+/// Maximum time to wait for a whole piece. After this time, the caller receives the bytes that are available.
 const PIECE_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// An open connection, from which heads and large bodies are received.
 pub struct Stream {
     /// The connection itself.
     pub io: MaybeTlsStream,
-    /// The address that the dialer chose. It records whether requests are answered.
+    /// The server address that the dialer chose. This value also records whether the address responds to requests.
     pub(crate) remote: Option<Remote>,
-    /// Bytes that arrived with the last head and belong to what follows it.
+    /// Bytes that arrived together with the last response head, but belong to the data after that head.
     pub received: BytesMut,
-    /// Lower bound for the bytes in the kernel's receive buffer: its last known fill, less what was received since.
+    /// Lower bound for the number of bytes in the kernel's receive buffer. It is the number that the kernel last
+    /// reported, minus the bytes that were received since.
     unread_bytes: usize,
-    /// Highest known fill of the kernel's receive buffer, which therefore has room for as much.
+    /// The most bytes that the kernel's receive buffer is known to have held. The buffer has room for at least this
+    /// many bytes.
     max_unread_bytes: usize,
     sampler: TcpSampler,
     has_window_limit: bool,
@@ -71,7 +75,7 @@ impl Stream {
         parse: impl Fn(&[u8]) -> Result<Option<(H, usize)>, E>,
     ) -> io::Result<Option<H>> {
         self.received.clear();
-        // A single byte wakes the reader again.
+        // Reset the low watermark, which the last body may have raised, so that a single byte wakes this task.
         ossc_sys::socket::set_low_watermark(self.io.socket(), 1)?;
 
         for part in request {
@@ -86,9 +90,11 @@ impl Stream {
         }
     }
 
-    /// Waits until enough can be received: `bytes`, or half of what the kernel's buffer is known to have room for. This
-    /// is one wake-up per piece instead of one per packet. Waiting for more would stall a sender whose window is still
-    /// small. After a short time, any number of bytes is enough.
+    /// Waits until enough bytes have arrived, so that the task wakes up once per piece instead of once per packet.
+    ///
+    /// Enough means `bytes`, or half of the known capacity of the kernel's receive buffer if that is less. Waiting for
+    /// more would stall a sender whose window is still small. After a short timeout, the wait ends with any number of
+    /// bytes.
     ///
     /// # Errors
     /// Those of the socket.
@@ -97,7 +103,8 @@ impl Stream {
     }
 
     async fn wait_for_piece(&mut self, bytes: usize) -> io::Result<()> {
-        // Under TLS, more bytes arrive than are wanted.
+        // With TLS, an earlier read may have taken more bytes from the kernel than were wanted. Do not wait for those
+        // bytes again.
         let bytes = bytes.saturating_sub(self.buffered());
         if self.unread_bytes >= bytes {
             return Ok(());
@@ -136,19 +143,19 @@ impl Stream {
         self.received.len() + buffered_by_tls
     }
 
-    /// What TCP has received since the last sample.
+    /// Returns statistics about what TCP has received since the last call.
     pub fn sample(&mut self) -> Option<TcpSample> {
         self.sampler.sample(self.io.socket()).ok()
     }
 
-    /// Limits the receive window, or lifts the limit. The kernel overwrites a limit when it enlarges the buffer, so
-    /// each call sets it again.
+    /// Limits the TCP receive window, or lifts the limit if `bytes` is `None`. Each call sets the limit again, because
+    /// the kernel overwrites the limit when it enlarges the buffer.
     pub fn limit_window(&mut self, bytes: Option<u32>) {
         let was_limited = self.has_window_limit;
         self.has_window_limit = bytes.is_some();
 
         if was_limited || self.has_window_limit {
-            // A failure is harmless: without the limit, more packets are lost.
+            // A failure is ignored, because a missing limit only causes more packet loss.
             ossc_sys::socket::clamp_window(self.io.socket(), bytes.unwrap_or(u32::MAX)).ok();
         }
     }
@@ -158,7 +165,7 @@ impl Stream {
         self.io.socket().local_addr().ok()
     }
 
-    /// Whether the received bytes are those of the body, without encryption.
+    /// Whether the connection is unencrypted, so that the socket delivers the body's bytes as they are.
     #[must_use]
     pub fn is_plain(&self) -> bool {
         matches!(self.io, MaybeTlsStream::Plain(_))
@@ -174,8 +181,9 @@ impl Stream {
         self.receive_with(|io| try_receive(io, room)).await
     }
 
-    /// Passes at most `max` of the available bytes to `sink`, and waits only if there are none. Returns 0 at the end of
-    /// the stream. Only for a stream that [`Self::is_plain`].
+    /// Passes at most `max` of the available bytes to `sink`, and waits only if no bytes are available.
+    ///
+    /// Returns 0 at the end of the stream. Call this only if [`Self::is_plain`] is true.
     ///
     /// # Errors
     /// If the socket or the sink fails.
@@ -194,10 +202,11 @@ impl Stream {
         mut receive: impl FnMut(&mut MaybeTlsStream) -> io::Result<usize>,
     ) -> io::Result<usize> {
         loop {
-            // Calls recv(2) first, because tokio's readiness ignores bytes that arrived before its last event.
+            // Call recv(2) before waiting, because tokio's readiness ignores bytes that arrived before its last event.
             match receive(&mut self.io) {
                 Ok(count) => {
-                    // Under TLS, more bytes than these have left the kernel's buffer.
+                    // With TLS, more than `count` bytes have left the kernel's buffer, so the only safe lower bound is
+                    // 0.
                     self.unread_bytes =
                         if self.is_plain() { self.unread_bytes.saturating_sub(count) } else { 0 };
                     return Ok(count);
@@ -222,7 +231,8 @@ pub(super) fn try_receive(io: &mut MaybeTlsStream, room: &mut [u8]) -> io::Resul
 
 /// Waits until `bytes` can be received, the kernel's buffer is full, or the connection has ended.
 async fn wait_low_watermark(socket: &TcpStream, bytes: usize) -> io::Result<()> {
-    // Clear the readiness of the last event; then the new watermark makes the kernel check its buffer again.
+    // Clear the readiness that tokio remembers from the last event. Setting the watermark afterwards makes the kernel
+    // check its buffer again. `try_io` always fails here, which is how it clears the readiness.
     let clear_readiness = || Err::<(), _>(io::ErrorKind::WouldBlock.into());
     socket.try_io(Interest::READABLE, clear_readiness).unwrap_or_default();
 
@@ -230,7 +240,7 @@ async fn wait_low_watermark(socket: &TcpStream, bytes: usize) -> io::Result<()> 
     socket.readable().await
 }
 
-/// Takes the bytes of a body in order.
+/// A destination that takes the bytes of a body in order.
 pub trait Sink {
     /// Takes bytes that arrived with the head of the response.
     ///
