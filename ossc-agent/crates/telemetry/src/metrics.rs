@@ -1,11 +1,13 @@
 //! Counters and histograms for `status` and Prometheus.
 //!
-//! They cover requests to the store, the bytes received, how long readers are held, whether plans were right, and
-//! evictions. Each part of the agent updates the counters of its own work. Clones share their values, so `status` keeps
-//! clones and reports them to people and to Prometheus. Numbers that a part tracks anyway (blocks, files, connections)
-//! are not counted here.
+//! The metrics cover requests to the store, the bytes received, how long readers are blocked, whether blocks were
+//! prefetched in time, and evictions of files from memory.
 //!
-//! Counting a byte or a reader uses only atomics. Completing a request takes one lock, for its labels.
+//! Each part of the agent updates the counters for its own work. Clones of a counter share its value, so the crate
+//! `status` keeps clones and reports them to users and to Prometheus. Numbers that a part of the agent tracks anyway
+//! (blocks, files, connections) are not counted here.
+//!
+//! Counting bytes or readers uses only atomics. Counting a completed request takes one lock, to look up its labels.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -21,10 +23,10 @@ pub use prometheus_client::metrics::histogram::Histogram;
 
 use ossc_base::{Nic, lock};
 
-/// Label of the NIC if none is configured.
+/// The label for the network interface if no interface is configured.
 pub const DEFAULT_ROUTE: &str = "routes";
-/// Maximum number of error codes with their own label. A store uses a few dozen codes, but a server that responds in
-/// its place may send any number.
+/// Maximum number of error codes that get their own label. A store uses a few dozen codes, but another server that
+/// responds instead of the store may send any number of codes.
 const MAX_CODE_LABELS: usize = 64;
 /// Maximum length in bytes of an error code with its own label.
 const MAX_CODE_LEN: usize = 64;
@@ -45,7 +47,7 @@ pub struct RequestMetrics {
     pub durations: Family<Labels<1>, Histogram, fn() -> Histogram>,
     /// Time from the start of a ranged request to its response headers, in seconds.
     pub time_to_first_byte: Histogram,
-    /// Bytes of objects received through each NIC, by its name.
+    /// The name of each network interface, and the bytes of objects that were received through it.
     received: Vec<(String, Counter)>,
     totals: RequestTotals<Counter>,
     /// The error codes that were given their own label.
@@ -59,7 +61,8 @@ pub struct RequestTotals<N = u64> {
     pub completed: N,
     /// Requests without a response, or with a status of 400 or higher that is not the expected answer to a HEAD.
     pub failed: N,
-    /// Requests that were cancelled, because the remainder was requested on another connection or no longer needed.
+    /// Requests that were cancelled, because their remaining bytes were requested on another connection or were no
+    /// longer needed.
     pub given_up: N,
     /// Requests that were retries.
     pub retried: N,
@@ -98,7 +101,8 @@ impl RequestMetrics {
         }
 
         let retries = Family::<Labels<1>, Counter>::default();
-        // Exported from the start: rate() would not see the first retry if the metric appeared only with it.
+        // Export the counter from the start, with the value 0. Prometheus's rate() would miss the first retry if the
+        // counter only appeared with that retry.
         drop(retries.get_or_create(&[("operation", "get".to_owned())]));
 
         Self {
@@ -181,7 +185,8 @@ impl RequestMetrics {
         }
     }
 
-    /// Bytes of objects received so far through each NIC, by its name, in the order of the configuration.
+    /// Returns the name of each network interface and the bytes of objects received through it, in the configured
+    /// order.
     pub fn received_by_nic(&self) -> impl Iterator<Item = (&str, u64)> {
         self.received.iter().map(|(name, counter)| (name.as_str(), counter.get()))
     }
@@ -235,12 +240,12 @@ pub struct EvictionMetrics {
     pub evictions: Family<Labels<1>, Counter>,
     /// Bytes freed, by `cause`.
     pub freed: Family<Labels<1>, Counter>,
-    /// Bytes of memory that the files took at the last check.
+    /// Bytes of memory that the model's files occupied when their usage was last measured.
     memory: Arc<AtomicU64>,
 }
 
 impl Default for EvictionMetrics {
-    /// Exports every cause from the start.
+    /// Creates a zeroed counter for every cause, so that all causes are exported from the start.
     fn default() -> Self {
         let metrics = Self { evictions: Family::default(), freed: Family::default(), memory: Arc::default() };
         for cause in EvictionCause::ALL {
@@ -267,7 +272,8 @@ impl EvictionMetrics {
         self.memory.store(bytes, Ordering::Relaxed);
     }
 
-    /// Bytes of memory that the files took at the last check; 0 before the first check.
+    /// Bytes of memory that the model's files occupied when their usage was last measured, or 0 before the first
+    /// measurement.
     #[must_use]
     pub fn memory(&self) -> u64 {
         self.memory.load(Ordering::Relaxed)
@@ -286,7 +292,7 @@ impl EvictionMetrics {
     }
 }
 
-/// Histogram for durations of requests and of holds, from a millisecond to two minutes.
+/// Creates a histogram for the durations of requests and of readers' waits, from a millisecond to two minutes.
 #[must_use]
 pub fn duration_histogram() -> Histogram {
     Histogram::new(exponential_buckets(0.001, 2.0, 18))

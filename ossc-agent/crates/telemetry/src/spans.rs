@@ -1,11 +1,11 @@
-//! Exports a load as an OpenTelemetry trace.
+//! Exports the loading of a model as an OpenTelemetry trace.
 //!
-//! The root span covers the load. Its children are the steps, the files, and a sample of the requests to the store. A
-//! dedicated thread sends them in batches to the operator's collector (OTLP, protobuf over HTTP). Spans that the
-//! collector does not accept are dropped, and the load continues.
+//! The root span covers the whole load. Its children are the steps of the load, the files, and a sample of the requests
+//! to the store. A dedicated thread sends the spans in batches to the operator's collector (OTLP, protobuf over HTTP).
+//! If the collector does not accept a batch, its spans are dropped and the load continues.
 //!
-//! `agent` creates the trace, and steps are reported where they happen (`agent`, `http`). docs/reference/monitoring.md
-//! lists the spans.
+//! The module `agent` creates the trace. Each step is reported by the code that performs it, in `agent` or in the crate
+//! `http`. docs/reference/monitoring.md lists the spans.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,14 +25,14 @@ use opentelemetry_sdk::trace::{Sampler, SdkTracer, SdkTracerProvider, Span};
 use ossc_base::lock;
 use ossc_sys::privileges;
 
-/// One in this many successful requests is exported. A load of 664 GB makes about 80 000 requests.
+/// The sampling rate: one in this many successful requests is exported. Loading 664 GB takes about 80,000 requests.
 const SAMPLE_ONE_IN: u64 = 100;
 /// Timeout for sending one batch to the collector.
 pub const TIMEOUT: Duration = Duration::from_secs(5);
-/// Default path for an address without one (OTLP specification, "OTLP/HTTP Request").
+/// The path to use if the collector's address has no path (OTLP specification, "OTLP/HTTP Request").
 const PATH: &str = "/v1/traces";
 
-/// Exports the trace of a run; clones share it.
+/// Exports the trace of one model load. Clones add their spans to the same trace.
 #[derive(Debug, Clone)]
 pub struct TraceExporter(Arc<ExporterState>);
 
@@ -40,22 +40,22 @@ pub struct TraceExporter(Arc<ExporterState>);
 struct ExporterState {
     provider: SdkTracerProvider,
     tracer: SdkTracer,
-    /// The span of the load, until it ends.
+    /// The root span, which covers the load. `None` after it has ended.
     load: Mutex<Option<Span>>,
     /// Context that makes a span a child of the load's span.
     parent: Context,
     started_at: SystemTime,
     has_first_byte: AtomicBool,
-    /// Number of successful requests.
+    /// Number of requests that succeeded at the first attempt. It determines which of them are sampled.
     requests: AtomicU64,
 }
 
 /// A completed request.
 #[derive(Debug)]
 pub struct RequestSpan<'a> {
-    /// get, head, list, credentials or probe.
+    /// The purpose of the request: `get`, `head`, `list`, `credentials` or `probe`.
     pub operation: &'static str,
-    /// Key of an object, or prefix.
+    /// The key of the object, or the prefix of a listing.
     pub key: &'a str,
     /// Duration of the request up to now.
     pub took: Duration,
@@ -69,7 +69,8 @@ pub struct RequestSpan<'a> {
     pub bytes: u64,
 }
 
-/// Whether this is the address of a collector: `http://HOST[:PORT][/PATH]`. Called by `config`.
+/// Whether the URI is a valid address for a collector: `http://HOST[:PORT][/PATH]`. The crate `config` checks the
+/// setting with this function.
 #[must_use]
 pub fn is_collector_uri(uri: &Uri) -> bool {
     uri.scheme_str() == Some("http") && uri.host().is_some_and(|host| !host.is_empty())
@@ -86,7 +87,8 @@ impl TraceExporter {
             _ => collector.to_string(),
         };
 
-        // The provider sends spans from its own thread, which inherits the privileges of the thread that creates it.
+        // The provider sends spans from its own thread, which inherits the privileges of the thread that creates it. So
+        // build the provider on a thread without privileges.
         let builder = privileges::spawn("ossc-spans", privileges::NONE, || build_provider(endpoint, client))?;
         let Ok(provider) = builder.join() else {
             return Err(io::Error::other("the thread that starts the exporter of spans panicked"));
@@ -132,7 +134,8 @@ impl TraceExporter {
         self.start_span(name, SpanKind::Internal, began, attributes).end();
     }
 
-    /// Records a completed request. Successful first attempts are sampled; all other requests are exported.
+    /// Records a completed request. Of the requests that succeed at the first attempt, only a sample is exported. All
+    /// other requests are exported.
     pub fn record_request(&self, request: &RequestSpan<'_>) {
         if request.error.is_none() && request.attempt == 1 {
             let number = self.0.requests.fetch_add(1, Ordering::Relaxed);
@@ -159,7 +162,8 @@ impl TraceExporter {
         span.end_with_timestamp(now);
     }
 
-    /// Called whenever bytes of an object arrive. The first call records a span; later calls cost one atomic load.
+    /// Call this whenever bytes of an object arrive. The first call records the span "first byte". Later calls cost
+    /// only one atomic read.
     pub fn on_first_byte(&self) {
         if !self.0.has_first_byte.load(Ordering::Relaxed)
             && !self.0.has_first_byte.swap(true, Ordering::Relaxed)
