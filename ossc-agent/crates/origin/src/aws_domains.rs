@@ -1,4 +1,6 @@
-//! Domains of the partitions of AWS (`dnsSuffix` in botocore's partitions.json). Pure.
+//! The DNS domains of AWS's partitions, or groups of regions.
+//!
+//! The values are `dnsSuffix` in botocore's partitions.json.
 
 const STANDARD: &str = ".amazonaws.com";
 const CHINA: &str = ".amazonaws.com.cn";
@@ -16,7 +18,7 @@ pub(crate) fn aws_domain(region: &str) -> &'static str {
     }
 }
 
-/// The labels before the domain, if the host is one of AWS.
+/// Returns the part of the host name before the domain, or `None` if the host is not in a domain of AWS.
 pub(crate) fn strip_aws_domain(host: &str) -> Option<&str> {
     AWS_DOMAINS.iter().find_map(|domain| host.strip_suffix(domain))
 }

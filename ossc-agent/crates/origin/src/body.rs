@@ -1,11 +1,14 @@
-//! The bytes of a range of an object, lent to the consumer piece by piece.
+//! Receives a range of an object, and lends it out piece by piece.
 //!
-//! The bytes come from a connection or a file into `piece_buffer`. With plain HTTP, a [`Sink`] can receive them without
-//! a buffer.
+//! The bytes come from a connection or from a file, and pass through a [`PieceBuffer`]. With plain HTTP, a [`Sink`] can
+//! receive the bytes directly, without a buffer.
 //!
-//! A body that ends early, stalls or stays below the minimum rate is an error. After an error, and when a body is
-//! dropped before its end, the connection is closed, because the next response could not be told from the rest of the
-//! body.
+//! The body may also be a *term* of Xet, the storage system of Hugging Face. A term is a run of possibly compressed
+//! chunks, which this module unpacks while it receives them.
+//!
+//! A body that ends early, stalls or stays below the minimum rate is an error. The connection is closed after an error,
+//! and also when a body is dropped before its end. The rest of the body would otherwise be mistaken for the next
+//! response.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,13 +29,15 @@ use ossc_http::dial::Stream;
 use ossc_http::piece_buffer::PieceBuffer;
 use ossc_http::request_observer::ObservedRequest;
 
-/// Timeout for the end of a chunked body.
+/// How long to wait for the final empty chunk of a chunked body.
 const CHUNKS_TIMEOUT: Duration = Duration::from_millis(50);
-/// Bytes of a term to wait for at once, so that a fast connection does not wake up for each packet.
+/// How many bytes of a Xet term to wait for at once, so that the task does not wake up for each packet of a fast
+/// connection.
 const TERM_BATCH: usize = 256 << 10;
-/// Minimum rate in bytes per second, measured over 1.5 request timeouts of waiting. Below it, another connection does
-/// better. It is far below the lowest throttle that OSS lets a user set, 100 KiB/s (`x-oss-traffic-limit`), even if 50
-/// requests share that.
+/// Minimum rate of a body, in bytes per second. Below this rate, another connection is likely to be faster.
+///
+/// The rate is measured over a waiting time of 1.5 request timeouts. It is far below the lowest bandwidth limit that
+/// OSS lets a user set, 100 KiB/s (`x-oss-traffic-limit`), even if 50 requests share that limit.
 const MIN_BYTES_PER_SECOND: u64 = 2 << 10;
 
 /// A response whose head has been received, and whose body is still to come.
@@ -47,31 +52,34 @@ pub(super) struct Received {
     pub(super) response: Response,
     /// Number of bytes of the object that the body delivers.
     pub(super) length: u64,
-    /// See [`Body::object_digest`] and [`Body::has_checksums`].
+    /// The values of [`Body::object_digest`] and [`Body::has_checksums`].
     pub(super) digest: (Option<Digest>, bool),
     pub(super) term: Option<Box<TermReader>>,
 }
 
-/// Unpacks a body that is a term of Xet, and reports invalid chunks of the file `key`.
+/// Unpacks a body that is a Xet term of the file `key`. Invalid chunks are reported to `xet`.
 pub(super) struct TermReader {
     pub(super) decoder: Decoder,
     pub(super) xet: Arc<Xet>,
     pub(super) key: String,
 }
 
-/// A range while it is received. An error is final. If a future is dropped, no byte is lost: the next call continues.
+/// The body of a range request while it is being received.
+///
+/// After an error, the body cannot be read further. If the future of a method is dropped, no byte is lost, and the next
+/// call continues at the same position.
 #[derive(Default)]
 pub struct Body<'a> {
-    /// Where the connection is returned after the whole body. `None` if it cannot serve another request.
+    /// The slot to which the connection is returned after the last byte. `None` if the connection cannot be reused.
     idle: Option<&'a mut Option<Stream>>,
     /// How long the server may stay silent.
     request_timeout: Duration,
     target: String,
-    /// None after the whole body was received and the connection returned, or after an error.
+    /// The connection. `None` after an error, and after the whole body was received.
     stream: Option<Stream>,
-    /// The file that is read in place of a connection.
+    /// The file to read instead of a connection, if the source is a directory.
     file: Option<FileReader>,
-    /// Present if the body arrives in chunks, until the last one has ended.
+    /// The decoder for HTTP's chunked encoding, if the body uses it. `None` after the last chunk.
     chunks: Option<ChunkedDecoder>,
     term: Option<Box<TermReader>>,
     digest: Option<Digest>,
@@ -80,13 +88,15 @@ pub struct Body<'a> {
     /// Bytes that were not received yet.
     remaining: u64,
     min_rate: MinRateCheck,
-    /// Start of the wait for the next bytes, which goes on if its future is dropped.
+    /// When the current wait for bytes began. It is stored here so that the time keeps counting if the waiting future
+    /// is dropped.
     waiting_since: Option<Instant>,
-    /// None after the request has ended.
+    /// The record of the request for metrics and logs. `None` after the request has ended.
     observed: Option<ObservedRequest>,
 }
 
-/// Measures the rate of the body. Only time spent waiting for the network counts, not the consumer's.
+/// Measures the rate of the body. Only the time spent waiting for the network counts, not the time that the consumer
+/// takes.
 #[derive(Debug, Default)]
 struct MinRateCheck {
     bytes: u64,
@@ -121,7 +131,7 @@ impl<'a> Body<'a> {
         }
     }
 
-    /// The next `length` bytes of a file.
+    /// Creates a body that consists of the next `length` bytes of a file.
     pub(super) fn from_file(file: FileReader, length: u64, observed: ObservedRequest) -> Self {
         Self {
             file: Some(file),
@@ -132,7 +142,8 @@ impl<'a> Body<'a> {
         }
     }
 
-    /// Whether another request would reveal nothing more about the digest of the object.
+    /// Whether the response included all checksums that the source has. If so, another request would reveal nothing
+    /// more about the object's digest.
     #[must_use]
     pub fn has_checksums(&self) -> bool {
         self.has_checksums
@@ -144,15 +155,15 @@ impl<'a> Body<'a> {
         self.digest.as_ref()
     }
 
-    /// Lends the next bytes from a buffer: `max`, or as many as remain in the buffer (2 MiB) or the range. Returns
-    /// `None` at the end of the range.
+    /// Lends the next `max` bytes, or fewer if the buffer (2 MiB) or the range ends first. Returns `None` at the end of
+    /// the range.
     pub async fn next(&mut self, max: usize) -> Result<Option<&[u8]>> {
         self.fill(max).await?;
         self.finish_if_received();
         Ok(self.pieces.lend(max))
     }
 
-    /// Waits for the bytes that `next` returns for the same `max`; `next` then returns at once.
+    /// Waits until `next` can return without waiting when it is called with the same `max`.
     pub async fn fill(&mut self, max: usize) -> Result<()> {
         loop {
             let wanted = self.pieces.missing(max, self.remaining);
@@ -167,7 +178,8 @@ impl<'a> Body<'a> {
         if self.remaining == 0
             && let (Some(chunks), Some(stream)) = (self.chunks.take(), &mut self.stream)
         {
-            // Without the end of the chunks, the next response could not be found.
+            // Reuse the connection only if the final chunk arrives. Otherwise the start of the next response could not
+            // be found.
             let idle = self.idle.take();
             let finished = timeout(CHUNKS_TIMEOUT, chunks.finish(stream)).await;
             if matches!(finished, Ok(Ok(()))) {
@@ -177,8 +189,8 @@ impl<'a> Body<'a> {
         Ok(())
     }
 
-    /// Waits for the first of these bytes, and receives those that are available. A consumer that takes them at once
-    /// holds no buffer while it waits.
+    /// Like [`Self::fill`], but waits only for the first byte, and receives whatever is available. A consumer that
+    /// takes these bytes immediately holds no buffer while it waits.
     pub async fn fill_some(&mut self, max: usize) -> Result<()> {
         let wanted = self.pieces.missing(max, self.remaining);
         if wanted == 0 || !self.pieces.received().is_empty() {
@@ -187,7 +199,8 @@ impl<'a> Body<'a> {
         self.receive(wanted).await.map_err(|error| self.fail(error))
     }
 
-    /// Announces that no call will ask for more bytes at once, so that a small buffer may do.
+    /// Announces that no call will ask for more than `bytes` at once, so that a small buffer can be used if it is large
+    /// enough.
     pub fn limit_pieces(&mut self, bytes: usize) {
         self.pieces.limit_pieces(bytes);
     }
@@ -198,8 +211,10 @@ impl<'a> Body<'a> {
         self.chunks.is_none() && self.term.is_none() && self.stream.as_ref().is_some_and(Stream::is_plain)
     }
 
-    /// Passes the next bytes to `sink`: at least one and at most `max`, as many as arrive soon. Returns 0 at the end of
-    /// the range. Only for a body that [`Self::is_plain`], and not while [`Self::received`] returns bytes.
+    /// Passes the next bytes to `sink`, and returns their number. Returns 0 at the end of the range.
+    ///
+    /// This waits for at least one byte, and passes as many bytes as arrive within a short time, up to `max`. Call it
+    /// only if [`Self::is_plain`] is true and [`Self::received`] is empty.
     pub async fn receive_into(&mut self, sink: &mut impl Sink, max: usize) -> Result<usize> {
         let count = self.try_receive_into(sink, max).await.map_err(|error| self.fail(error))?;
         self.finish_if_received();
@@ -225,7 +240,8 @@ impl<'a> Body<'a> {
         self.pieces.received()
     }
 
-    /// What TCP has received since the last sample of the connection. `None` after the end of the body.
+    /// Returns statistics about what TCP has received since the connection was last sampled. Returns `None` after the
+    /// end of the body.
     pub fn tcp_sample(&mut self) -> Option<TcpSample> {
         self.stream.as_mut()?.sample()
     }
@@ -237,7 +253,7 @@ impl<'a> Body<'a> {
         }
     }
 
-    /// Receives at most `wanted` bytes into the buffer. A file fills the whole buffer.
+    /// Receives at most `wanted` bytes into the buffer. A read from a file ignores `wanted` and fills the whole buffer.
     async fn receive(&mut self, wanted: usize) -> Result<()> {
         if let Some(file) = &mut self.file {
             let count = file.read(&mut self.pieces, self.remaining).await?;
@@ -258,14 +274,15 @@ impl<'a> Body<'a> {
         self.record(received).map(|_| ())
     }
 
-    /// Receives chunks of a term until one contains bytes of the range, and puts at most `wanted` of them into the
-    /// buffer.
+    /// Receives the chunks of a Xet term until a chunk contains bytes of the range. Puts at most `wanted` of these
+    /// bytes into the buffer.
     async fn unpack(&mut self, wanted: usize) -> Result<()> {
         while let (Some(term), Some(stream)) = (&mut self.term, &mut self.stream) {
             if let Some(bytes) = term.decoder.take(wanted) {
                 self.pieces.push(bytes);
                 self.remaining -= bytes.len() as u64;
-                // Do not reuse the connection if the rest of this response would precede the next one.
+                // If the range ends before the term does, do not reuse the connection: the rest of the term would
+                // precede the next response.
                 if self.remaining == 0 && term.decoder.packed_left > 0 {
                     self.idle = None;
                 }
@@ -289,7 +306,8 @@ impl<'a> Body<'a> {
             }
 
             self.record(received)?;
-            // Dropping the start of a term may take long, and the socket may never run empty.
+            // Let other tasks run. Discarding the chunks before the range may take long, and this loop never yields if
+            // the socket always has data.
             tokio::task::coop::consume_budget().await;
         }
         Err(self.short_body())
@@ -337,7 +355,7 @@ impl<'a> Body<'a> {
         }
     }
 
-    /// Ends the request after an error: neither the connection nor the bytes in the buffer are used.
+    /// Ends the request after an error. Closes the connection and discards the bytes in the buffer.
     fn fail(&mut self, error: Error) -> Error {
         if let Some(term) = &self.term {
             term.xet.report(&error);
@@ -351,7 +369,7 @@ impl<'a> Body<'a> {
         }
     }
 
-    /// Ends the request, and returns the connection, after the last byte.
+    /// If the last byte was received, ends the request and returns the connection for reuse.
     fn finish_if_received(&mut self) {
         if self.remaining > 0 {
             return;
@@ -387,7 +405,8 @@ impl MinRateCheck {
         Self { window, ..Self::default() }
     }
 
-    /// Adds bytes that took `waited`. If a window ends below the minimum rate, returns the bytes of the window.
+    /// Records that `bytes` arrived after a wait of `waited`. If this completes a window whose rate was below the
+    /// minimum, returns the number of bytes in that window.
     fn record(&mut self, bytes: u64, waited: Duration) -> Option<u64> {
         self.bytes = self.bytes.saturating_add(bytes);
         self.waited = self.waited.saturating_add(waited);

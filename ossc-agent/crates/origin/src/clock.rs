@@ -1,8 +1,9 @@
-//! Tracks the offset between the clock of the store and that of this machine.
+//! Tracks the offset between the store's clock and this machine's clock.
 //!
-//! Stores and STS judge signatures and the expiry of credentials by their own clocks, and reject requests that are some
-//! minutes off (`RequestTimeTooSkewed`). The `Date` header of such a response gives the offset, which all requests of a
-//! client share from then on. The machine's own clock is never changed.
+//! Stores and STS (the service that issues temporary keys) check signatures and the expiry of credentials against their
+//! own clocks. They reject a request whose time is off by several minutes (`RequestTimeTooSkewed`). The `Date` header
+//! of that response reveals the offset, which all later requests of the client apply. The machine's own clock is never
+//! changed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -10,15 +11,17 @@ use std::time::{Duration, SystemTime};
 
 use jiff::{SignedDuration, Timestamp};
 
-/// Largest clock skew that all servers accept, in seconds: STS of AWS takes signatures for 5 minutes, stores for 15.
+/// Largest clock skew that all servers accept, in seconds. AWS's STS accepts a signature for 5 minutes, and stores
+/// accept it for 15 minutes.
 const MAX_SKEW: u64 = 5 * 60;
-/// Latest time that an HTTP date can express, 9999-12-31T23:59:59Z, since the epoch; `httpdate` accepts none beyond.
+/// The latest time that an HTTP date can express (9999-12-31T23:59:59Z), measured from the epoch. `httpdate` accepts no
+/// later time.
 const LAST_HTTP_DATE: Duration = Duration::from_secs(253_402_300_799);
 
-/// The server's clock as far as known; clones share the offset.
+/// The client's estimate of the server's clock. Clones share the offset.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ServerClock {
-    /// Server time minus own time.
+    /// The server's time minus this machine's time.
     offset_seconds: Arc<AtomicI64>,
 }
 
@@ -28,19 +31,20 @@ impl ServerClock {
         shift(SystemTime::now(), self.offset_seconds())
     }
 
-    /// The current offset; a signature made with another one is not reused.
+    /// The current offset. A signature that was made with a different offset is not reused.
     pub(super) fn offset_seconds(&self) -> i64 {
         self.offset_seconds.load(Ordering::Relaxed)
     }
 
-    /// Whether the server may have refused a request for its time, by the `Date` header of the response.
+    /// Whether the `Date` header of a response differs so much from this clock that the server may have refused the
+    /// request because of its time.
     pub(super) fn is_skewed_from(&self, date: &str) -> bool {
         let server = httpdate::parse_http_date(date);
         server.is_ok_and(|server| clock_offset_seconds(server, self.now()).unsigned_abs() > MAX_SKEW)
     }
 
-    /// Sets the offset from the `Date` header of a response just received. False if the header cannot be read, so that
-    /// signing again would not help.
+    /// Sets the offset from the `Date` header of a response that was just received. Returns false if the header is
+    /// invalid, in which case signing again would not help.
     pub(super) fn sync_to_date_header(&self, date: &str) -> bool {
         let Ok(server) = httpdate::parse_http_date(date) else { return false };
         let seconds = clock_offset_seconds(server, SystemTime::now());
@@ -70,7 +74,7 @@ pub(super) fn clock_offset_seconds(server: SystemTime, own: SystemTime) -> i64 {
     SignedDuration::system_until(own, server).unwrap_or_default().as_secs()
 }
 
-/// `time` moved by a number of seconds, within the years that HTTP dates can express.
+/// Moves `time` by a number of seconds, and clamps the result to the years that HTTP dates can express.
 fn shift(time: SystemTime, seconds: i64) -> SystemTime {
     let by = Duration::from_secs(seconds.unsigned_abs());
     let moved = if seconds < 0 { time.checked_sub(by) } else { time.checked_add(by) };

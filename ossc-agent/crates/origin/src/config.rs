@@ -1,7 +1,9 @@
-//! Settings of one source of a model, and the table row that describes its kind.
+//! The settings of one source of a model, and the description of its kind.
 //!
-//! The crate `config` fills in what all kinds share, and [`Kind::configure`] the rest. Secrets are wiped on drop and
-//! never printed.
+//! The crate `config` fills in the settings that all kinds share, and [`Kind::configure`] fills in the rest. Secrets
+//! are wiped on drop and never printed.
+//!
+//! A *hub* is a model registry such as Hugging Face or ModelScope, which has repositories instead of buckets.
 
 use std::ffi::CStr;
 use std::fmt;
@@ -30,50 +32,55 @@ use ossc_http::request_observer::RequestObserver;
 use ossc_http::secret::Secret;
 use ossc_http::{tls, uri};
 
-/// Default of [`Config::request_timeout`] (py SDK v2 `defaults.py`: read timeout 20 s).
+/// Default of [`Config::request_timeout`]. It is the read timeout of Alibaba Cloud's OSS Python SDK v2 (`defaults.py`).
 pub const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A kind of source. Each has a folder in `sources`, and a row in its table.
+/// A kind of source, such as S3 or Hugging Face. Each kind has a module in `sources`, and an entry in the table
+/// `KINDS`.
 pub struct Kind {
-    /// Scheme of its usual URLs.
+    /// The scheme that URLs of this kind usually have.
     pub scheme: &'static str,
     /// What messages call a server of this kind.
     pub noun: &'static str,
     /// What messages call a URL of this kind.
     pub url_noun: &'static str,
-    /// Environment variables of its own clients, and the keys of the configuration file that they override. Of several
-    /// for one key, the last one wins. No other kind sees them, so that keys and endpoints of one cloud never go to
-    /// another.
+    /// The environment variables that this kind's own clients read, each with the key of the configuration file that it
+    /// overrides.
+    ///
+    /// If several variables override one key, the last variable wins. No other kind sees these variables, so that the
+    /// keys and endpoints of one cloud are never used for another cloud.
     pub variables: &'static [(&'static str, &'static str)],
-    /// Whether to ignore one of those variables for this location.
+    /// Decides whether a variable from `variables` is ignored for this location.
     pub ignores: fn(variable: &str, &Location, &dyn Variables) -> bool,
-    /// Its variables whose values are secret.
+    /// The environment variables of this kind whose values are secret.
     pub secret_variables: &'static [&'static CStr],
-    /// Its variables that hold keys or a token themselves. The secret of a pod may set these, so none may name a file
-    /// or a program.
+    /// The environment variables that directly contain keys or a token. A pod's Kubernetes secret may set these
+    /// variables, so none of them may name a file or a program.
     pub key_variables: &'static [&'static str],
-    /// Its variables that name the endpoint or the region. The secret of a pod may set these, too.
+    /// The environment variables that name the endpoint or the region. A pod's Kubernetes secret may set these
+    /// variables too.
     pub endpoint_variables: &'static [&'static str],
-    /// One account's keys work for the buckets at all endpoints.
+    /// Whether the keys of one account work for buckets at all endpoints.
     pub has_global_keys: bool,
-    /// The cache of its clients, if it is a hub.
+    /// If this kind is a hub, describes the cache directory of the hub's own clients.
     pub hub: Option<ClientCache>,
     /// Completes endpoint and region, and chooses the credentials.
     pub configure: fn(&mut Config, &mut Settings<'_>) -> Result<(), SettingError>,
-    /// Suggests what to do about the error of a listing or of a read. Returns `None` if the error already says so.
+    /// Suggests what to do about an error during a listing or a read. Returns `None` if the error already contains
+    /// advice.
     pub advice: fn(&Error, &Config, is_listing: bool) -> Option<String>,
-    /// Returns `None` if the URL is not of this kind.
+    /// Parses a URL. Returns `None` if the URL is not of this kind.
     pub(crate) parse_url: fn(&str) -> Option<Parsed>,
-    /// The provider at an endpoint.
+    /// Returns the provider that operates an endpoint.
     pub(crate) provider: fn(endpoint: &str) -> &'static Provider,
-    /// Checks the settings, and sends nothing.
+    /// Checks the settings and creates the source, without sending any request.
     pub(crate) open: fn(&Config, Arc<RequestObserver>) -> Opened,
 }
 
 /// A source, or what is wrong with its settings.
 type Opened = Result<Source>;
 
-/// A hub, by the layout of its clients' cache.
+/// Identifies a hub. Each hub's clients use their own cache layout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hub {
     /// huggingface.co, or a mirror of it.
@@ -85,13 +92,13 @@ pub enum Hub {
 /// Where the clients of a hub keep models.
 #[derive(Debug, Clone, Copy)]
 pub struct ClientCache {
-    /// The layout of a repository's folder.
+    /// The hub, which determines the layout of a repository's folder.
     pub hub: Hub,
-    /// The branch of a URL that names none.
+    /// The branch to use if the URL does not specify a revision.
     pub default_revision: &'static str,
-    /// Variables that forbid the clients any request.
+    /// Environment variables that forbid the hub's clients to send any request.
     pub offline_variables: &'static [&'static str],
-    /// The folder of a repository.
+    /// Returns the folder in which the hub's clients cache a repository.
     pub folder: fn(repository: &str, &dyn Variables, home: Option<&Path>) -> Option<PathBuf>,
 }
 
@@ -112,34 +119,40 @@ impl fmt::Debug for Kind {
 pub struct Config {
     /// Kind of the source.
     pub kind: &'static Kind,
-    /// Branch, tag or commit of a hub's repository, or tag or digest in a registry; None = the default branch.
+    /// The branch, tag or commit of a hub's repository, or the tag or digest in a registry. `None` means the default
+    /// branch.
     pub revision: Option<String>,
-    /// Endpoint as the user wrote it, e.g. `oss-cn-hangzhou-internal.aliyuncs.com` or `http://127.0.0.1:9000`. Without
-    /// a scheme: https. With S3, "" means AWS in the region of the bucket.
+    /// The endpoint as the user wrote it, such as `oss-cn-hangzhou-internal.aliyuncs.com` or `http://127.0.0.1:9000`.
+    ///
+    /// The scheme defaults to https. For S3, an empty string means AWS's endpoint in the bucket's region.
     pub endpoint: String,
-    /// Bucket, from `oss://bucket/prefix/` or `s3://bucket/prefix/`; `ORG/NAME` of a hub's repository.
+    /// The bucket in `oss://bucket/prefix/` or `s3://bucket/prefix/`. For a hub, this is the repository's `ORG/NAME`.
     pub bucket: String,
-    /// Prefix, "" or ending in `/`; or the key of a single object; or a directory without its `/`.
+    /// The path after the bucket. It is a prefix that is empty or ends in `/`, the key of a single object, or a folder
+    /// without its trailing `/`.
     pub prefix: String,
-    /// Region; None = taken from the endpoint, else requested from the store.
+    /// The region. If it is `None`, the client takes the region from the endpoint, or else asks the store.
     pub region: Option<String>,
-    /// Metadata service of this machine, which names the region whose storage is near. For ModelScope without `region`.
+    /// The cloud's metadata service for this machine. If `region` is not set, a ModelScope source asks it for the
+    /// machine's region, in order to use nearby storage.
     pub metadata_service: Option<InstanceRole>,
-    /// Files may come from Hugging Face's Xet storage. [`Kind::configure`] chooses this.
+    /// Whether files may be downloaded from Xet, the storage system of Hugging Face. [`Kind::configure`] decides this.
     pub uses_xet: bool,
-    /// Sign with V1 even if the region is known.
+    /// Whether to sign with OSS's signature V1 even if the region is known.
     pub signature_v1: bool,
-    /// Where requests name the bucket; None = where the endpoint accepts it.
+    /// Whether requests put the bucket in the host name or in the path. `None` means the style that the endpoint
+    /// accepts.
     pub addressing: Option<AddressingStyle>,
-    /// The requester pays: say so with each request.
+    /// Whether each request declares that the requester pays for it.
     pub request_payer: bool,
-    /// Parameters of each request to a bucket, which [`Kind::configure`] chooses.
+    /// Query parameters that are added to each request to a bucket. [`Kind::configure`] chooses them.
     pub query: Vec<(&'static str, String)>,
-    /// Patterns for names below the prefix; only objects that match one of them are listed. Empty = all.
+    /// Patterns for the names below the prefix. Only objects that match a pattern are listed. If there are no patterns,
+    /// all objects are listed.
     pub include: Vec<String>,
     /// Patterns for names below the prefix; objects that match one of them are not listed.
     pub exclude: Vec<String>,
-    /// HTTP proxy for requests to the endpoint, `http://[user:password@]host:port`; None = no proxy.
+    /// The HTTP proxy for requests to the endpoint, as `http://[user:password@]host:port`.
     pub proxy: Option<Secret>,
     /// Proxies in the environment, which apply if `proxy` is not set.
     pub proxy_variables: ProxyVariables,
@@ -149,11 +162,14 @@ pub struct Config {
     pub credentials: CredentialSource,
     /// The rights with which a directory is read.
     pub access: DirectoryAccess,
-    /// Longest silence of the server before a request fails, both before the response head and within the body. A
-    /// listing page or metadata response must be complete within 1.5 times this.
+    /// How long the server may stay silent before a request fails, both before the response head and within the body.
+    ///
+    /// A page of a listing or a metadata response must be complete within 1.5 times this duration.
     pub request_timeout: Duration,
-    /// Addresses or interfaces that small requests (listing, metadata, credentials) are sent from in turn; empty = the
-    /// kernel chooses. Each connection gets its own.
+    /// The local addresses or interfaces that small requests (listing, metadata, credentials) use in turn.
+    ///
+    /// If the list is empty, the kernel chooses. A connection for object data is given its interface when it is
+    /// created.
     pub nics: Vec<Nic>,
 }
 
@@ -175,17 +191,18 @@ impl Config {
 
     /// Bucket or repository, as URLs name it.
     fn bucket_with_revision(&self) -> String {
-        // A registry has `:TAG` and `@sha256:HEX`.
+        // Registries write a tag as `:TAG` and a digest as `@sha256:HEX`. Hubs always use `@`.
         let mark = |revision: &str| if self.is_hub() || revision.contains(':') { '@' } else { ':' };
         let revision = self.revision.as_ref().map(|it| format!("{}{it}", mark(it))).unwrap_or_default();
         format!("{}{revision}", self.bucket)
     }
 
-    /// An id of the bucket that is unique across kinds of stores; for OSS the bucket's own name. Nodes with the same id
-    /// compute the same checksums of blocks.
+    /// An id of the bucket that is unique across all kinds of stores. For OSS, the id is the bucket's name.
+    ///
+    /// Nodes with the same id compute the same checksums of blocks.
     #[must_use]
     pub fn bucket_id(&self) -> String {
-        // Nodes mount a share at different paths.
+        // The id of a directory omits its path, because nodes may mount the same network share at different paths.
         let bucket = if self.path().is_some() { "" } else { &self.bucket };
         format!("{}{bucket}", self.provider().id_prefix)
     }
@@ -196,7 +213,7 @@ impl Config {
         self.kind.hub.is_some()
     }
 
-    /// The endpoint as it is written, of a server that needs no bucket in its requests.
+    /// Parses the endpoint exactly as it is written. This is for servers whose requests contain no bucket.
     pub(crate) fn plain_endpoint(&self) -> Result<Endpoint> {
         let (server, base) = uri::split_address(self.endpoint.trim());
         let server =
@@ -231,7 +248,8 @@ impl Config {
         let env_proxy = || self.proxy_variables.apply(endpoint.authority().clone()).proxy;
         let first_hop = proxy.clone().or_else(env_proxy);
 
-        // A hub or a registry may redirect to an https address.
+        // A web API (a hub or a registry) needs TLS even at an http endpoint, because it may redirect to an https
+        // address.
         let needs_tls =
             endpoint.authority().tls || self.credentials.needs_tls() || endpoint.provider.is_web_api;
         let tls = if needs_tls { Some(tls::client_config(self.ca_file.as_deref())?) } else { None };

@@ -1,12 +1,17 @@
-//! One kept-alive HTTP/1.1 connection for ranged GETs: the hot path.
+//! A persistent HTTP/1.1 connection for ranged GETs, which carry all object data.
 //!
-//! A fetch worker owns several of these and uses each for one range after another. This file writes the request head
-//! and parses the response head itself, without an HTTP library, so that the body can go from the socket into a
-//! reusable buffer (`body`).
+//! A fetch worker owns several connections, and uses each connection for one range after another. This module writes
+//! the request head and parses the response head without an HTTP library, so that the body can go straight from the
+//! socket into a reusable buffer (`body`).
 //!
-//! `get` is one attempt. It resends the request only after a fault that it can correct, once each: the server closed
-//! the kept-alive connection meanwhile, clock skew, a wrong region, expired keys or an expired address. After any other
-//! failure the connection is closed, and the next `get` opens a new one.
+//! `get` makes one attempt. It resends the request only after a fault that it can correct, and only once for each
+//! fault. These faults are an idle connection that the server has closed, clock skew, a wrong region, expired keys and
+//! an expired presigned address. After any other failure, the connection is closed, and the next `get` opens a new
+//! connection.
+//!
+//! A *hub* is a model registry such as Hugging Face. It redirects the request for a file to a presigned address in its
+//! *storage*, and that address becomes the file's *route*. *Xet* is the storage system of Hugging Face, which serves a
+//! file as a series of *terms* (runs of possibly compressed chunks).
 
 mod signed_head;
 mod terms;
@@ -35,24 +40,27 @@ use ossc_http::dial::{DialStats, Stream};
 use ossc_http::request_observer::{ObservedRequest, Operation, RequestInfo};
 use ossc_http::with_timeout;
 
-/// Largest file that huggingface_hub requests without Xet (`MAX_HTTP_DOWNLOAD_SIZE`). The storage answers 400 from
-/// about 400 GB on (github.com/huggingface/huggingface_hub/issues/4330).
+/// Size of the largest file that huggingface_hub requests without Xet (`MAX_HTTP_DOWNLOAD_SIZE`).
+///
+/// The hub's storage responds with status 400 for files of about 400 GB and more
+/// (github.com/huggingface/huggingface_hub/issues/4330).
 const MAX_HUB_HTTP_BYTES: u64 = 50_000_000_000;
-/// Largest object that is received again for each range if the server ignores `Range`, bytes.
+/// Size in bytes of the largest object that is downloaded anew for each range, if the server ignores the `Range`
+/// header.
 const MAX_REPEATED_BYTES: u64 = 4 << 20;
-/// Longest error document that is read, bytes; OSS's are about 1 KiB.
+/// Maximum number of bytes to read of an error document. The error documents of OSS have about 1 KiB.
 const MAX_ERROR_BODY: u64 = 64 << 10;
 
 /// One HTTP/1.1 connection, owned by one task.
 #[derive(Default)]
 pub struct Connection {
     sources: Sources,
-    /// The source of the last object.
+    /// The source of the object that was requested last.
     source: SourceId,
     nic: Option<Nic>,
-    /// The open connection between two requests; None during a request.
+    /// The open socket between two requests. `None` during a request.
     idle: Option<Stream>,
-    /// The server of `idle`.
+    /// The server to which `idle` is connected.
     server: Option<Authority>,
     /// Request head for the last object, up to the `Range` header.
     signed_head: Option<SignedHead>,
@@ -60,7 +68,8 @@ pub struct Connection {
     accepts_whole: bool,
     /// See [`Self::accept_term`].
     accepts_term: bool,
-    /// Whether `idle` and `server` are those for terms of Xet, and the same two for the other kind of request.
+    /// Whether `idle` and `server` currently belong to requests for Xet terms, rather than to plain requests. `other`
+    /// stores the socket and the server for the other kind of request.
     is_for_terms: bool,
     other: (Option<Stream>, Option<Authority>),
     /// Priority and attempt number of the next request, for the audit log.
@@ -87,8 +96,8 @@ impl Connection {
         Self { sources, nic, audit_context: (None, 1), ..Self::default() }
     }
 
-    /// Connects to the endpoint of an object's source, so that the next request takes one round trip. Returns whether
-    /// it succeeded.
+    /// Connects to the endpoint of an object's source, so that the next request takes only one round trip. Returns
+    /// whether connecting succeeded.
     pub async fn open(&mut self, object: &Object) -> bool {
         let Ok(located) = source_of(&self.sources, object) else { return false };
         let Some(session) = located.session() else { return true };
@@ -100,8 +109,11 @@ impl Connection {
         self.idle.is_some()
     }
 
-    /// Leaves the open connection to other requests if connections are scarce, and a dial waits or the caller
-    /// `is_sharing` the path with requests that it cannot see. Returns whether it did.
+    /// Gives the idle socket to the shared pool if other requests need it. Returns whether the socket was given away.
+    ///
+    /// This happens only while connections are scarce, as they are behind a NAT that is full. Other requests need the
+    /// socket if an attempt to connect is overdue, or if `is_sharing` is true. The caller sets `is_sharing` if it
+    /// shares the network path with requests that it cannot see.
     pub fn release_if_scarce(&mut self, is_sharing: bool) -> bool {
         let session = self.sources.get(usize::from(self.source.0)).and_then(|located| located.session());
         let Some((session, to)) = session.zip(self.server.as_ref()) else { return false };
@@ -118,28 +130,33 @@ impl Connection {
         true
     }
 
-    /// Lets the next request, if its range ends with the object, take the whole object from a server that ignores
-    /// `Range`. It then drops the bytes before the range, and does not fail with [`Error::NoRanges`].
+    /// Lets the next request accept the whole object from a server that ignores `Range`.
+    ///
+    /// This applies only if the requested range extends to the end of the object. The request then discards the bytes
+    /// before the range, instead of failing with [`Error::NoRanges`].
     pub fn accept_whole_object(&mut self) {
         self.accepts_whole = true;
     }
 
-    /// The dials of all connections to the source of an object.
+    /// Returns the statistics of all attempts to connect to this object's source.
     #[must_use]
     pub fn dial_stats(&self, object: &Object) -> Option<DialStats> {
         Some(source_of(&self.sources, object).ok()?.session()?.dialer.stats.clone())
     }
 
-    /// Sets the priority and the attempt number, from 1, of the next request, for the audit log.
+    /// Sets the priority and the attempt number that the audit log records for the next request. Attempts are numbered
+    /// from 1.
     pub fn set_audit_context(&mut self, priority: Priority, attempt: u32) {
         self.audit_context = (Some(priority), attempt);
     }
 
     /// Requests `range` of `object` at its listed version.
     ///
-    /// Returns once the response head is checked for the right start, end, total and ETag. This is one attempt, apart
-    /// from the faults that it corrects (see the header of this file). If the future is dropped, the connection is
-    /// closed, and the next call opens a new one. The body of a file in Xet may end before the range does.
+    /// Returns as soon as the response head has arrived and its start, end, total size and ETag are verified. This
+    /// function makes one attempt, apart from the faults that it corrects (see the header of this file). If the future
+    /// is dropped, the connection is closed, and the next call opens a new connection.
+    ///
+    /// If the file is stored in Xet, the body may end before the range does.
     pub async fn get<'a>(&'a mut self, object: &Object, range: ByteRange) -> Result<Body<'a>> {
         let located = Arc::clone(source_of(&self.sources, object)?);
         if std::mem::replace(&mut self.source, object.source) != object.source {
@@ -164,7 +181,7 @@ impl Connection {
         Ok(Body::new(&mut self.idle, target, received, source.session().request_timeout))
     }
 
-    /// Requests the object's own bytes. `target` is its URL, for messages.
+    /// Requests the object's bytes with plain HTTP, that is, without Xet. `target` is the object's URL, for messages.
     async fn request_plain(
         &mut self,
         source: &dyn HttpSource,
@@ -175,7 +192,7 @@ impl Connection {
         let session = source.session();
         let accepts_whole = std::mem::take(&mut self.accepts_whole);
 
-        // A file inside a blob is requested as a range of that blob.
+        // A file that is part of a registry's blob, such as a tar archive, is requested as a range of that blob.
         let blob = source.in_blob(object).map(|(offset, size)| (offset, Object { size, ..object.clone() }));
         let (object, range) = match &blob {
             Some((offset, blob)) => {
@@ -223,7 +240,7 @@ impl Connection {
             if get.recovery.recover(get.session, &error).await {
                 self.signed_head = None;
             } else if is_bad_request && get.form.headers != get.source.get_headers(false) {
-                // Some stores reject the request for checksums.
+                // Some stores reject the headers that ask for checksums, so retry with the headers of a ranged GET.
                 get.form.headers = get.source.get_headers(false);
             } else {
                 self.recover_etag(get, error).await?;
@@ -236,14 +253,15 @@ impl Connection {
         RequestInfo { operation: Operation::Get, key: &object.key, range: Some(range), priority, attempt }
     }
 
-    /// Whether the digest of an object needs a request of its own, unless the whole object is requested at once.
+    /// Whether the object's digest must be fetched with a separate request, because responses to ranged GETs do not
+    /// include it.
     #[must_use]
     pub fn needs_digest_request(&self, object: &Object) -> bool {
         source_of(&self.sources, object)
             .is_ok_and(|located| located.source.http().is_some_and(HttpSource::needs_digest_request))
     }
 
-    /// The archive whose digest covers an object.
+    /// Returns the tar archive that contains this object, if the object is verified through the archive's digest.
     #[must_use]
     pub fn archive_of(&self, object: &Object) -> Option<Arc<Archive>> {
         source_of(&self.sources, object).ok()?.source.http()?.archive_of(object)
@@ -266,7 +284,8 @@ impl Connection {
         current_digest(source, object, Ask::FirstAndLast).await
     }
 
-    /// Like [`Self::object_digest`], but with the sizes of all parts, which may need a request for each.
+    /// Like [`Self::object_digest`], but determines the size of every part of a multipart upload. This may take one
+    /// request for each part.
     pub async fn exact_digest(&self, object: &Object) -> Result<Option<Digest>> {
         let Some(source) = source_of(&self.sources, object)?.source.http() else {
             return Ok(object.digest.clone());
@@ -274,10 +293,11 @@ impl Connection {
         current_digest(source, object, Ask::All).await
     }
 
-    /// Fetches the current ETag with a HEAD if `error` is a failed `If-Match`, whose response does not contain it.
+    /// Handles a failed `If-Match` (status 412), and returns any other `error` unchanged. The 412 response does not
+    /// contain the current ETag, so this function fetches the ETag with a HEAD.
     ///
-    /// The error then names both versions. If it is the same version, but weak or in another letter case, the next
-    /// attempt sends it as the server writes it.
+    /// If the object has changed, the returned error names both versions. If the ETag differs only in being weak or in
+    /// letter case, the next attempt sends the ETag exactly as the server writes it.
     async fn recover_etag(&mut self, get: &Get<'_>, error: Error) -> Result<()> {
         if error.service().is_none_or(|service| service.status != 412) {
             return Err(error);
@@ -356,8 +376,8 @@ impl Connection {
         (head, body, observed)
     }
 
-    /// Builds the whole request head. Signs again only if the last signature is for another object, clock offset or
-    /// key, or is too old.
+    /// Builds the whole request head. Reuses the last signature, unless it is too old or was made for another object,
+    /// clock offset or access key.
     fn signed_request_head(
         &mut self,
         get: &Get<'_>,
@@ -397,7 +417,8 @@ impl Connection {
             observed.on_connected(stream.local_address(), self.nic.as_ref());
             match round_trip(&mut stream, target, request, timeout).await {
                 Ok(head) => return Ok(Response { stream, head, observed }),
-                // No byte of a response has arrived.
+                // The connection failed before any byte of a response arrived, so the server has probably closed the
+                // idle connection. Continue with a new connection.
                 Err(Error::Transport { source: error, .. })
                     if stream.received.is_empty() && error.kind() != io::ErrorKind::TimedOut =>
                 {
@@ -432,7 +453,7 @@ impl Connection {
 }
 
 impl Get<'_> {
-    /// Parses the error in a response, without the secrets of its `route`.
+    /// Parses the error in a response, and removes the secret parts of `route` from it.
     fn parse_error(
         &self,
         head: &ResponseHead,
@@ -459,7 +480,7 @@ impl Get<'_> {
         self.session.service_error("GET", self.target, &response, is_signed)
     }
 
-    /// Makes `location`, to which the server of `route` redirects, the object's route.
+    /// Follows a redirect from the server of `route`: stores `location` as the object's new route.
     fn follow_redirect(&mut self, route: &Route, location: &str) -> Result<()> {
         let next = if self.object.is_layer() {
             self.session.follow_anywhere(location, &route.server)
@@ -473,13 +494,15 @@ impl Get<'_> {
         Ok(())
     }
 
-    /// Handles an error from an address that a redirect named, and adds to it what that implies.
+    /// Handles an error from an address to which the request was redirected. Updates `error` with what the redirect
+    /// implies, such as a hint.
     ///
-    /// Returns whether to resend the request, because the address may have expired. That is done once.
+    /// Returns true if the request should be resent because the address may have expired. A request is resent only once
+    /// for this reason.
     fn on_redirect_target_error(&mut self, route: &Arc<Route>, error: &mut ServiceError) -> bool {
         let is_in_storage = !route.is_at_hub;
         if is_in_storage {
-            // The limits of the hub are not those of its storage.
+            // `retry_after` would pause all requests to the hub, but this limit comes from the storage.
             error.retry_after = None;
         }
 
@@ -499,13 +522,17 @@ impl Get<'_> {
             return true;
         }
 
-        // The hub just granted this address. Only its own 401 is about the token, which is then renewed.
+        // The hub has only just issued this address, so the refusal counts as an outage. The exceptions are a refusal
+        // by the proxy, and a 401 from the hub itself, which means that the token must be renewed.
         error.is_outage = (is_in_storage || error.status != 401) && !error.is_from_proxy();
         false
     }
 
-    /// Checks a successful response. If the server sent the whole object, discards the bytes before the range, and
-    /// closes the connection if more follow it. That is done only for a small object, or if the caller accepts it.
+    /// Checks a successful response, and skips to the start of the range.
+    ///
+    /// A server that ignores `Range` sends the whole object. This is accepted only for a small object, or if the caller
+    /// allowed it. This function then discards the bytes before the range. If more bytes follow the range, the
+    /// connection is not reused.
     async fn select_range(&self, response: &mut Response, route: Option<&Route>) -> Result<()> {
         let &Self { object, range, target, .. } = self;
         let Response { head, stream, .. } = response;
@@ -545,7 +572,7 @@ impl Get<'_> {
     }
 }
 
-/// The digest of the current version, if that is the listed one.
+/// Fetches the object's digest with a HEAD. Fails if the object is no longer the listed version.
 async fn current_digest(source: &dyn HttpSource, listed: &Object, ask: Ask) -> Result<Option<Digest>> {
     let current = source.head(listed, ask).await?;
     if current.etag == listed.etag {
@@ -555,8 +582,8 @@ async fn current_digest(source: &dyn HttpSource, listed: &Object, ask: Ask) -> R
     }
 }
 
-/// Reads as much of an error response's body as it can. A read error is only logged, so that it does not hide the
-/// response's.
+/// Reads as much of an error response's body as possible. A read error is only logged, so that it does not hide the
+/// error that the server reported.
 async fn error_body(Response { head, stream, .. }: &mut Response, timeout: Duration) -> Vec<u8> {
     let mut body = Vec::new();
     let read = async {

@@ -1,7 +1,8 @@
 //! Credentials, the credential sources that several clouds share, and their cache.
 //!
-//! Each kind of source chooses one by its settings, and `cache` keeps its keys fresh for all connections. An error
-//! names the source and what to check. Secrets are wiped on drop and never printed.
+//! Each kind of store chooses a credential source according to its settings. The module `cache` keeps the keys from
+//! that source fresh for all connections. An error names the credential source and says what to check. Secrets are
+//! wiped on drop and never printed.
 
 pub(crate) mod cache;
 pub(crate) mod file;
@@ -23,13 +24,14 @@ use zeroize::Zeroizing;
 use crate::clock::parse_time;
 use ossc_http::secret::Secret;
 
-/// The id of a bearer token.
+/// The value of `access_key_id` that marks the credentials as a bearer token.
 const BEARER: &str = "Bearer";
 
 /// An access key, permanent or temporary, or a bearer token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Credentials {
-    /// Public key id. For a secret that is sent as it is, its scheme in `Authorization`.
+    /// The public id of the access key. If the secret is sent directly instead of signing requests, this is the scheme
+    /// of the `Authorization` header, such as `Bearer`.
     pub access_key_id: String,
     /// Signing key, or the bearer token.
     pub access_key_secret: Secret,
@@ -55,7 +57,7 @@ impl Credentials {
         Self::new(BEARER, token)
     }
 
-    /// The header for a secret that is sent as it is.
+    /// Returns the `Authorization` header for a secret that is sent directly, such as a bearer token.
     pub(crate) fn authorization(&self) -> (&'static str, Zeroizing<String>) {
         ("authorization", format!("{} {}", self.access_key_id, self.access_key_secret.expose()).into())
     }
@@ -65,7 +67,7 @@ impl Credentials {
         (self.access_key_id == BEARER).then(|| self.access_key_secret.expose())
     }
 
-    /// Rejects keys that cannot be sent in a header, so that no key can add lines to a request.
+    /// Rejects keys that cannot be sent in a header, so that a key cannot inject lines into a request.
     fn check(&self) -> Result<(), &'static str> {
         let printable = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_graphic());
         let mut secrets = self.security_token.iter().chain([&self.access_key_secret]).map(Secret::expose);
@@ -77,8 +79,8 @@ impl Credentials {
     }
 }
 
-/// `{"AccessKeyId", "AccessKeySecret", "SecurityToken", "Expiration"}`, or with AWS's names for the secret and the
-/// token.
+/// A document with the fields `AccessKeyId`, `AccessKeySecret`, `SecurityToken` and `Expiration`. AWS's names for the
+/// secret and the token are accepted too.
 ///
 /// The metadata service, STS and the programs of `credential_process` send the same four fields. An error names the
 /// field that is wrong and never quotes its value, which may be a secret.
@@ -92,7 +94,7 @@ pub(crate) struct CredentialsDocument {
     #[serde(alias = "SessionToken", alias = "Token")]
     security_token: Option<Secret>,
     expiration: Option<String>,
-    /// Only in responses of the metadata service: `Success` or a reason.
+    /// `Success`, or the reason for a failure. Only the metadata service sends this field.
     pub(crate) code: Option<String>,
 }
 

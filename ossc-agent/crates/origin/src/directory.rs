@@ -1,7 +1,8 @@
 //! Lists and reads a directory, usually on a shared file system.
 //!
-//! This is the variant of `Source` without HTTP. Files are only opened for reading, and only by `thread_pool`. The URLs
-//! and the settings of this kind of source are in `sources/directory.rs`.
+//! This is the only variant of `Source` that does not use HTTP. Files are opened only for reading, and only on the
+//! threads of `thread_pool`. The code for the URLs and the settings of this kind of source is in
+//! `sources/directory.rs`.
 
 mod access;
 mod file_reader;

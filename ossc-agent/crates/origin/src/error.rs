@@ -1,8 +1,8 @@
 //! Error type of the client, with its classification for retries.
 //!
-//! Its methods say whether a retry can help, how long to wait, and whether the object was replaced. The retry loops
-//! (`session`, and those of `fetch`) branch on these methods only, never on error codes. Messages say what failed, on
-//! which object and why, and for the usual codes what to do.
+//! The methods of [`Error`] say whether a retry can help, how long to wait, and whether the object was replaced. The
+//! retry loops in `session` and in the crate `fetch` use only these methods, and never look at error codes. Messages
+//! say what failed, on which object and why. For common error codes, they also say what to do.
 
 mod service;
 
@@ -39,7 +39,7 @@ pub enum Error {
     /// The connection failed or broke off.
     #[error("{target}: {step} failed")]
     Transport { target: String, step: &'static str, source: io::Error },
-    /// A file or folder of a directory cannot be read.
+    /// A file or folder in a source directory cannot be read.
     #[error("cannot {step} {target}{advice}")]
     File { target: String, step: &'static str, source: io::Error, advice: String },
     /// The body is slower than the minimum rate.
@@ -51,7 +51,7 @@ pub enum Error {
     /// A response that does not match its request. None of its bytes were used.
     #[error("{target}: invalid response: {reason}")]
     Protocol { target: String, reason: String },
-    /// The store sends this object only as a whole, and unpacked.
+    /// The store decompresses this object, and so serves it only as a whole.
     #[error(
         "{target}: the object has Content-Encoding: gzip, so the store unpacks it and does not serve \
          ranges of it; hint: upload it without compression"
@@ -127,8 +127,10 @@ impl Error {
         }
     }
 
-    /// Whether the same request may succeed later, as in the SDKs (`retry/error_retryable`): transport errors, short
-    /// bodies, status 401, 408, 429 and 5xx, and a few codes.
+    /// Whether the same request may succeed later.
+    ///
+    /// As in the OSS SDKs (`retry/error_retryable`), this is true for transport errors, short bodies, the statuses 401,
+    /// 408, 429 and 5xx, and a few error codes.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         matches!(self.reaction(), Reaction::Retry | Reaction::SlowDown | Reaction::SetClock)
@@ -148,8 +150,8 @@ impl Error {
         }
     }
 
-    /// Whether the store is down or limits requests, and so has made no decision about the keys. Status 401 is such a
-    /// decision.
+    /// Whether the store is down or is limiting requests, and so has neither accepted nor rejected the credentials.
+    /// Status 401 is retryable but is not an outage, because it rejects the credentials.
     #[must_use]
     pub fn is_outage(&self) -> bool {
         let is_refusal = |error: &ServiceError| {
@@ -161,14 +163,17 @@ impl Error {
         self.is_retryable() && !self.service().is_some_and(is_refusal)
     }
 
-    /// Whether the store or STS asks for fewer requests or less bandwidth: wait 1 s, doubling, up to 60 s in sum, and
-    /// use fewer connections.
+    /// Whether the store or STS asks for fewer requests or less bandwidth.
+    ///
+    /// The caller should use fewer connections, and wait before it retries. The waits start at 1 s, double each time,
+    /// and add up to at most 60 s.
     #[must_use]
     pub fn is_throttled(&self) -> bool {
         self.reaction() == Reaction::SlowDown
     }
 
-    /// Whether new credentials may help; `Connection::get`, `list` and `head` already tried once.
+    /// Whether new credentials may help. `Connection::get`, `list` and `head` have already renewed the credentials once
+    /// before they return this error.
     #[must_use]
     pub fn is_expired_credentials(&self) -> bool {
         self.reaction() == Reaction::RenewKeys
@@ -180,7 +185,7 @@ impl Error {
         self.reaction() == Reaction::Changed
     }
 
-    /// Whether the response is not one of a store or a hub.
+    /// Whether the response seems to come from a server that is neither an object store nor a model hub.
     pub(crate) fn is_foreign(&self) -> bool {
         let has_no_code = self.service().is_some_and(|service| service.code == "BadErrorResponse");
         has_no_code || matches!(self, Self::Listing { .. } | Self::Protocol { .. })
@@ -209,19 +214,21 @@ fn hint(target: &str) -> &'static str {
     }
 }
 
-/// The source returned no usable keys. Cheap to clone, because all waiting callers receive the same failure.
+/// A credential source returned no usable keys. The error is cheap to clone, because all waiting callers receive the
+/// same failure.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("no credentials from {origin}: {reason}")]
 pub struct CredentialsError {
     origin: String,
     pub(crate) reason: String,
     reaction: Reaction,
-    /// `origin` is the store itself, which has not decided about any keys.
+    /// Whether `origin` is the store itself, and the failure is an outage rather than a rejection of the credentials.
     is_store_down: bool,
 }
 
 impl CredentialsError {
-    /// `reaction` is `Refuse`, `Retry` or `SlowDown`. [`Self::with_origin`] adds the source.
+    /// Creates an error. `reaction` must be `Refuse`, `Retry` or `SlowDown`. [`Self::with_origin`] adds the name of the
+    /// credential source later.
     pub(crate) fn new(reaction: Reaction, reason: impl Into<String>) -> Self {
         Self { origin: String::new(), reason: reason.into(), reaction, is_store_down: false }
     }
@@ -231,12 +238,13 @@ impl CredentialsError {
         Self::new(Reaction::Refuse, reason)
     }
 
-    /// Names the source, unless one that it depends on is named already.
+    /// Sets the name of the credential source. If the error already names a source on which this source depends, that
+    /// name is kept.
     pub(crate) fn with_origin(self, origin: String) -> Self {
         if self.origin.is_empty() { Self { origin, ..self } } else { self }
     }
 
-    /// For a store that issues its own tokens: a temporary failure is an outage of the server `store`.
+    /// Marks a temporary failure as an outage of the server `store`. This is for stores that issue their own tokens.
     pub(crate) fn blame_store(self, store: String) -> Self {
         if self.reaction == Reaction::Retry {
             Self { origin: store, is_store_down: true, ..self }
@@ -261,7 +269,7 @@ impl CredentialsError {
     }
 }
 
-/// A reason alone is a failure that may be temporary.
+/// Converts a plain message into a retryable error.
 impl<T: Into<String>> From<T> for CredentialsError {
     fn from(reason: T) -> Self {
         Self::new(Reaction::Retry, reason)

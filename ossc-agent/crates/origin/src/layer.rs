@@ -1,7 +1,8 @@
-//! Layers of a registry whose files are known only after unpacking.
+//! Layers of a container image whose files are known only after unpacking.
 //!
-//! A listing shows such a layer as one object ([`Object::is_layer`]). The caller unpacks it, and stores its entries.
-//! Once they are in its [`LayerIndexes`], the listing shows the files.
+//! A layer is a blob in a container registry, usually a compressed tar archive. A listing first shows such a layer as a
+//! single object ([`Object::is_layer`]). The caller unpacks the layer and stores its entries in a [`LayerIndexes`].
+//! From then on, listings show the layer's files.
 
 use std::fmt::Debug;
 
@@ -12,42 +13,43 @@ use ossc_base::{ETag, Object};
 /// A layer that is read as a stream.
 #[derive(Debug, Clone)]
 pub struct PackedLayer {
-    /// Its digest, and the way in which it is read. A valid file name.
+    /// Identifies the layer by its digest and by the way in which it is unpacked. The id is a valid file name.
     pub id: String,
-    /// Its bytes, with their SHA-256.
+    /// The object for the layer's packed bytes, including their SHA-256.
     pub object: Object,
-    /// The folder of its tar archive that contains the model: empty, or with a trailing `/`. `None` if the layer is one
-    /// file.
+    /// The folder within the tar archive that contains the model. It is empty or ends in `/`. `None` if the layer is a
+    /// single file rather than an archive.
     pub folder: Option<&'static str>,
 }
 
 impl PackedLayer {
-    /// The ETag of the file that is the entry with this index.
+    /// Returns the ETag of the file at index `entry` in the layer's list of entries.
     #[must_use]
     pub fn etag_of(&self, entry: usize) -> ETag {
         ETag::new(&format!("\"{}{}{entry}\"", self.id, Object::UNPACKED_MARK))
     }
 }
 
-/// A change that a layer makes in the folder of the model. All names are relative to that folder. Model directories
-/// store it as JSON.
+/// A change that a layer makes to the model's folder. All names are relative to that folder.
+///
+/// These entries are stored as JSON in model directories.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[expect(missing_docs, reason = "the variants explain the fields")]
 pub enum LayerEntry {
-    /// A regular file, with its CRC-64/XZ. That of a layer without an archive has no name.
+    /// A regular file, with its CRC-64/XZ. If the layer is a single file rather than an archive, the name is empty.
     File { name: String, size: u64, crc64: u64 },
-    /// A further name of the file that `target` is at this point.
+    /// A hard link to the file that `target` names at this point in the layer.
     HardLink { name: String, target: String },
-    /// A name for what `target` is after the last layer.
+    /// A symbolic link. Its `target` is resolved after all layers have been applied.
     Symlink { name: String, target: String },
     /// Removes a file or folder of the lower layers.
     Whiteout { name: String },
-    /// Removes all that the lower layers put into a folder. The name is empty for the folder of the model.
+    /// Removes everything that the lower layers put into a folder. An empty name means the model's folder itself.
     Opaque { name: String },
 }
 
-/// The layers that were unpacked before.
+/// Looks up the entries of layers that were unpacked before.
 pub trait LayerIndexes: Debug + Send + Sync {
     /// The entries of the layer with this [`PackedLayer::id`], in their order.
     fn entries(&self, id: &str) -> Option<Vec<LayerEntry>>;

@@ -8,17 +8,18 @@ use ossc_http::uri;
 pub struct Location {
     /// Bucket, or `ORG/NAME` of a repository.
     pub bucket: String,
-    /// May be empty; has no leading slash, otherwise as written.
+    /// The path after the bucket, as written in the URL but without a leading slash. It may be empty.
     pub prefix: String,
-    /// Branch, tag or commit of a hub's model, or generation of an object at Google, if the URL names one.
+    /// The revision in the URL, if any: a branch, tag or commit on a model hub, or the generation of an object in
+    /// Google Cloud Storage.
     pub revision: Option<String>,
     /// The endpoint, if the URL names one.
     pub endpoint: Option<String>,
     /// The region, if the URL names one.
     pub region: Option<String>,
-    /// The profile in the shared files of AWS's clients, if the URL names one: `s3://PROFILE@BUCKET/PREFIX/`.
+    /// The profile in AWS's configuration files, if the URL has the form `s3://PROFILE@BUCKET/PREFIX/`.
     pub profile: Option<String>,
-    /// The query of the URL, if it grants access to the model: a SAS of Azure.
+    /// The query of the URL, if it is a shared access signature (SAS) of Azure, which grants access to the model.
     pub signature: Option<Secret>,
 }
 
@@ -35,19 +36,19 @@ impl Location {
 
 /// An http or https URL.
 pub(crate) struct WebAddress<'a> {
-    /// In lower case.
+    /// The scheme, in lower case.
     pub(crate) scheme: String,
-    /// In lower case.
+    /// The host, in lower case.
     pub(crate) host: String,
-    /// With its colon, or empty.
+    /// The port with its leading colon, or an empty string.
     pub(crate) port: &'a str,
-    /// Encoded, without the first slash.
+    /// The path, still percent-encoded and without its leading slash.
     pub(crate) path: &'a str,
     query: &'a str,
 }
 
 impl<'a> WebAddress<'a> {
-    /// Returns `None` for any other scheme.
+    /// Splits a URL into its parts. Returns `None` if the scheme is neither http nor https.
     pub(crate) fn parse(text: &'a str) -> Option<Self> {
         let (scheme, rest) = text.split_once(':')?;
         let scheme = scheme.to_ascii_lowercase();
@@ -68,8 +69,8 @@ impl<'a> WebAddress<'a> {
         pairs.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| decode(value)).transpose()
     }
 
-    /// Returns the decoded path. Rejects the address of one version of an object, because a listing shows only the
-    /// latest.
+    /// Returns the decoded path. Rejects a URL that selects a specific version of an object, because a listing shows
+    /// only the latest version.
     pub(crate) fn object_path(&self) -> Result<String, &'static str> {
         if self.parameter("versionId")?.or(self.parameter("snapshot")?).is_some() {
             return Err("only the latest version of an object can be loaded; \

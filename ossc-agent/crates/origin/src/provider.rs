@@ -1,4 +1,4 @@
-//! What errors and messages need to know of a provider of storage.
+//! Describes a storage provider, for the purposes of error handling and messages.
 //!
 //! Each kind of source defines its providers, with the error codes that they send.
 
@@ -11,19 +11,23 @@ pub(crate) struct Provider {
     pub(crate) name: &'static str,
     /// Scheme of the URLs of its objects.
     pub(crate) scheme: &'static str,
-    /// Put before the name of a bucket in the ids that peers and manifests compare. Released: it must not change.
+    /// The prefix of the bucket ids that peers and manifests compare. Released versions use these ids, so the prefix
+    /// must never change.
     pub(crate) id_prefix: &'static str,
-    /// Polynomial for the checksums of blocks: that of the provider's CRC-64, if it has one.
+    /// The polynomial for the checksums of blocks. If the provider computes a CRC-64 of its objects, this is the same
+    /// polynomial.
     pub(crate) polynomial: Polynomial,
-    /// Its own error codes.
+    /// The error codes that are specific to this provider.
     pub(crate) codes: &'static [Row],
-    /// Advice for values of a finer code (`EC` of OSS).
+    /// Advice for particular values of the detailed error code, such as OSS's `EC`.
     pub(crate) finer_codes: &'static [(&'static str, &'static str)],
-    /// The code that a status stands for in a response without an error document.
+    /// The error code to assume for each HTTP status, if a response has no error document.
     pub(crate) status_codes: &'static [(u16, &'static str)],
-    /// What to set if it refuses an anonymous request, unless the advice for its codes says that.
+    /// The credentials that the user should set if the provider refuses an anonymous request. `None` if the advice in
+    /// `codes` already says so.
     pub(crate) keys: Option<&'static str>,
-    /// Errors have their code in a header, and a 429 says for how long all requests must wait.
+    /// Whether the provider is a web API, such as a model hub. A web API sends its error codes in a header, and its
+    /// status 429 says how long all requests must wait.
     pub(crate) is_web_api: bool,
 }
 
@@ -61,7 +65,8 @@ const COMMON: &[Row] = &[
 ];
 
 impl Provider {
-    /// Reaction and advice for a code. Some codes of OSS name the limit first, such as `TotalQpsLimitExceeded`.
+    /// Returns the reaction and the advice for an error code. Codes are matched by suffix, because some OSS codes begin
+    /// with the name of a limit, such as `TotalQpsLimitExceeded`.
     pub(crate) fn reaction(&self, code: &str) -> (Reaction, &'static str) {
         let row = self.codes.iter().chain(COMMON).find(|(name, ..)| code.ends_with(name));
         row.map_or((Reaction::ByStatus, ""), |(_, reaction, advice)| (*reaction, *advice))

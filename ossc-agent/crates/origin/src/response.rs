@@ -1,8 +1,8 @@
-//! Parses and validates the head of a response on the data path.
+//! Parses and validates the head of a response that carries object data.
 //!
-//! It is strict on purpose: a response is used only if it has a known length and exactly the requested range, of an
-//! object with the size and ETag that were listed. A server that ignores `Range` sends the whole object, whose first
-//! bytes in the wrong place would be silent corruption.
+//! The validation is strict on purpose. A response is used only if its length is known, it contains exactly the
+//! requested range, and the object has the listed size and ETag. For example, a server that ignores `Range` sends the
+//! whole object. Writing its first bytes at the offset of the range would silently corrupt the file.
 
 use std::sync::{Once, OnceLock};
 use std::time::SystemTime;
@@ -12,10 +12,10 @@ use ossc_base::{ByteRange, ETag, Object};
 use ossc_http::exchange::REQUEST_ID_HEADERS;
 use ossc_http::secret::Secret;
 
-/// Longest response head, bytes. OSS's are under 1 KiB, plus at most 8 KiB of user metadata (help.aliyun.com "object
-/// metadata").
+/// Maximum length of a response head in bytes. The heads of OSS are under 1 KiB, plus at most 8 KiB of user metadata
+/// (help.aliyun.com "object metadata").
 pub(super) const MAX_HEAD: usize = 16 << 10;
-/// Maximum number of headers in a response. OSS sends about 20, and the user's `x-oss-meta-*`.
+/// Maximum number of headers in a response. OSS sends about 20 headers, plus the user's `x-oss-meta-*` headers.
 const MAX_HEADERS: usize = 128;
 
 /// The fields of a response head that the client uses.
@@ -34,7 +34,7 @@ pub(super) struct ResponseHead {
     is_unpacked: bool,
     content_range: Option<String>,
     etag: Option<String>,
-    /// Where a hub stores the file. It may be a secret.
+    /// The `Location` header, which says where a model hub stores the file. A presigned address is a secret.
     pub(super) location: Option<Secret>,
     /// The body is compressed.
     is_encoded: bool,
@@ -57,13 +57,13 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Option<(ResponseHead, usize)>, Strin
         head.parse_header(header.name, String::from_utf8_lossy(header.value).trim())?;
     }
 
-    // Any other body ends with the connection.
+    // A body without a length and without chunks ends only when the connection closes.
     head.keep_alive &= head.content_length.is_some() || head.is_chunked();
     Ok(Some((head, length)))
 }
 
-/// Parses the head of the final response at the start of `bytes`, after those of interim responses (100 Continue and
-/// its like). The result is that of [`parse`], and the length is that of all heads.
+/// Like [`parse`], but skips the heads of interim responses such as 100 Continue. The returned length includes the
+/// skipped heads.
 pub(super) fn parse_final(bytes: &[u8]) -> Result<Option<(ResponseHead, usize)>, String> {
     let mut begin = 0;
     while let Some((head, length)) = parse(bytes.get(begin..).unwrap_or_default())? {
@@ -113,7 +113,8 @@ impl ResponseHead {
         Ok(())
     }
 
-    /// The ETag, or the first header of this name that has no field of its own.
+    /// Returns the value of a header. This finds the ETag, and the first occurrence of any header that has no field of
+    /// its own.
     pub(super) fn header(&self, name: &str) -> Option<&str> {
         if name == "etag" {
             return self.etag.as_deref();
@@ -131,12 +132,13 @@ impl ResponseHead {
         REQUEST_ID_HEADERS.into_iter().find_map(|name| self.header(name))
     }
 
-    /// Whether the final response is still to come (100 Continue and its like).
+    /// Whether this is an interim response such as 100 Continue, which the final response will follow.
     fn is_interim(&self) -> bool {
         (100..200).contains(&self.status)
     }
 
-    /// Length of an error response's body; None if the body cannot be read, because its length does not frame it.
+    /// Returns the length of an error response's body, or `None` if `Content-Length` does not determine where the body
+    /// ends.
     pub(super) fn error_body_length(&self) -> Option<u64> {
         if self.transfer_encoding.is_none() { self.content_length } else { None }
     }
@@ -146,7 +148,8 @@ impl ResponseHead {
         self.transfer_encoding.as_deref() == Some("chunked")
     }
 
-    /// Whether the body is exactly `range` of a xorb. Xet's own test server sends no `Content-Range`.
+    /// Whether the body is exactly `range` of a xorb, which is a storage object of Hugging Face's Xet. `Content-Range`
+    /// is optional, because Xet's own test server does not send it.
     pub(super) fn has_only(&self, range: ByteRange) -> bool {
         let expected = format!("bytes {}-{}/", range.start(), range.end() - 1);
         self.status == 206
@@ -155,11 +158,16 @@ impl ResponseHead {
             && self.content_range.as_ref().is_none_or(|found| found.starts_with(&expected))
     }
 
-    /// Checks that the body is exactly `range` of `object`. A `Content-Encoding` is accepted, because it is only
-    /// metadata stored with the object; range, size and version show that the bytes are the object's own.
+    /// Checks that the body is exactly `range` of `object`.
     ///
-    /// For a file of a hub, `pin` holds the ETag of the first response. Mirrors send none; the address names the
-    /// version, too. A server that ignores `Range` sends the whole object, which is then checked as that.
+    /// A `Content-Encoding` is accepted, because it is only metadata that was stored with the object. The range, the
+    /// size and the version prove that the bytes are the stored bytes.
+    ///
+    /// For a file on a model hub, the ETag is compared with `pin`, which holds the ETag of the first response. A
+    /// missing ETag is then accepted, because mirrors send none, and the address already identifies the version.
+    ///
+    /// A server that ignores `Range` sends the whole object. Such a response is checked against the whole object
+    /// instead of the range.
     pub(super) fn check_range(
         &self,
         target: &str,
@@ -177,7 +185,8 @@ impl ResponseHead {
         }
 
         let is_whole = self.is_whole();
-        // A proxy may have compressed a whole object.
+        // A proxy may have compressed the whole object. An encoded body is trusted only if it has a length to compare
+        // with the listed size.
         let is_as_stored = !self.is_encoded || self.content_length.is_some();
         if !matches!(self.status, 200 | 206) || is_whole && !is_as_stored {
             return refuse(format!("status {} to a range request instead of 206", self.status));
@@ -200,7 +209,7 @@ impl ResponseHead {
         }
 
         if let (Some(pin), Some(found)) = (pin, etag) {
-            // Only the first response sets the pin.
+            // Only the first response sets the pin. `set` fails for later responses, which is intended.
             pin.set(found).ok();
         }
         Ok(())
@@ -233,15 +242,15 @@ impl ResponseHead {
             (Some(length), None) => {
                 Err(format!("Content-Length {length} for a range of {} bytes", range.len()))
             }
-            // The range gives the length.
+            // Without `Content-Length`, the range determines the length of the body.
             (None, encoding) if encoding.is_none() || self.is_chunked() => Ok(()),
             (_, encoding) => Err(format!("Transfer-Encoding '{}'", encoding.as_deref().unwrap_or_default())),
         }
     }
 }
 
-/// Warns once that OSS delays responses above the account's limit. OSS reports the delay in milliseconds
-/// (alibabacloud.com "Limits and performance metrics").
+/// Warns once that OSS is delaying responses because the account has exceeded its bandwidth limit. OSS reports the
+/// delay in milliseconds (alibabacloud.com "Limits and performance metrics").
 fn warn_of_bandwidth_limit(delay_ms: &str) {
     static WARNED: Once = Once::new();
     WARNED.call_once(|| {
@@ -255,12 +264,12 @@ fn warn_of_bandwidth_limit(delay_ms: &str) {
     });
 }
 
-/// Whether the time in a listing is that of a `Last-Modified`, which has no fraction of a second.
+/// Whether the time from a listing equals the time from a `Last-Modified` header, which omits fractions of a second.
 pub(crate) fn is_same_second(listed: SystemTime, header: SystemTime) -> bool {
     listed.duration_since(header).is_ok_and(|fraction| fraction.as_secs() == 0)
 }
 
-/// The ETag, if it can be sent back in a header.
+/// Parses an ETag. Returns `None` if the ETag could not be sent back in a header.
 pub(crate) fn parse_etag(raw: &str) -> Option<ETag> {
     let usable = !raw.is_empty() && raw.bytes().all(|byte| byte.is_ascii_graphic());
     usable.then(|| ETag::new(raw))

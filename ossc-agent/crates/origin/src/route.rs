@@ -1,4 +1,7 @@
-//! Address of a file: at the hub itself, or a signed one in its storage.
+//! Routes: the addresses at which the files of a model hub are requested.
+//!
+//! A hub, such as Hugging Face, either serves a file itself or redirects to a presigned address in its storage.
+//! Container registries work in the same way.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -12,26 +15,27 @@ use ossc_http::authority::Authority;
 use ossc_http::secret::Secret;
 use ossc_http::uri;
 
-/// Maximum number of redirects for one request, such as those of a renamed repository.
+/// Maximum number of redirects for one request. A renamed repository, for example, causes additional redirects.
 pub(crate) const MAX_REDIRECTS: u32 = 5;
 /// How long a signed address is used if it does not say when it expires.
 const DEFAULT_LIFETIME: Duration = Duration::from_secs(10 * 60);
-/// Shortest time between two requests for an address, in case a clock is wrong.
+/// Minimum time for which an address is used. It prevents constant requests for new addresses if a clock is wrong.
 const MIN_LIFETIME: Duration = Duration::from_secs(10);
 
 /// Where to request the bytes of a file.
 #[derive(Debug)]
 pub(crate) struct Route {
     pub(crate) server: Authority,
-    /// Path and query. A signed one grants access to the file.
+    /// The path and query. They are secret, because a presigned query grants access to the file.
     target: Secret,
-    /// The hub serves the bytes itself, and expects the token.
+    /// Whether the hub serves the bytes itself. Only then does the request carry the hub's token.
     pub(crate) is_at_hub: bool,
-    /// The address comes from a redirect, so it may be signed and expire, even at the hub.
+    /// Whether the address comes from a redirect. Such an address may be presigned and may expire, even if it is at the
+    /// hub.
     pub(crate) is_from_redirect: bool,
-    /// None = it is used until it is refused.
+    /// When to stop using the address. If this is `None`, the address is used until the server refuses it.
     until: Option<Instant>,
-    /// ETag of the first response. It is not that of the listing.
+    /// The ETag of the first response, which later responses must match. It differs from the ETag in the listing.
     pub(crate) pin: Arc<OnceLock<ETag>>,
 }
 
@@ -48,7 +52,8 @@ impl Route {
         }
     }
 
-    /// Parses the `Location` header of a response from the server `from`. The error does not quote it.
+    /// Parses the `Location` header of a response from the server `from`. An error does not quote the header, which may
+    /// be secret.
     pub(crate) fn parse(
         location: &str,
         from: &Authority,
@@ -88,7 +93,7 @@ impl Route {
         self.until.is_some_and(|until| until <= Instant::now())
     }
 
-    /// Removes the signature from the text of a response, which becomes part of messages.
+    /// Removes the address's signature from the body of a response, because messages may quote the body.
     pub(crate) fn redact(&self, body: &[u8]) -> Vec<u8> {
         let query = self.target().split_once('?').map_or("", |(_, query)| query);
         let text = String::from_utf8_lossy(body);
@@ -104,9 +109,10 @@ impl Route {
 /// The routes of the files of a repository, which all connections share.
 #[derive(Debug, Default)]
 pub(crate) struct Routes {
-    /// The server reads only branches and tags, so that a file may change during the load.
+    /// Whether a file may change during the download, because the server accepts only branches and tags rather than
+    /// commits.
     pub(crate) is_mutable: bool,
-    /// By path of the file.
+    /// The route of each file, by the file's path.
     files: Mutex<HashMap<String, Arc<FileRoute>>>,
 }
 
@@ -114,11 +120,12 @@ pub(crate) struct Routes {
 #[derive(Debug, Default)]
 pub(crate) struct FileRoute {
     current: Mutex<Option<Arc<Route>>>,
-    /// The request to the hub. It continues if the load stops waiting, so that a retry receives its result.
+    /// The running request that asks the hub for the address. It continues even if the caller stops waiting, so that a
+    /// retry receives its result.
     pub(crate) search: tokio::sync::Mutex<Option<JoinHandle<Result<Route>>>>,
-    /// ETag of the first response for a file that may change. All its addresses must have that version.
+    /// For a file that may change, the ETag of the first response. All addresses of the file must serve that version.
     pub(crate) pin: Option<Arc<OnceLock<ETag>>>,
-    /// The file's id in Xet. A file that a mirror sends itself has none.
+    /// The file's id in Xet, the storage system of Hugging Face. It is not set for a file that a mirror serves itself.
     pub(crate) xet_hash: OnceLock<String>,
 }
 
@@ -130,7 +137,7 @@ impl Routes {
 }
 
 impl FileRoute {
-    /// None if the address is unknown or has expired.
+    /// Returns the current address, or `None` if the address is unknown or has expired.
     pub(crate) fn get(&self) -> Option<Arc<Route>> {
         lock(&self.current).clone().filter(|route| !route.has_expired())
     }
@@ -140,14 +147,17 @@ impl FileRoute {
         Arc::clone(lock(&self.current).insert(route.into()))
     }
 
-    /// Makes the next request ask for a new address, unless another connection already replaced this one.
+    /// Discards a refused address, so that the next request asks for a new address. Does nothing if another connection
+    /// has already replaced the address.
     pub(crate) fn forget(&self, refused: &Arc<Route>) {
         lock(&self.current).take_if(|current| Arc::ptr_eq(current, refused));
     }
 }
 
-/// How long to use a signed address: nine tenths of its lifetime. CloudFront and OSS write the expiry as
-/// `Expires=1767323045`, and S3 writes `X-Amz-Expires=3600`.
+/// Returns how long to use a presigned address: nine tenths of its lifetime.
+///
+/// CloudFront and OSS state the expiry as a Unix time (`Expires=1767323045`). S3 states a duration in seconds
+/// (`X-Amz-Expires=3600`).
 fn lifetime(target: &str, now: SystemTime) -> Duration {
     let parameters = target.split(['?', '&']).filter_map(|pair| pair.split_once('='));
     let ends = parameters.filter(|(name, _)| name.to_ascii_lowercase().ends_with("expires"));

@@ -1,7 +1,9 @@
 //! Signed requests to one source, for listings and metadata, with their retries.
 //!
-//! `AuthRecovery` corrects clock skew and region and renews rejected credentials, once per request, for these requests
-//! and for the data path. All connections of a source share its session.
+//! All connections to a source share its session. `AuthRecovery` corrects clock skew and a wrong region, and renews
+//! rejected credentials, each once per request. Requests for object data use `AuthRecovery` too.
+//!
+//! A *hub* is a model registry such as Hugging Face, which may redirect a request to its *storage*.
 
 use std::fmt::Debug;
 use std::io;
@@ -29,9 +31,10 @@ use ossc_http::proxy::Proxy;
 use ossc_http::request_observer::{Operation, RequestInfo};
 use ossc_http::uri;
 
-/// Largest response body, bytes: 1000 keys of 1024 bytes, percent-encoded, with their metadata, are under 5 MiB.
+/// Maximum size of a response body in bytes. A listing page with 1000 percent-encoded keys of 1024 bytes, and with
+/// their metadata, is smaller than 5 MiB.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
-/// How often a request is retried because a hub reached its rate limit.
+/// Maximum number of times that a request waits for a hub's rate limit and is then retried.
 const MAX_WAITS: u32 = 3;
 
 /// Headers with fixed values.
@@ -39,7 +42,7 @@ pub(crate) type Headers = &'static [(&'static str, &'static str)];
 
 /// Authenticates the requests of one kind of source.
 pub(crate) trait Signer: Debug + Send + Sync {
-    /// Headers of each request, also of an anonymous one.
+    /// Headers that are added to every request, even to an anonymous request.
     fn headers(&self) -> Headers {
         &[]
     }
@@ -53,12 +56,12 @@ pub(crate) trait Signer: Debug + Send + Sync {
         now: SystemTime,
     ) -> Result<Vec<Header>>;
 
-    /// The path and query to send, with a signature if that belongs there.
+    /// Returns the path and query to send. A signer that puts its signature into the URL adds it here.
     fn sign_target(&self, target: &str, _: Option<&Credentials>, _now: SystemTime) -> Result<String> {
         Ok(target.to_owned())
     }
 
-    /// Settings that probably cause this error, and what to write instead.
+    /// Returns hints about the settings that probably cause this error, and what to write instead.
     fn wrong_settings(&self, _: &Endpoint, _: &ServiceError, _is_signed: bool) -> Vec<String> {
         Vec::new()
     }
@@ -68,10 +71,10 @@ pub(crate) trait Signer: Debug + Send + Sync {
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(crate) endpoint: Endpoint,
-    /// The proxy that a setting names.
+    /// The proxy from the settings, as opposed to a proxy from the environment variables.
     pub(crate) proxy: Option<Arc<Proxy>>,
     pub(crate) prefix: String,
-    /// Parameters of each request.
+    /// Query parameters that are added to every request.
     pub(crate) query: Vec<(&'static str, String)>,
     pub(crate) signer: Box<dyn Signer>,
     pub(crate) clock: ServerClock,
@@ -112,7 +115,7 @@ impl Session {
         exchange::send(&self.dialer, request, Limits { timeout, max_body_bytes: MAX_RESPONSE_BYTES }).await
     }
 
-    /// Combines the parameters of each request with `query`.
+    /// Combines `query` with the parameters that are added to every request.
     fn whole_query<'a>(&'a self, query: &[(&'a str, &'a str)]) -> Vec<(&'a str, &'a str)> {
         self.query.iter().map(|(name, value)| (*name, value.as_str())).chain(query.iter().copied()).collect()
     }
@@ -128,7 +131,7 @@ impl Session {
         self.signer.sign_target(target.trim_end_matches('?'), credentials, self.clock.now())
     }
 
-    /// Combines `headers`, the headers of each request, and those that sign the request.
+    /// Returns all headers of a request: `headers`, the signer's fixed headers, and the headers with the signature.
     pub(crate) fn signed_headers(
         &self,
         method: &str,
@@ -153,7 +156,7 @@ impl Session {
         Ok(signed)
     }
 
-    /// Parses the error in a response, and adds the settings that probably cause it.
+    /// Parses the error in a response, and adds hints about the settings that probably cause it.
     pub(crate) fn service_error(
         &self,
         operation: &'static str,
@@ -164,7 +167,7 @@ impl Session {
         let mut error = ServiceError::new(operation, target, response);
         error.wrong_settings = self.signer.wrong_settings(&self.endpoint, &error, is_signed);
 
-        // Azure refuses with 409 and `ResourceNotFound`, too.
+        // Azure also uses status 409 and `ResourceNotFound` to refuse an anonymous request.
         let is_private = matches!(error.status, 401 | 403 | 409) || error.code == "ResourceNotFound";
         let advice = match self.endpoint.provider.keys {
             _ if error.is_from_proxy() => return error,
@@ -184,7 +187,8 @@ impl Session {
         Error::changed(&self.object_url(&listed.key), &listed.etag, &current.etag, looks_same)
     }
 
-    /// Name of an object below the prefix. If the prefix is the key of the object itself: the last part of the key.
+    /// Returns the name of an object relative to the prefix. If the prefix is the object's own key, returns the last
+    /// component of the key.
     pub(crate) fn name<'a>(&self, key: &'a str) -> &'a str {
         let prefix = self.prefix.as_str();
         let below = key.strip_prefix(prefix);
@@ -202,8 +206,10 @@ impl Session {
         Ok(route)
     }
 
-    /// Like [`Self::follow`], for bytes that are not used before their digest is checked, and so need no TLS. Such an
-    /// address receives no token.
+    /// Like [`Self::follow`], but also follows a redirect from https to http.
+    ///
+    /// This is safe only for bytes whose digest is checked before they are used. The hub's token is not sent to such an
+    /// address.
     pub(crate) fn follow_anywhere(&self, location: &str, from: &Authority) -> Result<Route, String> {
         let unusable = |reason| format!("it redirects to an unusable address: {reason}");
         let mut route =
@@ -214,7 +220,8 @@ impl Session {
         Ok(route)
     }
 
-    /// Pauses all requests to the server, as it asked. The pause holds even if the load abandons the rejected request.
+    /// Pauses all requests to the server for the time that it asked for. The pause stays in effect even if the caller
+    /// abandons the rejected request.
     pub(crate) fn pause(&self, wait: Duration) {
         let now = Instant::now();
         let mut until = lock(&self.paused_until);
@@ -239,7 +246,7 @@ impl Session {
         }
     }
 
-    /// [`Self::send`] for a bucket or its object.
+    /// Calls [`Self::send`] with a request for a bucket or for an object in it.
     pub(crate) async fn request(
         &self,
         method: Method,
@@ -274,7 +281,8 @@ impl Session {
                 "a listing or metadata request failed; retrying"
             );
             tokio::time::sleep(wait).await;
-            // A later attempt may recover again: one server with a wrong clock must not fail all attempts that follow.
+            // Allow the next attempt to recover again. Otherwise a single server with a wrong clock could make all
+            // later attempts fail.
             recovery = AuthRecovery::default();
         }
     }
@@ -296,7 +304,7 @@ impl Session {
         let mut response = self.exchange(request, attempt, credentials.as_deref()).await?;
 
         let is_redirect = request.route.is_some() && (300..400).contains(&response.status);
-        // A part of an object has status 206.
+        // Status 206 is the success status for a range of an object.
         if matches!(response.status, 200 | 206) || is_redirect {
             return Ok(response);
         }
@@ -337,7 +345,7 @@ impl Session {
             info: RequestInfo::control(kind, request.subject(), attempt),
         };
 
-        // Stores answer in milliseconds, and a page of 1000 keys is a megabyte at most.
+        // This timeout is generous: stores respond within milliseconds, and a page of 1000 keys is a megabyte at most.
         let limits = Limits { timeout: self.request_timeout * 3 / 2, max_body_bytes: MAX_RESPONSE_BYTES };
         exchange::send(&self.dialer, http_request, limits)
             .await
@@ -373,8 +381,8 @@ impl Session {
     }
 }
 
-/// Builds the error for a request without a usable response. A response above the limit is not an outage, because a
-/// retry would receive it again.
+/// Builds the error for a request without a usable response. A response that exceeds the size limit is not retryable,
+/// because a retry would receive the same response.
 fn exchange_error(target: &str, operation: &'static str, error: io::Error) -> Error {
     if error.kind() == io::ErrorKind::FileTooLarge {
         Error::ResponseTooLarge { target: target.to_owned(), limit: ByteSize(MAX_RESPONSE_BYTES as u64) }
@@ -387,11 +395,12 @@ fn exchange_error(target: &str, operation: &'static str, error: io::Error) -> Er
 #[derive(Debug, Default)]
 pub(crate) struct ControlRequest<'a> {
     pub(crate) method: Method,
-    /// Key of the object; "" for the bucket.
+    /// The key of the object, or an empty string for a request to the bucket itself.
     pub(crate) key: &'a str,
     pub(crate) query: &'a [(&'a str, &'a str)],
     pub(crate) headers: &'a [(&'static str, &'a str)],
-    /// Address of a request to a hub or a registry, whose redirects are not errors; None for a bucket.
+    /// The address of a request to a hub or a registry, or `None` for a bucket. If this is set, a redirect is returned
+    /// to the caller instead of being an error.
     pub(crate) route: Option<&'a Route>,
 }
 
@@ -401,7 +410,7 @@ impl ControlRequest<'_> {
         if self.method == Method::HEAD { "HEAD" } else { "GET" }
     }
 
-    /// What messages and the audit log name: the prefix of a listing, or else the key.
+    /// The subject of the request in messages and in the audit log: the prefix of a listing, or else the key.
     fn subject(&self) -> &str {
         match self.query.iter().find(|(name, _)| *name == "prefix") {
             Some((_, prefix)) => prefix,
@@ -415,7 +424,8 @@ impl ControlRequest<'_> {
     }
 }
 
-/// Corrects clock skew and region and renews rejected credentials, each once per attempt of a request.
+/// Corrects clock skew and a wrong region, and renews rejected credentials. Each correction is made at most once per
+/// attempt of a request.
 #[derive(Debug, Default)]
 pub(crate) struct AuthRecovery {
     /// Credentials of the last attempt.
@@ -428,7 +438,7 @@ pub(crate) struct AuthRecovery {
 }
 
 impl AuthRecovery {
-    /// Whether the cause of `error` was corrected, so that the request should be signed and sent again.
+    /// Tries to correct the cause of `error`. Returns true if the request should be signed and sent again.
     pub(crate) async fn recover(&mut self, client: &Session, error: &Error) -> bool {
         let Some(service) = error.service() else { return false };
 
@@ -450,7 +460,7 @@ impl AuthRecovery {
             );
         }
 
-        // The response to a HEAD does not say why.
+        // The response to a HEAD has no body with an error code, so infer clock skew from its `Date` header.
         let is_clock_wrong = || {
             service.operation == "HEAD"
                 && service.status == 403
@@ -481,15 +491,17 @@ impl AuthRecovery {
     }
 }
 
-/// Waits after transport errors and 5xx (SDK v2: 0.2 s, doubling, at most 20 s, full jitter).
+/// The delays after transport errors and 5xx statuses. As in the OSS SDKs v2, they start at 0.2 s and double up to 20
+/// s, with full jitter.
 const TRANSIENT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(20));
-/// Retries after transport errors and 5xx; the SDKs make 2, but a load depends on its listing.
+/// Maximum number of retries after transport errors and 5xx statuses. The OSS SDKs retry only twice, but here the whole
+/// download depends on the listing.
 const MAX_TRANSIENT_RETRIES: u32 = 4;
 
 /// Retries of one request so far.
 ///
-/// There are two schedules, as in ossfs2 (PhotonLibOS `ecosystem/oss.cpp`): a short one for transient failures, and a
-/// slow one for "too many requests". Object data is retried by the rules of `fetch`.
+/// There are two schedules, as in ossfs2 (PhotonLibOS `ecosystem/oss.cpp`): short delays for transient failures, and
+/// long delays for "too many requests". The crate `fetch` has its own rules for retrying object data.
 #[derive(Debug, Default)]
 pub(super) struct RetryState {
     transient_retries: u32,
@@ -497,7 +509,7 @@ pub(super) struct RetryState {
 }
 
 impl RetryState {
-    /// Delay before the next attempt after `error`; None = give up. `jitter` in `0.0..1.0`.
+    /// Returns the delay before the next attempt after `error`, or `None` to give up. `jitter` must be in `0.0..1.0`.
     pub(super) fn next_delay(&mut self, error: &Error, jitter: f64) -> Option<Duration> {
         if error.is_throttled() {
             return self.throttle_backoff.next_delay(jitter);

@@ -16,13 +16,13 @@ const SYSTEMD_CREDENTIAL: &str = "ossc";
 
 /// The environment of the process, which the crate `config` reads.
 pub trait Variables {
-    /// The variable as set; may be empty.
+    /// Returns the variable's value exactly as it is set, even if it is empty.
     fn get_raw(&self, name: &str) -> Option<&str>;
 
-    /// The variable if it is not empty, without quotes and comments.
+    /// Returns the variable's value without quotes and comments, or `None` if the value is empty.
     fn get(&self, name: &str) -> Option<&str>;
 
-    /// The path that people mean by this value of the setting `name`.
+    /// Converts `given`, the value that the user wrote for the setting `name`, into the path that the user means.
     fn path(&self, name: &'static str, given: &Path) -> Result<PathBuf, SettingError>;
 
     /// The variable as a truth value.
@@ -47,7 +47,7 @@ pub enum SettingError {
 }
 
 impl SettingError {
-    /// The chosen source of credentials lacks these environment variables.
+    /// The error for a chosen source of credentials whose environment variables are not set.
     pub(crate) fn no_credentials(what: &'static str, env: &'static str) -> Self {
         Self::Missing { what, flag: "--credentials with another source", env, key: "credentials" }
     }
@@ -68,24 +68,24 @@ pub struct Settings<'a> {
     pub credentials_file: Option<&'a Path>,
     /// `--profile`.
     pub profile: Option<&'a str>,
-    /// The profile is named on the command line, which takes precedence over keys in the environment.
+    /// Whether the profile was given on the command line. It then takes precedence over keys in the environment.
     pub is_profile_flag: bool,
     /// `--ecs-role`.
     pub ecs_role: Option<&'a str>,
-    /// The URL of the source names its server.
+    /// Whether the source's URL includes the endpoint.
     pub has_endpoint_in_url: bool,
     /// What the URL of the source says.
     pub location: Location,
     /// Home directory of the user of this process.
     pub home: Option<PathBuf>,
-    /// Home directory of the user who runs the engine, which may be the caller of sudo.
+    /// Home directory of the user who runs the inference engine. That user may be the caller of sudo.
     pub engine_home: Option<PathBuf>,
-    /// Sentences for the log about settings that have no effect.
+    /// Warnings about settings that have no effect. The caller logs them.
     pub warnings: Vec<String>,
 }
 
 impl<'a> Settings<'a> {
-    /// Nothing is set but these variables.
+    /// Creates default settings with these environment variables.
     #[must_use]
     pub fn new(env: &'a dyn Variables) -> Self {
         Self {
@@ -109,10 +109,10 @@ impl<'a> Settings<'a> {
         }
     }
 
-    /// The proxies in the environment. One that cannot be used is left out with a warning.
+    /// Returns the proxies from the environment variables. An invalid proxy is skipped with a warning.
     pub(crate) fn proxy_variables(&mut self) -> ProxyVariables {
         let env = self.env;
-        // A variable in lower case counts even if it is empty.
+        // The variable in lower case takes precedence over the variable in upper case, even if it is empty.
         let find = |name: &str| {
             [name.to_ascii_lowercase(), name.to_owned()].into_iter().find(|name| env.get_raw(name).is_some())
         };
@@ -144,24 +144,27 @@ impl<'a> Settings<'a> {
         }
     }
 
-    /// The file of `--credentials-file`, which falls back to the file that systemd passes.
+    /// Returns the file of `--credentials-file`. Without that flag, returns the credential file that systemd passes, if
+    /// any.
     pub(crate) fn given_file(&self) -> Result<Option<PathBuf>, SettingError> {
         let systemd_file =
             self.env.get("CREDENTIALS_DIRECTORY").map(|folder| Path::new(folder).join(SYSTEMD_CREDENTIAL));
         Ok(self.named_file()?.or(systemd_file.filter(|file| file.is_file())))
     }
 
-    /// Whether the variable is set and empty, which asks for anonymous access, as with the OSS Connector.
+    /// Whether the variable is set to an empty value. As with Alibaba Cloud's OSS Connector, this requests anonymous
+    /// access.
     pub(crate) fn is_set_empty(&self, name: &str) -> bool {
         self.env.get_raw(name).is_some_and(|value| unquote(value).is_empty())
     }
 
-    /// Reads a key or token. These contain no spaces, so everything after the first word is a comment.
+    /// Reads a key or token from a variable. Keys and tokens contain no spaces, so everything after the first word is
+    /// treated as a comment.
     pub(crate) fn first_word(&self, name: &str) -> Option<&'a str> {
         self.env.get(name)?.split_whitespace().next()
     }
 
-    /// A pair of keys, and the token of temporary ones.
+    /// Reads an access key from the environment variables with these names. The token is set only for temporary keys.
     pub(crate) fn key_pair(
         &self,
         [id, secret, token]: [&'static str; 3],
@@ -181,8 +184,10 @@ impl<'a> Settings<'a> {
     }
 }
 
-/// Whether the firmware names this maker of the machine. Some machines show it only at the beginning of the product's
-/// name, which is all that Google's libraries read (`detect_gce_residency_linux` of google-auth).
+/// Whether the firmware reports `vendor` as the maker of this machine.
+///
+/// Some machines report the maker only at the beginning of the product name. Google's libraries read only the product
+/// name (`detect_gce_residency_linux` of google-auth).
 pub(crate) fn is_machine_vendor(vendor: &str) -> bool {
     has_firmware_entry("sys_vendor", vendor) || firmware_entry("product_name").starts_with(vendor)
 }
@@ -192,7 +197,7 @@ pub(crate) fn has_firmware_entry(name: &str, value: &str) -> bool {
     firmware_entry(name).trim() == value
 }
 
-/// An entry of the DMI table, which is empty if the machine lacks it.
+/// Reads an entry of the DMI table. Returns an empty string if the machine lacks the entry.
 fn firmware_entry(name: &str) -> String {
     std::fs::read_to_string(format!("/sys/class/dmi/id/{name}")).unwrap_or_default()
 }

@@ -1,9 +1,9 @@
-//! Signs requests: V4 and V1 of OSS, V4 of S3.
+//! Signs requests with OSS's signatures V4 and V1, or with S3's signature V4.
 //!
-//! Pure: the input is the time and the credentials, the output is headers.
+//! The functions do no I/O. They take the time and the credentials, and return headers.
 //!
-//! OSS signs `/<bucket>/<key>`, wherever the URL puts the bucket. S3 signs the path and the host as they are sent. No
-//! scheme signs `Range` or `If-Match`, so one signature serves all ranges of an object while it is fresh.
+//! OSS signs `/<bucket>/<key>`, regardless of where the URL puts the bucket. S3 signs the path and the host as they are
+//! sent. No scheme signs `Range` or `If-Match`, so one signature is valid for all ranges of an object until it expires.
 //!
 //! Facts and test vectors: help.aliyun.com "signature version 4" and "signature version 1", the official SDKs
 //! (`alibabacloud_oss_v2/signer`, `oss2/auth.py`), and docs.aws.amazon.com "Signature Calculations for the
@@ -27,13 +27,13 @@ pub(super) struct Request<'a> {
     pub(super) method: &'a str,
     /// Bucket, even if it is not in the URL. Only OSS signs it.
     pub(super) bucket: &'a str,
-    /// Key, raw; empty for the bucket itself. Only OSS signs it.
+    /// The key without percent-encoding, or an empty string for the bucket itself. Only OSS signs it.
     pub(super) key: &'a str,
     /// `Host` header. Only S3 signs it.
     pub(super) host: &'a str,
     /// Path as sent. Only S3 signs it.
     pub(super) path: &'a str,
-    /// Query parameters, raw.
+    /// Query parameters without percent-encoding.
     pub(super) query: &'a [(&'a str, &'a str)],
     /// Headers to be sent, names in lower case.
     pub(super) headers: &'a [(&'a str, &'a str)],
@@ -42,7 +42,7 @@ pub(super) struct Request<'a> {
 /// A header to add to a request. The value may contain a secret and is wiped on drop.
 pub(super) type Header = (&'static str, Zeroizing<String>);
 
-/// `name:value\n` of each selected header, sorted by name, as in both schemes.
+/// Formats each selected header as `name:value\n`, sorted by name. V1 and V4 both use this format.
 fn header_lines(headers: &[(&str, &str)], is_selected: impl Fn(&str) -> bool) -> String {
     let mut lines: Vec<String> = headers
         .iter()

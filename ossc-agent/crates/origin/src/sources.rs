@@ -1,7 +1,8 @@
 //! The table of the kinds of sources.
 //!
 //! Each kind has a module with its URLs, environment variables, credentials, listing and error codes. OSS, S3 and Azure
-//! share `bucket`, and the hubs share `hub`. Every kind must pass the tests in `tests/conformance.rs`.
+//! share the module `bucket`. The model hubs, Hugging Face and ModelScope, share the module `hub`. Every kind must pass
+//! the tests in `tests/conformance.rs`.
 
 pub(crate) mod azure;
 pub(crate) mod bucket;

@@ -1,29 +1,33 @@
-//! Reads the sparse files of tar archives in PAX form. Pure.
+//! Reads sparse files from tar archives in the PAX format.
 //!
-//! Such an entry looks like a regular file, but has only the data between the holes, and often another name. The tar
-//! library expands only GNU's older form. Formats: the manual of GNU tar, "Storing Sparse Files", versions 0.0, 0.1 and
-//! 1.0. bsdtar writes 1.0 for each file with a hole.
+//! The entry of a sparse file looks like a regular file. However, it contains only the data between the holes, and it
+//! often has a substitute name. The crate `tar` expands only GNU's older sparse format.
+//!
+//! The manual of GNU tar describes the versions 0.0, 0.1 and 1.0 under "Storing Sparse Files". bsdtar writes version
+//! 1.0 for every file with a hole.
 
 use std::io::{self, Read};
 use std::ops::Range;
 
 use tar::{Entry, EntryType};
 
-/// The map of version 1.0 is padded to a multiple of this size.
+/// In version 1.0, the map of data regions is padded to a multiple of this size.
 const RECORD_BYTES: u64 = 512;
-/// Maximum number of data regions in one file. Their map stays in memory, where it takes 16 MiB.
+/// Maximum number of data regions in one file. The map of the regions is kept in memory, where this many regions take
+/// 16 MiB.
 const MAX_REGIONS: u64 = 1 << 20;
-/// Longest line of that map: the digits of `u64::MAX`, and the line break.
+/// Maximum length of a line in the map of version 1.0: the digits of `u64::MAX`, plus the line break.
 const MAX_LINE_BYTES: usize = 21;
 
 /// What the PAX records of an entry say about its sparse file.
 #[derive(Debug)]
 pub struct SparseFile {
-    /// The path of the file, which replaces that of the entry.
+    /// The real path of the file. It replaces the path of the entry.
     pub path: Vec<u8>,
     /// The size of the file with its holes.
     pub size: u64,
-    /// Offset and length of each region of data, in turn. `None`: the map is at the beginning of the entry's data.
+    /// The map of data regions, as alternating offsets and lengths. `None` if the map is stored at the beginning of the
+    /// entry's data.
     map: Option<Vec<u64>>,
 }
 
@@ -42,7 +46,8 @@ impl SparseFile {
         let mut map = Vec::new();
         let mut is_sparse = false;
         let mut version = (0, 0);
-        // The library fails on a record with a line break, such as that of an extended attribute.
+        // Skip records that the crate `tar` cannot parse. It fails on a record that contains a line break, as an
+        // extended attribute may.
         for record in entry.pax_extensions()?.into_iter().flatten().flatten() {
             let Some(key) = record.key_bytes().strip_prefix(b"GNU.sparse.") else { continue };
             let value = record.value_bytes();
@@ -73,14 +78,16 @@ impl SparseFile {
         Ok(Some(Self { path, size: size.ok_or_else(|| invalid("has no size"))?, map }))
     }
 
-    /// Whether this is the path that an archive stores in place of a sparse file's: `FOLDER/GNUSparseFile.N/NAME`.
+    /// Whether the path is the substitute that an archive stores instead of a sparse file's real path:
+    /// `FOLDER/GNUSparseFile.N/NAME`.
     #[must_use]
     pub fn is_stand_in(path: &str) -> bool {
         let number = path.rsplit('/').nth(1).and_then(|folder| folder.strip_prefix("GNUSparseFile."));
         number.is_some_and(|digits| digits.parse::<u64>().is_ok())
     }
 
-    /// The bytes of the file, with zeros for its holes. `data` are the `stored` bytes of the entry.
+    /// Returns a reader of the whole file, with zeros for its holes. `data` reads the entry's contents, which are
+    /// `stored` bytes long.
     ///
     /// # Errors
     /// If the map does not fit the size of the file, or that of the entry.
@@ -111,7 +118,7 @@ impl SparseFile {
 /// The bytes of a sparse file.
 struct Expanded<R> {
     data: R,
-    /// The regions of data that are not read to their end, the next one last.
+    /// The data regions that were not read completely, in reverse order, so that the next region is last.
     regions: Vec<Range<u64>>,
     position: u64,
     size: u64,
@@ -134,7 +141,8 @@ impl<R: Read> Read for Expanded<R> {
     }
 }
 
-/// Reads the map of version 1.0: lines with the number of regions, and with the offset and the length of each.
+/// Reads the map of version 1.0. Its first line is the number of regions. Each region then has one line for its offset
+/// and one for its length.
 fn read_map(data: &mut io::Take<impl Read>) -> io::Result<Vec<u64>> {
     let stored = data.limit();
     let mut next = || {

@@ -1,10 +1,17 @@
 //! Finds the compressed chunks of a hub's files in Xet, Hugging Face's storage.
 //!
-//! A file is a sequence of terms of up to 64 MiB. Xet reports where each term begins, but not where its chunks do, so a
-//! term can only be read from its start. `fetch` therefore decides which requests take a whole term, and all others use
-//! plain HTTP. After Xet fails, all requests fall back to plain HTTP for a while. A file that the hub refuses over HTTP
-//! comes only from Xet, at the price of dropping the bytes before each range. Protocol:
-//! huggingface.co/docs/xet/download-protocol.
+//! Xet splits files into chunks, and packs the chunks into storage objects called *xorbs*. A file is a sequence of
+//! *terms*, and each term is a run of chunks of up to 64 MiB within one xorb. A *reconstruction* is Xet's response to a
+//! query, and lists the terms of a range of a file.
+//!
+//! Xet reports where each term begins, but not where its chunks begin, so a term can only be read from its start. The
+//! crate `fetch` therefore decides which requests read a whole term. All other requests use plain HTTP. After a request
+//! to Xet fails, all requests fall back to plain HTTP for a while.
+//!
+//! If the hub refuses to serve a file over plain HTTP, the file is read only from Xet. Each request must then receive
+//! and discard the bytes between the start of the term and the start of its range.
+//!
+//! Protocol: huggingface.co/docs/xet/download-protocol.
 
 pub(crate) mod decoder;
 pub(crate) mod reconstruction;
@@ -26,17 +33,19 @@ use ossc_http::exchange::Response;
 use ossc_http::secret::Secret;
 use ossc_http::uri;
 
-/// Maximum number of bytes of a file in one query, as the protocol recommends. hf_xet asks for 256 MB to 8 GB.
+/// Maximum length of the file range that one query covers, as the protocol recommends. For comparison, Hugging Face's
+/// client hf_xet queries 256 MB to 8 GB.
 const QUERY_BYTES: u64 = 10 << 30;
-/// Largest reconstruction, and the size of all that are kept. A xorb takes about 1 KiB, and a term 130 bytes.
+/// Maximum size in bytes of one reconstruction, and also of all cached reconstructions together. In a reconstruction, a
+/// xorb takes about 1 KiB, and a term takes 130 bytes.
 const MAX_RECONSTRUCTION_BYTES: usize = 8 << 20;
-/// Seconds before its expiry at which a token is renewed (huggingface.co/docs/xet/auth).
+/// How many seconds before its expiry a token is renewed (huggingface.co/docs/xet/auth).
 const TOKEN_MARGIN: u64 = 30;
-/// A term is only worth a request of its own if it is at least this large.
+/// Minimum size of a term for which a separate request is worthwhile.
 const MIN_TERM_BYTES: u64 = 4 << 20;
-/// A term is only worth a request of its own if compression saves at least one byte in this many.
+/// Minimum saving by compression for which a separate request for a term is worthwhile, as a divisor: 20 means 5 %.
 const MIN_SAVING_DIVISOR: u64 = 20;
-/// How long plain HTTP is used after a failure.
+/// How long all requests use plain HTTP after Xet has failed.
 const PAUSE: Duration = Duration::from_secs(300);
 
 pub(crate) type Term = reconstruction::Term<Arc<Route>>;
@@ -49,7 +58,7 @@ pub struct Xet {
     token_target: String,
     /// Path at which the hub serves the files.
     files_target: String,
-    /// Locked during a query, so that there is one at a time.
+    /// The token for Xet. It stays locked during a query, so that only one query runs at a time.
     token: tokio::sync::Mutex<Option<Token>>,
     state: Mutex<State>,
     has_reported: AtomicBool,
@@ -57,12 +66,12 @@ pub struct Xet {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The oldest first.
+    /// The cached reconstructions, with the oldest first.
     reconstructions: VecDeque<Reconstruction>,
-    /// Start of the query that runs in the background.
+    /// When the current background query started, if a query is running.
     querying_since: Option<Instant>,
     failed_at: Option<Instant>,
-    /// Keys of the files that the hub refuses over HTTP.
+    /// Keys of the files that must be read from Xet, because the hub refuses to serve them over plain HTTP.
     required: HashSet<String>,
 }
 
@@ -76,15 +85,16 @@ struct Reconstruction {
 
 #[derive(Debug)]
 struct Token {
-    /// URL of the content-addressable storage, which answers queries.
+    /// URL of Xet's content-addressable storage (CAS) service, which answers the queries.
     service: String,
     authorization: Secret,
-    /// Seconds since 1970.
+    /// When the token expires, in seconds since 1970.
     expires: u64,
 }
 
 impl State {
-    /// The known terms of a file from the one at `offset` on, unless their addresses have expired.
+    /// Returns the cached terms of a file, starting with the term that contains `offset`. Returns `None` if the terms
+    /// are unknown or their addresses have expired.
     fn terms(&self, object: &Object, offset: u64) -> Option<&[Term]> {
         let mut newest_first = self.reconstructions.iter().rev().filter(|it| it.key == object.key);
         let terms = &newest_first.find(|it| it.range.start() / QUERY_BYTES == offset / QUERY_BYTES)?.terms;
@@ -114,8 +124,10 @@ impl Xet {
         })
     }
 
-    /// Asks in the background for the terms of a file from `offset` on, unless they are known or Xet has failed.
-    /// Returns the start of the running query, if the terms have to be waited for.
+    /// Starts a background query for the terms of a file from `offset` on, unless they are known or Xet has recently
+    /// failed.
+    ///
+    /// If the caller has to wait for the terms, returns the time at which the running query started.
     pub fn prepare(self: &Arc<Self>, object: &Object, offset: u64) -> Option<Instant> {
         let mut state = lock(&self.state);
         if state.is_paused() || object.size < offset + MIN_TERM_BYTES || state.terms(object, offset).is_some()
@@ -137,7 +149,7 @@ impl Xet {
         state.querying_since
     }
 
-    /// Asks the hub whether a file is in Xet, and then Xet for its terms.
+    /// Asks the hub whether the file is stored in Xet. If it is, queries Xet for the file's terms.
     async fn look_up(self: &Arc<Self>, object: &Object, offset: u64) -> Result<()> {
         self.repository.route(object, &format!("{}/{}", self.files_target, uri::path(&object.key))).await?;
         if self.repository.session.routes.for_file(&object.key).xet_hash.get().is_some() {
@@ -146,7 +158,7 @@ impl Xet {
         Ok(())
     }
 
-    /// The bytes of the known term that contains `offset`, if it is worth a request.
+    /// Returns the file range of the cached term that contains `offset`, if that term is worth a separate request.
     #[must_use]
     pub fn compressed_term_at(&self, object: &Object, offset: u64) -> Option<ByteRange> {
         let state = lock(&self.state);
@@ -159,8 +171,10 @@ impl Xet {
         (term.in_file.start() <= offset && is_worth_a_request(term)).then_some(term.in_file)
     }
 
-    /// The first such term that begins in `range`, and its bytes from the start of `range` on. A query's first term
-    /// begins up to a chunk earlier.
+    /// Finds the first term that begins in `range` and is worth a separate request. Returns the term and its file
+    /// range, without any bytes before `range`.
+    ///
+    /// The term may begin up to one chunk before `range`, because a query's first term begins at a chunk boundary.
     pub(crate) fn compressed_term(&self, object: &Object, range: ByteRange) -> Option<(Term, ByteRange)> {
         let state = lock(&self.state);
         let terms = state.terms(object, range.start())?;
@@ -174,7 +188,7 @@ impl Xet {
         Some((term.clone(), ByteRange::new(term.in_file.start().max(range.start()), term.in_file.end())))
     }
 
-    /// Whether the hub refuses the file over HTTP.
+    /// Whether the file must be read from Xet, because the hub refuses to serve it over plain HTTP.
     #[must_use]
     pub fn is_required(&self, object: &Object) -> bool {
         lock(&self.state).required.contains(&object.key)
@@ -190,7 +204,7 @@ impl Xet {
         Some(lock(&self.state).terms(object, offset)?.first()?.in_file.end())
     }
 
-    /// Falls back to plain HTTP, and forgets the addresses of the file.
+    /// Handles a failure of Xet: falls back to plain HTTP for a while, and discards the cached terms of the file.
     pub(crate) fn on_failure(&self, key: &str, error: &Error) {
         let mut state = lock(&self.state);
         state.reconstructions.retain(|it| it.key != key);
@@ -199,7 +213,7 @@ impl Xet {
         self.report(error);
     }
 
-    /// Logs the first failure.
+    /// Logs a failure, unless an earlier failure was already logged.
     pub(crate) fn report(&self, error: &Error) {
         if !self.has_reported.swap(true, Ordering::Relaxed) {
             tracing::info!(
@@ -210,8 +224,8 @@ impl Xet {
         }
     }
 
-    /// Finds the term that contains `offset`. Its query continues if the caller gives up, so that a retry receives the
-    /// result.
+    /// Finds the term that contains `offset`, and queries Xet if necessary. The query continues even if the caller
+    /// gives up, so that a retry receives the result.
     pub(crate) async fn term_at(self: &Arc<Self>, object: &Object, offset: u64) -> Result<Term> {
         let known = move |this: &Self, object: &Object| {
             lock(&this.state)
@@ -246,13 +260,14 @@ impl Xet {
             None => self.new_token(object).await?,
         };
 
-        // A query that begins at `offset` lets a term begin there.
+        // Start the query at `offset`, so that the first term begins there. For a file that must be read from Xet,
+        // query the whole aligned section instead.
         let first = offset - offset % QUERY_BYTES;
         let start = if self.is_required(object) { first } else { offset };
         let range = ByteRange::new(start, object.size.min(first + QUERY_BYTES));
 
         let hub = session.endpoint.authority();
-        // No address of Xet receives the hub's token, even on the hub's own server.
+        // Never send the hub's token to an address of Xet, even if the address is on the hub's own server.
         let parse_url = |url: &str| session.follow(url, hub).map(|route| Arc::new(route.without_token()));
         let hash = session.routes.for_file(&object.key).xet_hash.get().cloned().unwrap_or_default();
         let route = parse_url(&format!("{}/v2/reconstructions/{hash}", token.service.trim_end_matches('/')));
@@ -268,7 +283,8 @@ impl Xet {
         let terms = terms.map_err(|reason| self.invalid(object, &reason))?;
 
         if is_first && let Some(term) = terms.first() {
-            // A firewall may block only the host of the xorbs, and all connections would then wait for it.
+            // Test the connection to the server of the xorbs once. A firewall may block only that server, and all
+            // connections would then wait for it.
             let dialed =
                 session.dialer.connect(&term.address.server, Some(hub), session.dialer.next_source()).await;
             dialed.map_err(|error| Error::transport(&term.address.server.host, "connecting", error))?;
@@ -304,7 +320,8 @@ impl Xet {
         })
     }
 
-    /// Sends a GET once. Retries would log warnings, and a rate limit would pause plain requests too.
+    /// Sends a GET without retries. The session's retry loop would log warnings, and a rate limit would pause the plain
+    /// HTTP requests too.
     async fn ask(
         &self,
         object: &Object,
@@ -316,7 +333,7 @@ impl Xet {
             Err(Error::Transport { step, source, .. }) => {
                 Err(Error::transport(&route.server.host, step, source))
             }
-            // The advice for a hub's refusals does not apply.
+            // Report this as an invalid response, because the usual advice for a hub's refusals does not apply to Xet.
             Err(Error::Service(refusal)) if !matches!(refusal.status, 429 | 500..) => {
                 Err(self.invalid(object, &format!("status {} from {}", refusal.status, route.server.host)))
             }

@@ -1,4 +1,4 @@
-//! Signed head of a GET, which `connection` reuses for the ranges of an object.
+//! The signed head of a GET, which is reused for all ranges of an object.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,13 +14,13 @@ use ossc_base::{ByteRange, ETag, Object};
 use ossc_http::AGENT;
 use ossc_http::proxy::Proxy;
 
-/// How long a signature is reused. OSS and S3 accept one for 15 minutes (`RequestTimeTooSkewed`).
+/// How long a signature is reused. OSS and S3 accept a signature for 15 minutes (`RequestTimeTooSkewed`).
 const SIGNATURE_TTL: Duration = Duration::from_secs(5 * 60);
 
 /// How a GET asks for its bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Form {
-    /// The request has no `Range` header.
+    /// Whether the request asks for the whole object, and so has no `Range` header.
     pub(super) is_whole: bool,
     pub(super) headers: Headers,
 }
@@ -31,7 +31,7 @@ pub(super) struct SignedHead {
     pub(super) etag: ETag,
     credentials: Option<Arc<Credentials>>,
     clock_offset: i64,
-    /// Where a hub stores the file.
+    /// The address of the file, if the source is a hub (such as Hugging Face) or a container registry.
     pub(super) route: Option<Arc<Route>>,
     pub(super) form: Form,
     signed_at: Instant,
@@ -52,7 +52,8 @@ impl SignedHead {
             .ok_or_else(|| Error::protocol(target, "the object has no usable ETag"))?;
 
         let clock_offset = client.clock.offset_seconds();
-        // A token must not leave the hub, and a signed address needs none.
+        // Send credentials only to the source itself. A hub's token must not reach the hub's storage, and a presigned
+        // address needs no token.
         let is_at_origin = route.as_ref().is_none_or(|route| route.is_at_hub);
         let signing = if is_at_origin { credentials.as_deref() } else { None };
         let headers = client.signed_headers("GET", &object.key, &[], form.headers, signing)?;
@@ -61,8 +62,9 @@ impl SignedHead {
             None => (client.endpoint.authority(), &*client.target(&object.key, &[], signing)?),
         };
 
-        // The ETag of a hub's listing is not that of its storage, and caches answer `If-Match` with the whole file. The
-        // ETag of the response is checked in any case.
+        // Omit `If-Match` for a file with a route, because the ETag in a hub's listing differs from the ETag in its
+        // storage, and caches respond to `If-Match` with the whole file. The ETag of the response is checked in any
+        // case.
         let if_match =
             if route.is_some() || etag.is_weak() { String::new() } else { format!("if-match: {etag}\r\n") };
         let path = to.request_target(path);
@@ -90,8 +92,8 @@ impl SignedHead {
         })
     }
 
-    /// The request for a range. S3 sends checksums only without `Range` (docs.aws.amazon.com "Checking object
-    /// integrity").
+    /// Builds the request for a range. A request for the whole object omits `Range`, because S3 sends checksums only
+    /// without that header (docs.aws.amazon.com "Checking object integrity").
     pub(super) fn request(&self, range: ByteRange) -> Zeroizing<String> {
         let text = &*self.text;
         let first = range.start();

@@ -1,4 +1,7 @@
-//! Chooses between plain HTTP and a term of Xet for a range, and requests terms.
+//! Chooses between plain HTTP and Xet for a range, and requests Xet terms.
+//!
+//! Xet is the storage system of Hugging Face. It stores a file as a series of *terms*. A term is a run of possibly
+//! compressed chunks within a larger storage object, called a *xorb*.
 
 use std::sync::Arc;
 
@@ -13,19 +16,22 @@ use crate::xet::decoder::Decoder;
 use crate::xet::{Term, Xet};
 use ossc_base::{ByteRange, Object};
 
-/// Attempts for a range that may use Xet. The caller abandons a stalled request, so only the number of attempts reveals
-/// a silent server.
+/// Maximum number of attempts for a range before Xet is treated as failed.
+///
+/// The caller abandons a stalled request without an error, so only the number of attempts reveals a server that does
+/// not respond.
 const MAX_ATTEMPTS: u32 = 2;
 
 impl Connection {
-    /// The Xet storage that may hold an object. It is known after the first request for any object in it.
+    /// Returns the Xet storage that may hold this object. The storage becomes known with the first request for any
+    /// object that it holds.
     #[must_use]
     pub fn xet(&self, object: &Object) -> Option<Arc<Xet>> {
         source_of(&self.sources, object).ok()?.source.http()?.xet(object)
     }
 
-    /// Lets the next request use a compressed term that begins in its range. Its body then ends where that term
-    /// begins or ends.
+    /// Lets the next request use a compressed term that begins within its range. The body of that request then ends
+    /// early, either where the term begins or where it ends.
     pub fn accept_term(&mut self) {
         self.accepts_term = true;
     }
@@ -90,8 +96,9 @@ impl Connection {
         Box::pin(request).await.inspect_err(|error| xet.on_failure(&object.key, error))
     }
 
-    /// Requests exactly the bytes for which the address is signed, as the protocol demands. If `range` ends before the
-    /// term does, the body closes the connection there.
+    /// Requests a whole term. The protocol requires a request for exactly the bytes for which the address is signed.
+    ///
+    /// If `range` ends before the term does, the body closes the connection at the end of `range`.
     async fn request_term(
         &mut self,
         session: &Session,
@@ -127,7 +134,8 @@ impl Connection {
         Err(response.observed.fail(error))
     }
 
-    /// Plain requests and terms go to different servers in turn, so each kind keeps its socket.
+    /// Makes `idle` the socket for this kind of request. Plain requests and requests for terms alternate and go to
+    /// different servers, so each kind keeps its own socket.
     fn select_socket(&mut self, is_for_terms: bool) {
         if std::mem::replace(&mut self.is_for_terms, is_for_terms) != is_for_terms {
             std::mem::swap(&mut self.idle, &mut self.other.0);

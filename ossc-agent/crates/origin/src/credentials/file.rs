@@ -1,9 +1,11 @@
 //! Reads access keys from a file, in the formats of Alibaba Cloud's tools. Another program keeps the file up to date.
 //!
-//! The formats are the JSON of the OSS Connector, of STS responses and of the aliyun command line, the ini files of the
-//! SDKs, ossutil and ossfs 2, shell lines (`export OSS_ACCESS_KEY_ID=...`), and the `passwd_file` of ossfs 1. The file
-//! is read again whenever the cache asks. A file that is half-written at that moment fails this time and is read again
-//! later.
+//! These formats are supported: JSON as written by the OSS Connector, by STS and by the `aliyun` command; the ini files
+//! of the SDKs, ossutil and ossfs 2; shell lines such as `export OSS_ACCESS_KEY_ID=...`; and the `passwd_file` of ossfs
+//! 1.
+//!
+//! The file is read again whenever the credential cache renews its keys. If the file is half-written at that moment,
+//! this renewal fails and the file is read again later.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -20,12 +22,14 @@ use ossc_base::text::{normalize_key, unquote};
 use ossc_http::secret::Secret;
 use ossc_sys::small_file;
 
-/// Maximum size of a credentials file in bytes. A real one is a few KiB at most.
+/// Maximum size of a credentials file in bytes. Real files have a few KiB at most.
 const MAX_FILE_BYTES: u64 = 64 << 10;
-/// Sections in the order of precedence; the first with keys is used. They belong to the SDKs and ossutil 2, to ossutil
-/// 1, and to files without sections.
+/// The ini sections to search, in order. The first section that contains keys is used.
+///
+/// The SDKs and ossutil 2 use `default`, and ossutil 1 uses `credentials`. The empty name stands for a file without
+/// sections.
 const SECTIONS: [&str; 3] = ["default", "credentials", ""];
-/// Prefixes of the key names in variables and in the options of ossfs 2.
+/// Prefixes that are stripped from field names. Shell variables and the options of ossfs 2 have such prefixes.
 const KEY_NAME_PREFIXES: [&str; 4] = ["alibabacloud", "oss", "aliyun", "aws"];
 /// Values of `type` and `mode` in the tools' files that mean an access key.
 const ACCESS_KEY_TYPES: [&str; 5] = ["", "accesskey", "ak", "sts", "ststoken"];
@@ -66,7 +70,7 @@ struct ParsedKeys {
 }
 
 impl ParsedKeys {
-    /// Stores a value if its name is that of a field; returns whether it is.
+    /// Stores the value if `name` is a known field. Returns whether the field is known.
     fn set_field(&mut self, name: &str, value: &str) -> Result<bool, String> {
         let name = normalize_key(name);
         let value = unquote(value);
@@ -87,7 +91,8 @@ impl ParsedKeys {
         self.id.is_none() && self.secret.is_none() && self.kind.is_empty()
     }
 
-    /// Builds the credentials. The error says which fields are missing at `place`.
+    /// Builds the credentials. An error says which fields are missing, and uses `place` to say where, such as "in the
+    /// file".
     fn into_credentials(self, place: &str) -> Result<Credentials, String> {
         if !ACCESS_KEY_TYPES.contains(&normalize_key(&self.kind).as_str()) {
             let kind = sanitize_for_log(&self.kind);
@@ -111,8 +116,8 @@ impl ParsedKeys {
     }
 }
 
-/// Finds the object with the keys: the document itself, `Credentials` of an STS response, or the current one of
-/// `profiles`.
+/// Parses the keys in a JSON document. They may be at the top level, in `Credentials` (an STS response), or in the
+/// current entry of `profiles`.
 fn parse_json(json: &Json) -> Result<Credentials, String> {
     let (keys, place) = match (json.get("credentials"), json.get("profiles")) {
         (Some(inner), _) => (inner, "in Credentials".to_owned()),
@@ -142,7 +147,7 @@ fn parse_json(json: &Json) -> Result<Credentials, String> {
     found.into_credentials(&place)
 }
 
-/// Parses `[default]` with `access_key_id = ...`, with comments anywhere.
+/// Parses an ini file, such as `[default]` followed by `access_key_id = ...`. Comments may appear anywhere.
 fn parse_ini(text: &str) -> Result<Credentials, String> {
     let mut sections = vec![(String::new(), ParsedKeys::default())];
     for line in text.split(['\n', '\r']).map(unquote) {
@@ -163,7 +168,7 @@ fn parse_ini(text: &str) -> Result<Credentials, String> {
             && !found.set_field(name, strip_comment(value))?
             && !line.contains(char::is_whitespace)
         {
-            // ossfs 1: `[BUCKET:]ID:SECRET`.
+            // This is a line of ossfs 1's `passwd_file`: `[BUCKET:]ID:SECRET`.
             if found.id.is_some() {
                 return Err(
                     "the file contains keys for several buckets; hint: keep only the line for your bucket"
@@ -198,7 +203,8 @@ fn parse_ini(text: &str) -> Result<Credentials, String> {
     ))
 }
 
-/// Strips the trailing comment from a value. Keys contain neither spaces nor quotes.
+/// Strips the quotes and the trailing comment from a value. This is safe because keys contain neither spaces nor
+/// quotes.
 pub(crate) fn strip_comment(value: &str) -> &str {
     let value = value.trim();
     let quote = value.chars().next().filter(|c| matches!(c, '"' | '\''));

@@ -1,9 +1,11 @@
-//! Temporary keys of the role of a cloud instance, from the metadata service.
+//! Fetches temporary keys for a cloud instance's role from the metadata service.
 //!
-//! Version 2 of the service needs a session token. If the service returns none, version 1 is used without a token,
-//! unless that is forbidden. The address is link-local: without a response, this is not an instance of the cloud, or
-//! the service is off. Protocols: help.aliyun.com "instance metadata", credentials-go `providers/ecs_ram_role.go`;
-//! docs.aws.amazon.com "Use the Instance Metadata Service".
+//! Version 2 of the service requires a session token. If the service issues no token, the client falls back to version
+//! 1, unless the settings forbid that. The service's address is reachable only from the instance itself. If there is no
+//! response, then either this machine is not an instance of that cloud, or the service is disabled.
+//!
+//! Protocols: help.aliyun.com "instance metadata", credentials-go `providers/ecs_ram_role.go`; docs.aws.amazon.com "Use
+//! the Instance Metadata Service".
 
 use std::time::Duration;
 
@@ -20,7 +22,7 @@ use ossc_http::uri;
 pub struct MetadataService {
     /// What the cloud calls the role, for messages.
     role: &'static str,
-    /// The same on all instances.
+    /// The address of the service, which is the same on all instances of the cloud.
     url: &'static str,
     roles_path: &'static str,
     token_header: &'static str,
@@ -44,7 +46,8 @@ pub(crate) static AWS: MetadataService = MetadataService {
 const REGION_PATH: &str = "/latest/meta-data/region-id";
 const TOKEN_PATH: &str = "/latest/api/token";
 const TOKEN_TTL_SECONDS: &str = "21600";
-/// The service is on the same host and answers in milliseconds; outside of ECS, nothing answers.
+/// Timeout of each request. It is short because the service runs on the same host and responds within milliseconds.
+/// Outside of the cloud, no response ever arrives.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The role of this instance.
@@ -54,14 +57,14 @@ pub struct InstanceRole {
     pub service: &'static MetadataService,
     /// Address of the service; only tests and private networks change it.
     pub base_url: String,
-    /// Name of the role; None = requested from the service.
+    /// Name of the role. If it is `None`, the client asks the service for the name.
     pub role: Option<String>,
     /// Whether version 1 of the service may be used if version 2 returns no token.
     pub allow_v1: bool,
 }
 
 impl InstanceRole {
-    /// The role that the service returns first.
+    /// Creates the default settings, which use the first role that the service lists.
     #[must_use]
     pub fn new(service: &'static MetadataService) -> Self {
         Self { service, base_url: service.url.to_owned(), role: None, allow_v1: true }

@@ -1,8 +1,12 @@
 //! Temporary keys of a role that is assumed with an OIDC token.
 //!
-//! Pods of ACK (RRSA) and EKS (IRSA) have such tokens. The token file is read again at each refresh because Kubernetes
-//! rotates it. The request to STS is not signed, since the token is the proof. Protocols: help.aliyun.com
-//! "AssumeRoleWithOIDC", credentials-go `providers/oidc.go`; docs.aws.amazon.com "AssumeRoleWithWebIdentity".
+//! Pods have such tokens in Alibaba Cloud's Kubernetes service ACK (the feature RRSA) and in AWS's EKS (the feature
+//! IRSA). The Security Token Service (STS) exchanges the token for keys. The token file is read again at each renewal,
+//! because Kubernetes rotates the token. The request to STS is not signed, because the token itself proves the
+//! identity.
+//!
+//! Protocols: help.aliyun.com "AssumeRoleWithOIDC", credentials-go `providers/oidc.go`; docs.aws.amazon.com
+//! "AssumeRoleWithWebIdentity".
 
 use std::path::PathBuf;
 use std::time::SystemTime;
@@ -22,9 +26,9 @@ use ossc_base::text;
 use ossc_http::request_observer::{Operation, RequestInfo};
 use ossc_http::uri;
 
-/// Global address of STS; each region and VPC has its own, `sts[-vpc].<region>.aliyuncs.com`.
+/// Global address of Alibaba Cloud's STS. Each region also has its own addresses, `sts[-vpc].<region>.aliyuncs.com`.
 const STS_URL: &str = "https://sts.aliyuncs.com";
-/// Requested lifetime of the keys, seconds: the default maximum of a role's session.
+/// The parameter for the lifetime of the keys, in seconds. By default, a role allows no longer session.
 pub(crate) const DURATION: (&str, &str) = ("DurationSeconds", "3600");
 /// Version of the protocol of AWS's STS.
 pub(crate) const AWS_VERSION: (&str, &str) = ("Version", "2011-06-15");
@@ -32,11 +36,11 @@ pub(crate) const AWS_VERSION: (&str, &str) = ("Version", "2011-06-15");
 /// A role to assume with an OIDC token.
 #[derive(Debug, Clone)]
 pub struct Oidc {
-    /// The STS is that of AWS, or compatible with it; else that of Alibaba Cloud.
+    /// Whether the STS speaks AWS's protocol. Otherwise it speaks Alibaba Cloud's protocol.
     pub is_aws: bool,
     /// `acs:ram::<account>:role/<name>`, or `arn:aws:iam::...`.
     pub role_arn: String,
-    /// `acs:ram::<account>:oidc-provider/<name>`; AWS needs none.
+    /// The OIDC provider, as `acs:ram::<account>:oidc-provider/<name>`. AWS does not use it.
     pub provider_arn: String,
     /// File with the token.
     pub token_file: PathBuf,
@@ -59,7 +63,8 @@ impl Default for Oidc {
     }
 }
 
-/// Response of AWS's STS, in XML. Either part has some of the fields of [`StsResponse`].
+/// The XML response of AWS's STS. It contains a result or an error, and each of these has some of the fields of
+/// [`StsResponse`].
 #[derive(Debug, Deserialize)]
 struct AwsStsResponse {
     #[serde(rename = "AssumeRoleWithWebIdentityResult", alias = "AssumeRoleResult", alias = "Error")]
@@ -78,7 +83,7 @@ struct StsResponse {
 }
 
 impl Oidc {
-    /// AWS's STS in this region; without one, the global address.
+    /// Returns the address of AWS's STS in this region, or the global address if there is no region.
     #[must_use]
     pub fn aws_sts_url(region: Option<&str>) -> String {
         match region {
@@ -114,8 +119,8 @@ impl Oidc {
 
 /// Posts a form to STS, and returns the keys in the response.
 ///
-/// `build` makes the URL and the headers for a time. If clock skew may be the reason for a rejection, retries once with
-/// the time of the server.
+/// `build` creates the URL and the headers for a request at the given time. If STS rejects the request and clock skew
+/// may be the reason, this function retries once with the server's time.
 pub(crate) async fn request_keys(
     client: TokenClient<'_>,
     action: &str,
@@ -155,7 +160,7 @@ pub(crate) fn parse_credentials(status: u16, body: &[u8]) -> Result<Credentials,
 
     let reaction = match (status, credentials) {
         (200, Some(document)) => return Ok(document.into_credentials()?),
-        // These codes come with status 400: `Throttling`, `Throttling.User`, `Throttling.Api`.
+        // The codes `Throttling`, `Throttling.User` and `Throttling.Api` come with status 400 rather than 429.
         _ if status == 429 || code.starts_with("Throttling") => Reaction::SlowDown,
         (500.., _) => Reaction::Retry,
         _ => Reaction::Refuse,

@@ -1,4 +1,6 @@
-//! Sources of credentials. Those of a single cloud are in its folder, behind [`CredentialProvider`].
+//! The sources of credentials that several clouds share.
+//!
+//! A source that is specific to one cloud lives in that cloud's module, and implements [`CredentialProvider`].
 
 use std::fmt::Debug;
 use std::fs::File;
@@ -14,7 +16,7 @@ use super::{Credentials, file};
 use crate::error::CredentialsError;
 use ossc_http::secret::Secret;
 
-/// Keys to sign with; None = requests are anonymous.
+/// The result of a fetch: the keys to sign with, or `None` if requests are anonymous.
 pub(crate) type Fetched = Result<Option<Credentials>, CredentialsError>;
 
 /// A source of credentials that is specific to one kind of store.
@@ -36,19 +38,20 @@ pub struct SharedProvider(Arc<dyn CredentialProvider>);
 pub enum CredentialSource {
     /// Requests are not signed; for public buckets.
     Anonymous,
-    /// Keys from the environment, and the variables of their id and their secret.
+    /// Keys from the environment, with the names of the variables that hold the key's id and its secret.
     Static(Credentials, [&'static str; 2]),
-    /// A file that another program keeps up to date: the connector's JSON, or an ini file with an access key.
+    /// A file that another program keeps up to date, such as the OSS Connector's JSON or an ini file with an access
+    /// key.
     File(PathBuf),
-    /// Access token of a hub, and its variable.
+    /// An access token for a model hub, with the name of the environment variable that holds it.
     Token(Secret, &'static str),
-    /// A file with such a token; if there is none in it, or no file, requests are anonymous.
+    /// A file with an access token for a model hub. If the file is empty or missing, requests are anonymous.
     TokenFile(PathBuf),
     /// The role of the ECS or EC2 instance.
     InstanceRole(InstanceRole),
     /// A role assumed with an OIDC token (RRSA in ACK pods, IRSA in EKS pods).
     Oidc(Oidc),
-    /// Any other.
+    /// A source that is specific to one kind of store.
     Provider(SharedProvider),
 }
 

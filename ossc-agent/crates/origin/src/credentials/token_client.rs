@@ -1,7 +1,7 @@
-//! Sends the requests of all sources of credentials, and signs JWTs.
+//! Sends the HTTP requests of all credential sources, and signs JSON Web Tokens (JWTs).
 //!
-//! Each source chooses its addresses and parameters. Protocols: RFC 6749 and RFC 7523. No redirect is followed, and no
-//! error quotes a request.
+//! Each credential source chooses its own addresses and parameters. The protocols are those of RFC 6749 and RFC 7523.
+//! The client follows no redirects, and its errors never quote a request.
 
 use std::io;
 use std::time::{Duration, SystemTime};
@@ -27,8 +27,10 @@ use ossc_http::uri;
 /// The header of a request with a form.
 pub(crate) const FORM: (&str, &str) = ("content-type", "application/x-www-form-urlencoded");
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
-/// Lifetime in seconds of a token without a stated expiry. `az` before 2.54 states it only in local time, and renews a
-/// token 5 minutes before it expires.
+/// The lifetime, in seconds, that is assumed for a token without a stated expiry.
+///
+/// Azure's `az` command before version 2.54 states the expiry only in local time. It renews a token 5 minutes before
+/// the expiry, so its tokens are valid for at least that long.
 const DEFAULT_LIFETIME_SECONDS: u64 = 300;
 
 /// Client of the services that issue keys and tokens.
@@ -37,11 +39,11 @@ pub(crate) struct TokenClient<'a> {
     pub(crate) dialer: &'a Dialer,
     pub(crate) clock: &'a ServerClock,
     pub(crate) timeout: Duration,
-    /// The service belongs to this machine, so no proxy can reach it.
+    /// Whether the service is local to this machine. Requests then bypass proxies, which could not reach the service.
     pub(crate) is_local: bool,
-    /// The registry that named the service.
+    /// The container registry that directed the client to this token service, if any.
     pub(crate) named_by: Option<&'a Authority>,
-    /// What the audit log says of a request; None = its path.
+    /// How the audit log describes a request. If this is `None`, the log shows the request's path.
     pub(crate) info: Option<RequestInfo<'a>>,
 }
 
@@ -50,7 +52,7 @@ impl<'a> TokenClient<'a> {
         Self { dialer, clock, timeout: Duration::from_secs(10), is_local: false, named_by: None, info: None }
     }
 
-    /// The client for a service of this machine.
+    /// Returns a client for a service that is local to this machine.
     pub(crate) fn local(self) -> Self {
         Self { is_local: true, ..self }
     }
@@ -110,15 +112,16 @@ impl<'a> TokenClient<'a> {
             let reason = format!("the token service answered {}: {text}", response.status);
             match response.status {
                 429 => CredentialsError::new(Reaction::SlowDown, reason),
-                // Azure's metadata service answers 404 and 410 during its updates ("How to use managed identities",
-                // "Error handling").
+                // Only these statuses are permanent. In particular, Azure's metadata service responds with 404 and 410
+                // while it is being updated ("How to use managed identities", "Error handling").
                 400..=403 => CredentialsError::permanent(reason),
                 _ => reason.into(),
             }
         })
     }
 
-    /// Signs a JWT with the RSA key in a PEM text. It is valid for 10 minutes, the maximum that Entra ID advises.
+    /// Signs a JWT with the RSA key in `pem`. The JWT is valid for 10 minutes, which is the maximum that Microsoft
+    /// Entra ID recommends.
     pub(crate) fn sign_jwt(
         &self,
         mut header: Value,
@@ -146,8 +149,8 @@ impl<'a> TokenClient<'a> {
     }
 }
 
-/// Parses the token in a JSON document, or the error that it describes. Accepts the field names of RFC 6749, `az`,
-/// Google's IAM and registries.
+/// Parses the token in a JSON document, or returns the error that the document describes. Accepts the field names that
+/// RFC 6749, `az`, Google's IAM and container registries use.
 pub(crate) fn parse_token(body: &[u8], now: SystemTime) -> Result<Credentials, String> {
     let document: Value = serde_json::from_slice(body).unwrap_or_default();
     let text = |paths: &[&str]| paths.iter().find_map(|path| document.pointer(path)?.as_str());

@@ -1,6 +1,7 @@
-//! A file of a cloud's command line, and the user who wrote it.
+//! Reads a configuration file of a cloud's command-line tool, and determines its author.
 //!
-//! Such a file may name a program, which must not run with more rights than the file's author.
+//! Such a file may name a program that prints credentials. That program must not run with more privileges than the
+//! file's author has.
 
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -11,16 +12,17 @@ use zeroize::Zeroizing;
 
 use ossc_sys::{small_file, user_path};
 
-/// Maximum file size in bytes. Generated files take some 200 bytes for each of thousands of roles.
+/// Maximum file size in bytes. A generated file may list thousands of roles, with about 200 bytes for each role.
 const MAX_FILE_BYTES: u64 = 16 << 20;
 /// Write permission of group and others (inode(7)).
 const WRITABLE_BY_OTHERS: u32 = 0o022;
 
-/// Text and owner come from one descriptor, because the user of a home directory can replace the file at any moment.
+/// The text of a file, and its author. Both are read through the same descriptor, because the owner of a home directory
+/// can replace the file at any moment.
 pub(crate) struct UserFile {
     path: PathBuf,
     pub(crate) text: Zeroizing<String>,
-    /// The one user who controls the text, if there is only one.
+    /// The only user who can change the text. `None` if several users can influence it.
     author: Option<Uid>,
 }
 
@@ -29,7 +31,8 @@ impl UserFile {
         let file = user_path::open(path)?;
         let metadata = file.metadata()?;
 
-        // A user's link may lead to a file of root with text of that user in it, such as a log.
+        // Distrust a file that is reached through a link of a user who does not own the file. The link could lead to a
+        // file that belongs to root but contains text from that user, such as a log.
         let is_direct = user_path::redirecting_user(path, &file)
             .is_ok_and(|user| user.is_none_or(|user| user == metadata.uid()));
         let author = (is_direct && metadata.mode() & WRITABLE_BY_OTHERS == 0).then(|| metadata.uid().into());
@@ -37,12 +40,12 @@ impl UserFile {
         Ok(Self { path: path.to_owned(), text: small_file::read_text(&file, MAX_FILE_BYTES)?, author })
     }
 
-    /// Returns the user as whom a program that this file names must run.
+    /// Returns the user account under which a program that this file names must run.
     pub(crate) fn user(&self) -> Result<Uid, String> {
         self.user_after(geteuid())
     }
 
-    /// Like [`Self::user`], if other files already determined the user `chosen`.
+    /// Like [`Self::user`], for the case that other files have already selected the user `chosen`.
     pub(crate) fn user_after(&self, chosen: Uid) -> Result<Uid, String> {
         match self.author {
             Some(author) if author.is_root() || author == chosen => Ok(chosen),

@@ -1,7 +1,8 @@
-//! Runs a program that prints credentials, as the user whose file names it.
+//! Runs a program that prints credentials, as the user who configured that program.
 //!
-//! Root cannot change its user once it has dropped its capabilities, and keys are renewed later than that. So the first
-//! run for another user starts a shell of that user, which runs each line that it reads, and exits when the agent does.
+//! A root process cannot switch users after it has dropped its capabilities, but keys must still be renewed after that
+//! point. The first run for another user therefore starts a long-lived shell as that user. The shell runs each line
+//! that it reads, and exits when the agent exits.
 
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::process::CommandExt as _;
@@ -19,11 +20,13 @@ use ossc_base::lock;
 const MAX_OUTPUT_BYTES: u64 = 64 << 10;
 /// How long a program may run before the log reports the wait. The `aws` command needs about a second to start.
 const REPORT_AFTER: Duration = Duration::from_secs(3);
-/// Writes the output of each command, a NUL, and its status on a line. It runs in the background, so that it is not a
-/// child that the agent would wait for.
+/// The script of the shell. For each command that it reads, it prints the command's output, a NUL byte, and a line with
+/// the exit status.
+///
+/// The loop runs in the background, so that it is not a child process for which the agent would wait.
 const SCRIPT: &str = r#"exec 3<&0; while IFS= read -r line; do /bin/sh -c "$line" </dev/null 3<&-; printf '\0%s\n' $?; done <&3 &"#;
 
-/// The shell of another user, once it has started. Clones share it.
+/// The long-lived shell that runs as another user, once it has been started. Clones share the shell.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct UserShell(Arc<Mutex<Option<Shell>>>);
 
@@ -44,8 +47,8 @@ impl UserShell {
         Ok(document.into_credentials()?)
     }
 
-    /// Runs a one-line command, and returns its output and exit status. The first call for another user needs
-    /// CAP_SETUID and CAP_SETGID on its own thread.
+    /// Runs a one-line command as `user`, and returns its output and exit status. If `user` is not the current user,
+    /// the first call needs CAP_SETUID and CAP_SETGID on the calling thread.
     pub(crate) async fn output(&self, command: &str, user: Uid) -> io::Result<(Zeroizing<Vec<u8>>, String)> {
         let kept = lock(&self.0).take().filter(|shell| shell.user == user);
         let mut shell = match kept {
@@ -79,7 +82,7 @@ impl UserShell {
 impl Shell {
     fn start(user: Uid) -> io::Result<Self> {
         let mut command = Command::new("/bin/sh");
-        // The shell of this process's own user runs one command.
+        // A shell for the current user runs only one command and is not kept, so it need not run in the background.
         let script = if user == geteuid() { SCRIPT.trim_end_matches('&') } else { SCRIPT };
         command.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped());
 
@@ -92,7 +95,7 @@ impl Shell {
 
         let mut child = command.spawn()?;
         let pipes = child.stdin.take().zip(child.stdout.take());
-        // The agent may have reaped the process already.
+        // Reap the child in a thread. An error does not matter: the agent may have reaped the process already.
         std::thread::Builder::new().spawn(move || child.wait().ok())?;
         let (input, output) = pipes.ok_or(io::ErrorKind::BrokenPipe)?;
         Ok(Self { user, input, output: BufReader::new(output) })

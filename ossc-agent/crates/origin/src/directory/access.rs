@@ -1,4 +1,4 @@
-//! The user who reads a directory, and for pods the allowed roots.
+//! Determines which user reads a source directory, and which directories a pod may read.
 
 use std::fs::{self, File};
 use std::io;
@@ -11,18 +11,19 @@ use ossc_base::env_vars;
 use ossc_sys::file::{current_metadata, open_with_flags};
 use ossc_sys::procfs::fd_path;
 
-/// The user and group of pods. The driver does not learn those of a pod, and NFS maps root to these (exports(5),
-/// `root_squash`).
+/// The user and group (`nobody`) that read directories on behalf of pods.
+///
+/// The CSI driver does not learn a pod's own user and group. NFS maps root to the same ids (exports(5), `root_squash`).
 const NOBODY: (u32, u32) = (65534, 65534);
 
-/// Limits what a source of this machine can show.
+/// Limits which files a source directory on this machine may expose.
 #[derive(Debug, Clone, Default)]
 pub struct DirectoryAccess {
-    /// User and group; None = those of the process.
+    /// The user and group that read the files. `None` means the user and group of this process.
     pub(super) user: Option<(u32, u32)>,
-    /// Each file must be below one of these; None = anywhere.
+    /// The directories that may be read. Each file must be below one of them. `None` means no restriction.
     pub(crate) roots: Option<Vec<PathBuf>>,
-    /// The load writes into these, so no link may lead there.
+    /// The directories into which the model is written. No link in the source may point into them.
     pub(crate) written: Vec<PathBuf>,
 }
 
@@ -45,17 +46,20 @@ impl DirectoryAccess {
         Ok(Self { user: user.filter(|_| nix::unistd::geteuid().is_root()), roots, written: Vec::new() })
     }
 
-    /// Returns the metadata from the server, not from the cache of this machine's client.
+    /// Returns a file's metadata as the file server reports it, bypassing this machine's attribute cache.
     pub(super) fn metadata(&self, path: &Path) -> io::Result<fs::Metadata> {
         self.with(path, |path| current_metadata(&open_with_flags(path, OFlag::O_PATH)?))
     }
 
-    /// Opens a file for reading, and does not wait for the writer of a FIFO that replaced it.
+    /// Opens a file for reading. If the file has been replaced by a FIFO, this does not block until a writer appears.
     pub(super) fn open(&self, path: &Path) -> io::Result<File> {
         self.with(path, |path| open_with_flags(path, OFlag::O_NONBLOCK))
     }
 
-    /// Checks that the file is below a root, and calls `action` with a path of the same file that no link can redirect.
+    /// Checks that the file is below an allowed root, and then calls `action`.
+    ///
+    /// `action` receives a path through the open descriptor, so that nobody can swap a link between the check and the
+    /// use. If there are no roots, `action` receives `path` itself.
     pub(super) fn with<T>(&self, path: &Path, action: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
         let Some(roots) = &self.roots else { return action(path) };
         let file = open_with_flags(path, OFlag::O_PATH)?;

@@ -1,7 +1,8 @@
-//! Reads a file in pieces, each of the listed version.
+//! Reads a file in pieces, and checks each piece against the listed version.
 //!
-//! Reads bypass the page cache, so that the model is in memory once. A write changes the times of a file before its
-//! bytes, so a piece is valid if the server still reports the listed times after the read.
+//! Reads bypass the page cache, so that the model does not occupy memory twice. A write updates a file's timestamps
+//! before it changes the bytes. A piece is therefore valid if the file server still reports the listed timestamps after
+//! the read.
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -22,20 +23,21 @@ use ossc_http::piece_buffer::PieceBuffer;
 use ossc_http::request_observer::{ObservedRequest, RequestInfo};
 use ossc_sys::file::{ALIGNMENT, current_metadata};
 
-/// Minimum size of a piece, because each costs a request for the times of its file. At the maximum number of concurrent
-/// reads, this adds up to 64 MiB.
+/// Minimum size of a piece. Pieces should be large, because each piece costs a request for the file's timestamps. At
+/// the maximum number of concurrent reads, the pieces add up to 64 MiB.
 const MIN_PIECE: usize = 1 << 20;
-/// Bytes per second below which pieces are as small as the caller asks. A larger one would take so long that it counts
-/// as stalled.
+/// The speed, in bytes per second, below which `MIN_PIECE` does not apply. At such a speed, reading a large piece would
+/// take so long that the read would count as stalled.
 const MIN_SPEED: f64 = 2e6;
 
-/// A buffer, its bytes of the range, and the metadata of the file after they were read.
+/// The result of one read: the buffer, the part of it that holds the requested bytes, and the file's metadata after the
+/// read.
 type Piece = (PooledBuffer, Range<usize>, Metadata);
 
 pub(crate) struct FileReader {
     directory: Arc<Directory>,
     object: Object,
-    /// None only while this is dropped.
+    /// The open file. It is `None` only while the reader is being dropped.
     file: Option<Arc<File>>,
     /// End of the range.
     end: u64,
@@ -55,7 +57,8 @@ impl Directory {
 
         let open = move || {
             let file = directory.access.open(&directory.path_of(&key)?)?;
-            // Some file systems refuse `O_DIRECT`.
+            // Fall back to buffered reads, because some file systems refuse `O_DIRECT`. Both calls also clear
+            // `O_NONBLOCK`.
             let set_flags = |flags| fcntl(&file, FcntlArg::F_SETFL(flags));
             set_flags(OFlag::O_DIRECT).or_else(|_| set_flags(OFlag::empty()))?;
             Ok(Some(Arc::new(file)))
@@ -78,7 +81,9 @@ impl Directory {
 }
 
 impl FileReader {
-    /// Fills an empty buffer with the first of the range's `remaining` bytes, and returns their number. Cancel safe.
+    /// Reads the next piece of the range into `pieces`, which must be empty, and returns the piece's length.
+    ///
+    /// `remaining` is the number of bytes of the range that were not read yet. Cancel safe.
     pub(crate) async fn read(&mut self, pieces: &mut PieceBuffer, remaining: u64) -> Result<usize> {
         let Self { directory, object, file, end, reading } = self;
         let job = reading.get_or_insert_with(|| {
@@ -113,7 +118,7 @@ impl FileReader {
 }
 
 impl Drop for FileReader {
-    /// close(2) may wait for the share, too.
+    /// Closes the file on the thread pool, because close(2) may also block on a network file system.
     fn drop(&mut self) {
         let file = self.file.take();
         drop(self.directory.pool.spawn(move || Ok(file.map(drop))));
@@ -127,7 +132,7 @@ fn read_piece(file: &File, range: ByteRange, mut buffer: PooledBuffer) -> io::Re
     let bytes = buffer.get_mut(..end.next_multiple_of(ALIGNMENT)).unwrap_or_default();
 
     let count = match file.read_at(bytes, start) {
-        // The file system needs another alignment (open(2), `O_DIRECT`).
+        // The file system requires a different alignment (open(2), `O_DIRECT`), so fall back to a buffered read.
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
             fcntl(file, FcntlArg::F_SETFL(OFlag::empty()))?;
             file.read_at(bytes, start)?

@@ -1,7 +1,9 @@
-//! Threads that make the system calls on a share, as the user who asked.
+//! Threads that make the system calls on a share (a network file system).
 //!
-//! A hard mount blocks a thread until its server returns. So callers wait with a timeout, and the process does not wait
-//! for these threads when it exits.
+//! The threads act as the user on whose behalf the directory is read.
+//!
+//! With a hard NFS mount, a system call blocks until the file server is back. Callers therefore wait with a timeout,
+//! and the process does not wait for these threads when it exits.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,8 +15,8 @@ use tokio::{runtime::Builder, sync::oneshot};
 use super::access::DirectoryAccess;
 use ossc_sys::privileges::{self, Capability};
 
-/// Maximum number of concurrent reads, before scaling to the number of CPUs. Lustre gives 32 streams 8.5 GiB/s
-/// (huggingface/transformers#48227).
+/// Maximum number of concurrent reads, before it is scaled to the number of CPUs. For comparison, 32 streams reach 8.5
+/// GiB/s on Lustre (huggingface/transformers#48227).
 pub const MAX_PARALLEL_READS: u32 = 64;
 
 type Job = Box<dyn FnOnce() + Send>;
@@ -22,11 +24,12 @@ type Job = Box<dyn FnOnce() + Send>;
 #[derive(Debug)]
 pub(crate) struct ThreadPool {
     jobs: mpsc::Sender<Job>,
-    /// Counts the answers of the share within jobs that make many calls.
+    /// Counts the completed system calls of long jobs, such as a listing. While this number grows, waiting callers do
+    /// not time out.
     answers: Arc<AtomicU64>,
 }
 
-/// The result of a job. Dropping the handle skips a job that has not started.
+/// A handle for the result of a job. If the handle is dropped before the job starts, the job is skipped.
 #[derive(Debug)]
 pub(super) struct JobHandle<T> {
     result: oneshot::Receiver<io::Result<T>>,
@@ -41,10 +44,12 @@ impl ThreadPool {
         let (jobs, queue) = mpsc::channel::<Job>();
         let (started, result) = mpsc::channel();
 
-        // The threads inherit user and capabilities from this one, which starts them.
+        // This closure runs on the dispatcher thread. It starts the worker threads, which inherit its user and its
+        // capabilities.
         let dispatch = move || {
             let start = || {
-                // The user of pods is also that of other programs, which must not be able to signal the agent.
+                // For a pod, switch only the effective ids. Other programs also run as the user `nobody`,
+                // and they must not be able to signal the agent.
                 if let Some((user, group)) = reader {
                     privileges::access_files_as(user, group, !is_for_pod)?;
                 }
@@ -78,7 +83,8 @@ impl ThreadPool {
         job: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> JobHandle<T> {
         let (sender, result) = oneshot::channel();
-        // Without a dispatcher, the handle reports the error.
+        // Both send errors are ignored. If the dispatcher has exited, the handle reports an error. If the handle was
+        // dropped, nobody needs the result.
         drop(self.jobs.send(Box::new(move || {
             if !sender.is_closed() {
                 drop(sender.send(job()));
@@ -87,7 +93,8 @@ impl ThreadPool {
         JobHandle { result, answers: Arc::clone(&self.answers) }
     }
 
-    /// Runs a job and blocks for its result, for a caller without a runtime. Returns `None` after the timeout.
+    /// Runs a job and blocks until it returns. This is for callers without an async runtime. Returns `None` after the
+    /// timeout.
     pub(crate) fn wait_for<T: Send + 'static>(
         &self,
         timeout: Duration,
@@ -98,14 +105,16 @@ impl ThreadPool {
         result.recv_timeout(timeout).ok()
     }
 
-    /// Extends the timeouts, because the share answered a call of a long job.
+    /// Records that the share answered a system call of a long job. This extends the timeouts of all waiting callers.
     pub(super) fn record_answer(&self) {
         self.answers.fetch_add(1, Ordering::Relaxed);
     }
 }
 
 impl<T> JobHandle<T> {
-    /// Fails if the share is silent for `timeout`. May be dropped and called again, until it has returned.
+    /// Waits for the job's result. Fails if the share does not answer for `timeout`.
+    ///
+    /// The future may be dropped and this method called again, until it has returned a result.
     pub(super) async fn wait(&mut self, timeout: Duration) -> io::Result<T> {
         loop {
             let answers = self.answers.load(Ordering::Relaxed);

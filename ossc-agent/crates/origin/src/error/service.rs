@@ -1,9 +1,9 @@
 //! Parses the error responses of stores.
 //!
-//! The error is an XML document in the body, or, with OSS, base64 in the `x-oss-err` header where a response has no
-//! body (HEAD). Programs branch on `Code`, by the table in `provider`. `EC` of OSS is finer, is meant for people, and
-//! may change (help.aliyun.com "error responses"). If the document cannot be read, the error keeps the status and the
-//! first bytes of the body.
+//! The error is an XML document in the body. If a response has no body (HEAD), OSS sends the document in base64 in the
+//! `x-oss-err` header. The client chooses its reaction by the document's `Code`, using the table in `provider`. OSS
+//! also sends `EC`, a more detailed code that is meant for people and may change (help.aliyun.com "error responses").
+//! If the document cannot be parsed, the error keeps the status and the first bytes of the body.
 
 use std::fmt;
 use std::time::Duration;
@@ -16,16 +16,19 @@ use crate::provider::{Provider, Reaction};
 use ossc_http::exchange::REQUEST_ID_HEADERS;
 use ossc_http::proxy::{self, Proxy};
 
-/// Longest excerpt of an unreadable error body in the message, bytes.
+/// Maximum number of bytes that a message quotes from an error body that cannot be parsed.
 const EXCERPT_BYTES: usize = 256;
 
-/// Longest wait that a response may ask for, seconds; Hugging Face counts requests for 300 s.
+/// Longest wait, in seconds, that a response may ask for. For comparison, Hugging Face's rate limit counts requests in
+/// windows of 300 s.
 const MAX_WAIT_SECONDS: u64 = 600;
-/// Headers with a finer code of an error: `EC` of OSS, the only code of Hugging Face.
+/// Headers with a detailed error code. The first contains OSS's `EC`. The second contains the only error code that
+/// Hugging Face sends.
 const EC_HEADERS: [&str; 2] = ["x-oss-ec", "x-error-code"];
-/// Headers with the seconds until a limit ends: `55`, and `"resolvers";r=0;t=55` of Hugging Face.
+/// Headers that state in how many seconds a rate limit ends. `Retry-After` has a plain number such as `55`, and Hugging
+/// Face's `RateLimit` looks like `"resolvers";r=0;t=55`.
 const RETRY_HEADERS: [&str; 2] = ["retry-after", "ratelimit"];
-/// Header with the region of the bucket, also on S3's error responses.
+/// The header that states the bucket's region. S3 also sends it with error responses.
 pub(crate) const REGION_HEADER: &str = "x-amz-bucket-region";
 
 /// An error response of the store, or of the proxy.
@@ -37,32 +40,34 @@ pub struct ServiceError {
     pub target: String,
     /// HTTP status.
     pub status: u16,
-    /// `Code`, or `BadErrorResponse` when there was none (as the SDKs name it).
+    /// The error's `Code`. If the response has no code, this is `BadErrorResponse`, as in the OSS SDKs.
     pub code: String,
     /// `Message`.
     pub message: String,
     /// Id of the request, which the provider's support asks for; may be empty.
     pub request_id: String,
-    /// `EC`; may be empty.
+    /// `EC`, the detailed error code of OSS. It may be empty.
     pub ec: String,
     provider: &'static Provider,
     /// The proxy, if it answered instead of the store.
     pub(crate) proxy: Option<String>,
     /// `Date` of the response, to correct the clock offset.
     pub(crate) date: Option<String>,
-    /// Settings that are probably wrong, and what to write instead.
+    /// Hints about settings that are probably wrong, and what to write instead.
     pub(crate) wrong_settings: Vec<String>,
-    /// A server that the source named rejects a valid address, which says nothing about the credentials.
+    /// Whether a server to which the source redirected has rejected a valid address. This is a fault of that server,
+    /// and says nothing about the credentials.
     pub(crate) is_outage: bool,
     /// The region of the bucket, if the response names it.
     pub(crate) region: Option<String>,
     /// How long to wait before the next request, if the response says it.
     pub retry_after: Option<Duration>,
-    /// The text that the store signed, to compare with the client's.
+    /// The text for which the store computed the signature. It can be compared with the text that the client signed.
     string_to_sign: Option<String>,
 }
 
-/// The parts of a response that describe an error, from `http` or from the data path.
+/// The parts of a response that describe an error. The response may belong to a control request or to a request for
+/// object data.
 #[derive(Debug, Clone)]
 pub(crate) struct ErrorResponse<'a> {
     pub(crate) provider: &'static Provider,
@@ -128,7 +133,8 @@ struct ErrorDocument {
 }
 
 impl ErrorDocument {
-    /// The message of the error, in one line and without secrets. `body` is used if it was not an error document.
+    /// Returns the error's message on one line and without secrets. If the body was not an error document, the message
+    /// is taken from `body`.
     fn message_for_log(&self, body: &str) -> String {
         let mut message = if self.code.is_empty() {
             let from_hub = hub_message(body);
@@ -137,7 +143,7 @@ impl ErrorDocument {
             sanitize_for_log(&self.message)
         };
 
-        // A proxy or a redirect may quote the address, with the SAS of Azure in it.
+        // A proxy or a redirect may quote the URL, which may contain Azure's shared access signature (SAS).
         if let Some(at) = ["sig=", "sig%3"].iter().find_map(|name| message.find(name)) {
             message.replace_range(at.., "***");
         }
@@ -158,7 +164,7 @@ impl ServiceError {
             .filter(|d: &ErrorDocument| !d.code.is_empty())
             .unwrap_or_default();
 
-        // A store gives each response a request id or at least a code, and a proxy does neither.
+        // A store includes a request id or at least an error code in each response, whereas a proxy includes neither.
         let is_from_store =
             response.request_id.is_some() || response.ec.is_some() || !document.code.is_empty();
         let proxy = if is_from_store { None } else { response.proxy };
@@ -187,7 +193,7 @@ impl ServiceError {
             ec: header_or(ec, document.ec),
             proxy: proxy.map(|proxy| sanitize_for_log(&proxy.to_string())),
             date: response.date.map(str::to_owned),
-            // Hugging Face sends its limits with each response.
+            // Only status 429 asks for a wait. Hugging Face sends the `RateLimit` header with every response.
             retry_after: if response.status == 429 {
                 response.retry_after.and_then(parse_wait)
             } else {
@@ -225,12 +231,13 @@ impl ServiceError {
             .contains(&self.code.as_str())
     }
 
-    /// Whether a signed address may have expired.
+    /// Whether the status may mean that a presigned address has expired.
     pub(crate) fn is_refused_address(&self) -> bool {
         matches!(self.status, 300..400 | 400 | 401 | 403 | 410)
     }
 
-    /// The text that the store signed, with the token masked, for the debug log; only with `SignatureDoesNotMatch`.
+    /// Returns the text that the store signed, with the token masked, for the debug log. Only `SignatureDoesNotMatch`
+    /// errors contain this text.
     pub(crate) fn string_to_sign(&self) -> Option<String> {
         let masked = |line: &str| match line.split_once(':') {
             Some((name @ ("x-oss-security-token" | "x-amz-security-token"), _)) => format!("{name}:***"),
@@ -281,14 +288,14 @@ impl fmt::Display for ServiceError {
     }
 }
 
-/// Parses the wait in one of `RETRY_HEADERS`. Ignores a wait that is too long to be meant for this load.
+/// Parses the wait in one of `RETRY_HEADERS`. Ignores a wait that is longer than `MAX_WAIT_SECONDS`.
 fn parse_wait(text: &str) -> Option<Duration> {
     let seconds = text.rsplit_once("t=").map_or(text, |(_, seconds)| seconds);
     let seconds = seconds.trim().parse().ok().filter(|seconds| *seconds <= MAX_WAIT_SECONDS)?;
     Some(Duration::from_secs(seconds))
 }
 
-/// The message in the JSON document of an error of a hub or a registry.
+/// Extracts the message from the JSON error document of a model hub or a container registry.
 fn hub_message(text: &str) -> Option<String> {
     let document: serde_json::Value = serde_json::from_str(text).ok()?;
     ["/error", "/Message", "/errors/0/message"]

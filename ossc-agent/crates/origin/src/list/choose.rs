@@ -1,11 +1,13 @@
 //! Selects the objects of the model from a bucket listing.
 //!
-//! It leaves out folder markers, files that tools left behind, and names that no file can have. Pure except for the
-//! log, which names the objects that are left out.
+//! The selection skips folder markers, files that tools left behind, and objects whose names are not valid file names.
+//! This module does no I/O, except that it logs the skipped objects.
 //!
-//! An object that cannot be stored as a file is left out, unless it could be a part of the model. Such an object is
-//! kept, and `modeldir` refuses the load with its name and the reason. Empty placeholders such as `.keep` are files
-//! like any other: they cost nothing, and a copy without them would differ from the bucket.
+//! An object that cannot be stored as a file is normally skipped. If its name suggests that it contains weights, it is
+//! kept instead, so that the crate `modeldir` fails with the object's name and the reason.
+//!
+//! Empty files such as `.keep` are treated like any other file. They cost nothing, and a copy without them would differ
+//! from the bucket.
 
 use super::listed::ListedObject;
 use super::patterns::{FilterResult, ObjectFilter};
@@ -113,7 +115,8 @@ impl Skipped {
     }
 }
 
-/// The first names of `count` objects, for a log line.
+/// Formats a list of names for a log line, such as "a, b and 3 more". `first` holds the first names, and `count` is the
+/// total number.
 #[must_use]
 pub fn summarize_names(first: &[String], count: usize) -> String {
     let names = first.iter().take(MAX_LOGGED_NAMES).cloned().collect::<Vec<_>>().join(", ");
@@ -123,16 +126,16 @@ pub fn summarize_names(first: &[String], count: usize) -> String {
     }
 }
 
-/// Whether the name is that of weights or of their index, so that the model is incomplete without it.
+/// Whether the name belongs to a weight file or to an index of weight files. A model is incomplete without such a file.
 pub(crate) fn is_weight(name: &str) -> bool {
     let name = name.trim_end_matches('/').to_ascii_lowercase();
     WEIGHT_SUFFIXES.iter().any(|end| name.ends_with(end))
 }
 
-/// The objects of a model, and those that patterns leave out.
+/// The objects of a model, and the objects that the patterns excluded.
 pub(crate) type Selection = (Vec<ListedObject>, Vec<Object>);
 
-/// As [`select_model_objects`], but fails if that leaves nothing of a listing.
+/// Like [`select_model_objects`], but fails if the listing contains objects and all of them are excluded.
 pub(crate) fn select_some(listed: Vec<ListedObject>, patterns: &ObjectFilter) -> Result<Selection, String> {
     let count = listed.len();
     let (chosen, excluded) = select_model_objects(listed, patterns);
@@ -142,7 +145,8 @@ pub(crate) fn select_some(listed: Vec<ListedObject>, patterns: &ObjectFilter) ->
     Ok((chosen, excluded))
 }
 
-/// Selects the objects of the model. Also returns those that patterns leave out. `listed` is in key order.
+/// Selects the objects of the model, and also returns the objects that the patterns excluded. `listed` must be sorted
+/// by key.
 fn select_model_objects(listed: Vec<ListedObject>, patterns: &ObjectFilter) -> Selection {
     let roles: Vec<_> = listed
         .iter()
@@ -198,7 +202,7 @@ fn select_model_objects(listed: Vec<ListedObject>, patterns: &ObjectFilter) -> S
     (chosen, left_out)
 }
 
-/// Whether there are objects below this one, as if it were a folder.
+/// Whether the listing contains objects below `name`, so that `name` acts as a folder.
 fn has_children(sorted: &[ListedObject], name: &str) -> bool {
     if name.ends_with('/') {
         return false;
@@ -208,13 +212,14 @@ fn has_children(sorted: &[ListedObject], name: &str) -> bool {
     sorted.get(first).is_some_and(|one| one.object.name.starts_with(&folder))
 }
 
-/// Whether the object marks a folder that exists without the marker, too.
+/// Whether the object is Hadoop's marker for a folder that would exist even without the marker.
 fn is_hadoop_marker(sorted: &[ListedObject], one: &ListedObject) -> bool {
     let Some(folder) = one.object.name.strip_suffix(HADOOP_MARKER) else { return false };
     one.is_empty() && (folder.is_empty() || has_children(sorted, folder))
 }
 
-/// Why the object cannot be stored as a file. `modeldir` checks all names again.
+/// Returns the reason why the object cannot be stored as a file, if there is one. The crate `modeldir` checks all names
+/// again.
 fn invalid_name_reason(one: &ListedObject, is_parent: bool) -> Option<&'static str> {
     let name = one.object.name.as_str();
     let path = name.strip_suffix('/').unwrap_or(name);

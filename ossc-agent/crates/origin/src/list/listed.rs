@@ -6,9 +6,10 @@ use ossc_base::Object;
 #[derive(Debug, Clone)]
 pub(crate) struct ListedObject {
     pub(crate) object: Object,
-    /// The object is a symbolic link: size, version and time are its own, not those of its target.
+    /// Whether the object is a symbolic link. Its listed size, version and time then describe the link, not the link's
+    /// target.
     pub(crate) is_symlink: bool,
-    /// The object cannot be read before it is restored.
+    /// Whether the object is archived, so that it cannot be read until it is restored.
     pub(crate) is_archived: bool,
 }
 
@@ -21,10 +22,11 @@ impl ListedObject {
 /// The objects of a model.
 #[derive(Debug, Clone, Default)]
 pub struct Listing {
-    /// In key order, or with several sources in the order of their names. Markers of empty folders are among them, with
-    /// a `/` at the end of the name.
+    /// The objects, sorted by key. If the model has several sources, they are sorted by name. The list includes markers
+    /// for empty folders, whose names end in `/`.
     pub objects: Vec<Object>,
-    /// Those of them that can be read only after a restore, or with real-time access of archived objects.
+    /// The subset of `objects` that is archived. These objects can be read only after they are restored, or if the
+    /// bucket allows real-time access to archived objects.
     pub archived: Vec<Object>,
     /// Objects that are not part of the model, because `--include`, `--exclude` or the default exclusions leave them
     /// out.

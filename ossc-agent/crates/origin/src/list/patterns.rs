@@ -1,6 +1,7 @@
 //! Include and exclude patterns for the object names below the prefix.
 //!
-//! Besides the user's patterns, there is a default list of files that tools leave beside models. Pure.
+//! Besides the user's patterns, a default list excludes the files that tools leave next to models. This module does no
+//! I/O.
 //!
 //! Patterns mean the same as in `hf download`, `aws s3 cp` and ossutil: they are matched against the whole name, and
 //! `*` also matches `/`. As in rsync, the name of a folder stands for everything in it.
@@ -9,8 +10,10 @@ use globset::{GlobBuilder, GlobSet, GlobSetBuilder};
 
 use crate::error::{Error, Result};
 
-/// Files and folders that version control, download tools, desktops and notebooks leave beside a model, at any depth.
-/// `.msc`, `.mv` and `.mdl` are ModelScope's.
+/// Names of files and folders that are excluded by default, at any depth.
+///
+/// Version control systems, download tools, desktops and notebooks leave them next to a model. ModelScope creates
+/// `.msc`, `.mv` and `.mdl`.
 const DEFAULT_EXCLUDES: [&str; 10] = [
     ".DS_Store",
     "Thumbs.db",
@@ -23,7 +26,8 @@ const DEFAULT_EXCLUDES: [&str; 10] = [
     ".mv",
     ".mdl",
 ];
-/// Prefixes of such names: git's own, macOS's copies of attributes, and the state of this agent.
+/// Prefixes of names that are excluded by default: git's files, the files in which macOS stores attributes, and the
+/// state of this agent.
 const DEFAULT_EXCLUDE_PREFIXES: [&str; 3] = [".git", "._", ".ossc"];
 /// Folder in which huggingface_hub records its downloads.
 const HUGGINGFACE_CACHE: &str = ".cache/huggingface";
@@ -42,7 +46,7 @@ pub fn is_default_excluded(name: &str) -> bool {
         || name.match_indices(HUGGINGFACE_CACHE).any(|(at, _)| at == 0 || name[..at].ends_with('/'))
 }
 
-/// Whether one of these valid patterns of `--exclude` matches a name.
+/// Whether any of these `--exclude` patterns matches the name. The patterns must be valid.
 #[must_use]
 pub fn is_excluded(name: &str, patterns: &[String]) -> bool {
     GlobList::new("exclude", patterns.to_vec()).is_ok_and(|list| list.set.is_match(name))
@@ -59,7 +63,7 @@ pub fn matches_any<'a>(pattern: &str, mut names: impl Iterator<Item = &'a str>) 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FilterResult {
     Included,
-    /// Left by a tool, and not included by any pattern.
+    /// A tool left the file next to the model, and no pattern includes it.
     DefaultExcluded,
     /// Excluded by the patterns.
     Excluded,
@@ -70,7 +74,7 @@ pub(crate) enum FilterResult {
 pub(crate) struct ObjectFilter {
     include: GlobList,
     exclude: GlobList,
-    /// Only names that match an include pattern are included.
+    /// Whether a name must match an include pattern in order to be included.
     pub(crate) is_allowlist: bool,
 }
 
@@ -93,7 +97,8 @@ impl ObjectFilter {
     /// Checks and compiles the user's patterns.
     pub(crate) fn new(include: &[String], exclude: &[String]) -> Result<Self> {
         let is_everything = |pattern: &String| MATCH_ALL.contains(&pattern.as_str());
-        // `aws s3 cp` selects only these files by `--exclude '*' --include '*.safetensors'`.
+        // `aws s3 cp` users write `--exclude '*' --include '*.safetensors'` to select only those files. So a pattern
+        // that excludes everything only turns the include patterns into an allowlist.
         let (everything, exclude): (Vec<_>, Vec<_>) = exclude.iter().cloned().partition(is_everything);
         Ok(Self {
             is_allowlist: !everything.is_empty()
@@ -116,8 +121,10 @@ impl ObjectFilter {
         }
     }
 
-    /// Whether an object of this name belongs to the model. A file that tools leave beside models needs a pattern that
-    /// names it, or one that matches everything: `*.safetensors` does not include `._model.safetensors`.
+    /// Decides whether an object with this name belongs to the model, and marks the matching patterns in `used`.
+    ///
+    /// A file that is excluded by default is included only by a pattern that names it, or by a pattern that matches
+    /// everything. For example, `*.safetensors` does not include `._model.safetensors`.
     pub(crate) fn classify(&self, name: &str, used: &mut MatchedPatterns) -> FilterResult {
         if !self.exclude.matches(name, &mut used.exclude).is_empty() {
             return FilterResult::Excluded;

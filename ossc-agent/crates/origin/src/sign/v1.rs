@@ -1,8 +1,8 @@
 //! Signature V1 in its header form: HMAC-SHA1 over a text without a region.
 //!
-//! It follows `oss2/auth.py` and `signer/v1.go` of the Go SDK v2. The resource in the text is raw, not percent-encoded,
-//! and contains only query parameters from a fixed list. A token is sent in `x-oss-security-token`, which is part of
-//! the text.
+//! The code follows `oss2/auth.py` of the OSS Python SDK and `signer/v1.go` of the OSS Go SDK v2. The resource in the
+//! signed text is not percent-encoded, and contains only query parameters from a fixed list. A security token is sent
+//! in the header `x-oss-security-token`, which is signed too.
 
 use std::time::SystemTime;
 
@@ -17,8 +17,10 @@ use crate::credentials::Credentials;
 use crate::error::Result;
 use ossc_http::secret::Secret;
 
-/// Signed query parameters, of those that the agent sends (`oss2` `_subresource_key_set`, which has neither `prefix`
-/// nor `max-keys`, `list-type` and `encoding-type`).
+/// The query parameters that are signed, as far as the agent sends them.
+///
+/// The full list is `_subresource_key_set` in `oss2`. It does not contain `prefix`, `max-keys`, `list-type` or
+/// `encoding-type`.
 const SIGNED_PARAMETERS: [&str; 3] = ["continuation-token", "location", "symlink"];
 
 pub(crate) fn sign(request: &Request<'_>, credentials: &Credentials, now: SystemTime) -> Result<Vec<Header>> {
@@ -59,7 +61,8 @@ pub(super) fn signature(secret: &Secret, string_to_sign: &str) -> Result<String>
     Ok(STANDARD.encode(mac::<Hmac<Sha1>>(secret.expose().as_bytes(), string_to_sign.as_bytes())?))
 }
 
-/// `?k=v&k` of the signed parameters, sorted, raw; empty when there are none.
+/// Formats the signed parameters as `?k=v&k`, sorted and without percent-encoding. Returns an empty string if there are
+/// none.
 fn signed_parameters(query: &[(&str, &str)]) -> String {
     let mut signed: Vec<&(&str, &str)> =
         query.iter().filter(|(key, _)| SIGNED_PARAMETERS.contains(key)).collect();

@@ -1,8 +1,9 @@
 //! Signature V4 in its header form, as OSS and S3 define it.
 //!
-//! It follows py SDK v2 `signer/v4.py`, go SDK v2 `signer/v4.go`, and docs.aws.amazon.com "Signature Calculations for
-//! the Authorization Header". The steps are separate pure functions (canonical request, string to sign, signature), so
-//! that the tests can compare each with the values in the official SDKs and documents.
+//! The code follows `signer/v4.py` of the OSS Python SDK v2, `signer/v4.go` of the OSS Go SDK v2, and
+//! docs.aws.amazon.com "Signature Calculations for the Authorization Header". The steps (canonical request, string to
+//! sign, signature) are separate pure functions, so that the tests can compare each step with the values in the
+//! official SDKs and documents.
 
 use std::time::SystemTime;
 
@@ -18,7 +19,7 @@ use ossc_base::text::hex;
 use ossc_http::secret::Secret;
 use ossc_http::uri;
 
-/// Value of the header with the hash of the body for stores, which need no hash.
+/// The value that replaces the hash of the request body. Object stores do not require the real hash.
 const UNSIGNED_PAYLOAD: &str = "UNSIGNED-PAYLOAD";
 
 /// What differs between the signatures of two protocols.
@@ -33,11 +34,12 @@ pub(crate) struct Scheme<'a> {
     /// Beginning of the names of headers that are always signed.
     header_prefix: &'static str,
     hash_header: &'static str,
-    /// Value of that header.
+    /// The value of the header `hash_header`.
     payload_hash: &'a str,
     date_header: &'static str,
     token_header: &'static str,
-    /// The request line and the host are signed as sent, and the signed headers are listed.
+    /// Whether the path, the query and the host are signed as they are sent, and the request lists its signed headers.
+    /// This is how S3 differs from OSS.
     is_as_sent: bool,
 }
 
@@ -67,7 +69,8 @@ pub(crate) const S3: Scheme<'static> = Scheme {
     is_as_sent: true,
 };
 
-/// The service of AWS that issues temporary keys, for a request whose body has this SHA-256.
+/// Returns the scheme for a request to STS, the service of AWS that issues temporary keys. `payload_hash` is the
+/// SHA-256 of the request's body.
 pub(crate) fn sts(payload_hash: &str) -> Scheme<'_> {
     Scheme { service: "sts", payload_hash, ..S3 }
 }
@@ -143,7 +146,7 @@ impl Scheme<'_> {
         name.starts_with(self.header_prefix) || name == "content-type" || name == "content-md5"
     }
 
-    /// Names of the signed headers, where the request lists them.
+    /// Returns the names of the signed headers, or an empty string if the scheme does not list them.
     fn signed_names(&self, request: &Request<'_>) -> String {
         if !self.is_as_sent {
             return String::new();
@@ -179,7 +182,8 @@ pub(super) fn string_to_sign(scope: &Scope<'_>, canonical: &str) -> String {
     format!("{}\n{}\n{}\n{hash}", scope.scheme.algorithm, scope.time, scope.name())
 }
 
-/// Lower-case hex of the string to sign under the key derived for the scope.
+/// Signs `string_to_sign` with a key that is derived from the secret and the scope. Returns the signature in lower-case
+/// hexadecimal.
 pub(super) fn signature(scope: &Scope<'_>, secret: &Secret, string_to_sign: &str) -> Result<String> {
     let Scheme { key_prefix, service, scope_end, .. } = scope.scheme;
     let mut key = Zeroizing::new([key_prefix, secret.expose()].concat().into_bytes());

@@ -1,6 +1,8 @@
 //! Azure Blob Storage as a kind of source.
 //!
-//! The name of a bucket is `CONTAINER@ACCOUNT`, because the name of a container is unique only in its account.
+//! What other stores call a bucket is a container in Azure. The client names it `CONTAINER@ACCOUNT`, because a
+//! container's name is unique only within its account. A SAS (shared access signature) is a query string that grants
+//! access to a container or a blob.
 
 mod container;
 mod identity;
@@ -14,7 +16,7 @@ use crate::error::Error;
 use crate::provider::{Provider, Reaction};
 use ossc_base::env_vars;
 
-/// `az://CONTAINER/PREFIX/`, and the other forms of `url`.
+/// The kind for `az://CONTAINER/PREFIX/`, and for the other URL forms that the module `url` parses.
 pub static AZURE: Kind = Kind {
     scheme: "az",
     noun: "the store",
@@ -30,7 +32,7 @@ pub static AZURE: Kind = Kind {
         c"AZURE_CLIENT_SECRET",
         c"IDENTITY_HEADER",
         c"MSI_SECRET",
-        // Holds the URLs with a SAS that were on the command line.
+        // This variable holds the URLs from the command line that contain a SAS.
         env_vars::secret::OSSC_SIGNED_URLS,
     ],
     key_variables: &[
@@ -44,7 +46,8 @@ pub static AZURE: Kind = Kind {
         "AZURE_TENANT_ID",
     ],
     endpoint_variables: &[settings::ACCOUNT[0], settings::ACCOUNT[1], settings::SUFFIX],
-    // An identity has roles in many accounts. `settings` never uses the keys of one account for another.
+    // One identity may have roles in many accounts. Account keys are still safe, because `settings` never uses the keys
+    // of one account for another account.
     has_global_keys: true,
     hub: None,
     configure: settings::configure,
@@ -54,7 +57,8 @@ pub static AZURE: Kind = Kind {
     open: container::open,
 };
 
-/// Codes: learn.microsoft.com "Common REST API error codes" and "Azure Blob Storage error codes".
+/// The provider Azure. Its codes come from learn.microsoft.com "Common REST API error codes" and "Azure Blob Storage
+/// error codes".
 static PROVIDER: Provider = Provider {
     name: "Azure",
     scheme: "az",
@@ -82,7 +86,8 @@ static PROVIDER: Provider = Provider {
         ("ContainerNotFound", Reaction::Refuse, "check the container and account names"),
         ("ConditionNotMet", Reaction::ByStatus, "the blob was replaced during the load: load again"),
         ("BlobArchived", Reaction::Refuse, "the blob is archived: rehydrate it first"),
-        // "Scalability and performance targets for Blob storage" names both for a busy partition.
+        // According to "Scalability and performance targets for Blob storage", both codes mean that a partition is
+        // busy.
         ("ServerBusy", Reaction::SlowDown, ""),
         ("OperationTimedOut", Reaction::SlowDown, ""),
     ],

@@ -1,4 +1,4 @@
-//! What the buckets of OSS, S3 and Azure share: listing, metadata, names and advice.
+//! Code that OSS, S3 and Azure share: listing, metadata, bucket names and advice.
 
 pub(crate) mod head;
 pub(crate) mod listing;
@@ -10,7 +10,8 @@ use crate::error::Error;
 use crate::location::{Location, Parsed};
 use crate::provider::Reaction;
 
-/// Suggests what to do about an error. The request needs `permission`, and `keys` says how to supply keys.
+/// Suggests what to do about an error. `permission` names the permission that the request needs, and `keys` tells the
+/// user how to supply credentials.
 pub(crate) fn advice(error: &Error, source: &Config, permission: &str, keys: &str) -> Option<String> {
     let service = error.service();
     if service.is_some_and(|service| service.is_about_keys()) {

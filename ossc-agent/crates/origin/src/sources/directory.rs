@@ -1,7 +1,8 @@
 //! A directory as a kind of source, usually on a shared file system.
 //!
-//! The path is split as a URL is: its parent is the bucket, and its last part the prefix. So keys are the same on all
-//! nodes, wherever they mount the share. `crate::directory` lists and reads the files.
+//! The path is split like the URL of a bucket: the parent directory acts as the bucket, and the last component acts as
+//! the prefix. Keys are therefore the same on all nodes, wherever they mount the file system. The module
+//! `crate::directory` lists and reads the files.
 
 mod overlap;
 
@@ -83,7 +84,7 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
 }
 
 impl Config {
-    /// The path of the source, if it is a directory or a file of this machine.
+    /// Returns the path of the source, if the source is a directory or a file on this machine.
     #[must_use]
     pub fn path(&self) -> Option<PathBuf> {
         (*self.kind == DIRECTORY).then(|| format!("{}/{}", self.bucket, self.prefix).into())

@@ -1,4 +1,6 @@
-//! What the model hubs share: URLs, tokens, listings and the addresses of files.
+//! Code that the model hubs, Hugging Face and ModelScope, share.
+//!
+//! It covers URLs, tokens, listings and the addresses of files.
 
 pub(crate) mod formats;
 mod open;
@@ -16,8 +18,8 @@ use crate::settings::{SettingError, Settings, Variables};
 use ossc_base::Polynomial;
 use ossc_http::secret::Secret;
 
-/// `X-Error-Code` of Hugging Face (huggingface_hub `hf_raise_for_status`), and the client's own names for a status
-/// without a code.
+/// The error codes of hubs. Some are values of Hugging Face's `X-Error-Code` (`hf_raise_for_status` in
+/// huggingface_hub). The others are this client's own names for a status without a code.
 const CODES: &[Row] = &[
     (
         "GatedRepo",
@@ -33,12 +35,14 @@ const CODES: &[Row] = &[
     ("Unauthorized", Reaction::RenewKeys, "the model is private, or the token is not valid"),
     ("NotFound", Reaction::ByStatus, "check the model, revision and file names"),
     ("Forbidden", Reaction::Refuse, "the token's account may not read the model"),
-    // Codes of the storage behind the hub: that of S3, and the suffix of OSS's codes.
+    // These codes come from the storage to which the hub redirects. The first is S3's code, and the second is the
+    // suffix of OSS's codes.
     ("SlowDown", Reaction::SlowDown, ""),
     ("LimitExceeded", Reaction::SlowDown, ""),
 ];
 
-/// The provider for a hub. ModelScope stores its files in OSS, which sends their CRC-64/XZ.
+/// Builds the provider for a hub. The polynomial is CRC-64/XZ, because ModelScope stores its files in OSS, which sends
+/// that checksum.
 pub(crate) const fn provider(name: &'static str, scheme: &'static str, id_prefix: &'static str) -> Provider {
     let status_codes = &[(401, "Unauthorized"), (403, "Forbidden"), (404, "NotFound")];
     Provider {
@@ -54,7 +58,8 @@ pub(crate) const fn provider(name: &'static str, scheme: &'static str, id_prefix
     }
 }
 
-/// Suggests what to do about an error. `token` and `address` name the environment variables of the hub's clients.
+/// Suggests what to do about an error. `token` and `address` are the names of the environment variables from which the
+/// hub's clients read the token and the endpoint.
 pub(crate) fn advice(error: &Error, source: &Config, token: &str, address: &str) -> Option<String> {
     if error.service().is_some_and(|service| service.is_outage) {
         return None;
@@ -96,10 +101,10 @@ pub(crate) fn advice(error: &Error, source: &Config, token: &str, address: &str)
     })
 }
 
-/// Sets the default `endpoint` and chooses the token.
+/// Uses `endpoint` unless the settings specify an endpoint, and chooses the token.
 ///
-/// The token comes from the first of the kind's `key_variables` that is set, and falls back to `token_file`. Public
-/// models need no token.
+/// The token comes from `--credentials-file`, or else from the first of the kind's `key_variables` that is set, or else
+/// from `token_file`. Public models need no token.
 pub(crate) fn configure(
     config: &mut Config,
     settings: &mut Settings<'_>,
@@ -130,7 +135,8 @@ pub(crate) fn configure(
     Ok(())
 }
 
-/// Expands `~` and environment variables, as the hubs' clients do. Unit files and `docker --env-file` do not.
+/// Expands `~` and environment variables in a path, as the hubs' clients do. This is needed because systemd unit files
+/// and `docker --env-file` do not expand them.
 pub(crate) fn expand(path: &str, env: &dyn Variables, home: Option<&Path>) -> PathBuf {
     let mut parts = path.split('$');
     let mut path = parts.next().unwrap_or_default().to_owned();

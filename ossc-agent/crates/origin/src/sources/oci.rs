@@ -1,8 +1,12 @@
-//! OCI registries as a kind of source, with the keys of Docker's configuration.
+//! OCI container registries as a kind of source.
 //!
-//! The files of a model are the raw layers of an artifact, or the members of tar layers. Members of a plain tar are
-//! fetched by ranges, and any other layer is left to the caller (`layer`). Protocol: the OCI Distribution Specification
-//! 1.1.
+//! The credentials come from Docker's configuration.
+//!
+//! A registry stores a model as a list of blobs, called layers. A layer is either a single file of the model, or a tar
+//! archive of files. Files in an uncompressed tar archive are fetched with range requests. The caller must unpack all
+//! other archives (see the module `layer`).
+//!
+//! Protocol: the OCI Distribution Specification 1.1.
 
 pub(crate) mod keys;
 mod login;
@@ -24,7 +28,8 @@ use crate::settings::{SettingError, Settings};
 use ossc_http::origin_of;
 use ossc_http::secret::Secret;
 
-/// The text of a `config.json`, as Docker and GitLab's runners take it, and the entry of a pod's pull secret.
+/// Environment variables that contain the text of Docker's `config.json`. Docker and GitLab's runners read the first
+/// variable. The second is the key in a pod's image pull secret.
 const KEY_VARIABLES: &[&str] = &["DOCKER_AUTH_CONFIG", ".dockerconfigjson"];
 
 static PROVIDER: Provider = Provider {
@@ -44,7 +49,7 @@ static PROVIDER: Provider = Provider {
             Reaction::ByStatus,
             "check the name, its letter case and the tag; `oras repo tags` lists the tags",
         ),
-        // Those of the storage behind a redirect.
+        // These codes come from the storage to which the registry redirects.
         ("SlowDown", Reaction::SlowDown, ""),
         ("LimitExceeded", Reaction::SlowDown, ""),
     ],
@@ -104,11 +109,12 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
     Ok(())
 }
 
-/// Finds the first file of Docker or Podman with a login for the repository. Falls back to the first that exists, whose
-/// `credsStore` may hold one.
+/// Finds the first configuration file of Docker or Podman that has a login for the repository.
 ///
-/// Podman's files: containers-auth.json(5), and `pkg/docker/config` of github.com/containers/image for that in
-/// /run/containers.
+/// If no file has such a login, returns the first file that exists, because its `credsStore` may have the login.
+///
+/// containers-auth.json(5) lists Podman's files. The file in /run/containers comes from `pkg/docker/config` of
+/// github.com/containers/image.
 fn usual_file(config: &Config, settings: &Settings<'_>) -> Option<PathBuf> {
     let path_in = |variable| settings.env.get(variable).map(PathBuf::from);
     let in_home = |folder| Some(settings.engine_home.as_ref()?.join(folder));

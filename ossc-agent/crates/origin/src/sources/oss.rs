@@ -76,14 +76,15 @@ fn in_domain(address: &WebAddress<'_>, domain: AliyunEndpoint) -> Parsed {
     Ok(Location { bucket, prefix: address.object_path()?, endpoint, ..Location::default() })
 }
 
-/// Credentials file of the connector and of Alibaba's command line, below the home directory.
+/// Path of the credentials file of the OSS Connector and of Alibaba Cloud's command-line tool, relative to the home
+/// directory.
 const HOME_CREDENTIALS_FILE: &str = ".alibabacloud/credentials";
 
-/// Requires an endpoint, and chooses the credentials.
+/// Checks that an endpoint is set, and chooses the credentials.
 ///
-/// `auto` takes the first credential source that the environment offers, in the order of Alibaba's own clients
-/// (credentials-go `default.go`): key pair, OIDC (RRSA), file, ECS role if one is named. Without any of these, the
-/// requests are anonymous.
+/// `--credentials auto` takes the first credential source that the environment offers. The order is the same as in
+/// Alibaba Cloud's own clients (credentials-go `default.go`): a key pair, OIDC (RRSA), a file, and the ECS instance
+/// role if the settings name a role. If none of these exists, requests are anonymous.
 fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
     if config.endpoint.is_empty() {
         let flag = "--endpoint or --oss-endpoint";
@@ -139,7 +140,8 @@ fn credentials(settings: &Settings<'_>) -> Result<CredentialSource, SettingError
     }
 }
 
-/// Returns the connector's keys, and falls back to those of Alibaba's SDKs.
+/// Returns the keys in the OSS Connector's environment variables, or else the keys in the variables of Alibaba Cloud's
+/// SDKs.
 fn key_pair(settings: &Settings<'_>) -> Result<Option<CredentialSource>, SettingError> {
     let connector_keys =
         settings.key_pair(["OSS_ACCESS_KEY_ID", "OSS_ACCESS_KEY_SECRET", "OSS_SESSION_TOKEN"])?;

@@ -81,7 +81,8 @@ fn in_arn(text: &str) -> Parsed {
 /// Splits `PROFILE@BUCKET`.
 fn with_profile(location: Location) -> Location {
     match location.bucket.split_once('@') {
-        // Keys do not belong in a URL.
+        // Text with a colon is a pair of keys, not a profile. Keys do not belong in a URL, so the bucket check rejects
+        // it later.
         Some((profile, bucket)) if !profile.contains(':') => {
             Location { profile: Some(profile.to_owned()), bucket: bucket.to_owned(), ..location }
         }
@@ -89,7 +90,7 @@ fn with_profile(location: Location) -> Location {
     }
 }
 
-/// Returns `None` if the host belongs to no known store.
+/// Parses an http or https URL. Returns `None` if the host belongs to no known store.
 fn parse_address(address: &WebAddress<'_>) -> Result<Option<Location>, &'static str> {
     let host = address.host.as_str();
     let google = |path: &str| {

@@ -1,7 +1,10 @@
-//! Unpacks the chunks of a term while they arrive, one at a time.
+//! Unpacks the chunks of a Xet term one at a time, while they arrive.
 //!
-//! Format: huggingface.co/docs/xet/xorb. The module does no I/O. The crate xet-core-structures has the format too, but
-//! it brings the runtime of Xet's client along.
+//! Xet is the storage system of Hugging Face. A term is a run of chunks that make up consecutive bytes of a file. Each
+//! chunk has a header, and may be compressed ("packed"). The format is described at huggingface.co/docs/xet/xorb.
+//!
+//! This module does no I/O. The crate xet-core-structures also implements the format, but it depends on the runtime of
+//! Xet's client.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -10,7 +13,8 @@ use super::reconstruction::Term;
 use super::xorb::{HEADER_BYTES, MAX_CHUNK_BYTES};
 
 thread_local! {
-    /// The output of LZ4, so that each connection needs memory for only one chunk.
+    /// The buffer into which LZ4 decompresses. All connections of a thread share it, so that each connection needs
+    /// memory for only one chunk.
     static SCRATCH: RefCell<Vec<u8>> = RefCell::new(vec![0; MAX_CHUNK_BYTES]);
 }
 
@@ -21,28 +25,28 @@ struct Header {
     unpacked: usize,
 }
 
-/// Consumes the response for a term, and yields the term's bytes. An error is final.
+/// Consumes the response for a term, and yields the term's bytes. The decoder cannot be used after an error.
 pub(crate) struct Decoder {
-    /// Holds a header, a packed chunk and the unpacked chunk in turn.
+    /// For each chunk, this buffer first holds the header, then the packed chunk, and finally the unpacked chunk.
     buffer: Vec<u8>,
     filled: usize,
     /// Header of the chunk that is arriving.
     header: Option<Header>,
     /// Unpacked bytes in the buffer that were not taken yet.
     output: Range<usize>,
-    /// The term's remaining chunks, numbered from the next one of the response.
+    /// The indexes of the term's remaining chunks, where index 0 is the next chunk of the response.
     chunks: Range<u32>,
-    /// Bytes of the term that are still to be unpacked, and how many of the first ones are dropped.
+    /// Number of bytes of the term that remain to be unpacked. `skip` says how many of the next bytes to discard.
     unpacked_left: u64,
     skip: u64,
     /// Bytes of the response that are still to come.
     pub(crate) packed_left: u64,
-    /// Bytes that have arrived since output was last taken.
+    /// Number of response bytes that have arrived since the caller last took output.
     pub(crate) pending: usize,
 }
 
 impl Decoder {
-    /// Creates a decoder for the bytes of `term` from this offset of its file on.
+    /// Creates a decoder that yields the bytes of `term`, starting at `offset` in the file.
     pub(crate) fn new<A>(term: &Term<A>, offset: u64) -> Self {
         Self {
             buffer: vec![0; MAX_CHUNK_BYTES],
@@ -65,7 +69,7 @@ impl Decoder {
         Some(bytes)
     }
 
-    /// Where to put the next bytes of the response, after all output was taken.
+    /// Returns the buffer for the next bytes of the response. Call this only after all output was taken.
     pub(crate) fn room(&mut self) -> &mut [u8] {
         &mut self.buffer[self.filled..self.header.map_or(HEADER_BYTES, |header| header.packed)]
     }
@@ -120,7 +124,7 @@ fn parse_header(bytes: &[u8]) -> Option<Header> {
     Some(Header { packed: size([p0, p1, p2, 0])?, compression, unpacked: size([u0, u1, u2, 0])? })
 }
 
-/// Replaces the packed chunk at the start of `buffer` by its bytes.
+/// Replaces the packed chunk at the start of `buffer` with its unpacked bytes.
 fn unpack(Header { packed, compression, unpacked }: Header, buffer: &mut [u8]) -> Option<()> {
     const NONE: u8 = 0;
     const LZ4: u8 = 1;
@@ -138,8 +142,10 @@ fn unpack(Header { packed, compression, unpacked }: Header, buffer: &mut [u8]) -
     })
 }
 
-/// Fills `output` from an LZ4 frame (`lz4_Frame_format.md` of github.com/lz4/lz4). The frame decoder of lz4_flex would
-/// allocate as many megabytes as the frame asks for. Checksums are skipped, because the file has a SHA-256.
+/// Decompresses an LZ4 frame into `output` (`lz4_Frame_format.md` of github.com/lz4/lz4).
+///
+/// The frame decoder of lz4_flex is not used, because it would allocate as many megabytes as the frame asks for. The
+/// frame's checksums are skipped, because the whole file is verified by its SHA-256.
 fn decompress_frame(frame: &[u8], output: &mut [u8]) -> Option<()> {
     const MAGIC: u32 = 0x184D_2204;
     const HAS_CONTENT_SIZE: u8 = 1 << 3;
@@ -170,7 +176,8 @@ fn decompress_frame(frame: &[u8], output: &mut [u8]) -> Option<()> {
     }
 }
 
-/// Undoes byte grouping, which puts the first bytes of all 4-byte words first, then their second bytes, and so on.
+/// Undoes byte grouping. Grouping stores the first byte of every 4-byte word first, then the second byte of every word,
+/// and so on.
 fn ungroup(output: &mut [u8], mut grouped: &[u8]) {
     let groups =
         [4, 3, 2, 1].map(|left| grouped.split_off(..grouped.len().div_ceil(left)).unwrap_or_default());

@@ -1,6 +1,7 @@
-//! Parses and checks a reconstruction, which lists the terms of a file's range.
+//! Parses and checks a Xet reconstruction, which lists the terms of a file range.
 //!
-//! Format: huggingface.co/docs/xet/download-protocol, version 2 of the API.
+//! Xet, the storage system of Hugging Face, packs chunks of files into storage objects called xorbs. The format is
+//! described at huggingface.co/docs/xet/download-protocol (version 2 of the API).
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::{Range, RangeInclusive};
@@ -10,14 +11,14 @@ use serde::Deserialize;
 use super::xorb::{HEADER_BYTES, MAX_CHUNK_BYTES, MAX_XORB_BYTES};
 use ossc_base::ByteRange;
 
-/// Consecutive chunks of one xorb, which are consecutive bytes of a file.
+/// A run of consecutive chunks in one xorb, which unpack to consecutive bytes of a file.
 #[derive(Debug, Clone)]
 pub(crate) struct Term<A> {
     pub(crate) in_file: ByteRange,
-    /// The xorb's address, and the range for which it is signed.
+    /// The presigned address of the xorb. It is valid only for the byte range `in_xorb`.
     pub(crate) address: A,
     pub(crate) in_xorb: ByteRange,
-    /// The term's chunks among those of that range, which other terms may share.
+    /// The indexes of the term's chunks, counted from the start of `in_xorb`. Other terms may use the same range.
     pub(crate) chunks: Range<u32>,
 }
 
@@ -48,7 +49,8 @@ struct SignedRange {
     bytes: RangeInclusive<u32>,
 }
 
-/// Parses the terms that cover `wanted` of a file of `size` bytes, in order. `parse_url` checks each address.
+/// Parses the terms that cover the range `wanted` of a file of `size` bytes, and returns them in order. `parse_url`
+/// parses and checks each address.
 pub(crate) fn parse<A: Clone>(
     body: &[u8],
     wanted: ByteRange,
@@ -56,7 +58,7 @@ pub(crate) fn parse<A: Clone>(
     parse_url: impl Fn(&str) -> Result<A, String>,
 ) -> Result<Vec<Term<A>>, String> {
     const WRONG: &str = "the reconstruction does not add up";
-    // The parser's message may quote a signed address.
+    // Discard the parser's message, because it may quote a presigned address.
     let document: Document<'_> = serde_json::from_slice(body).map_err(|_| "it is not a reconstruction")?;
 
     let mut signed = BTreeMap::new();

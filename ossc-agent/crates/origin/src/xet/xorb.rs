@@ -1,10 +1,11 @@
-//! Sizes in the format of a xorb, the container of Xet's chunks.
+//! Sizes in the format of a xorb, the storage object that contains Xet's chunks.
 //!
-//! `decoder` and `reconstruction` check their input against them. Format: huggingface.co/docs/xet/xorb.
+//! The modules `decoder` and `reconstruction` check their input against these sizes. The format is described at
+//! huggingface.co/docs/xet/xorb.
 
-/// A chunk's header: version, packed size, compression, unpacked size.
+/// Size of a chunk's header, which contains the version, the packed size, the compression type and the unpacked size.
 pub(super) const HEADER_BYTES: usize = 8;
-/// Largest chunk. A chunk that would grow by compression is stored without it.
+/// Maximum size of a chunk, packed or unpacked. If compression would enlarge a chunk, it is stored uncompressed.
 pub(super) const MAX_CHUNK_BYTES: usize = 128 << 10;
-/// Maximum size of a xorb's chunks: 64 MiB (huggingface.co/docs/xet/xorb), and room for their headers.
+/// Maximum size of a xorb: 64 MiB of chunks (huggingface.co/docs/xet/xorb), plus room for their headers.
 pub(super) const MAX_XORB_BYTES: u64 = 65 << 20;

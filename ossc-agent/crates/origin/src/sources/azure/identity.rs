@@ -1,4 +1,4 @@
-//! Access tokens of Microsoft Entra ID: service principals, managed identities and the `az` command.
+//! Fetches Microsoft Entra ID tokens for service principals, managed identities and the `az` login.
 //!
 //! Variables and protocols: the Python package azure-identity 1.27 (`_credentials`), and learn.microsoft.com "Microsoft
 //! identity platform and the OAuth 2.0 client credentials flow".
@@ -24,30 +24,32 @@ use ossc_http::uri;
 
 const RESOURCE: &str = "https://storage.azure.com";
 const CLIENT_ID: &str = "AZURE_CLIENT_ID";
-/// Environment variables that authenticate a service principal: its secret, a PEM file with its certificate and key,
-/// and the token file of a workload identity, which Kubernetes rotates.
+/// The next three environment variables each authenticate a service principal.
+///
+/// They hold its secret, the path of a PEM file with its certificate and key, and the path of the token file of a
+/// workload identity. Kubernetes rotates that token file.
 pub(super) const SECRET: &str = "AZURE_CLIENT_SECRET";
 pub(super) const CERTIFICATE: &str = "AZURE_CLIENT_CERTIFICATE_PATH";
 pub(super) const TOKEN_FILE: &str = "AZURE_FEDERATED_TOKEN_FILE";
-/// Overrides the address of the metadata service.
+/// Environment variable that overrides the address of the metadata service.
 const METADATA_HOST: &str = "AZURE_POD_IDENTITY_AUTHORITY_HOST";
-/// The firmware of each virtual machine of Azure has this tag (cloud-init, `DataSourceAzure.py`).
+/// The asset tag in the firmware of every Azure virtual machine (cloud-init, `DataSourceAzure.py`).
 const ASSET_TAG: &str = "7783-7084-3265-9085-8269-3286-77";
-/// Variable that limits the identities to one kind or one group.
+/// Environment variable that limits which kinds of identities are used.
 const SELECTION: &str = "AZURE_TOKEN_CREDENTIALS";
 
 /// The kinds of identities that may be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Selection {
     All,
-    /// All but the login of `az`.
+    /// All kinds except the login of the `az` command.
     Production,
-    /// A secret or a certificate.
+    /// A service principal with a secret or a certificate.
     Principal,
     Workload,
     Managed,
     Login,
-    /// Only a kind that ossc does not support.
+    /// No identity, because the variable selects a kind that ossc does not support.
     Unsupported,
 }
 
@@ -80,7 +82,7 @@ impl Selection {
 struct Principal {
     token_url: String,
     client_id: String,
-    /// The variable with the proof, and its value.
+    /// The name of the environment variable that authenticates the principal. `proof` is that variable's value.
     variable: &'static str,
     proof: Secret,
 }
@@ -92,20 +94,20 @@ struct IdentityService {
     url: String,
     /// Name and value of the header that the service requires.
     header: (&'static str, Secret),
-    /// `AZURE_CLIENT_ID` names the identity.
+    /// Whether `AZURE_CLIENT_ID` selects a specific identity.
     has_client_id: bool,
 }
 
-/// The managed identity of the machine, which falls back to the login of `az`.
+/// Credentials from the machine's managed identity, with the login of the `az` command as a fallback.
 #[derive(Debug)]
 struct Machine {
     service: Option<IdentityService>,
-    /// The user who is logged in.
+    /// The user who is logged in with `az`, if any.
     login: Option<Uid>,
     shell: UserShell,
 }
 
-/// The service principal whose proof is in this variable.
+/// Returns the service principal that this environment variable authenticates.
 pub(super) fn principal(
     settings: &Settings<'_>,
     variable: &'static str,
@@ -122,9 +124,10 @@ pub(super) fn principal(
     }))
 }
 
-/// Finds the identity service of App Service and Container Apps, of Azure Machine Learning, or of a virtual machine.
+/// Finds the service that issues tokens for managed identities. App Service and Container Apps, Azure Machine Learning,
+/// and virtual machines each have their own service.
 ///
-/// `is_named` means that a setting declares the machine to be in Azure.
+/// `is_named` means that a setting explicitly selects the managed identity, so the machine is assumed to be in Azure.
 fn identity_service(env: &dyn Variables, is_named: bool) -> Option<IdentityService> {
     let pair = |url, secret| env.get(url).zip(env.get(secret));
     let (url, version, header, secret, id_parameter) =
@@ -158,7 +161,7 @@ pub(super) fn machine_identity(settings: &Settings<'_>, selection: Selection) ->
         .map(PathBuf::from)
         .or(settings.home.as_ref().map(|home| home.join(".azure")));
     let profile = folder.and_then(|folder| UserFile::read(&folder.join("azureProfile.json")).ok());
-    // `az logout` leaves the file with an empty list of subscriptions.
+    // Check the file's contents, because `az logout` leaves the file behind with an empty list of subscriptions.
     let login = profile
         .filter(|file| selection.allows(Selection::Login) && file.text.contains("tenantId"))
         .and_then(|file| file.user().ok());
@@ -215,7 +218,8 @@ impl CredentialProvider for Machine {
         if let Some(IdentityService { url, header: (name, value), has_client_id }) = &self.service {
             let response = client.local().get(url, &[(name, value.expose())]).await?;
             match client.token(&response) {
-                // The machine has no identity, or several. It can still read public containers.
+                // The machine has either no identity or several identities. Continue without one, because public
+                // containers can still be read.
                 Err(error) if response.status == 400 && !has_client_id => tracing::warn!(
                     event = "managed_identity_unavailable",
                     error = error.reason,

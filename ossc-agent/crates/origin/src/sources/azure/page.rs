@@ -1,7 +1,7 @@
 //! Parses a page of a container's listing into checked objects.
 //!
-//! A page may be short or empty, and is the last one only if its marker is empty. Document: learn.microsoft.com "List
-//! Blobs". Pure.
+//! A page may be short or even empty without being the last page. Only an empty marker indicates the last page. The
+//! format is described at learn.microsoft.com "List Blobs". This module does no I/O.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -40,7 +40,7 @@ struct Blob {
 struct Name {
     #[serde(rename = "$text")]
     text: String,
-    /// The name is percent-encoded, because XML cannot represent one of its characters.
+    /// Whether the name is percent-encoded. Azure encodes a name if XML cannot represent one of its characters.
     #[serde(rename = "@Encoded", default)]
     is_encoded: bool,
 }
@@ -66,7 +66,7 @@ struct Metadata {
     hdi_isfolder: Option<String>,
 }
 
-/// Parses a page of the listing below `base`, which is removed from the names.
+/// Parses a page of the listing below the prefix `base`. The objects' names are relative to `base`.
 pub(crate) fn parse(body: &[u8], base: &str) -> Result<Page, String> {
     let document: EnumerationResults = quick_xml::de::from_reader(body)
         .map_err(|error| format!("the response is not a listing: {error}"))?;
@@ -77,7 +77,8 @@ pub(crate) fn parse(body: &[u8], base: &str) -> Result<Page, String> {
         let mut key = decoded.ok_or("a name is not UTF-8")?.into_owned();
         let size = properties.size.ok_or("a blob has no size")?;
 
-        // The marker of a folder is an empty blob without a slash at its end.
+        // Azure marks a folder with an empty blob whose name does not end in a slash. Add the slash, which identifies a
+        // folder in other stores.
         let is_marked = metadata.is_some_and(|metadata| metadata.hdi_isfolder.as_deref() == Some("true"));
         if (is_marked || properties.resource_type == "directory") && size == 0 && !key.ends_with('/') {
             key.push('/');
@@ -95,7 +96,8 @@ pub(crate) fn parse(body: &[u8], base: &str) -> Result<Page, String> {
     Ok(Page { objects, next: document.next_marker.filter(|marker| !marker.is_empty()).map(Cursor::Token) })
 }
 
-/// Returns the MD5 that the upload stored, if any. Only block blobs count: other types keep a stale MD5 after a write.
+/// Returns the MD5 that was stored with the upload, if any. Only the MD5 of a block blob is used, because other blob
+/// types keep a stale MD5 after a write.
 pub(super) fn md5(blob_type: &str, base64: &str) -> Option<Digest> {
     let digest = Digest::new(Algorithm::Md5, &STANDARD.decode(base64).ok()?);
     if blob_type == "BlockBlob" { digest } else { None }

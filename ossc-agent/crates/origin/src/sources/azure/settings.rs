@@ -1,7 +1,8 @@
-//! Chooses account, endpoint and credentials for Azure, from the variables of its clients.
+//! Chooses the account, endpoint and credentials for Azure from its clients' environment variables.
 //!
-//! `auto` takes the first that is set: a SAS, a connection string, a key, and then an identity, in the order of the
-//! SDKs' `DefaultAzureCredential`. Keys that name another account than the URL does are not used.
+//! `--credentials auto` takes the first of these that is set: a SAS (shared access signature), a connection string, an
+//! account key, or an identity. Identities are tried in the order of the SDKs' `DefaultAzureCredential`. Keys that
+//! belong to a different account than the URL are not used.
 
 use super::identity::{CERTIFICATE, SECRET, Selection, TOKEN_FILE, machine_identity, principal};
 use super::url::{account_at, check_bucket, is_azure_endpoint, is_sas};
@@ -12,11 +13,13 @@ use crate::settings::{SettingError, Settings};
 use ossc_base::text::unquote;
 use ossc_http::secret::Secret;
 
-/// Environment variables that name the account: one for vLLM and SGLang, and one for `az` and Triton.
+/// Environment variables that name the account. vLLM and SGLang read the first variable, and `az` and Triton read the
+/// second.
 pub(super) const ACCOUNT: [&str; 2] = ["AZURE_STORAGE_ACCOUNT_NAME", "AZURE_STORAGE_ACCOUNT"];
-/// Environment variable with the domain of a cloud other than the public one.
+/// Environment variable with the domain of an Azure cloud other than the public cloud.
 pub(super) const SUFFIX: &str = "AZURE_STORAGE_ENDPOINT_SUFFIX";
-/// Environment variables with the account key: for `az` and Triton, for object_store, and for KServe.
+/// Environment variables with the account key. `az` and Triton read the first variable, the crate object_store reads
+/// the second, and KServe reads the third.
 const KEY: [&str; 3] = ["AZURE_STORAGE_KEY", "AZURE_STORAGE_ACCOUNT_KEY", "AZURE_STORAGE_ACCESS_KEY"];
 const SAS: &str = "AZURE_STORAGE_SAS_TOKEN";
 const CONNECTION: &str = "AZURE_STORAGE_CONNECTION_STRING";
@@ -34,11 +37,13 @@ impl<'a> ConnectionString<'a> {
         self.get("AccountName").or_else(|| account_at(self.get("BlobEndpoint")?))
     }
 
-    /// Returns the endpoint of an account. An empty connection string uses `env_suffix`, the value of [`SUFFIX`].
+    /// Returns the endpoint of an account. If the connection string is empty, the domain comes from `env_suffix`, which
+    /// is the value of [`SUFFIX`].
     fn endpoint(&self, account: Option<&str>, env_suffix: Option<&str>) -> Option<String> {
         let scheme = self.get("DefaultEndpointsProtocol").unwrap_or("https");
         let suffix = if self.0.is_empty() { env_suffix } else { self.get("EndpointSuffix") };
-        // run:ai's streamer expects the suffix with the name of the service, and other programs without it.
+        // Accept the suffix with or without the name of the service. The Run:ai Model Streamer expects it with that
+        // name, and other programs expect it without.
         let suffix =
             suffix.unwrap_or("core.windows.net").trim_start_matches("blob.").trim_start_matches("dfs.");
 
@@ -74,7 +79,7 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
 
     if let Some(account) = account {
         config.bucket = format!("{container}@{account}");
-        // A key may have been pasted into the wrong variable.
+        // The error hides the value, because a key may have been pasted into the variable for the account.
         check_bucket(&config.bucket)
             .map_err(|wanted| SettingError::invalid("storage account", "***", wanted))?;
     }
@@ -126,11 +131,13 @@ fn choose_credentials(
 
     let credentials = match (&*choice, keys, proof) {
         (_, Some(keys), _) => keys,
-        // The secret of a pod sets the variables of `env`, so they must not lead to a file.
+        // A pod's Kubernetes secret may set the variables for `env`, so use only the client secret, not a variable that
+        // names a file.
         ("env", ..) => principal(settings, SECRET)?,
         ("oidc", ..) => principal(settings, TOKEN_FILE)?,
         ("instance", ..) => machine_identity(settings, Selection::Managed),
-        // A token grants access to all accounts of its identity, so a URL must not send it to another server.
+        // A token grants access to all accounts of its identity. So never send a token to a server outside Azure that
+        // only the URL names.
         ("auto", _, Some((proof, _))) if is_azure || !settings.has_endpoint_in_url => {
             principal(settings, proof)?
         }
@@ -147,7 +154,8 @@ fn choose_credentials(
     Ok(credentials)
 }
 
-/// Finds a SAS or a key. `are_usable` means that the variables with a bare SAS or key belong to this account.
+/// Finds a SAS or an account key. `are_usable` says whether the variables that contain only a SAS or a key belong to
+/// this account.
 fn keys(
     settings: &Settings<'_>,
     connection: &ConnectionString<'_>,
@@ -183,7 +191,8 @@ fn keys(
     Ok(Some(CredentialSource::Static(keys, ["the name of the account", name])))
 }
 
-/// Extracts the SAS from the value of the setting `name`. The portal shows a SAS with its `?`, and as part of a URL.
+/// Extracts the SAS from the value of the setting `name`. The value may begin with `?` or be a whole URL, because the
+/// Azure portal shows a SAS in both forms.
 fn as_sas(text: &str, name: &'static str) -> Option<CredentialSource> {
     let sas = text.rsplit('?').next().filter(|sas| is_sas(sas))?;
     Some(CredentialSource::Token(Secret::new(sas), name))

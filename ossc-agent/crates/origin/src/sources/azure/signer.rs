@@ -1,8 +1,10 @@
-//! Authorizes requests to Azure with a token, a SAS or the key of the account.
+//! Authorizes requests to Azure with a token, a shared access signature, or an account key.
 //!
-//! The key signs a short-lived SAS for reading the container. Unlike the scheme Shared Key, which signs `Range`, one
-//! SAS serves all ranges of a blob. Protocol: learn.microsoft.com "Create a service SAS", and
-//! `_shared_access_signature.py` of the Python SDK.
+//! A shared access signature (SAS) is a query string that grants access. With an account key, the client signs its own
+//! short-lived SAS for reading the container. It does not use Azure's Shared Key scheme, because that scheme signs the
+//! `Range` header, whereas one SAS is valid for all ranges of a blob.
+//!
+//! Protocol: learn.microsoft.com "Create a service SAS", and `_shared_access_signature.py` of the Python SDK.
 
 use std::time::{Duration, SystemTime};
 
@@ -20,10 +22,12 @@ use crate::session::{Headers, Signer};
 use crate::sign::{Header, Request, mac};
 use ossc_http::uri;
 
-/// Version of the protocol: the first with the present form of a SAS.
+/// The protocol version that requests declare. It is the first version with the current SAS format.
 const VERSION: &str = "2020-12-06";
-/// How long a SAS is valid before and after its signing: the 15 minutes of clock skew that Azure allows a key, plus the
-/// 5 minutes for which a connection reuses a signature.
+/// How long a SAS is valid, both before and after the moment when it is signed.
+///
+/// This covers the 15 minutes of clock skew that Azure allows for requests with a key, plus the 5 minutes for which a
+/// connection reuses a signature.
 const VALIDITY: Duration = Duration::from_secs(20 * 60);
 
 /// The signer for the container with this name.
@@ -68,7 +72,7 @@ impl Signer for AzureSigner {
     }
 
     fn sign_target(&self, target: &str, keys: Option<&Credentials>, now: SystemTime) -> Result<String> {
-        // The path of a container has no slash at its end.
+        // The path of a container must not end in a slash.
         let target = target.replace("/?", "?");
         let sas = match keys.map(|keys| (keys, keys.bearer_token())) {
             Some((keys, None)) => self.create_sas(keys, now)?,

@@ -1,4 +1,4 @@
-//! Parses the URLs of Azure Blob Storage, as engines and platforms write them. Pure.
+//! Parses the URLs of Azure Blob Storage, as inference engines and platforms write them.
 
 use crate::location::{Location, Parsed, WebAddress};
 use crate::sources::bucket::{after_scheme, checked};
@@ -22,7 +22,7 @@ pub(super) fn parse(text: &str) -> Option<Parsed> {
         "az" | "azure" | "abfs" | "abfss" | "wasb" | "wasbs" if rest.starts_with('/') => {
             after_scheme(rest).and_then(with_host)
         }
-        // Triton's form.
+        // The Triton Inference Server writes `as://ACCOUNT/CONTAINER/PREFIX`.
         "as" if rest.starts_with('/') => after_scheme(rest).map(|at| in_account(&at.bucket, &at.prefix)),
         _ => parse_address(&WebAddress::parse(text)?)?,
     };
@@ -31,7 +31,8 @@ pub(super) fn parse(text: &str) -> Option<Parsed> {
     Some(location.map(|location| Location { signature: sas.map(Secret::new), ..location }))
 }
 
-/// Whether a text is a shared access signature. An access token has no `=` inside.
+/// Whether a text is a shared access signature (SAS). An access token cannot be mistaken for a SAS, because it has no
+/// `=` in the middle.
 pub(crate) fn is_sas(text: &str) -> bool {
     text.split('&').any(|pair| pair.starts_with("sig="))
 }
@@ -41,7 +42,8 @@ pub(crate) fn is_azure_endpoint(endpoint: &str) -> bool {
     DOMAINS.iter().any(|domain| uri::split_address(endpoint).0.ends_with(domain))
 }
 
-/// The account in the host name of Azure's endpoints, or in the path of Azurite's.
+/// Returns the account of an endpoint. Azure's endpoints have the account in the host name, and the emulator Azurite
+/// has it in the path.
 pub(super) fn account_at(endpoint: &str) -> Option<&str> {
     let (server, path) = uri::split_address(endpoint);
     let blob_host = server.rsplit('/').next().filter(|host| host.contains(".blob."));
@@ -65,13 +67,14 @@ fn with_host(location: Location) -> Parsed {
     Ok(Location { bucket: format!("{container}@{account}"), endpoint: Some(endpoint), ..location })
 }
 
-/// `CONTAINER/PREFIX` in an account.
+/// Builds the location for the path `CONTAINER/PREFIX` in this account.
 fn in_account(account: &str, path: &str) -> Location {
     let location = Location::in_bucket(path);
     Location { bucket: format!("{}@{account}", location.bucket), ..location }
 }
 
-/// Returns `None` for a host that is not Azure's. Azurite is recognized by its default port or its default account.
+/// Parses an http or https URL. Returns `None` if the host belongs neither to Azure nor to the emulator Azurite, which
+/// is recognized by its default port or its default account.
 fn parse_address(address: &WebAddress<'_>) -> Option<Parsed> {
     let WebAddress { scheme, host, port, path, .. } = address;
     let server = format!("{scheme}://{}{port}", host.replacen(".dfs.", ".blob.", 1));
@@ -83,7 +86,8 @@ fn parse_address(address: &WebAddress<'_>) -> Option<Parsed> {
     Some(locate_at_server(address, server))
 }
 
-/// Finds the account, which is in the host name at Azure and in the first segment of the path at Azurite.
+/// Builds the location for a URL at `server`. The account is in the host name at Azure, and in the first path segment
+/// at Azurite.
 fn locate_at_server(address: &WebAddress<'_>, server: String) -> Parsed {
     let path = address.object_path()?;
     let (first, rest) = path.split_once('/').unwrap_or((&path, ""));

@@ -1,6 +1,6 @@
 //! Reads an object's size, ETag, time and storage class from the response to a HEAD.
 //!
-//! A response without size or ETag describes nothing that could be loaded, and is refused.
+//! A response without a size or an ETag is rejected, because the object cannot be downloaded without them.
 
 use std::time::SystemTime;
 
@@ -12,13 +12,15 @@ use crate::session::Session;
 use ossc_base::{Object, SourceId};
 use ossc_http::exchange::Response;
 
-/// Describes the response of a server that is not a store.
+/// The end of the error message for a server that responds with a web page instead of acting as a store.
 pub(super) const WEB_PAGE: &str = "a web page: the endpoint may be that of a web console; \
      hint: set it to the host and port of the store's API (MinIO serves its console on port 9001, and its \
      API on 9000)";
 
-/// Whether an object must be restored before it can be read. This depends on its storage class, and on `x-oss-restore`
-/// or `RestoreInfo`, which exist after a restore was requested. S3 reads GLACIER_IR at once.
+/// Whether an object must be restored before it can be read.
+///
+/// This depends on the storage class and on `restore`. `restore` is the value of `x-oss-restore` or `RestoreInfo`,
+/// which exist only after a restore was requested. S3's class GLACIER_IR can be read without a restore.
 pub(crate) fn is_archived(storage_class: &str, restore: Option<&str>) -> bool {
     let is_restored = restore.is_some_and(|restore| restore.contains("ongoing-request=\"false\""));
     let is_archive =
@@ -26,7 +28,8 @@ pub(crate) fn is_archived(storage_class: &str, restore: Option<&str>) -> bool {
     is_archive && !is_restored
 }
 
-/// Parses the object that a response describes, without a digest. For a symbolic link, that is its target.
+/// Parses the object that a response describes, but not its digest. For a symbolic link, the response describes the
+/// link's target.
 pub(crate) fn parse(session: &Session, key: &str, response: &Response) -> Result<ListedObject> {
     let missing = |name| Error::protocol(&session.object_url(key), format!("no usable {name}"));
     if response.header("etag").is_none()
@@ -42,8 +45,8 @@ pub(crate) fn parse(session: &Session, key: &str, response: &Response) -> Result
         name: session.name(key).to_owned(),
         size: size.filter(|size| *size <= Object::MAX_SIZE).ok_or_else(|| missing("Content-Length"))?,
         etag: response.header("etag").and_then(parse_etag).ok_or_else(|| missing("ETag"))?,
-        // Some gateways omit the time (RFC 9110, 8.8.2.1 allows that). The ETag names the version, and a fixed time
-        // keeps it stable.
+        // Some gateways omit the time, which RFC 9110, 8.8.2.1 allows. The ETag alone then identifies the version. Use
+        // a fixed time, so that the object does not seem to change.
         modified: modified.unwrap_or(SystemTime::UNIX_EPOCH),
         digest: None,
         polynomial: session.endpoint.provider.polynomial,

@@ -12,13 +12,14 @@ use crate::list::choose::{Selection, is_weight, select_some};
 use crate::list::listed::ListedObject;
 use crate::list::patterns::ObjectFilter;
 
-/// Keys per page: the maximum that OSS returns.
+/// Number of keys to request per page. It is the maximum that OSS returns.
 const MAX_KEYS: &str = "1000";
-/// Maximum number of objects below a prefix. With more, the URL usually names a whole bucket by mistake.
+/// Maximum number of objects below a prefix. A URL with more objects usually names a whole bucket by mistake.
 const MAX_OBJECTS: usize = 200_000;
-/// Maximum number of pages. An empty page need not be the last, but this many mean that the server repeats itself.
+/// Maximum number of pages. A listing may continue after an empty page, so only this limit stops a server that repeats
+/// itself forever.
 const MAX_PAGES: usize = 10_000;
-/// Symbolic links that are resolved at the same time.
+/// Number of symbolic links that are resolved concurrently.
 const SYMLINK_CONCURRENCY: usize = 32;
 
 /// A bucket that can be listed.
@@ -59,8 +60,10 @@ pub(crate) trait Bucket: HttpSource {
     }
 }
 
-/// Lists the objects at the prefix. Without a trailing slash, the prefix is one object or a folder. An empty object
-/// beside a folder of the same name is the folder's marker.
+/// Lists the objects at the session's prefix.
+///
+/// A prefix without a trailing slash may name either a single object or a folder. If both an empty object and a folder
+/// have that name, the object is only the folder's marker.
 pub(crate) async fn list(bucket: &impl Bucket, filter: &ObjectFilter) -> Result<Selection> {
     let session = bucket.session();
     let prefix = session.prefix.as_str();
@@ -84,7 +87,8 @@ pub(crate) async fn list(bucket: &impl Bucket, filter: &ObjectFilter) -> Result<
             );
             Ok(below)
         }
-        // No such object, or permission only for the objects below it: the prefix may be a folder.
+        // Either the object does not exist, or the credentials may only read the objects below it. In both cases, the
+        // prefix may be a folder.
         Err(Error::Service(error)) if error.code != "NoSuchBucket" && matches!(error.status, 403 | 404) => {
             tracing::debug!(
                 event = "folder_assumed",
@@ -92,7 +96,7 @@ pub(crate) async fn list(bucket: &impl Bucket, filter: &ObjectFilter) -> Result<
                 "the path names no readable object; listing it as a folder"
             );
             let below = list_folder(bucket, &folder, filter).await?;
-            // Some caches in front of a store refuse each HEAD.
+            // Some caches in front of a store refuse every HEAD, so look for the single object with a listing.
             if error.status == 403
                 && below.0.is_empty()
                 && let Some(one) = list_one(bucket, prefix).await
@@ -105,7 +109,8 @@ pub(crate) async fn list(bucket: &impl Bucket, filter: &ObjectFilter) -> Result<
     }
 }
 
-/// Finds one object by a listing, where it sorts before all others whose keys start with `key`.
+/// Finds a single object with a listing instead of a HEAD. One entry is enough, because the object sorts before all
+/// other objects whose keys start with `key`.
 pub(crate) async fn list_one<B: Bucket>(bucket: &B, key: &str) -> Option<ListedObject> {
     let session = bucket.session();
     let query = [("list-type", "2"), ("max-keys", "1"), ("prefix", key)];
@@ -135,7 +140,8 @@ async fn list_all_pages<B: Bucket>(bucket: &B, prefix: &str) -> Result<Vec<Liste
     for _ in 0..MAX_PAGES {
         let page = bucket.page(prefix, cursor.as_ref()).await?;
 
-        // Some S3-compatible stores return the same pages repeatedly, with new tokens.
+        // Detect a loop by the page's first key as well as by its token, because some S3-compatible stores return the
+        // same pages repeatedly with new tokens.
         let first = match page.objects.first() {
             Some(first) if is_plain => Some(first.object.key.clone()),
             _ => None,
@@ -173,8 +179,10 @@ async fn list_all_pages<B: Bucket>(bucket: &B, prefix: &str) -> Result<Vec<Liste
     Err(refuse(format!("it has more than {MAX_PAGES} pages")))
 }
 
-/// Gives symbolic links the size and version of their targets, and detects which archived objects of S3 are restored,
-/// because its listing does not show that. Skips a link without a readable target, unless it is a weight file.
+/// Sends a HEAD for each symbolic link, to give the link the size and version of its target.
+///
+/// A link without a readable target is skipped, unless it is a weight file. Archived objects in S3 also get a HEAD,
+/// because S3's listing does not show whether they are restored.
 async fn resolve_symlinks<B: Bucket>(bucket: &B, listed: Vec<ListedObject>) -> Result<Vec<ListedObject>> {
     let needs_head = |one: &ListedObject| one.is_symlink || one.is_archived && B::PAGING == Paging::Plain;
     let (links, mut found): (Vec<_>, Vec<_>) = listed.into_iter().partition(needs_head);

@@ -1,8 +1,9 @@
 //! Parses pages of a bucket's listing into checked objects.
 //!
-//! A page that cannot be right (a size no object can have, a key that is not UTF-8, no continuation token) is refused
-//! as a whole: a model with a file missing is worse than none. Documents: help.aliyun.com "ListObjectsV2
-//! (GetBucketV2)", docs.aws.amazon.com "ListObjectsV2" and "ListObjects". Pure.
+//! A page with any invalid part is rejected as a whole, because a model with a missing file is worse than no model.
+//! Examples are an impossible size, a key that is not UTF-8, and a missing continuation token. This module does no I/O.
+//!
+//! Formats: help.aliyun.com "ListObjectsV2 (GetBucketV2)", docs.aws.amazon.com "ListObjectsV2" and "ListObjects".
 
 use std::borrow::Cow;
 use std::time::SystemTime;
@@ -21,11 +22,13 @@ use ossc_http::uri;
 /// How a store pages and encodes its listing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Paging {
-    /// Keys and tokens are percent-encoded on request, and each page but the last has a token.
+    /// The client asks the store to percent-encode keys and tokens. Every page except the last has a continuation
+    /// token.
     Encoded,
-    /// No encoding is requested, because S3 writes a space as `+`, and some stores encode without saying so. Tokens are
-    /// opaque, and may be missing or loop, so that only a marker makes progress. The listing does not show restored
-    /// objects.
+    /// The client requests no encoding, because S3 encodes a space as `+`, and some stores encode without saying so.
+    ///
+    /// Tokens are opaque. They may be missing or may loop, and the client then continues with a marker (the last key).
+    /// The listing does not show whether archived objects are restored.
     Plain,
 }
 
@@ -40,9 +43,9 @@ pub(crate) struct Page {
 /// How to ask for the next page.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Cursor {
-    /// By the token of the last page.
+    /// With the continuation token of the previous page.
     Token(String),
-    /// By the last key, as in version 1 of the listing.
+    /// With the last key of the previous page, as in version 1 of the listing API.
     Marker(String),
 }
 
@@ -72,8 +75,10 @@ struct Entry {
     restore_info: Option<String>,
 }
 
-/// Parses a page of the listing below `base`, which is removed from the names. Objects named exactly `base` (the
-/// directory's own marker) are left out. The error says what is wrong, in one line whatever the keys are.
+/// Parses a page of the listing below the prefix `base`. The objects' names are relative to `base`.
+///
+/// An object whose key equals `base` is the folder's own marker, and is skipped. An error is always a single line, even
+/// if a key contains line breaks.
 pub(crate) fn parse(body: &[u8], base: &str, paging: Paging, polynomial: Polynomial) -> Result<Page, String> {
     parse_document(body, base, paging, polynomial).map_err(|reason| sanitize_for_log(&reason))
 }
@@ -121,8 +126,8 @@ fn parse_document(body: &[u8], base: &str, paging: Paging, polynomial: Polynomia
     Ok(Page { objects, next })
 }
 
-/// Escapes the carriage returns in keys, such as that of macOS's `Icon\r`. Garage sends them as they are, and a parser
-/// would turn them into line feeds (XML 1.0, 2.11).
+/// Escapes the carriage returns in keys, as in macOS's `Icon\r`. The store Garage sends them unescaped, and an XML
+/// parser would turn them into line feeds (XML 1.0, 2.11).
 fn keep_carriage_returns(text: &str) -> Cow<'_, str> {
     if !text.contains('\r') {
         return text.into();

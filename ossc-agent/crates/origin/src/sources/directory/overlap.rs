@@ -1,4 +1,4 @@
-//! Keeps the directories that a load writes apart from its source.
+//! Checks that the directories into which ossc writes do not overlap a source directory.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
@@ -7,12 +7,13 @@ use std::time::Duration;
 use crate::config::Config;
 use crate::directory::ThreadPool;
 
-/// Timeout for checking the share. If the share hangs, the paths are compared as they are written.
+/// How long the check waits for the source's file system. If the file system hangs, the paths are only compared as
+/// text.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Config {
-    /// Returns whether a load into the directory `written` leaves this source as it is. A listing then refuses links
-    /// into it.
+    /// Returns true if writing a model into the directory `written` cannot modify this source. Also records `written`,
+    /// so that later listings refuse links into it.
     pub fn keep_apart(&mut self, written: &Path) -> bool {
         let Some((source, written)) = self.path().zip(std::path::absolute(written).ok()) else { return true };
         let is_apart = !written.starts_with(&source);
@@ -20,13 +21,15 @@ impl Config {
         let check = move || {
             let source = resolve(&source);
             let written = resolve(&written);
-            // A single file may lie further down.
+            // A source that is a single file overlaps only if it lies directly in `written`. It may lie in a
+            // subdirectory.
             let levels = if source.is_file() { 2 } else { usize::MAX };
             let overlaps = is_within(&written, &source, usize::MAX) || is_within(&source, &written, levels);
             (!overlaps, written)
         };
 
-        // The driver, which must not wait, has a folder of its own.
+        // For a pod's volume (`roots` is set), only compare the paths as text. The CSI driver must not wait for the
+        // file system, and it writes into a folder of its own.
         let pool = if self.access.roots.is_none() { ThreadPool::start(&self.access).ok() } else { None };
         let Some((is_apart, written)) = pool.and_then(|pool| pool.wait_for(TIMEOUT, check)) else {
             return is_apart;
@@ -37,8 +40,8 @@ impl Config {
     }
 }
 
-/// Whether `folder` is among the last `levels` levels of `path`. Compares inodes, because bind mounts give a folder
-/// several paths.
+/// Whether `folder` is `path` or one of its ancestors, checking at most `levels` paths. Also compares inodes, because
+/// bind mounts give one folder several paths.
 fn is_within(path: &Path, folder: &Path, levels: usize) -> bool {
     let inode = |path: &Path| path.metadata().ok().map(|about| (about.dev(), about.ino()));
     let wanted = inode(folder);

@@ -1,6 +1,8 @@
-//! Leaves out further copies of the weights in a hub's repository. Many repositories have the same weights for several
-//! frameworks, and vLLM, SGLang and transformers read one of them. Pure except for the log. `--include` and `--exclude`
-//! replace this choice.
+//! Skips redundant copies of the weights in a repository on a model hub.
+//!
+//! Many repositories contain the same weights in formats for several frameworks, but vLLM, SGLang and transformers read
+//! only one format. This selection does not apply if the user passes `--include` or `--exclude`. The module does no I/O
+//! except for logging.
 
 use std::collections::HashSet;
 
@@ -8,7 +10,7 @@ use crate::list::choose::SkippedObjects;
 use crate::list::listed::ListedObject;
 use ossc_base::{ByteSize, Object};
 
-/// Folders with copies for other programs.
+/// Names of folders that contain copies of the weights for other programs.
 const COPY_FOLDERS: [&str; 6] = ["onnx", "openvino", "coreml", "original", "metal", "flax"];
 /// Suffixes of weight files for programs other than PyTorch.
 const OTHER_SUFFIXES: [&str; 11] = [
@@ -24,16 +26,17 @@ const OTHER_SUFFIXES: [&str; 11] = [
     ".nemo",
     ".pdparams",
 ];
-/// Suffixes of weight files that PyTorch itself writes. The name must also suggest weights: `training_args.bin`
-/// contains none.
+/// Suffixes of weight files that PyTorch itself writes. The name must also contain one of `WEIGHT_WORDS`, because a
+/// file such as `training_args.bin` contains no weights.
 const PYTORCH_SUFFIXES: [&str; 5] = [".bin", ".bin.index.json", ".pt", ".pth", ".ckpt"];
 const WEIGHT_WORDS: [&str; 2] = ["model", "consolidated"];
 
-/// Format of a weight file, the preferred one first.
+/// The format of a weight file. Earlier variants are preferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Format {
     Safetensors,
-    /// The whole model in the files of its authors, beside those of transformers.
+    /// The whole model in its authors' own layout (`consolidated*.safetensors`), stored in addition to the files for
+    /// transformers.
     Consolidated,
     PyTorch,
     Other,
@@ -77,7 +80,8 @@ pub(super) fn split_off_copies(listed: Vec<ListedObject>) -> (Vec<ListedObject>,
         match Format::of(name) {
             None | Some(Format::Safetensors) => false,
             Some(Format::Other) => !found.is_empty(),
-            // Another folder may have another part of the model.
+            // Only a better format in the same folder makes this file a copy, because another folder may hold a
+            // different part of the model.
             Some(own) => found.iter().any(|(other, format)| *format < own && *other == folder(name)),
         }
     };

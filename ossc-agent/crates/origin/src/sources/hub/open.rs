@@ -1,6 +1,7 @@
 //! Opens a [`Repository`] from the settings of its source.
 //!
-//! This is apart from `repository`, because `xet` uses a repository, and `config` depends on `xet`.
+//! This code is separate from `repository` to avoid a circle of imports: `xet` uses `repository`, and `config` depends
+//! on `xet`.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Requests about a repository of a hub or a registry, and its files.
+//! Sends requests about a repository on a model hub or in a container registry.
 
 use std::time::SystemTime;
 
@@ -21,9 +21,9 @@ use ossc_http::exchange::Response;
 /// The extra headers that a hub expects.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct HubHeaders {
-    /// Name of a cookie that repeats the token.
+    /// Name of a cookie in which the token is sent a second time.
     pub(crate) cookie: Option<&'static str>,
-    /// Name of a header with the region of this machine.
+    /// Name of a header in which the region of this machine is sent.
     pub(crate) region: Option<&'static str>,
 }
 
@@ -54,7 +54,7 @@ impl Signer for HubHeaders {
 }
 
 impl Repository {
-    /// Path of the hub on its server, without a `/` at its end.
+    /// The path of the hub on its server, without a trailing `/`.
     pub(crate) fn base(&self) -> &str {
         &self.session.endpoint.base
     }
@@ -68,8 +68,8 @@ impl Repository {
         Route::at_hub(self.session.endpoint.authority().clone(), target)
     }
 
-    /// Sends a GET and follows its redirects, such as those for former names. Only a registry may redirect to another
-    /// server.
+    /// Sends a GET and follows redirects, which occur for example after a repository was renamed. Only a registry may
+    /// redirect to another server.
     pub(crate) async fn get(&self, target: &str, headers: &[(&'static str, &str)]) -> Result<Response> {
         let mut route = self.at_hub(target);
         for _ in 0..=MAX_REDIRECTS {
@@ -90,7 +90,7 @@ impl Repository {
         Err(self.bad_listing("too many redirects"))
     }
 
-    /// Sends a request. `key` names the file in messages. Redirects are responses like any other.
+    /// Sends a request, and returns a redirect like any other response. `key` names the file in messages.
     pub(crate) async fn ask(
         &self,
         method: Method,
@@ -109,8 +109,9 @@ impl Repository {
         self.session.attempt(&request, 1, &mut AuthRecovery::default()).await.map(drop)
     }
 
-    /// Selects the model's files: those at the prefix, which is a folder or a file. Without patterns, only one format
-    /// of a hub's weights is selected.
+    /// Selects the model's files, which are the files at the prefix. The prefix names a folder or a single file.
+    ///
+    /// On a hub, only one format of the weights is selected, unless the user gave patterns.
     pub(crate) fn select(&self, mut files: Vec<Object>, filter: &ObjectFilter) -> Result<Selection> {
         let prefix = self.session.prefix.as_str();
         let is_folder = prefix.is_empty() || prefix.ends_with('/');

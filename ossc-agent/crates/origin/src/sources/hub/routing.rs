@@ -1,8 +1,8 @@
-//! Finds the addresses of the bytes of a hub's files.
+//! Finds the address from which each file of a model hub is downloaded.
 //!
-//! A hub redirects the request for a large file to a signed address in its storage, which is valid for a while. The
-//! first connection that needs a file asks the hub for this [`Route`], and all connections use it. The token goes to
-//! the hub only.
+//! A hub, such as Hugging Face, redirects the request for a large file to a presigned address in its storage. That
+//! address is valid for a limited time. The first connection that needs the file asks the hub for the address, and all
+//! connections then use this [`Route`]. The user's token is sent only to the hub.
 
 use std::io;
 use std::sync::Arc;
@@ -19,8 +19,9 @@ use ossc_base::text::hex;
 use ossc_base::{Algorithm, ETag, Object};
 use ossc_http::exchange::Response;
 
-/// Size in bytes from which the hub is asked for a file's address before its first range is requested. Requests for
-/// smaller files go to the hub, which serves or redirects them.
+/// Minimum size in bytes of a file whose address is looked up before its first range is requested.
+///
+/// Requests for smaller files go directly to the hub, which either serves or redirects them.
 const MIN_STORED_BYTES: u64 = 1 << 20;
 
 impl Repository {
@@ -55,8 +56,10 @@ impl Repository {
         Ok(file.set(found.map_err(failed)??))
     }
 
-    /// Asks the hub where a file is, and follows redirects as huggingface_hub does: with the token to the hub itself,
-    /// and to no other server before the bytes are requested. Small files are mostly at the hub.
+    /// Asks the hub where a file is stored. Small files are not looked up, because the hub usually serves them itself.
+    ///
+    /// Like huggingface_hub, this follows redirects within the hub and sends the token with them. It stops at a
+    /// redirect to another server, which is not contacted until the bytes are requested.
     async fn find_route(&self, object: &Object, mut route: Route) -> Result<Route> {
         let url = self.session.object_url(&object.key);
         if object.size < MIN_STORED_BYTES {
@@ -74,7 +77,7 @@ impl Repository {
             let next = self.session.follow(response.header("location").unwrap_or_default(), &route.server);
             route = next.map_err(|reason| Error::protocol(&url, reason))?;
             if !route.is_at_hub {
-                // The hash becomes part of requests (huggingface.co/docs/xet/file-id).
+                // Validate the hash, because it becomes part of later requests (huggingface.co/docs/xet/file-id).
                 let is_hash = |text: &&str| text.len() == 64 && text.bytes().all(|it| it.is_ascii_hexdigit());
                 if let Some(hash) = response.header("x-xet-hash").filter(is_hash) {
                     self.session.routes.for_file(&object.key).xet_hash.get_or_init(|| hash.to_owned());
@@ -91,8 +94,10 @@ impl Repository {
         Err(Error::protocol(&url, "too many redirects"))
     }
 
-    /// Reads a small file of a branch, and compares its contents with the SHA-256 of the listing, because the branch
-    /// may have moved since. From then on, the file must keep the ETag of this response.
+    /// Reads a small file of a branch, and compares its contents with the SHA-256 in the listing.
+    ///
+    /// This detects a branch that has moved since the listing. The ETag of the response is then pinned, so that all
+    /// later responses must have the same ETag.
     async fn pin_contents(&self, url: &str, object: &Object, route: &Route) -> Result<()> {
         let Some(pin) = &self.session.routes.for_file(&object.key).pin else { return Ok(()) };
         let response = self.ask(Method::GET, &object.key, route, &[]).await?;
@@ -117,7 +122,7 @@ impl Repository {
     /// Compares the size and id of a file with the listing, if the hub's response includes them.
     fn check_version(url: &str, response: &Response, object: &Object) -> Result<()> {
         let found = response.any_header(&["x-linked-etag", "etag"]).map(|etag| etag.trim_start_matches("W/"));
-        // Mirrors may have ids of another kind.
+        // Ignore an id of a different length, because mirrors may use another kind of id.
         let found =
             found.and_then(parse_etag).filter(|etag| etag.as_str().len() == object.etag.as_str().len());
         if let Some(found) = found

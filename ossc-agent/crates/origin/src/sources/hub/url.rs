@@ -1,13 +1,14 @@
-//! URLs of models on hubs, as people paste them.
+//! Parses the URLs of models on hubs such as Hugging Face.
 //!
-//! These are `SCHEME://ORG/NAME` and the addresses of pages. Pure.
+//! Users write `SCHEME://ORG/NAME`, or paste the address of a model's web page. This module does no I/O.
 
 use crate::location::{Location, Parsed, decode};
 
 /// Longest name of a repository (`huggingface_hub/utils/_validators.py`).
 const MAX_REPOSITORY_LEN: usize = 96;
 
-/// Parses a URL with one of the `schemes`, or the URL of a page at one of the `hosts`. Returns `None` for any other.
+/// Parses a URL that has one of the `schemes`, or that is a web page at one of the `hosts`. Returns `None` for any
+/// other URL.
 ///
 /// Each host is paired with its endpoint, if that differs from the hub's default.
 pub(crate) fn parse(text: &str, schemes: &[&str], hosts: &[(&str, Option<&str>)]) -> Option<Parsed> {
@@ -25,7 +26,7 @@ pub(crate) fn parse(text: &str, schemes: &[&str], hosts: &[(&str, Option<&str>)]
     }
 }
 
-/// `[models/]ORG/NAME[@REVISION][/PATH]`, as huggingface_hub writes it.
+/// Parses `[models/]ORG/NAME[@REVISION][/PATH]`, the form that huggingface_hub uses.
 fn parse_short(text: &str) -> Parsed {
     let text = text.trim_matches('/');
     refuse_other_kinds(text)?;
@@ -34,7 +35,7 @@ fn parse_short(text: &str) -> Parsed {
     // An `@` after the second slash belongs to the path.
     let (repository, path, revision) = match text.split_once('@') {
         Some((name, rest)) if name.matches('/').count() <= 1 => {
-            // `refs/pr/1` is the one kind of revision with slashes.
+            // Only revisions such as `refs/pr/1` contain slashes, and they have three components.
             let parts = if rest.starts_with("refs/") { 3 } else { 1 };
             let end = rest.match_indices('/').nth(parts - 1).map_or(rest.len(), |(at, _)| at);
             let (revision, path) = rest.split_at(end);
@@ -49,8 +50,8 @@ fn parse_short(text: &str) -> Parsed {
     checked(repository, revision, path.trim_matches('/'))
 }
 
-/// The path of a model's page: `ORG/NAME`, `ORG/NAME/tree/REVISION/PATH` and the like; on ModelScope with `models/`
-/// before it.
+/// Parses the path of a model's web page, such as `ORG/NAME` or `ORG/NAME/tree/REVISION/PATH`. On ModelScope, the path
+/// begins with `models/`.
 fn parse_page(path: &str) -> Parsed {
     let path = path.split(['?', '#']).next().unwrap_or(path).trim_matches('/');
     refuse_other_kinds(path)?;

@@ -1,4 +1,4 @@
-//! Finds the keys for a registry in Docker's configuration, or asks its credential helper.
+//! Finds the credentials for a registry in Docker's configuration, or asks Docker's credential helper.
 //!
 //! Formats: docker-config-json(5), containers-auth.json(5), and the README of
 //! github.com/docker/docker-credential-helpers.
@@ -19,17 +19,18 @@ use ossc_http::address::is_host_name;
 /// The name under which Docker stores the keys of its own registry.
 const DOCKER_HUB: &str = "https://index.docker.io/v1/";
 
-/// The user whose password is a refresh token of OAuth 2.0.
+/// The special user name which indicates that the password is an OAuth 2.0 refresh token.
 pub(super) const REFRESH_TOKEN: &str = "<token>";
 
 /// What a configuration contains for one repository.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Entry {
     keys: Option<Credentials>,
-    /// The first keys for another namespace of the same host.
+    /// The first credentials in the configuration that are for another namespace on the same host.
     other_namespace: Option<Credentials>,
     pub(crate) helper: Option<String>,
-    /// The configuration contains keys, or names the registry for its helper. A `credsStore` alone does not count.
+    /// Whether the configuration contains credentials for the repository, or lists the registry for a credential
+    /// helper. A general `credsStore` alone does not count.
     has_login: bool,
 }
 
@@ -38,7 +39,7 @@ pub(super) enum Keys {
     None,
     /// A login for the repository, a namespace above it, or its host.
     Own(Credentials),
-    /// A login for another namespace of the same host. It may have expired, so a public repository is read without it.
+    /// A login for another namespace on the same host. It may have expired, so the client tries anonymous access first.
     OtherNamespace(Credentials),
 }
 
@@ -53,7 +54,7 @@ impl Entry {
     }
 }
 
-/// A refresh token, or credentials of the scheme `Basic`.
+/// Converts a user name and a secret into a refresh token, or into credentials for the scheme `Basic`.
 fn of_user(user: &str, secret: &str) -> Credentials {
     match user {
         REFRESH_TOKEN => Credentials::new(user, secret),
@@ -61,14 +62,16 @@ fn of_user(user: &str, secret: &str) -> Credentials {
     }
 }
 
-/// Whether the file has a login for the repository `HOST[:PORT]/NAME`. A pipe is left for [`find`] to read.
+/// Whether the file has a login for the repository `HOST[:PORT]/NAME`. A pipe counts as having none, because it can be
+/// read only once and [`find`] must still read it.
 pub(super) fn has_login(path: &Path, repository: &str) -> bool {
     path.is_file()
         && UserFile::read(path)
             .is_ok_and(|file| parse(&file.text, repository).is_ok_and(|entry| entry.has_login))
 }
 
-/// Finds the keys for `HOST[:PORT]/NAME`. Only a file can name a helper, because a pod's secret sets the variable.
+/// Finds the credentials for `HOST[:PORT]/NAME`. A credential helper runs only if a file names it. It never runs for an
+/// environment variable, because a pod's secret may set that variable.
 pub(super) async fn find(
     source: &CredentialSource,
     repository: &str,
@@ -95,7 +98,7 @@ pub(super) async fn find(
     }
 }
 
-/// The entry for a repository in the text of a configuration.
+/// Parses the text of a configuration, and returns what it contains for a repository.
 pub(crate) fn parse(text: &str, repository: &str) -> Result<Entry, String> {
     // Docker accepts an empty file, too.
     let text = if text.trim().is_empty() { "{}" } else { text.trim_start_matches('\u{feff}') };
@@ -104,7 +107,7 @@ pub(crate) fn parse(text: &str, repository: &str) -> Result<Entry, String> {
     let closest = |section| {
         let Json::Object(entries) = config.get(section)? else { return None };
         let ranked = entries.iter().filter_map(|(key, value)| Some((closeness(key, repository)?, value)));
-        // Of equal entries, `max_by_key` takes the last.
+        // Reverse the entries so that the first of equally close entries wins, because `max_by_key` returns the last.
         ranked.rev().max_by_key(|(rank, _)| *rank).map(|(_, value)| value)
     };
 
@@ -148,10 +151,11 @@ fn keys_of_other_namespace(config: &Json, repository: &str) -> Option<Credential
         .find_map(|(_, auth)| keys_in(auth))
 }
 
-/// Ranks how well a key of the configuration matches a repository. Returns `None` if it is for another one.
+/// Ranks how well a key of the configuration matches a repository. Returns `None` if the key is for a different
+/// repository.
 ///
-/// The longest namespace counts, as for Podman. A `*` stands for one label of the host name, as for the kubelet
-/// (`matchImages` in kubernetes.io "Kubelet Configuration"), and counts less than the name itself.
+/// The longest matching namespace wins, as in Podman. A `*` matches one label of the host name, as in the kubelet
+/// (`matchImages` in kubernetes.io "Kubelet Configuration"). A host with a `*` ranks below the exact host name.
 fn closeness(key: &str, repository: &str) -> Option<(bool, usize)> {
     let (pattern, namespace) = split(key);
     let (host, name) = split(repository);
@@ -166,11 +170,11 @@ fn closeness(key: &str, repository: &str) -> Option<(bool, usize)> {
     if Path::new(name).starts_with(namespace) {
         return Some((is_exact, namespace.len()));
     }
-    // Older clients have stored the URL of the API.
+    // Older clients stored the URL of the registry's API as the key. Such a key matches every repository on the host.
     (key.contains("://") || ["v1", "v2"].contains(&namespace)).then_some((is_exact, 0))
 }
 
-/// The host and the path of a repository or of a key of the configuration. Both may be URLs.
+/// Splits a repository, or a key of the configuration, into host and path. The text may be a URL.
 fn split(text: &str) -> (&str, &str) {
     let rest = text.split_once("://").map_or(text, |(_, rest)| rest).trim_end_matches('/');
     match rest.split_once('/').unwrap_or((rest, "")) {

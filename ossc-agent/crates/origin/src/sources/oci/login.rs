@@ -15,10 +15,10 @@ use crate::error::CredentialsError;
 use ossc_http::authority::Authority;
 use ossc_http::uri;
 
-/// The source of the authorization for one repository.
+/// Provides the authorization for one repository.
 #[derive(Debug)]
 pub(super) struct Login {
-    /// Where Docker's configuration comes from.
+    /// The file or environment variable that contains Docker's configuration.
     pub(super) keys: CredentialSource,
     pub(super) server: Authority,
     /// Name of the repository.
@@ -44,7 +44,8 @@ impl CredentialProvider for Login {
 }
 
 impl Login {
-    /// Asks for the manifest without keys, and answers the challenge. A HEAD does not count as a pull at Docker Hub.
+    /// Requests the manifest without credentials, and answers the registry's authentication challenge. The request is a
+    /// HEAD, which does not count toward Docker Hub's pull limit.
     async fn log_in(&self, client: TokenClient<'_>) -> Fetched {
         let host = self.server.host_header();
         let response = client.send(Method::HEAD, &self.manifest, &[("accept", MEDIA_TYPES)], "").await;
@@ -74,8 +75,8 @@ impl Login {
         }
     }
 
-    /// A token that was issued without keys, if it opens the repository. Registries also issue one for a private
-    /// repository.
+    /// Requests a token without credentials, and returns it if it gives access to the repository. The token must be
+    /// tested, because registries also issue anonymous tokens for private repositories.
     async fn anonymous_token(&self, client: TokenClient<'_>, challenge: &str) -> Fetched {
         let token = match self.answer(client, challenge, None).await {
             Ok(Some(token)) => token,
@@ -96,8 +97,8 @@ impl Login {
         }
     }
 
-    /// The authorization that answers a challenge: a token for these keys, or for the scheme `Basic` the keys
-    /// themselves.
+    /// Returns the authorization that answers a challenge. For the scheme `Bearer`, this is a token that is issued for
+    /// `keys`. For the scheme `Basic`, it is `keys` itself.
     async fn answer(&self, client: TokenClient<'_>, challenge: &str, keys: Option<Credentials>) -> Fetched {
         let host = self.server.host_header();
         let parameter = |name: &str| challenge.split_once(&format!("{name}=\""))?.1.split('"').next();

@@ -1,7 +1,11 @@
-//! Finds the layers of a model in a manifest, and how each is packed. Pure.
+//! Finds a model's layers in an OCI manifest, and how each layer is packed.
 //!
-//! Sources: the OCI Image Specification 1.1, that of ModelPack, Docker Model Runner's `pkg/distribution/types`, and
-//! Ollama's `server/images.go`.
+//! Several tools publish models in container registries. A *modelcar* is a container image for KServe with the model in
+//! `/models`, and *olot* is a tool that adds model files to such an image as separate layers. KitOps publishes a
+//! *ModelKit*, which is described by its *Kitfile*. *ModelPack* is the CNCF's format for models.
+//!
+//! Sources: the OCI Image Specification 1.1, the ModelPack specification, Docker Model Runner's
+//! `pkg/distribution/types`, and Ollama's `server/images.go`.
 
 use std::path::Path;
 use std::time::SystemTime;
@@ -13,12 +17,15 @@ use super::reference::sha256;
 use crate::clock::parse_time;
 use ossc_base::{ByteSize, Digest, Object};
 
-/// The `Accept` of a request for a manifest. A registry answers 404 if the type is not among them.
+/// The `Accept` header of a request for a manifest. A registry responds with 404 if the manifest's type is not in this
+/// list.
 pub(super) const MEDIA_TYPES: &str = "application/vnd.oci.image.manifest.v1+json, application/vnd.oci.image.index.v1+json, \
     application/vnd.docker.distribution.manifest.v2+json, application/vnd.docker.distribution.manifest.list.v2+json";
-/// Maximum number of layers. About this many fit into a manifest of 4 MiB, the largest that registries must accept.
+/// Maximum number of layers. About this many layers fit into 4 MiB, which is the largest manifest that registries must
+/// accept.
 const MAX_LAYERS: usize = 20_000;
-/// Largest compressed layer that counts as a part of the base image. The layer of ubi9 is 80 MB.
+/// Maximum size of a compressed layer that is treated as part of the base image. For comparison, the layer of Red Hat's
+/// base image ubi9 has 80 MB.
 const MAX_BASE_BYTES: u64 = 256 << 20;
 /// Extensions of the files that accompany weights: configuration, tokenizer, code and documentation.
 const COMPANION_EXTENSIONS: [&str; 12] =
@@ -29,7 +36,8 @@ const NAME_KEYS: [&str; 3] =
 /// The annotation in which KitOps keeps the Kitfile of a ModelPack (`pkg/lib/constants` of
 /// github.com/kitops-ml/kitops).
 const KITFILE_KEY: &str = "ml.kitops.modelkit.kitfile";
-/// Names for the layers of Ollama and Docker that have none, by the end of their media type.
+/// File names for the unnamed layers of Ollama and Docker. Each row has the suffix of a media type, the file's stem and
+/// its extension.
 const ROLES: [(&str, &str, &str); 12] = [
     ("ollama.image.model", "model", ".gguf"),
     ("ollama.image.projector", "mmproj", ".gguf"),
@@ -45,7 +53,7 @@ const ROLES: [(&str, &str, &str); 12] = [
     ("docker.ai.chat.template.jinja", "chat_template", ".jinja"),
 ];
 
-/// A manifest, or an index of them.
+/// A manifest, or an index that lists the manifests for several platforms.
 #[derive(Debug, Deserialize, Default)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Manifest {
@@ -73,16 +81,17 @@ pub(crate) struct Layer {
     pub(crate) size: u64,
     pub(crate) packing: Packing,
     pub(crate) is_compressed: bool,
-    /// It belongs to the base image below the layers of olot.
+    /// Whether the layer belongs to the base image, to which olot added the model's layers.
     pub(crate) is_base: bool,
 }
 
 /// How a layer stores its files.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Packing {
-    /// The layer is the file with this name.
+    /// The layer is a single file with this name.
     Raw(String),
-    /// A tar archive with the model in this folder. olot also records the digest of its only file.
+    /// The layer is a tar archive with the model in `folder`. For a layer that olot created, the digest of its only
+    /// file is known too.
     Tar { folder: &'static str, single_file_digest: Option<Digest> },
 }
 
@@ -101,8 +110,10 @@ impl Descriptor {
     }
 }
 
-/// Weights have many formats, so any file counts that is not known to be something else. XGBoost writes them as
-/// `model.json`.
+/// Whether a file may contain weights.
+///
+/// Weights have many formats, so every file counts unless it is known to be something else. A file with the stem
+/// `model` always counts, because XGBoost writes its weights to `model.json`.
 #[must_use]
 pub fn may_be_weights(name: &str, size: u64) -> bool {
     let path = Path::new(name);
@@ -116,29 +127,32 @@ impl Manifest {
         serde_json::from_slice(body).map_err(|error| format!("the response is not a manifest: {error}"))
     }
 
-    /// For an index, the digest of its manifest for this machine, or else of the first one.
+    /// If this is an index, returns the digest of the manifest for this machine's architecture, or else the digest of
+    /// the first manifest.
     pub(crate) fn in_index(&self) -> Option<Digest> {
         let own = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
         let for_this_machine = self.manifests.iter().find(|entry| entry.platform["architecture"] == own);
         sha256(&for_this_machine.or(self.manifests.first())?.digest)
     }
 
-    /// Returns the time to use for all files, because layers carry none.
+    /// Returns the creation time of the manifest. It is used for all files, because layers have no timestamps.
     pub(crate) fn created(&self) -> SystemTime {
         let time = self.annotations["org.opencontainers.image.created"].as_str();
         time.and_then(parse_time).unwrap_or(SystemTime::UNIX_EPOCH)
     }
 
-    /// The digest of the configuration, if that is the Kitfile of a ModelKit without a layer for its model.
+    /// If this is a ModelKit without a model layer, returns the digest of its configuration blob, which is the Kitfile.
     pub(super) fn kitfile_without_model(&self) -> Option<Digest> {
         let has_model = self.layers.iter().any(|layer| layer.media_type.contains(".modelkit.model."));
         let is_kitfile = self.config.media_type.contains(".modelkit.config.");
         if is_kitfile && !has_model { sha256(&self.config.digest) } else { None }
     }
 
-    /// Returns the ModelKit that contains this one's model. See [`Self::kitfile_without_model`] for `kitfile`.
+    /// If this ModelKit only refers to its model, returns the reference of the ModelKit that contains the model.
+    /// `kitfile` is the blob that [`Self::kitfile_without_model`] identifies.
     ///
-    /// KitOps takes a path with `:` or `@` for a reference (`IsModelKitReference`), and packs no layer for it.
+    /// KitOps treats a model path that contains `:` or `@` as a reference (`IsModelKitReference`), and packs no layer
+    /// for such a path.
     pub(crate) fn base_kit(&self, kitfile: Option<&[u8]>) -> Option<String> {
         let kitfile = kitfile.or(self.annotations[KITFILE_KEY].as_str().map(str::as_bytes))?;
         let kitfile: Value = serde_json::from_slice(kitfile).ok()?;
@@ -147,17 +161,18 @@ impl Manifest {
         (path.contains([':', '@']) && !is_packed).then(|| path.to_owned())
     }
 
-    /// Whether it is a container image. Ollama's configuration has the type of one, too.
+    /// Whether this is a container image. The type of the configuration is not enough to tell, because Ollama uses the
+    /// same type for its models.
     pub(super) fn is_image(&self) -> bool {
         self.artifact_type.is_none()
             && self.config.media_type.contains(".image.")
             && self.layers.iter().all(|layer| layer.media_type.contains(".tar"))
     }
 
-    /// Number of the compressed layers at the bottom that are the base image.
+    /// Returns how many of the lowest layers are compressed layers of the base image.
     ///
-    /// olot names each layer that it adds for the model, which tells these from the base image. Without such names, any
-    /// layer may have a part of the model.
+    /// olot gives a name to each layer that it adds, which distinguishes the model's layers from the base image. If no
+    /// layer has a name, any layer may contain a part of the model, so the result is 0.
     fn base_layers(&self) -> usize {
         let has_names = self.layers.iter().any(|layer| layer.name().is_some() && !layer.is_model_card());
         let is_base = |layer: &&Descriptor| {
@@ -166,7 +181,7 @@ impl Manifest {
         if has_names && self.is_image() { self.layers.iter().take_while(is_base).count() } else { 0 }
     }
 
-    /// Returns the layers of the model. A container image stores it in `/models`, as KServe's modelcars do.
+    /// Returns the layers of the model. In a container image, the model must be in `/models`, as in KServe's modelcars.
     pub(crate) fn layers(&self) -> Result<Vec<Layer>, String> {
         if !(1..=MAX_LAYERS).contains(&self.layers.len()) {
             return Err(format!(
@@ -199,7 +214,7 @@ impl Manifest {
     fn packing(&self, index: usize, layer: &Descriptor, is_image: bool) -> Result<Packing, String> {
         let kind = &layer.media_type;
         let name = layer.name();
-        // oras labels each file as a tar.
+        // The tool oras gives every file the media type of a tar archive, even if the file is not an archive.
         let is_oras_file =
             !is_image && name.is_some() && kind.starts_with("application/vnd.oci.image.layer.");
 

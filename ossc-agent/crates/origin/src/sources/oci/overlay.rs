@@ -1,7 +1,9 @@
-//! Applies the layers of a model to each other, as a container runtime does. Pure.
+//! Combines a model's layers into one file tree, as a container runtime does.
 //!
-//! Source: the OCI Image Specification 1.1, layer.md, "Applying Changesets" and "Whiteouts". A link becomes
-//! a further object with the ETag of its file.
+//! Each layer adds, replaces or removes files. A *whiteout* is an entry that removes a file of a lower layer. A link
+//! becomes an additional object with the ETag of the file that it points to. This module does no I/O.
+//!
+//! Source: the OCI Image Specification 1.1, layer.md, "Applying Changesets" and "Whiteouts".
 
 use std::collections::BTreeMap;
 
@@ -10,7 +12,7 @@ use ossc_base::Object;
 /// Maximum length of a chain of symbolic links (`MAXSYMLINKS` of Linux).
 const MAX_LINKS: usize = 40;
 
-/// A change of one layer. See [`crate::LayerEntry`].
+/// One change that a layer makes. See [`crate::LayerEntry`].
 #[derive(Debug, Clone)]
 pub(super) enum Change {
     File(Object),
@@ -37,7 +39,8 @@ pub(super) struct Overlay {
 impl Overlay {
     /// Applies the next layer.
     pub(super) fn apply(&mut self, changes: Vec<Change>) -> Result<(), String> {
-        // A whiteout spares the files of its own layer, whatever their order, so apply whiteouts first.
+        // Apply the whiteouts first, because a whiteout never removes files of its own layer, wherever it appears in
+        // the layer.
         for change in &changes {
             if let Change::Whiteout(name) = change {
                 self.nodes.remove(name);
@@ -66,11 +69,12 @@ impl Overlay {
         if folder.is_empty() {
             return !std::mem::take(&mut self.nodes).is_empty();
         }
-        // `0` is the character after `/`.
+        // `0` is the character after `/`, so this range contains exactly the names below the folder.
         self.nodes.extract_if(format!("{folder}/")..format!("{folder}0"), |_, _| true).count() > 0
     }
 
-    /// A file replaces a folder, and a folder a file.
+    /// Adds a node. It replaces a file or folder of the same name, and any file that is in the place of one of its
+    /// parent folders.
     fn insert(&mut self, name: String, node: Node) {
         let mut has_replaced = self.remove_below(&name);
         for (end, _) in name.match_indices('/') {

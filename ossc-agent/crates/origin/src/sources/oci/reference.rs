@@ -1,10 +1,10 @@
-//! References to models in registries, as Docker and Ollama write them. Pure.
+//! Parses references to models in container registries, as Docker and Ollama write them.
 
 use crate::location::{Location, Parsed};
 use ossc_base::{Algorithm, Digest};
 use ossc_http::authority::Authority;
 
-/// The registry of a reference without a host, and its server.
+/// The name and the server of Docker Hub, which is the registry of a reference without a host.
 const DOCKER_HUB: (&str, &str) = ("docker.io", "https://registry-1.docker.io");
 
 /// Parses `oci://[HOST/]NAME[:TAG][@DIGEST][/PATH]`, or the same with `ollama://`. The bucket is `HOST/NAME`.
@@ -16,7 +16,8 @@ pub(crate) fn parse(text: &str) -> Option<Parsed> {
         _ => return None,
     };
 
-    // The rule of github.com/distribution/reference, `splitDockerDomain`.
+    // The first component is a host if it contains `.` or `:`, or is `localhost` (`splitDockerDomain` in
+    // github.com/distribution/reference).
     let is_host = |(first, _): &(&str, &str)| first.contains(['.', ':']) || *first == "localhost";
     let (host, rest) = rest.split_once('/').filter(is_host).unwrap_or((default, rest));
     let (name, rest) = rest.split_at(rest.find([':', '@']).unwrap_or(rest.len()));
@@ -39,7 +40,8 @@ pub(crate) fn parse(text: &str) -> Option<Parsed> {
             "write oci://HOST[:PORT]/NAME:TAG, and log in with `docker login` instead of a password in the URL",
         )
     } else if !name.split('/').all(is_word) {
-        // Docker allows no capitals, but Ollama does (`types/model/name.go`), and Hugging Face's names have them.
+        // Capital letters are accepted. Docker forbids them, but Ollama allows them (`types/model/name.go`), and names
+        // on Hugging Face contain them.
         Err("a repository name may contain only letters, digits, '.', '_', '-' and '/'; \
              hint: write oci://HOST/NAME:TAG")
     } else if !is_word(tag) || digest.is_some_and(|digest| sha256(digest).is_none()) {
@@ -51,7 +53,7 @@ pub(crate) fn parse(text: &str) -> Option<Parsed> {
     Some(location)
 }
 
-/// The server of `HOST/NAME`. Like Docker, it expects no TLS on this machine.
+/// Returns the server of `HOST/NAME`. Like Docker, this assumes that a registry on this machine does not use TLS.
 pub(super) fn endpoint(repository: &str) -> String {
     let host = repository.split('/').next().unwrap_or_default();
     match host.rsplit_once(':').map_or(host, |(name, _)| name) {

@@ -1,6 +1,7 @@
-//! Finds the files in a tar layer from a few ranges of it. Pure.
+//! Finds the files in an uncompressed tar layer by reading only a few ranges.
 //!
-//! A range begins at a header, and tells where the next one begins. So the contents of a large file are never read.
+//! A layer is a blob in a container registry. Each range begins at a tar header, and that header tells where the next
+//! header begins. The contents of a large file are therefore never read. This module does no I/O.
 
 use std::io::Cursor;
 
@@ -10,14 +11,19 @@ use tar::EntryType;
 use crate::sparse::SparseFile;
 use ossc_base::{Algorithm, ByteRange, Digest};
 
-/// Size of a range in bytes. The headers of a file must fit into it, and so must the end of the archive.
+/// Size of each range in bytes. All headers of one file must fit into a range, and so must the end marker of the
+/// archive.
 const WINDOW_BYTES: u64 = 128 << 10;
 /// Headers and contents are padded to a multiple of this size (tar(5)).
 const RECORD_BYTES: u64 = 512;
-/// Limits per layer: its entries, and the bytes that stay in memory to check its digest.
+/// Maximum number of entries in a layer. `MAX_KEPT_BYTES` limits the bytes that stay in memory in order to verify the
+/// layer's digest.
 const MAX_ENTRIES: usize = 100_000;
 const MAX_KEPT_BYTES: usize = 64 << 20;
-/// A layer of up to 1 GiB is faster as one stream if this many ranges each advanced by less than 1 MiB.
+/// Number of short steps after which a layer of up to 1 GiB is downloaded whole instead.
+///
+/// A step is short if a range advances the position by less than 1 MiB. Many short steps mean many small files, for
+/// which one large request is faster.
 const MAX_SHORT_STEPS: u32 = 4;
 const SHORT_STEP_BYTES: u64 = 1 << 20;
 const MAX_STREAMED_BYTES: u64 = 1 << 30;
@@ -27,7 +33,7 @@ const MAX_STREAMED_BYTES: u64 = 1 << 30;
 pub(crate) struct Member {
     pub(crate) name: String,
     pub(crate) range: ByteRange,
-    /// None if its contents were not read.
+    /// The SHA-256 of the file. `None` if the file's contents were not read.
     pub(crate) digest: Option<Digest>,
 }
 
@@ -36,16 +42,16 @@ pub(crate) struct Member {
 pub(crate) struct TarIndex {
     /// The files in the folder of the model.
     pub(crate) members: Vec<Member>,
-    /// The bytes before each file whose contents were not read, and its name; None if it is outside of the model's
-    /// folder.
+    /// One entry for each file whose contents were not read. The entry has the bytes that precede the file, and the
+    /// file's name. The name is `None` if the file is outside the model's folder.
     pub(crate) unread: Vec<(Vec<u8>, Option<String>)>,
-    /// The bytes after the last of these files.
+    /// The bytes after the last file in `unread`.
     pub(crate) tail: Vec<u8>,
-    /// The layer has links, whiteouts, sparse files or many small files, so it has to be read as a stream, and this
-    /// index is incomplete.
+    /// Whether the layer must be downloaded and unpacked whole, because it has links, whiteouts (deletions), sparse
+    /// files or many small files. This index is then incomplete.
     pub(crate) needs_stream: bool,
     short_steps: u32,
-    /// Offset of the first byte that is not accounted for.
+    /// Offset of the first byte of the layer that is not indexed yet.
     position: u64,
     entries: usize,
     kept_bytes: usize,
@@ -93,12 +99,12 @@ impl TarIndex {
         for entry in archive.entries_with_seek().map_err(|error| error.to_string())? {
             let mut entry = match entry {
                 Ok(entry) => entry,
-                // The range may end within the headers of this entry.
+                // The range may end within the headers of this entry. The next range will begin with them.
                 Err(_) if self.position > start => return Ok(()),
                 Err(error) => return Err(format!("it is not a tar archive at byte {first}: {error}")),
             };
 
-            // The size of such an entry includes its holes, so it does not tell where the next one begins.
+            // The size of a sparse entry includes its holes, so the size does not tell where the next entry begins.
             if entry.header().entry_type() == EntryType::GNUSparse {
                 self.needs_stream = true;
                 return Ok(());

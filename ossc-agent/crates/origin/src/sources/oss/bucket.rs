@@ -1,7 +1,7 @@
 //! A bucket of OSS: its signatures, its region and its symbolic links.
 //!
-//! Signature V4 needs the region. If neither the settings nor the endpoint name it, the bucket is asked with signature
-//! V1.
+//! Signature V4 needs the bucket's region. If neither the settings nor the endpoint specify the region, the client asks
+//! OSS for it with a request that is signed with V1.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -33,7 +33,7 @@ use ossc_http::{uri, with_timeout};
 
 #[derive(Debug, Clone, Copy)]
 struct OssSigner {
-    /// Sign with V1 even if the region is known.
+    /// Whether to sign with V1 even if the region is known.
     is_v1: bool,
     is_requester_pays: bool,
 }
@@ -149,7 +149,7 @@ impl OssBucket {
         let target_key = uri::decode(response.header("x-oss-symlink-target")?)?;
         let target = self.stat_itself(&target_key).await.ok()?.object;
 
-        // The link may have changed its target in the meantime.
+        // Compare the ETags, because the link may have been pointed to another target in the meantime.
         if target.etag == link.etag { target.digest } else { None }
     }
 }
@@ -159,7 +159,7 @@ async fn discover_style(session: &Session) {
     if let Some(path_style) = session.endpoint.path_style_candidate()
             && !resolves(session, session.endpoint.authority()).await
             && resolves(session, path_style).await
-            // The network may have come up between the two lookups.
+            // Repeat the first lookup, because the network may have come up between the two lookups above.
             && !resolves(session, session.endpoint.authority()).await
     {
         tracing::info!(
@@ -202,7 +202,7 @@ async fn discover_region(session: &Session) -> bool {
                 None => "the response contains no region".to_owned(),
             }
         }
-        // The listing fails for the same reason and reports it.
+        // Do not log this error. The listing will fail for the same reason and report it.
         Err(error) if error.service().is_none() => return false,
         Err(error) => error_chain(&error),
     };

@@ -3,7 +3,7 @@
 use crate::provider::{Provider, Reaction, Row};
 use ossc_base::Polynomial;
 
-/// OSS with its own protocol.
+/// The provider OSS, accessed through its own protocol rather than through S3's.
 pub(crate) static PROVIDER: Provider = Provider {
     name: "OSS",
     scheme: "oss",
@@ -67,7 +67,7 @@ const CODES: &[Row] = &[
 
 const REQUESTER_PAYS: &str = "the requester pays for requests to this bucket: set --request-payer, with credentials of the \
                               account that pays";
-/// Advice for values of `EC` that are more specific than the code (help.aliyun.com has a page for each).
+/// Advice for particular values of `EC`, OSS's detailed error code. help.aliyun.com has a page for each value.
 const FINER_CODES: &[(&str, &str)] = &[
     (
         "0003-00000101",

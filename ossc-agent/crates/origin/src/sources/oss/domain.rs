@@ -1,13 +1,14 @@
 //! Parses the domain names of Alibaba Cloud's own OSS endpoints into bucket and region.
 //!
-//! Forms: help.aliyun.com "OSS regions and endpoints", go SDK v2 `endpoints.go`. Used for endpoints, and for an
-//! `OSS_PATH` that is the URL of an object.
+//! The forms are listed at help.aliyun.com "OSS regions and endpoints", and in `endpoints.go` of the OSS Go SDK v2.
+//! This module parses endpoints, and also an `OSS_PATH` that is the web address of an object.
 
 /// Parent domain of all endpoints.
 const DOMAIN: &str = ".aliyuncs.com";
-/// Suffixes after the region in its other endpoints: those for VPCs, and the public one of finance regions.
+/// Suffixes that may follow the region in an endpoint's name. They mark the endpoints for VPCs, and the public endpoint
+/// of a finance region.
 const ENDPOINT_SUFFIXES: [&str; 3] = ["-internal", "-pub", "-vpc"];
-/// Regions `cn-CITY`, which people call by the city alone.
+/// The cities of the regions `cn-CITY`. Users often write only the city.
 const CITIES: [&str; 14] = [
     "beijing",
     "chengdu",
@@ -24,17 +25,18 @@ const CITIES: [&str; 14] = [
     "wulanchabu",
     "zhangjiakou",
 ];
-/// First words of region ids. They distinguish a bare region from any other host name.
+/// The first words of region ids. They distinguish a region id from a host name without dots.
 const REGION_PREFIXES: [&str; 8] = ["cn", "ap", "us", "eu", "me", "sa", "na", "af"];
 
 /// The parts of an endpoint's domain name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct AliyunEndpoint {
-    /// The bucket in front of the endpoint.
+    /// The bucket, if the host name has a bucket in front of the endpoint.
     pub(crate) bucket: Option<String>,
     /// The endpoint alone.
     pub(crate) endpoint: String,
-    /// Region id, as signatures need it; None for acceleration endpoints.
+    /// The region id in the form that signatures need. `None` for transfer acceleration endpoints, which have no
+    /// region.
     pub(crate) region: Option<String>,
 }
 
@@ -77,7 +79,8 @@ pub(crate) fn region_id(text: &str) -> Option<String> {
     let id =
         ENDPOINT_SUFFIXES.iter().find_map(|way| name.strip_suffix(way)).unwrap_or(name).replace('_', "-");
 
-    // Region ids begin with a two-letter country or group code, or with `eusc` at AWS; this excludes `accelerate`.
+    // A region id begins with a two-letter code for a country or an area, or with `eusc` at AWS. This rule rejects
+    // `accelerate`, which is not a region.
     let bytes = id.as_bytes();
     let is_region = bytes.len() > 3
         && bytes[..2].iter().all(u8::is_ascii_lowercase)
@@ -86,13 +89,14 @@ pub(crate) fn region_id(text: &str) -> Option<String> {
     is_region.then_some(id)
 }
 
-/// The region id that people mean by the name of a city, `beijing`.
+/// Converts the name of a city, such as `beijing`, into its region id.
 pub(crate) fn region_for_city(text: &str) -> Option<String> {
     let city = text.to_ascii_lowercase();
     CITIES.contains(&city.as_str()).then(|| format!("cn-{city}"))
 }
 
-/// The endpoint for a region that was given instead of an endpoint: `cn-beijing`, `oss-cn-beijing-internal`.
+/// Returns the endpoint if the user wrote only a region, such as `cn-beijing` or `oss-cn-beijing-internal`, instead of
+/// an endpoint.
 pub(crate) fn endpoint_for_region(text: &str) -> Option<String> {
     let text = text.to_ascii_lowercase();
     let name = text.strip_prefix("oss-").unwrap_or(&text);

@@ -1,8 +1,8 @@
 //! Resolves the endpoint of a bucket in OSS.
 //!
-//! An endpoint without a scheme means https. An IP address forces path style, as in the SDKs, because
-//! `bucket.127.0.0.1` is not a host name. A CNAME is used unchanged. Otherwise the bucket is put in front of the host
-//! name. Pure.
+//! An endpoint without a scheme uses https. As in the OSS SDKs, an IP address implies path style (the bucket is in the
+//! path), because `bucket.127.0.0.1` is not a host name. A CNAME, which is a domain that is bound to the bucket, is
+//! used unchanged. In all other cases, the bucket is put in front of the host name. This module does no I/O.
 
 use std::net::IpAddr;
 
@@ -15,14 +15,18 @@ use ossc_http::address::is_host_name;
 use ossc_http::authority::Authority;
 use ossc_http::uri;
 
-/// `EC` of a signature for another region (help.aliyun.com has a page for each).
+/// The detailed error code (`EC`) of OSS for a request that was signed for the wrong region. help.aliyun.com has a page
+/// for each code.
 const WRONG_REGION_EC: &str = "0002-00000226";
-/// Error codes of a server that receives the bucket twice, in the host name or once more in the path.
+/// Error codes that a server may send if a request names the bucket twice, either in the host name alone or in both the
+/// host name and the path.
 const WRONG_BUCKET_CODES: [&str; 4] =
     ["InvalidBucketName", "NoSuchBucket", "NoSuchKey", "SignatureDoesNotMatch"];
 
-/// Resolves an endpoint for one bucket. Without a `style`, an IP address means path style. A given `region` wins
-/// over the one in the endpoint; `oss-cn-hangzhou` is accepted for `cn-hangzhou`, the form that signatures need.
+/// Resolves an endpoint for one bucket. If `style` is `None`, an IP address implies path style.
+///
+/// `region` takes precedence over the region in the endpoint. It may be written as `oss-cn-hangzhou`, and is converted
+/// to `cn-hangzhou`, the form that signatures need.
 pub(crate) fn resolve(
     text: &str,
     bucket: &str,
@@ -54,12 +58,12 @@ pub(crate) fn resolve(
     let style =
         style.unwrap_or(if is_address { AddressingStyle::Path } else { AddressingStyle::VirtualHost });
     let mut endpoint = Endpoint::new(&PROVIDER, authority, bucket, style, region);
-    // OSS itself does not accept path style.
+    // Only other servers may need the fallback, because OSS itself does not accept path style.
     endpoint.may_use_path_style = style == AddressingStyle::VirtualHost && !is_official;
     Ok(endpoint)
 }
 
-/// The setting that probably causes an error response with this code and `EC`, and what to write instead.
+/// Returns a hint about the setting that probably causes an error response with this code and this `EC`.
 pub(super) fn advice_on_setting(endpoint: &Endpoint, code: &str, ec: &str) -> Option<String> {
     if ec == WRONG_REGION_EC {
         let region = endpoint.region()?;
@@ -92,7 +96,7 @@ fn parse_region(text: &str, is_official: bool) -> Result<String> {
     }
 }
 
-/// Checks the name of a bucket (py SDK v2 `validation.py`). The error says what the name must be.
+/// Checks the name of a bucket by the rules in `validation.py` of the OSS Python SDK v2. The error states the rule.
 pub(super) fn check_bucket(name: &str) -> Result<(), &'static str> {
     check_name(name)?;
     let is_plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
@@ -113,7 +117,8 @@ fn parse_endpoint(text: &str, bucket: &str) -> Result<Authority, &'static str> {
     let path = path.trim_matches('/');
     let is_bucket_path =
         path.strip_prefix(bucket).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
-    // Below OSS's own endpoints there are only objects, and OSS_PATH names those to load.
+    // Ignore any path after one of OSS's own endpoints. It can only name objects, and `OSS_PATH` says which objects to
+    // load.
     if path.is_empty() || is_bucket_path || AliyunEndpoint::parse(&authority.host).is_some() {
         Ok(authority)
     } else {

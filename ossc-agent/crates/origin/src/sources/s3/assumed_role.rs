@@ -1,8 +1,8 @@
-//! Temporary keys of a role that is assumed with other keys.
+//! Fetches temporary keys for an AWS role that is assumed with other keys.
 //!
-//! A profile of AWS's clients describes the role by `role_arn` and `source_profile`. The request to STS is signed with
-//! the other keys. It is a POST with a form, as the `aws` command sends it, because MinIO accepts nothing else.
-//! Protocol: docs.aws.amazon.com "AssumeRole".
+//! An AWS profile describes the role with `role_arn` and `source_profile`. The request to the Security Token Service
+//! (STS) is signed with the keys of the source profile. Like the `aws` command, the client sends a POST with a form,
+//! because MinIO accepts nothing else. Protocol: docs.aws.amazon.com "AssumeRole".
 
 use sha2::{Digest as _, Sha256};
 
@@ -27,7 +27,7 @@ pub(super) struct AssumedRole {
     pub(super) role_arn: String,
     /// Name of the session in audit logs.
     pub(super) session_name: String,
-    /// Secret between the owners of two accounts, if the role needs one.
+    /// A secret that the owners of two accounts have agreed on, if the role requires it.
     pub(super) external_id: Option<String>,
     /// Region of STS.
     pub(super) region: Option<String>,
@@ -78,7 +78,8 @@ impl AssumedRole {
         keys.map_err(|error| error.with_origin(format!("role {}", self.role_arn)))
     }
 
-    /// Returns the region to sign for. AWS accepts only the region of its address; elsewhere, the profile's is used.
+    /// Returns the region for which the request is signed. AWS accepts only the region in the host name of its STS. For
+    /// other servers, the profile's region is used.
     fn signing_region(&self, host: &str) -> String {
         let is_aws = AWS_DOMAINS.iter().any(|domain| host.contains(domain));
         let region = if is_aws { host.split('.').find_map(region_id) } else { self.region.clone() };

@@ -29,7 +29,8 @@ use ossc_base::{Digest, Object, Polynomial};
 use ossc_http::address::is_host_name;
 use ossc_http::request_observer::RequestObserver;
 
-/// Asks for the checksums of an object. Some stores refuse it (github.com/ClickHouse/ClickHouse/pull/107318).
+/// The header that asks the store to send an object's checksums. Some stores reject it
+/// (github.com/ClickHouse/ClickHouse/pull/107318).
 const CHECKSUM_MODE: Headers = &[("x-amz-checksum-mode", "ENABLED")];
 
 #[derive(Debug)]
@@ -40,7 +41,7 @@ struct S3Signer {
 #[derive(Debug)]
 struct S3Bucket {
     session: Arc<Session>,
-    /// Cleared once the store rejects `CHECKSUM_MODE`.
+    /// Whether requests send `CHECKSUM_MODE`. This is cleared once the store has rejected that header.
     asks_for_checksum: AtomicBool,
     parts: PartRequests,
 }
@@ -107,7 +108,7 @@ impl HttpSource for S3Bucket {
         self.asks_for_checksum.store(false, Ordering::Relaxed);
     }
 
-    /// With a range, a checksum might be that of a part.
+    /// The checksum in a ranged response cannot be used, because it might cover only one part of the object.
     fn needs_digest_request(&self) -> bool {
         self.session.endpoint.provider.polynomial == Polynomial::Nvme
     }
@@ -141,14 +142,16 @@ impl Bucket for S3Bucket {
             return found;
         }
 
-        // The response to a HEAD carries no error code. That to a GET corrects the clock or the region if it is wrong.
+        // The response to a HEAD carries no error code. Send a GET, whose error lets the session correct a wrong clock
+        // or region, and then repeat the HEAD.
         listing::list_one(self, key).await;
         self.stat(key).await
     }
 }
 
 impl S3Bucket {
-    /// Sends a HEAD, and more of them for the parts of a composite checksum.
+    /// Fetches an object's metadata with a HEAD. For a composite checksum, sends further HEADs to find the sizes of the
+    /// parts.
     async fn describe(&self, key: &str, ask: Ask) -> Result<ListedObject> {
         let headers = self.get_headers(true);
         let mut response = self.session.request(Method::HEAD, key, &[], headers).await;
@@ -181,7 +184,8 @@ fn has_status<T>(result: &Result<T>, statuses: &[u16]) -> bool {
     result.as_ref().err().and_then(Error::service).is_some_and(|error| statuses.contains(&error.status))
 }
 
-/// Asks for the region with an unsigned HEAD; even a refusal names it. Returns `false` if the store is unreachable.
+/// Asks for the bucket's region with an unsigned HEAD. Even a response that refuses access states the region. Returns
+/// `false` if the store is unreachable.
 async fn discover_region(session: &Session) -> bool {
     let Ok(response) = session.probe(&session.endpoint.path(""), session.request_timeout).await else {
         return false;

@@ -1,7 +1,7 @@
 //! Finds the best checksum of an object in the headers of a response.
 //!
-//! Documents: docs.aws.amazon.com "Checking object integrity for data uploads", cloud.google.com "Hashes and ETags".
-//! Pure.
+//! Sources: docs.aws.amazon.com "Checking object integrity for data uploads", cloud.google.com "Hashes and ETags". This
+//! module does no I/O.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use crate::http_source::HeaderLookup;
 use ossc_base::{Algorithm, Digest, Polynomial};
 
-/// Headers with a checksum in base64, the cheapest to calculate first.
+/// Headers with a checksum in base64, ordered from the cheapest to the most expensive algorithm.
 const HEADERS: [(&str, Algorithm); 5] = [
     ("x-amz-checksum-crc64nvme", Algorithm::Crc64(Polynomial::Nvme)),
     ("x-amz-checksum-crc32c", Algorithm::Crc32c),
@@ -23,7 +23,8 @@ const HEADERS: [(&str, Algorithm); 5] = [
 pub(super) enum Offered {
     /// The checksum of all bytes.
     Whole(Digest),
-    /// The checksum of the checksums of this many parts. The headers do not give the sizes of the parts.
+    /// A checksum of the checksums of an upload's parts, and the number of parts. The headers do not state the sizes of
+    /// the parts.
     Composite(Digest, u32),
 }
 
@@ -36,7 +37,8 @@ pub(super) fn offered(header: HeaderLookup<'_>) -> Option<Offered> {
         let value = header(name)?;
         let digest = decode(algorithm, value.split('-').next()?)?;
         let is_crc64 = digest.crc64().is_some();
-        // Garage and MinIO do not always send the type. A CRC-64 has no composite form.
+        // Garage and MinIO do not always send the checksum's type, so infer it from the number of parts in the value or
+        // in the ETag. A CRC-64 is never composite.
         let parts = match header("x-amz-checksum-type") {
             Some("FULL_OBJECT") => parts_in(value),
             Some("COMPOSITE") => Some(parts_in(value).or(parts_in(etag))?),
@@ -54,8 +56,8 @@ pub(super) fn offered(header: HeaderLookup<'_>) -> Option<Offered> {
         decode(Algorithm::Crc32c, crc32c?)
     };
 
-    // The ETag of an object that was encrypted with a key of KMS or of the customer is not an MD5. That of several
-    // parts is the MD5 of their MD5s.
+    // The ETag is normally an MD5. For a multipart upload, it is the MD5 of the parts' MD5s. It is not an MD5 if the
+    // object is encrypted with a KMS key or with a customer's key.
     let has_own_key = header("x-amz-server-side-encryption").is_some_and(|kind| kind != "AES256")
         || header("x-amz-server-side-encryption-customer-algorithm").is_some();
     let md5 = || {

@@ -1,7 +1,8 @@
-//! Temporary keys of a container's role on ECS or EKS.
+//! Fetches temporary keys for a container's role on AWS's ECS or EKS.
 //!
-//! An agent of the platform serves the keys: that of ECS, or EKS Pod Identity. The platform sets the agent's address,
-//! and a token that each request must carry. Protocol: docs.aws.amazon.com "Container credential provider".
+//! A local agent of the platform serves the keys: either the ECS agent or the EKS Pod Identity agent. The platform sets
+//! environment variables with that agent's address, and with a token that each request must carry. Protocol:
+//! docs.aws.amazon.com "Container credential provider".
 
 use std::path::PathBuf;
 
@@ -18,19 +19,19 @@ use ossc_http::uri;
 
 /// Address of the agent on ECS, for `AWS_CONTAINER_CREDENTIALS_RELATIVE_URI`.
 pub(crate) const ECS_URL: &str = "http://169.254.170.2";
-/// Hosts that may receive the token without TLS: the agents of ECS and EKS (SDK reference, "Container credential
-/// provider").
+/// Hosts that may receive the token without TLS: the agents of ECS and EKS, and this machine (AWS SDK reference,
+/// "Container credential provider").
 const PLAIN_HOSTS: [&str; 6] =
     ["169.254.170.2", "169.254.170.23", "fd00:ec2::23", "127.0.0.1", "::1", "localhost"];
 
 /// The role of this container.
 #[derive(Debug, Clone)]
 pub(crate) struct ContainerRole {
-    /// Address with path.
+    /// The URL at which the platform's agent serves the keys.
     pub(crate) url: String,
     /// Value of the `Authorization` header.
     pub(crate) token: Option<Secret>,
-    /// File with this value, which Kubernetes rotates.
+    /// A file that contains the value of that header. Kubernetes rotates the file's contents.
     pub(crate) token_file: Option<PathBuf>,
 }
 

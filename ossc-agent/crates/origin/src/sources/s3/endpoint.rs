@@ -1,7 +1,7 @@
 //! Resolves the endpoint of a store that speaks S3.
 //!
-//! AWS and a few others expect the bucket in the host name. Self-hosted servers rarely have such names, so they default
-//! to path style.
+//! AWS and a few other providers expect the bucket in the host name. Self-hosted servers rarely have a DNS name for
+//! each bucket, so they default to path style, which puts the bucket in the path.
 
 use std::net::IpAddr;
 
@@ -15,10 +15,12 @@ use ossc_http::address::is_host_name;
 use ossc_http::authority::Authority;
 use ossc_http::uri;
 
-/// Names of AWS's ordinary endpoints before the region (docs.aws.amazon.com "Amazon S3 endpoints and quotas").
+/// The parts before the region in the host names of AWS's ordinary S3 endpoints (docs.aws.amazon.com "Amazon S3
+/// endpoints and quotas").
 const AWS_SERVICES: [&str; 4] = ["s3", "s3.dualstack", "s3-fips", "s3-fips.dualstack"];
 
-/// Resolves an endpoint for one bucket; "" means AWS. A given `style` wins over the endpoint's.
+/// Resolves an endpoint for one bucket. An empty `text` means AWS. If `style` is set, it overrides the store's usual
+/// addressing style.
 pub(crate) fn resolve(
     text: &str,
     bucket: &str,
@@ -36,7 +38,7 @@ pub(crate) fn resolve(
     let mut authority =
         Authority::parse(server).map_err(|reason| Error::setting("endpoint", text, reason))?;
 
-    // People also paste the address of the bucket.
+    // Users also paste the address of the bucket, so remove the bucket from the end of the path.
     let path = path.trim_end_matches('/');
     let base = path.strip_suffix(bucket).and_then(|rest| rest.strip_suffix('/')).unwrap_or(path);
     if !base.bytes().all(|byte| byte.is_ascii_graphic() && !matches!(byte, b'?' | b'#')) {
@@ -55,9 +57,10 @@ pub(crate) fn resolve(
         authority.host = host.to_owned();
     }
 
-    // An endpoint that names its region serves no other one.
+    // Prefer the region in the host name, because such an endpoint serves no other region.
     let region = store.region_of(&authority.host).or_else(|| region.map(str::to_owned));
-    // The certificate of a provider does not cover names with more dots.
+    // Put the bucket in the host name only if it is a single DNS label. The provider's certificate does not cover names
+    // with additional dots.
     let is_label = bucket.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-');
     let is_in_host = store.is_virtual_host && is_label && authority.host.parse::<IpAddr>().is_err();
     let style =
@@ -69,7 +72,8 @@ pub(crate) fn resolve(
     Ok(endpoint)
 }
 
-/// The host of a service of AWS in a region; without one, that for buckets of unknown regions.
+/// Returns the host of an AWS service in a region. Without a region, returns S3's global host, or another service's
+/// host in the default region.
 pub(super) fn aws_host(service: &str, region: Option<&str>) -> String {
     let domain = aws_domain(region.unwrap_or_default());
     let region = if service == "s3" { region } else { region.or(Some(DEFAULT_REGION)) };
@@ -77,7 +81,7 @@ pub(super) fn aws_host(service: &str, region: Option<&str>) -> String {
     format!("{service}{region}{domain}")
 }
 
-/// The same endpoint in another region, if it is an ordinary one of AWS.
+/// If `host` is an ordinary S3 endpoint of AWS, returns the same kind of endpoint in another region.
 fn aws_host_in_region(host: &str, region: &str) -> Option<String> {
     let name = strip_aws_domain(host)?;
     let service = match name.rsplit_once('.') {
@@ -87,8 +91,8 @@ fn aws_host_in_region(host: &str, region: &str) -> Option<String> {
     AWS_SERVICES.contains(&service).then(|| aws_host(service, Some(region)))
 }
 
-/// Checks the name of a bucket. Old buckets of AWS and those of other stores have more characters than AWS allows
-/// today.
+/// Checks the name of a bucket. The check is more lenient than AWS's current rules, because old buckets and the buckets
+/// of other stores use more characters.
 pub(super) fn check_bucket(name: &str) -> Result<(), &'static str> {
     check_name(name)?;
     let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_');

@@ -1,7 +1,8 @@
-//! Google Cloud Storage: its application default credentials, requester pays and generations.
+//! Features of Google Cloud Storage: application default credentials, requester pays, and object generations.
 //!
-//! Its XML API speaks S3, and accepts an access token in place of a signature. The order of the credentials follows
-//! google.aip.dev/auth/4110. `key` handles the key files.
+//! Google's XML API is compatible with S3. It accepts either an access token, or an S3 signature made with an *HMAC
+//! key*. The order in which credentials are tried follows google.aip.dev/auth/4110. The module `key` handles Google's
+//! key files.
 
 pub(crate) mod key;
 
@@ -22,7 +23,8 @@ use crate::settings::{SettingError, Settings};
 const TOKEN_PATH: &str = "/computeMetadata/v1/instance/service-accounts/default/token";
 /// Environment variable with the path of a key file.
 const KEY_FILE: &str = "GOOGLE_APPLICATION_CREDENTIALS";
-/// Digits of a generation, which is a time in microseconds. A shorter number after a `#` is part of a name.
+/// Minimum number of digits in a generation, which identifies an object's version by a time in microseconds. A shorter
+/// number after a `#` is part of the object's name.
 const GENERATION_DIGITS: usize = 16;
 
 /// Whether Google runs the server at this endpoint.
@@ -30,8 +32,8 @@ pub(super) fn is_at(endpoint: &str) -> bool {
     Store::at(endpoint).provider.scheme == GOOGLE.scheme
 }
 
-/// The location at Google's endpoint. Its prefix may end in `#GENERATION`, as `gcloud storage ls --all-versions` prints
-/// it.
+/// Sets the location's endpoint to Google's. If the prefix ends in `#GENERATION`, as `gcloud storage ls --all-versions`
+/// prints it, the generation becomes the revision.
 pub(super) fn locate(mut location: Location) -> Parsed {
     let is_generation =
         |text: &str| text.len() >= GENERATION_DIGITS && text.bytes().all(|byte| byte.is_ascii_digit());
@@ -61,7 +63,8 @@ pub(super) fn configure(
 
     let key = find_key(settings, is_at_google)?;
 
-    // The project goes into the query: Google rejects its header beside those of S3 (`ExcessHeaderValues`).
+    // Send the project as a query parameter, because Google rejects its own project header in a request that also has
+    // S3's headers (`ExcessHeaderValues`).
     let project =
         |variable, field| env.get(variable).map(str::to_owned).or_else(|| key.as_ref()?.field(field));
     let project = project("GOOGLE_CLOUD_QUOTA_PROJECT", "quota_project_id")
@@ -78,7 +81,8 @@ pub(super) fn configure(
     Ok(key.map(CredentialSource::provider))
 }
 
-/// Whether the profile comes from the shell's setup for AWS, and so is not meant for this `gs://` URL.
+/// Whether the profile was only inherited from the shell's environment for AWS, and so is not meant for this `gs://`
+/// URL.
 pub(super) fn is_profile_for_aws(settings: &Settings<'_>, profile: Section<'_>) -> bool {
     let shell_profile = settings.env.get("AWS_PROFILE").or(settings.env.get("AWS_DEFAULT_PROFILE"));
     let is_given =
@@ -89,8 +93,8 @@ pub(super) fn is_profile_for_aws(settings: &Settings<'_>, profile: Section<'_>) 
 
 /// Whether a profile has a key for Google.
 ///
-/// A `credential_process` is not run to find out, because one for AWS may ask for a login. The profile's endpoint tells
-/// instead.
+/// This does not run a `credential_process` to find out, because a program for AWS may prompt for a login. It looks at
+/// the profile's endpoint instead.
 fn has_hmac_key(profile: Section<'_>) -> bool {
     if let Some(id) = profile.get("aws_access_key_id") {
         return !is_aws_key(&id);
@@ -103,8 +107,9 @@ fn is_aws_key(id: &str) -> bool {
     id.starts_with("AKIA") || id.starts_with("ASIA")
 }
 
-/// Finds the key. Returns `None` if there is none, or if the settings ask for an HMAC key. The login of `gcloud` is
-/// only sent to Google's servers.
+/// Finds a Google key file. Returns `None` if there is none, or if the settings ask for an HMAC key.
+///
+/// The login of `gcloud` is used only if the endpoint belongs to Google.
 fn find_key(settings: &Settings<'_>, is_at_google: bool) -> Result<Option<Key>, SettingError> {
     let env = settings.env;
     let choice = settings.credentials.to_ascii_lowercase();
@@ -115,7 +120,7 @@ fn find_key(settings: &Settings<'_>, is_at_google: bool) -> Result<Option<Key>, 
     if let Some(path) = &named
         && (is_auto || choice == "file")
     {
-        // A file of another format contains an HMAC key.
+        // Ignore the error: a file in another format is assumed to contain an HMAC key, which the caller reads later.
         return Ok(Key::read(path).ok());
     }
 
@@ -150,8 +155,9 @@ fn find_key(settings: &Settings<'_>, is_at_google: bool) -> Result<Option<Key>, 
     Key::read(&path).map(Some).map_err(|reason| SettingError::invalid(name, &path.to_string_lossy(), reason))
 }
 
-/// The service account from the metadata server at this host (cloud.google.com "Authenticate workloads to Google Cloud
-/// APIs using service accounts").
+/// This machine's service account, whose token comes from the metadata server at this host.
+///
+/// See cloud.google.com "Authenticate workloads to Google Cloud APIs using service accounts".
 #[derive(Debug)]
 pub(super) struct ServiceAccount(pub(super) String);
 
@@ -165,7 +171,7 @@ impl CredentialProvider for ServiceAccount {
         let url = format!("http://{}{TOKEN_PATH}", self.0);
         let response = client.local().get(&url, &[("metadata-flavor", "Google")]).await?;
 
-        // The machine has no service account, and can still read public buckets.
+        // The machine has no service account. Continue anonymously, because public buckets can still be read.
         if response.status == 404 {
             return Ok(None);
         }

@@ -1,17 +1,18 @@
-//! Parses the shared files of AWS's clients, as Python's configparser and botocore do.
+//! Parses AWS's `config` and `credentials` files, as Python's configparser and botocore do.
 //!
-//! Keys are case-insensitive, and `=` or `:` follows them. A line that is indented further than the key above belongs
-//! to that key.
+//! Keys are case-insensitive, and are followed by `=` or `:`. A line that is indented further than the preceding key is
+//! nested in that key.
 
 use zeroize::Zeroizing;
 
 use crate::credentials::file::strip_comment;
 
-/// Finds a value in the section whose name consists of these words. `key` is in lower case, and is `a.b` for `b` nested
-/// in `a`.
+/// Finds the value of `key` in the section whose name consists of the words in `section`.
+///
+/// `key` must be in lower case. `a.b` means the key `b` that is nested in the key `a`.
 pub(super) fn find(text: &str, section: &[&str], key: &str) -> Option<Zeroizing<String>> {
     let mut is_inside = false;
-    // The key above, and its indentation.
+    // The last key that was not nested, and its indentation.
     let mut above: Option<(String, usize)> = None;
 
     let lines = text.lines().flat_map(|line| line.split('\r'));
@@ -37,7 +38,7 @@ pub(super) fn find(text: &str, section: &[&str], key: &str) -> Option<Zeroizing<
             }
         };
 
-        // A command may contain quotes and `;` anywhere.
+        // Do not strip comments from a command, because it may contain quotes and `;` anywhere.
         let value = if key == "credential_process" { value.trim() } else { strip_comment(value) };
         if is_found && !value.is_empty() {
             return Some(Zeroizing::new(value.to_owned()));
@@ -55,7 +56,7 @@ fn section_name(line: &str) -> Option<&str> {
     Some(line.trim().strip_prefix('[')?.split_once(']')?.0.trim())
 }
 
-/// Compares `NAME`, `profile NAME` or `profile "NAME"`.
+/// Whether a section's name, such as `NAME`, `profile NAME` or `profile "NAME"`, consists of the words in `section`.
 fn is_section(name: &str, section: &[&str]) -> bool {
     match (section, name.split_once(char::is_whitespace)) {
         ([only], _) => name == *only,

@@ -1,8 +1,11 @@
 //! Finds the sizes of the parts of a multipart upload, for its composite checksum.
 //!
-//! A HEAD with `partNumber` returns the size of one part (docs.aws.amazon.com "HeadObject"). Nearly all programs upload
-//! equal parts, so a load asks for the first and the last one, and for the others only if the file's checksum does not
-//! match. Some stores, such as SeaweedFS, ignore the parameter.
+//! A composite checksum is the checksum of the parts' checksums, so verifying it requires the size of each part. A HEAD
+//! with `partNumber` returns the size of one part (docs.aws.amazon.com "HeadObject").
+//!
+//! Nearly all programs upload parts of equal size. The client therefore asks only for the first and the last part, and
+//! asks for the other parts only if the file's checksum does not match. Some stores, such as SeaweedFS, ignore
+//! `partNumber`.
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -17,11 +20,12 @@ use ossc_base::{Algorithm, Certainty, Digest, Object};
 
 /// Maximum number of parts in an upload (docs.aws.amazon.com "Amazon S3 multipart upload limits").
 const MAX_PARTS: u32 = 10_000;
-/// Maximum number of concurrent requests for the parts between first and last, across all objects of a bucket.
+/// Maximum number of concurrent requests for the parts between the first and the last part. The limit applies to all
+/// objects of a bucket together.
 const MAX_REQUESTS: usize = 32;
 const MIB: u64 = 1 << 20;
 const MEGABYTE: u64 = 1_000_000;
-/// Default part sizes of the `aws` command and boto3, mc, s5cmd, s3cmd, and rclone.
+/// The default part sizes of common tools, in this order: `aws` and boto3, mc, s5cmd, s3cmd, and rclone.
 const USUAL_SIZES: [u64; 5] = [8 * MIB, 16 * MIB, 50 * MIB, 15 * MIB, 5 * MIB];
 
 /// Asks a bucket for the sizes of parts.
@@ -36,8 +40,8 @@ impl PartRequests {
         Self { session, permits: Semaphore::new(MAX_REQUESTS) }
     }
 
-    /// Adds the sizes of its `count` parts to the composite checksum `digest`. Returns `None` if the store does not
-    /// report them.
+    /// Asks for the sizes of the object's `count` parts, and adds them to the composite checksum `digest`. Returns
+    /// `None` if the store does not report the sizes.
     pub(super) async fn ask(&self, object: &Object, digest: &Digest, count: u32, ask: Ask) -> Option<Digest> {
         if count == 1 {
             return Some(digest.clone().by_part_sizes(&[object.size]));
@@ -83,10 +87,13 @@ impl PartRequests {
     }
 }
 
-/// Completes the composite checksum `digest` with a usual part size that divides `size` bytes into `count` parts.
+/// Completes the composite checksum `digest` by guessing the part size. The guess is a usual part size that divides
+/// `size` bytes into `count` parts.
 ///
-/// The size counts as known if no other whole number of MiB or MB does. Only an MD5 is guessed at: a wrong guess costs
-/// it one more fetch, but would fail the file with any other checksum.
+/// The guess counts as certain if no other whole number of MiB or MB gives the same number of parts.
+///
+/// This function guesses only for an MD5. With an MD5, a wrong guess merely causes one more download of the file. With
+/// any other checksum, a wrong guess would make the file fail.
 pub(super) fn guess(digest: Digest, size: u64, count: u32) -> Option<Digest> {
     if digest.algorithm() != Algorithm::Md5 {
         return None;

@@ -1,7 +1,7 @@
-//! Profiles in the shared files of the AWS command line: keys, region and endpoint.
+//! Reads keys, region and endpoint from a profile in AWS's `config` and `credentials` files.
 //!
-//! The files are read again whenever the cache asks, because tools such as `aws sso login` renew them. Format:
-//! docs.aws.amazon.com "Shared config and credentials files".
+//! The files are read again whenever the credential cache renews its keys, because tools such as `aws sso login` update
+//! them. Format: docs.aws.amazon.com "Shared config and credentials files".
 
 use std::io;
 use std::path::PathBuf;
@@ -22,7 +22,7 @@ use crate::credentials::user_file::UserFile;
 use crate::credentials::user_shell::UserShell;
 use ossc_http::secret::Secret;
 
-/// Maximum length of a chain of assumed roles. A profile may lead back to itself.
+/// Maximum length of a chain of assumed roles. The limit is needed because `source_profile` may form a cycle.
 const MAX_ROLES: usize = 5;
 /// Settings that say where the keys of a profile come from.
 const SOURCE_KEYS: [&str; 6] =
@@ -31,7 +31,7 @@ const SOURCE_KEYS: [&str; 6] =
 /// A profile, and the files that may contain it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AwsProfile {
-    /// `default`, or that of `AWS_PROFILE`.
+    /// The name of the profile, such as the value of `AWS_PROFILE`, or `default`.
     pub(crate) name: String,
     /// `~/.aws/credentials`
     pub(crate) credentials_file: PathBuf,
@@ -39,18 +39,20 @@ pub(crate) struct AwsProfile {
     pub(crate) config_file: PathBuf,
     /// Home directory with the cache of `aws sso login`.
     pub(crate) home: PathBuf,
-    /// Region of the settings; None = that of the profile.
+    /// The region from ossc's settings. If it is `None`, the profile's region is used.
     pub(crate) region: Option<String>,
-    /// Address of STS; None = that of the profile or of the region.
+    /// The address of the Security Token Service (STS). If it is `None`, the address comes from the profile or from the
+    /// region.
     pub(crate) sts_url: Option<String>,
-    /// The same for the portal of IAM Identity Center.
+    /// The address of the portal of IAM Identity Center. If it is `None`, the address comes from the profile or from
+    /// the region.
     pub(crate) sso_url: Option<String>,
     /// The sources that `credential_source` may name.
     pub(crate) named_sources: Vec<(&'static str, CredentialSource)>,
     pub(crate) shell: UserShell,
 }
 
-/// A profile in both files, as they are at one moment.
+/// A view of one profile in a snapshot of both files.
 #[derive(Clone, Copy)]
 pub(super) struct Section<'a> {
     pub(super) name: &'a str,
@@ -64,16 +66,17 @@ pub(super) type SharedFiles = [io::Result<UserFile>; 2];
 enum ProfileKeys {
     Keys(Credentials),
     Source(CredentialSource),
-    /// A command, and the user who chose it.
+    /// A `credential_process`, and the user as whom it runs.
     Process(Zeroizing<String>, Uid),
-    /// The same for the command that prints the keys of `aws login`.
+    /// The command that prints the keys of `aws login`, and the user as whom it runs.
     Login(String, Uid),
-    /// With the command that renews the login, if a user can be trusted with it.
+    /// A role of IAM Identity Center. The option holds the command that renews the login and the user as whom it runs.
+    /// It is `None` if the files have no single trusted author.
     Sso(SsoRole, Option<(String, Uid)>),
 }
 
 impl Section<'_> {
-    /// The sections that may be the profile, each with its file, in the order of precedence.
+    /// Returns the sections that may define the profile, each with its file, in order of precedence.
     fn candidates(&self) -> impl Iterator<Item = (&UserFile, Vec<&str>)> {
         let [credentials, config] = self.files;
         let plain = (self.name == "default").then(|| (config, vec![self.name]));
@@ -82,7 +85,7 @@ impl Section<'_> {
         all.filter_map(|(file, section)| Some((file.as_ref().ok()?, section)))
     }
 
-    /// A setting, such as `region`, or `s3.addressing_style` of a nested one.
+    /// Returns a setting, such as `region`. A nested setting is written like `s3.addressing_style`.
     pub(super) fn get(&self, key: &str) -> Option<String> {
         self.get_secret(key).map(|value| value.as_str().to_owned())
     }
@@ -91,7 +94,7 @@ impl Section<'_> {
         self.candidates().find_map(|(file, section)| ini::find(&file.text, &section, key))
     }
 
-    /// A setting in the section of this kind that the profile names by `link`.
+    /// Returns a setting from another section, `[KIND NAME]`, where NAME is the value of the profile's key `link`.
     fn get_linked(&self, kind: &str, link: &str, key: &str) -> Option<String> {
         let [_, config] = self.files;
         ini::find(&config.as_ref().ok()?.text, &[kind, &self.get(link)?], key)
@@ -114,7 +117,7 @@ impl Section<'_> {
         SOURCE_KEYS.iter().any(|key| self.get_secret(key).is_some())
     }
 
-    /// Returns the user as whom a program of the profile runs: the one who wrote the files.
+    /// Returns the user as whom the profile's program must run, which is the user who wrote the files.
     fn author(&self) -> Result<Uid, String> {
         let user = self.files.iter().flatten().try_fold(geteuid(), |chosen, file| file.user_after(chosen));
         user.map_err(|reason| format!("credential_process is not started, because {reason}"))
@@ -171,7 +174,7 @@ impl AwsProfile {
         [&self.credentials_file, &self.config_file].map(|path| UserFile::read(path))
     }
 
-    /// Returns the keys, and the roles to assume with them, in order.
+    /// Returns the source of the initial keys, and the roles to assume one after another, starting with these keys.
     fn read(&self) -> Result<(ProfileKeys, Vec<AssumedRole>), String> {
         let files = &self.files();
         let mut name = self.name.clone();
@@ -250,7 +253,7 @@ impl AwsProfile {
             return Ok(ProfileKeys::Process(command, section.author()?));
         }
 
-        // The `aws` command renews the tokens of a login, and stores the next ones in its cache.
+        // Leave logins to the `aws` command, which renews their tokens and stores the new tokens in its cache.
         let command = format!(
             "aws configure export-credentials --profile '{}' 2>/dev/null",
             section.name.replace('\'', r"'\''")

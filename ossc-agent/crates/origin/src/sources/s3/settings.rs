@@ -1,8 +1,9 @@
 //! Chooses endpoint, region and credentials for S3, from the settings of AWS's own clients.
 //!
-//! `auto` takes the first credentials that exist, in the order of those clients: key pair, web identity, shared files,
-//! container, instance (SDK reference, "Standardized credential providers"). The instance is asked only for endpoints
-//! of its own cloud: its keys are of no use elsewhere.
+//! `--credentials auto` takes the first credentials that exist, in the same order as AWS's clients: a key pair, a web
+//! identity, the shared files, the container's role, and the instance's role (AWS SDK reference, "Standardized
+//! credential providers"). The instance's role is used only for endpoints of the instance's own cloud, because its keys
+//! are useless elsewhere.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -25,13 +26,15 @@ use ossc_sys::{small_file, user_path};
 
 /// Environment variables of a key pair.
 const KEY_PAIR: [&str; 3] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"];
-/// Turns off all endpoints in variables and profiles.
+/// Environment variable that disables all endpoints that other variables and profiles specify.
 const IGNORE_ENDPOINTS: &str = "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS";
 /// Maximum size of a JSON credentials file, in bytes.
 const MAX_JSON_BYTES: u64 = 64 << 10;
 
-/// Whether to ignore an environment variable. The endpoint of `gs://` is known, and a profile in the URL brings its
-/// own.
+/// Whether to ignore one of AWS's environment variables.
+///
+/// Variables for the endpoint and the region are ignored if the URL already determines them. A `gs://` URL implies
+/// Google's endpoint, and a profile in the URL has its own endpoint.
 pub(super) fn ignores(variable: &str, location: &Location, env: &dyn Variables) -> bool {
     let is_named = location.endpoint.is_some() || location.profile.is_some();
     let is_endpoint = variable.starts_with("AWS_ENDPOINT_URL");
@@ -74,7 +77,7 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
     }
 
     let store = Store::at(&config.endpoint);
-    // As for the `aws` command, an endpoint for all services is also that of STS.
+    // As with the `aws` command, an endpoint that is set for all services also applies to STS.
     let general = env.get("AWS_ENDPOINT_URL").filter(|url| *url == config.endpoint && !store.is_known());
     profile.sts_url = env.get("AWS_ENDPOINT_URL_STS").or(general).map(str::to_owned);
 
@@ -127,7 +130,8 @@ fn credentials(
     ];
     profile.named_sources = named.into_iter().filter_map(|(name, source)| Some((name, source?))).collect();
 
-    // The credential of a unit, and others for OSS, are JSON.
+    // The credentials file may be JSON instead of AWS's ini format, as are a systemd unit's credential and other files
+    // for OSS.
     let is_json = is_json(&profile.credentials_file);
     let shared = if is_json {
         CredentialSource::File(profile.credentials_file)
@@ -149,7 +153,8 @@ fn credentials(
             container(env).ok_or(missing("role of the container", "AWS_CONTAINER_CREDENTIALS_FULL_URI"))
         }
         "instance" if config.endpoint == GOOGLE_ENDPOINT => Ok(service_account(env)),
-        // The role of EC2 belongs to another cloud, and any server that receives Google's token could use it.
+        // This is a `gs://` URL with another endpoint. EC2's role belongs to a different cloud. Google's token must not
+        // be sent either, because the other server could misuse it.
         "instance" if settings.location.endpoint.as_deref() == Some(GOOGLE_ENDPOINT) => {
             let wanted = "this machine's service account is used only with Google's endpoint; \
                  hint: omit --endpoint, or use a key";
@@ -161,7 +166,7 @@ fn credentials(
         "auto" => {
             let is_named = settings.profile.is_some() || settings.credentials_file.is_some() || is_json;
             let found = if settings.has_endpoint_in_url {
-                // Keys that are meant for AWS do not go to Google.
+                // Use the shared files only if the user asked for them, so that keys for AWS are not sent to Google.
                 if is_named { Some(shared) } else { google_machine_account(config, env) }
             } else if oidc.is_some() {
                 oidc
@@ -201,7 +206,7 @@ fn is_json(path: &Path) -> bool {
     text.is_ok_and(|text| text.trim_start().starts_with('{'))
 }
 
-/// The profile, and the files that it may be in.
+/// Builds the profile from its name and the paths of the files that may define it.
 fn profile(settings: &Settings<'_>, region: Option<String>) -> Result<AwsProfile, SettingError> {
     let env = settings.env;
     let home = settings.home.clone().unwrap_or_default();

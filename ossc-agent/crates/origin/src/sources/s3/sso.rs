@@ -1,4 +1,4 @@
-//! Temporary keys of a role of IAM Identity Center, after `aws sso login`.
+//! Fetches temporary keys for a role of AWS's IAM Identity Center, after `aws sso login`.
 //!
 //! The login leaves an access token in `~/.aws/sso/cache`. Protocol: docs.aws.amazon.com "GetRoleCredentials", and
 //! `SSOTokenLoader` of botocore.
@@ -21,7 +21,7 @@ use ossc_http::uri;
 /// A role that a login gives access to.
 #[derive(Debug)]
 pub(super) struct SsoRole {
-    /// Name of the session, or the start URL of a profile without one.
+    /// The name of the SSO session. For a profile without a session, this is the start URL.
     pub(super) login: String,
     pub(super) portal_url: String,
     pub(super) account_id: String,
@@ -58,7 +58,7 @@ impl SsoRole {
         let cached: CachedToken =
             serde_json::from_str(&read_text(&path, ossc_sys::user_path::open).await.ok()?).ok()?;
 
-        // Old versions of the command write `UTC` for `Z`.
+        // Old versions of the `aws` command write `UTC` instead of `Z`.
         let expires_at = parse_time(&cached.expires_at.replace("UTC", "Z"))?;
         if expires_at > now { Some(cached.access_token) } else { None }
     }

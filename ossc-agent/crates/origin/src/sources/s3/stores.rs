@@ -17,11 +17,12 @@ pub(super) struct Store {
     pub(super) provider: Provider,
     /// Domains of its endpoints.
     domains: &'static [&'static str],
-    /// Word in front of the region in the names of its endpoints: `s3` in `s3.eu-west-1.amazonaws.com`.
+    /// The word in front of the region in the host names of its endpoints, such as `s3` in
+    /// `s3.eu-west-1.amazonaws.com`.
     service: &'static str,
-    /// The region of all buckets, where there is only one.
+    /// The region of all buckets, if the store has only one region.
     region: Option<&'static str>,
-    /// The bucket belongs in the host name.
+    /// Whether requests put the bucket in the host name rather than in the path.
     pub(super) is_virtual_host: bool,
 }
 
@@ -47,7 +48,7 @@ const PROVIDER: Provider = Provider {
 /// A provider that sends a CRC-64/XZ with each response, as OSS does.
 const WITH_XZ: Provider = Provider { id_prefix: "s3-xz:", polynomial: Polynomial::Xz, ..PROVIDER };
 
-/// Any store that is not among the others, such as MinIO and Ceph.
+/// The defaults, which apply to every store without a known domain, such as MinIO and Ceph.
 const ANY: Store =
     Store { provider: PROVIDER, domains: &[], service: "s3", region: None, is_virtual_host: false };
 
@@ -55,7 +56,7 @@ const fn named(name: &'static str) -> Provider {
     Provider { name, ..PROVIDER }
 }
 
-/// The first one is AWS, and the last one stands for all others.
+/// The known stores. The first entry must be AWS, and the last entry stands for all unknown stores.
 static STORES: [Store; 9] = [
     Store { domains: &AWS_DOMAINS, is_virtual_host: true, ..ANY },
     // cloud.google.com "Interoperability with other storage providers"; the second domain is that of Private Service
@@ -76,7 +77,7 @@ static STORES: [Store; 9] = [
         is_virtual_host: true,
         ..ANY
     },
-    // volcengine.com "TOS": no path style.
+    // volcengine.com "TOS": TOS does not support path style.
     Store {
         provider: named("TOS"),
         domains: &[".volces.com", ".ivolces.com"],
@@ -86,7 +87,7 @@ static STORES: [Store; 9] = [
     },
     Store { provider: named("OBS"), domains: &[".myhuaweicloud.com"], service: "obs", ..ANY },
     Store { provider: named("B2"), domains: &[".backblazeb2.com"], ..ANY },
-    // alibabacloud.com "Use Amazon S3 SDKs to access OSS": no path style.
+    // alibabacloud.com "Use Amazon S3 SDKs to access OSS": OSS does not support path style.
     Store {
         provider: Provider { name: "OSS", ..WITH_XZ },
         domains: &[".aliyuncs.com"],
@@ -118,13 +119,14 @@ const CODES: &[Row] = &[
     ("ExpiredToken", Reaction::RenewKeys, "renew the temporary credentials"),
     ("TokenRefreshRequired", Reaction::RenewKeys, "renew the temporary credentials"),
     ("InvalidToken", Reaction::RenewKeys, "access key and session token must come from the same response"),
-    // The response to a HEAD with an expired token, which carries no explanation.
+    // A HEAD with an expired token gets a bare status 400, because its response has no body to explain the error.
     ("BadRequest", Reaction::RenewKeys, "the credentials may have expired"),
     ("SlowDown", Reaction::SlowDown, ""),
     ("SlowDownRead", Reaction::SlowDown, ""),
     ("RequestLimitExceeded", Reaction::SlowDown, ""),
     ("AuthorizationHeaderMalformed", Reaction::SetRegion, "check the region"),
-    // A bucket in a region that was opened after March 2019, at the endpoint of another region.
+    // AWS sends this code if the bucket is in a region that opened after March 2019, and the request went to another
+    // region's endpoint.
     ("IllegalLocationConstraintException", Reaction::SetRegion, "set the region of the bucket with --region"),
     (
         "PermanentRedirect",
@@ -138,7 +140,7 @@ const CODES: &[Row] = &[
     ),
 ];
 
-/// Codes: cloud.google.com "HTTP status and error codes for XML".
+/// The provider Google Cloud Storage. Its codes come from cloud.google.com "HTTP status and error codes for XML".
 pub(super) const GOOGLE: Provider = Provider {
     name: "Google Cloud Storage",
     scheme: "gs",
@@ -172,7 +174,7 @@ const PAYER_ADVICE: &str =
     "if the requester pays, set --request-payer, and the project in GOOGLE_CLOUD_QUOTA_PROJECT";
 
 impl Store {
-    /// The store at an endpoint; "" means AWS.
+    /// Returns the store at an endpoint. An empty endpoint means AWS.
     pub(super) fn at(endpoint: &str) -> &'static Self {
         let [aws, .., other] = &STORES;
         if endpoint.trim().is_empty() {
@@ -183,7 +185,7 @@ impl Store {
         STORES.iter().find(|store| store.domains.iter().any(|domain| host.ends_with(domain))).unwrap_or(other)
     }
 
-    /// Whether it is S3 of AWS.
+    /// Whether this store is Amazon S3 itself.
     pub(super) fn is_aws(&self) -> bool {
         self.domains == AWS_DOMAINS
     }
@@ -193,8 +195,10 @@ impl Store {
         !self.domains.is_empty()
     }
 
-    /// Whether a host name is a bare endpoint, without a bucket in front. An endpoint starts with the service, or at R2
-    /// with the 32 digits of an account.
+    /// Whether a host name is a bare endpoint, without a bucket in front of it.
+    ///
+    /// An endpoint begins with the name of the service. At Cloudflare R2, it begins with the 32 digits of an account id
+    /// instead.
     pub(super) fn is_endpoint(host: &str) -> bool {
         let store = Self::at(host);
         store.is_known() && (host.starts_with(store.service) || host.find('.') == Some(32))

@@ -20,13 +20,13 @@ use crate::error::CredentialsError;
 use ossc_http::secret::Secret;
 use ossc_http::uri;
 
-/// Environment variable with the text of a key file, as object_store reads it.
+/// Environment variable with the text of a key file. The crate object_store reads the same variable.
 pub(crate) const KEY_TEXT: &str = "GOOGLE_SERVICE_ACCOUNT_KEY";
 const TOKEN_URL: &str = "https://oauth2.googleapis.com/token";
 const IMPERSONATION_URL: &str = "service_account_impersonation_url";
 const LOGIN_ADVICE: &str =
     "run `gcloud auth application-default login`, or set --credentials anonymous for a public bucket";
-/// Values of `type`. The first two need no URL, path or program.
+/// The supported values of a key's `type`. Keys of the first two types work without a URL, a path or a program.
 const TYPES: [&str; 5] = [
     "service_account",
     "authorized_user",
@@ -34,7 +34,7 @@ const TYPES: [&str; 5] = [
     "external_account_authorized_user",
     "impersonated_service_account",
 ];
-/// The fields of those two that name no URL.
+/// The fields that are kept of a key from [`KEY_TEXT`]. None of them names a URL, a path or a program.
 const PLAIN_FIELDS: [&str; 9] = [
     "type",
     "client_email",
@@ -51,7 +51,7 @@ const PLAIN_FIELDS: [&str; 9] = [
 #[derive(Debug)]
 pub(crate) struct Key {
     name: String,
-    /// JSON with a known type.
+    /// The key's JSON, whose `type` is one of [`TYPES`].
     text: Secret,
 }
 
@@ -63,8 +63,8 @@ impl Key {
         Ok(Self { name: format!("file {}", path.display()), text })
     }
 
-    /// Parses the key in a text. The secret of a pod may have set it, so each field that names a URL, a path or a
-    /// program is dropped.
+    /// Parses the key in an environment variable. A pod's Kubernetes secret may have set the variable, so every field
+    /// that names a URL, a path or a program is dropped.
     pub(crate) fn from_text(text: &str) -> Result<Self, String> {
         let document = parse(text, &TYPES[..2])?;
         let plain: Value = PLAIN_FIELDS.into_iter().map(|name| (name, document[name].clone())).collect();
@@ -118,7 +118,8 @@ impl Key {
                 }
                 client.post_form(url, &form).await
             }
-            // A login of `gcloud`. RFC 6749, 2.3.1 allows both ways to name the client.
+            // The key is a login of `gcloud`. RFC 6749, 2.3.1 allows the client's id and secret either in the form or
+            // in the `Authorization` header.
             kind => {
                 let id = field("client_id")?;
                 let secret = field("client_secret")?;
@@ -166,11 +167,12 @@ impl CredentialProvider for Key {
     }
 }
 
-/// The token of another provider that an external account exchanges.
+/// Fetches the token that another identity provider has issued. An external account exchanges this token for a Google
+/// token.
 async fn subject_token(client: TokenClient<'_>, source: &Value) -> Result<String, CredentialsError> {
     let text = match (source["file"].as_str(), source["url"].as_str()) {
         (Some(path), _) => read_token(path.as_ref()).await?.to_string(),
-        // The URL of an environment is that of AWS's metadata service.
+        // A source with an `environment_id` has the URL of AWS's metadata service, which is not supported.
         (_, Some(url)) if source["environment_id"].is_null() => {
             let headers = source["headers"].as_object().into_iter().flatten();
             let headers: Vec<_> =
