@@ -120,6 +120,7 @@ fn string_length(text: &str) -> usize {
         escaped = byte == b'\\' && !escaped;
         ends
     });
+    // Add 2 for the opening and the closing quote.
     end.map_or(text.len(), |end| end + 2)
 }
 

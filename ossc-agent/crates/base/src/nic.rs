@@ -36,12 +36,15 @@ impl FromStr for Nic {
             return Ok(Self::Address(address));
         }
 
+        let has_forbidden_character =
+            text.contains(|c: char| c == '/' || c == ':' || c.is_whitespace() || c.is_control());
+        let looks_like_address = text.split('.').all(|part| part.bytes().all(|byte| byte.is_ascii_digit()));
         let is_name = !text.is_empty()
             && text.len() <= MAX_NAME_LEN
             && text != "."
             && text != ".."
-            && !text.contains(|c: char| c == '/' || c == ':' || c.is_whitespace() || c.is_control())
-            && !text.split('.').all(|part| part.bytes().all(|byte| byte.is_ascii_digit()));
+            && !has_forbidden_character
+            && !looks_like_address;
         if is_name { Ok(Self::Interface(text.to_owned())) } else { Err(ParseNicError(text.to_owned())) }
     }
 }
