@@ -46,7 +46,8 @@ impl ApiClient {
         headers: &[(&str, &str)],
         body: Vec<u8>,
     ) -> io::Result<(u16, Vec<u8>)> {
-        let info = RequestInfo::control(Operation::Probe, target, 1);
+        let attempt = 1;
+        let info = RequestInfo::control(Operation::Probe, target, attempt);
         let request =
             Request { method, authority: &self.server, hub: None, target, headers, body: body.into(), info };
         let response = exchange::send(&self.dialer, request, LIMITS).await?;

@@ -143,6 +143,7 @@ impl AuditLog {
     pub fn start(file: Arc<LogFile>) -> std::io::Result<Self> {
         let audit = Self::with_capacity(QUEUE_CAPACITY);
         let queue = Arc::clone(&audit.0);
+        // The thread writes batches until the log is closed.
         privileges::spawn("ossc-audit", privileges::NONE, move || while queue.write_batch(&file) {})?;
         Ok(audit)
     }

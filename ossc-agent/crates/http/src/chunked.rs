@@ -49,7 +49,8 @@ impl ChunkedDecoder {
         while stream.received.len() < 2 {
             receive_more(stream).await?;
         }
-        if *stream.received.split_to(2) == *b"\r\n" { Ok(()) } else { Err(invalid("the body has trailers")) }
+        let ending = stream.received.split_to(2);
+        if *ending == *b"\r\n" { Ok(()) } else { Err(invalid("the body has trailers")) }
     }
 
     /// Receives the size of the next chunk.

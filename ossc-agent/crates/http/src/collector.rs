@@ -56,7 +56,8 @@ impl CollectorClient {
             .collect();
 
         let authority = &Authority::parse(server)?;
-        let info = RequestInfo::control(Operation::Probe, target, 1);
+        let attempt = 1;
+        let info = RequestInfo::control(Operation::Probe, target, attempt);
         let request = exchange::Request {
             method: head.method,
             authority,

@@ -118,7 +118,9 @@ impl Dialer {
             return Ok(stream);
         }
 
-        self.dial(to, hub, source, Some(&Mutex::default())).await
+        // A request is waiting for this connection, and it has not tried any address yet.
+        let tried = Mutex::default();
+        self.dial(to, hub, source, Some(&tried)).await
     }
 
     /// Opens a new connection, even if the pool contains an idle connection.
@@ -173,10 +175,10 @@ impl Dialer {
 
             // `watch` records whether the address responds. A completed handshake never counts as a response, because a
             // load balancer may complete the handshake for a server that does not respond.
-            let is_answer = |_: &_| false;
+            let never_a_response = |_: &_| false;
             // The future is boxed, because the state of a handshake would otherwise enlarge the future of every
             // request.
-            match remote.watch(Box::pin(self.secure(to, stream)), is_answer).await {
+            match remote.watch(Box::pin(self.secure(to, stream)), never_a_response).await {
                 Ok(mut stream) => {
                     stream.remote = Some(remote);
                     return Ok(stream);
@@ -205,10 +207,13 @@ impl Dialer {
         if let Some(hub) = hub
             && to.proxy.is_none()
             && any_is_local(&addresses)
-            && (hub.proxy.is_some() || !any_is_local(&self.resolve(hub).await?))
         {
-            let reason = format!("{name}: the hub redirects to this machine or its metadata service");
-            return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
+            // A hub behind a proxy never counts as local.
+            let hub_is_local = hub.proxy.is_none() && any_is_local(&self.resolve(hub).await?);
+            if !hub_is_local {
+                let reason = format!("{name}: the hub redirects to this machine or its metadata service");
+                return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
+            }
         }
         Ok(addresses)
     }
@@ -229,7 +234,12 @@ impl Dialer {
         }
 
         let is_allowed = |pooled: SocketAddr| {
-            candidates.contains(&pooled) || !(address::is_local(pooled.ip()) || lock(tried).contains(&pooled))
+            if candidates.contains(&pooled) {
+                return true;
+            }
+
+            // Any other address of the server will do, unless it is local or this request has already tried it.
+            !address::is_local(pooled.ip()) && !lock(tried).contains(&pooled)
         };
         self.pool.next(to, source, is_allowed).await
     }

@@ -149,6 +149,7 @@ pub fn advice(status: u16) -> &'static str {
 /// Whether the proxy refused a tunnel with a status that a retry cannot change.
 pub fn is_permanent(error: &io::Error) -> bool {
     let refused = error.get_ref().and_then(|inner| inner.downcast_ref::<TunnelRefused>());
+    // Server errors, "request timeout" (408) and "too many requests" (429) are temporary.
     refused.is_some_and(|refused| refused.status < 500 && !matches!(refused.status, 408 | 429))
 }
 

@@ -150,7 +150,8 @@ impl ObservedRequest {
     /// Records the response head.
     pub fn on_response(&mut self, status: u16, request_id: Option<&str>) {
         self.status = Some(status);
-        if !matches!(status, 408 | 429 | 500..) {
+        let indicates_outage = matches!(status, 408 | 429 | 500..);
+        if !indicates_outage {
             self.observer.answers.inc();
         }
         if self.operation == Operation::Get {

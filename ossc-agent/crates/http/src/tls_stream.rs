@@ -125,6 +125,7 @@ impl TlsStream {
         };
         let mut stream = Self { socket, records };
 
+        // Processing no input lets a client queue its first handshake message.
         let mut outcome = stream.records.process(&mut [], &mut ReadBuf::new(&mut []), None).map(|_| ());
         loop {
             // Flush before checking the outcome: after an error, this sends the alert that explains it.
@@ -267,6 +268,7 @@ impl Records {
 
             match outcome {
                 Ok(Progress::Continue) => {}
+                // rustls stopped without taking the message, so the message cannot be sent.
                 Ok(Progress::Blocked) if message.is_some() => return Err(io::ErrorKind::BrokenPipe.into()),
                 Ok(Progress::Blocked) => return Ok(used),
                 Err(error) => {

@@ -129,6 +129,7 @@ impl ConnectionPool {
                 pool.remove(index)
             };
 
+            // An idle connection that is still open has nothing to read, so the read would block.
             let is_open = try_receive(&mut stream.io, &mut [0])
                 .is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
             if is_open
