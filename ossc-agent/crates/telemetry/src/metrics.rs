@@ -167,7 +167,8 @@ impl RequestMetrics {
         let is_word = code.len() <= MAX_CODE_LEN && code.bytes().all(|byte| byte.is_ascii_alphanumeric());
         let mut codes = lock(&self.codes);
 
-        if is_word && codes.len() < MAX_CODE_LABELS && !codes.contains(code) {
+        let has_room = codes.len() < MAX_CODE_LABELS;
+        if is_word && has_room && !codes.contains(code) {
             codes.insert(code.to_owned());
         }
         if codes.contains(code) { code.to_owned() } else { OTHER_CODE.to_owned() }

@@ -165,9 +165,13 @@ impl TraceExporter {
     /// Call this whenever bytes of an object arrive. The first call records the span "first byte". Later calls cost
     /// only one atomic read.
     pub fn on_first_byte(&self) {
-        if !self.0.has_first_byte.load(Ordering::Relaxed)
-            && !self.0.has_first_byte.swap(true, Ordering::Relaxed)
-        {
+        if self.0.has_first_byte.load(Ordering::Relaxed) {
+            return;
+        }
+
+        // Several threads may get here at once. The swap lets only one of them record the span.
+        let was_recorded = self.0.has_first_byte.swap(true, Ordering::Relaxed);
+        if !was_recorded {
             self.record_step("first byte", self.0.started_at, []);
         }
     }
