@@ -167,7 +167,9 @@ impl<'a> Body<'a> {
     pub async fn fill(&mut self, max: usize) -> Result<()> {
         loop {
             let wanted = self.pieces.missing(max, self.remaining);
-            if wanted == 0 || self.file.is_some() && !self.received().is_empty() {
+            // A read from a file replaces the buffer, so the bytes in the buffer must be lent first.
+            let has_piece_of_file = self.file.is_some() && !self.received().is_empty();
+            if wanted == 0 || has_piece_of_file {
                 break;
             }
             if let Err(error) = self.receive(wanted).await {

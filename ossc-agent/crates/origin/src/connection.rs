@@ -93,7 +93,8 @@ struct Get<'a> {
 
 impl Connection {
     pub(crate) fn new(sources: Sources, nic: Option<Nic>) -> Self {
-        Self { sources, nic, audit_context: (None, 1), ..Self::default() }
+        let first_attempt = 1;
+        Self { sources, nic, audit_context: (None, first_attempt), ..Self::default() }
     }
 
     /// Connects to the endpoint of an object's source, so that the next request takes only one round trip. Returns
@@ -124,6 +125,7 @@ impl Connection {
             return false;
         }
 
+        // Also close the socket for the other kind of request.
         self.other.0 = None;
         let Some(stream) = self.idle.take_if(|idle| idle.received.is_empty()) else { return false };
         session.dialer.keep(to, self.nic.as_ref(), stream);
@@ -159,7 +161,8 @@ impl Connection {
     /// If the file is stored in Xet, the body may end before the range does.
     pub async fn get<'a>(&'a mut self, object: &Object, range: ByteRange) -> Result<Body<'a>> {
         let located = Arc::clone(source_of(&self.sources, object)?);
-        if std::mem::replace(&mut self.source, object.source) != object.source {
+        if self.source != object.source {
+            self.source = object.source;
             self.signed_head = None;
         }
 
@@ -237,7 +240,8 @@ impl Connection {
             };
 
             let is_bad_request = error.service().is_some_and(|service| service.status == 400);
-            if get.recovery.recover(get.session, &error).await {
+            let is_corrected = get.recovery.recover(get.session, &error).await;
+            if is_corrected {
                 self.signed_head = None;
             } else if is_bad_request && get.form.headers != get.source.get_headers(false) {
                 // Some stores reject the headers that ask for checksums, so retry with the headers of a ranged GET.
@@ -524,7 +528,8 @@ impl Get<'_> {
 
         // The hub has only just issued this address, so the refusal counts as an outage. The exceptions are a refusal
         // by the proxy, and a 401 from the hub itself, which means that the token must be renewed.
-        error.is_outage = (is_in_storage || error.status != 401) && !error.is_from_proxy();
+        let is_token_rejected = !is_in_storage && error.status == 401;
+        error.is_outage = !is_token_rejected && !error.is_from_proxy();
         false
     }
 
@@ -546,7 +551,9 @@ impl Get<'_> {
             return Ok(());
         }
 
-        if !(self.accepts_whole && range.end() == object.size) && object.size > MAX_REPEATED_BYTES {
+        let caller_accepts_whole = self.accepts_whole && range.end() == object.size;
+        let is_small = object.size <= MAX_REPEATED_BYTES;
+        if !caller_accepts_whole && !is_small {
             return Err(Error::NoRanges { target: target.to_owned() });
         }
         head.keep_alive &= range.end() == object.size;

@@ -154,13 +154,14 @@ impl Error {
     /// Status 401 is retryable but is not an outage, because it rejects the credentials.
     #[must_use]
     pub fn is_outage(&self) -> bool {
-        let is_refusal = |error: &ServiceError| {
-            !(error.is_outage
+        let indicates_outage = |error: &ServiceError| {
+            error.is_outage
                 || self.is_throttled()
                 || matches!(error.status, 408 | 500..)
-                || error.code == "RequestTimeout")
+                || error.code == "RequestTimeout"
         };
-        self.is_retryable() && !self.service().is_some_and(is_refusal)
+
+        self.is_retryable() && self.service().is_none_or(indicates_outage)
     }
 
     /// Whether the store or STS asks for fewer requests or less bandwidth.

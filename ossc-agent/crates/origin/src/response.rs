@@ -188,7 +188,8 @@ impl ResponseHead {
         // A proxy may have compressed the whole object. An encoded body is trusted only if it has a length to compare
         // with the listed size.
         let is_as_stored = !self.is_encoded || self.content_length.is_some();
-        if !matches!(self.status, 200 | 206) || is_whole && !is_as_stored {
+        let may_be_compressed_by_proxy = is_whole && !is_as_stored;
+        if !matches!(self.status, 200 | 206) || may_be_compressed_by_proxy {
             return refuse(format!("status {} to a range request instead of 206", self.status));
         }
 

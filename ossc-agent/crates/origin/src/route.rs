@@ -162,6 +162,7 @@ fn lifetime(target: &str, now: SystemTime) -> Duration {
     let parameters = target.split(['?', '&']).filter_map(|pair| pair.split_once('='));
     let ends = parameters.filter(|(name, _)| name.to_ascii_lowercase().ends_with("expires"));
     let now = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
+    // A number above one billion is a Unix time, and a smaller number is a duration.
     let seconds = ends
         .filter_map(|(_, value)| value.parse::<u64>().ok())
         .map(|end| if end > 1_000_000_000 { end.saturating_sub(now) } else { end });

@@ -269,7 +269,8 @@ impl Session {
                 Err(error) => error,
             };
 
-            if recovery.recover(self, &error).await {
+            let is_corrected = recovery.recover(self, &error).await;
+            if is_corrected {
                 continue;
             }
 

@@ -107,7 +107,8 @@ impl SparseFile {
             regions.push(offset..end);
         }
 
-        if !rest.is_empty() || regions.iter().map(|it| it.end - it.start).sum::<u64>() != data.limit() {
+        let mapped_bytes = regions.iter().map(|region| region.end - region.start).sum::<u64>();
+        if !rest.is_empty() || mapped_bytes != data.limit() {
             return Err(invalid("has a map that does not fit its data"));
         }
         regions.reverse();
@@ -126,6 +127,7 @@ struct Expanded<R> {
 
 impl<R: Read> Read for Expanded<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        // Discard the regions that were read completely.
         while self.regions.pop_if(|region| region.end <= self.position).is_some() {}
         let count = match self.regions.last() {
             Some(region) if region.start <= self.position => {

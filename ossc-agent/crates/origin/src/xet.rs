@@ -215,7 +215,8 @@ impl Xet {
 
     /// Logs a failure, unless an earlier failure was already logged.
     pub(crate) fn report(&self, error: &Error) {
-        if !self.has_reported.swap(true, Ordering::Relaxed) {
+        let was_reported = self.has_reported.swap(true, Ordering::Relaxed);
+        if !was_reported {
             tracing::info!(
                 event = "xet_failed",
                 cause = error_chain(error),
@@ -329,7 +330,8 @@ impl Xet {
         headers: &[(&'static str, &str)],
     ) -> Result<Response> {
         let request = ControlRequest { key: &object.key, route: Some(route), headers, ..Default::default() };
-        match self.repository.session.attempt(&request, 1, &mut AuthRecovery::default()).await {
+        let attempt = 1;
+        match self.repository.session.attempt(&request, attempt, &mut AuthRecovery::default()).await {
             Err(Error::Transport { step, source, .. }) => {
                 Err(Error::transport(&route.server.host, step, source))
             }

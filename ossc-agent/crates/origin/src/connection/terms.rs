@@ -57,9 +57,11 @@ impl Connection {
         if let Some(xet) = xet.filter(|_| accepts_term)
             && let Some((term, bytes)) = xet.compressed_term(object, range)
         {
-            if self.audit_context.1 > MAX_ATTEMPTS {
+            let (_priority, attempt) = self.audit_context;
+            if attempt > MAX_ATTEMPTS {
                 xet.on_failure(&object.key, &xet.invalid(object, "requests for a term keep failing"));
             } else if bytes.start() > range.start() {
+                // Request only the bytes before the term, with plain HTTP.
                 range = range.clip(bytes.start());
             } else {
                 match Box::pin(self.request_term(session, &xet, object, range, &term)).await {
@@ -69,7 +71,8 @@ impl Connection {
             }
         }
 
-        self.select_socket(false);
+        let is_for_terms = false;
+        self.select_socket(is_for_terms);
         match self.request_plain(source, target, object, range).await {
             Err(Error::Service(refusal))
                 if refusal.status == 400
@@ -107,7 +110,8 @@ impl Connection {
         range: ByteRange,
         term: &Term,
     ) -> Result<Received> {
-        self.select_socket(true);
+        let is_for_terms = true;
+        self.select_socket(is_for_terms);
         let target = session.object_url(&object.key);
         let range = range.clip(term.in_file.end());
         let form = Form { is_whole: false, headers: &[] };
@@ -122,14 +126,16 @@ impl Connection {
 
         let error = if matches!(status, 429 | 500..) {
             let refusal = ErrorResponse::new(session.endpoint.provider, status);
-            Error::Service(Box::new(session.service_error("GET", &target, &refusal, false)))
+            let is_signed = false;
+            Error::Service(Box::new(session.service_error("GET", &target, &refusal, is_signed)))
         } else if !response.head.has_only(term.in_xorb) {
             let host = &term.address.server.host;
             xet.invalid(object, &format!("status {status} from {host}, without the requested chunks"))
         } else {
             let decoder = Decoder::new(term, range.start());
             let term = Some(Box::new(TermReader { decoder, xet: Arc::clone(xet), key: object.key.clone() }));
-            return Ok(Received { response, length: range.len(), digest: (None, true), term });
+            let has_checksums = true;
+            return Ok(Received { response, length: range.len(), digest: (None, has_checksums), term });
         };
         Err(response.observed.fail(error))
     }
@@ -137,7 +143,8 @@ impl Connection {
     /// Makes `idle` the socket for this kind of request. Plain requests and requests for terms alternate and go to
     /// different servers, so each kind keeps its own socket.
     fn select_socket(&mut self, is_for_terms: bool) {
-        if std::mem::replace(&mut self.is_for_terms, is_for_terms) != is_for_terms {
+        if self.is_for_terms != is_for_terms {
+            self.is_for_terms = is_for_terms;
             std::mem::swap(&mut self.idle, &mut self.other.0);
             std::mem::swap(&mut self.server, &mut self.other.1);
         }

@@ -137,7 +137,12 @@ fn parse_json(json: &Json) -> Result<Credentials, String> {
         let mut spellings = HashMap::new();
         for (name, value) in entries {
             let is_field = found.set_field(name, value.as_str().unwrap_or_default())?;
-            if is_field && let Some(first) = spellings.insert(normalize_key(name), name) {
+            if !is_field {
+                continue;
+            }
+
+            let earlier_spelling = spellings.insert(normalize_key(name), name);
+            if let Some(first) = earlier_spelling {
                 return Err(format!(
                     "\"{first}\" and \"{name}\" {place} are the same key; hint: remove one of them"
                 ));
@@ -164,10 +169,11 @@ fn parse_ini(text: &str) -> Result<Credentials, String> {
         let Some((_, found)) = sections.last_mut() else { continue };
         if let Some((name, value)) = line.split_once('=') {
             found.set_field(unquote(name), strip_comment(value))?;
-        } else if let Some((name, value)) = line.split_once(':')
-            && !found.set_field(name, strip_comment(value))?
-            && !line.contains(char::is_whitespace)
-        {
+        } else if let Some((name, value)) = line.split_once(':') {
+            let is_known_field = found.set_field(name, strip_comment(value))?;
+            if is_known_field || line.contains(char::is_whitespace) {
+                continue;
+            }
             // This is a line of ossfs 1's `passwd_file`: `[BUCKET:]ID:SECRET`.
             if found.id.is_some() {
                 return Err(
@@ -214,10 +220,10 @@ pub(crate) fn strip_comment(value: &str) -> &str {
         return inside;
     }
 
-    let begins = |at: &usize| {
+    let begins_word = |at: &usize| {
         value.get(..*at).is_some_and(|before| before.is_empty() || before.ends_with(char::is_whitespace))
     };
-    let comment = value.match_indices(['#', ';']).map(|(at, _)| at).find(begins);
+    let comment = value.match_indices(['#', ';']).map(|(at, _)| at).find(begins_word);
     value.get(..comment.unwrap_or(value.len())).unwrap_or(value).trim_end()
 }
 

@@ -137,10 +137,10 @@ pub(crate) async fn request_keys(
         let response = TokenClient { info, ..client }.send(Method::POST, &url, &headers, form).await?;
 
         let may_retry = attempt == 1 && (400..500).contains(&response.status);
-        let is_clock_corrected = may_retry
-            && response
-                .header("date")
-                .is_some_and(|date| clock.is_skewed_from(date) && clock.sync_to_date_header(date));
+        let is_clock_corrected = match response.header("date") {
+            Some(date) if may_retry && clock.is_skewed_from(date) => clock.sync_to_date_header(date),
+            _ => false,
+        };
         if !is_clock_corrected {
             return parse_credentials(response.status, &response.body);
         }

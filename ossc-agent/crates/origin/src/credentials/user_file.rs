@@ -35,7 +35,8 @@ impl UserFile {
         // file that belongs to root but contains text from that user, such as a log.
         let is_direct = user_path::redirecting_user(path, &file)
             .is_ok_and(|user| user.is_none_or(|user| user == metadata.uid()));
-        let author = (is_direct && metadata.mode() & WRITABLE_BY_OTHERS == 0).then(|| metadata.uid().into());
+        let only_owner_can_write = metadata.mode() & WRITABLE_BY_OTHERS == 0;
+        let author = (is_direct && only_owner_can_write).then(|| metadata.uid().into());
 
         Ok(Self { path: path.to_owned(), text: small_file::read_text(&file, MAX_FILE_BYTES)?, author })
     }

@@ -60,7 +60,8 @@ impl UserShell {
         let command = command.to_owned();
         let run = move || {
             let printed = shell.run(&command)?;
-            *lock(&this.0) = Some(shell).filter(|_| user != geteuid());
+            // Keep only the shell of another user, which could not be started again later.
+            *lock(&this.0) = if user == geteuid() { None } else { Some(shell) };
             Ok(printed)
         };
 

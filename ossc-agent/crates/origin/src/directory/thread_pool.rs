@@ -51,7 +51,8 @@ impl ThreadPool {
                 // For a pod, switch only the effective ids. Other programs also run as the user `nobody`,
                 // and they must not be able to signal the agent.
                 if let Some((user, group)) = reader {
-                    privileges::access_files_as(user, group, !is_for_pod)?;
+                    let all_ids = !is_for_pod;
+                    privileges::access_files_as(user, group, all_ids)?;
                 }
 
                 let root_capabilities = [Capability::CAP_DAC_READ_SEARCH, Capability::CAP_DAC_OVERRIDE];
@@ -61,6 +62,7 @@ impl ThreadPool {
                 let threads = ossc_sys::processors::scaled(2 * MAX_PARALLEL_READS) as usize;
                 Builder::new_current_thread().max_blocking_threads(threads).thread_name("ossc-share").build()
             };
+            // Sending to `started` cannot fail, because the caller waits for the message.
             let runtime = match start() {
                 Ok(runtime) => runtime,
                 Err(error) => return drop(started.send(Err(error))),

@@ -225,7 +225,7 @@ fn invalid_name_reason(one: &ListedObject, is_parent: bool) -> Option<&'static s
     let path = name.strip_suffix('/').unwrap_or(name);
     if validate_object_name(path).is_err() {
         Some(" (not a valid file name)")
-    } else if path.len() < name.len() && one.object.size > 0 {
+    } else if name.ends_with('/') && one.object.size > 0 {
         Some(" (the name of a folder, but the object has content)")
     } else if is_parent {
         Some(" (there is a folder of the same name)")

@@ -37,12 +37,12 @@ const MATCH_ALL: [&str; 3] = ["*", "**", "**/*"];
 /// Whether a name belongs to a file that tools leave beside a model.
 #[must_use]
 pub fn is_default_excluded(name: &str) -> bool {
-    let is_one = |part: &str| {
+    let is_tool_file = |part: &str| {
         DEFAULT_EXCLUDES.contains(&part)
             || DEFAULT_EXCLUDE_PREFIXES.iter().any(|start| part.starts_with(start))
             || part.ends_with(".incomplete")
     };
-    name.split('/').any(is_one)
+    name.split('/').any(is_tool_file)
         || name.match_indices(HUGGINGFACE_CACHE).any(|(at, _)| at == 0 || name[..at].ends_with('/'))
 }
 
@@ -185,6 +185,7 @@ impl GlobList {
             return Vec::new();
         }
 
+        // Each pattern has two consecutive globs in the set.
         let found = self.set.matches(name).into_iter().map(|glob| glob / 2);
         found
             .filter_map(|at| {

@@ -103,6 +103,7 @@ impl Decoder {
 
         let left = self.unpacked_left.checked_sub(header.unpacked as u64);
         self.unpacked_left = match left {
+            // The term's bytes must run out exactly at its last chunk.
             Some(left) if (left == 0) == self.chunks.is_empty() => left,
             _ => return Err("the chunks do not add up to their term"),
         };
@@ -118,6 +119,7 @@ impl Decoder {
 }
 
 fn parse_header(bytes: &[u8]) -> Option<Header> {
+    // The header has the version 0, three bytes of packed size, the compression, and three bytes of unpacked size.
     let &[0, p0, p1, p2, compression, u0, u1, u2, ..] = bytes else { return None };
     let size =
         |bytes| Some(u32::from_le_bytes(bytes) as usize).filter(|it| (1..=MAX_CHUNK_BYTES).contains(it));
@@ -154,6 +156,7 @@ fn decompress_frame(frame: &[u8], output: &mut [u8]) -> Option<()> {
 
     let [flags, _block_size, rest @ ..] = frame.strip_prefix(&MAGIC.to_le_bytes())? else { return None };
     let optional = |flag: u8, bytes: usize| if flags & flag == 0 { 0 } else { bytes };
+    // Skip the optional content size (8 bytes) and the checksum of the header (1 byte).
     let mut rest = rest.get(optional(HAS_CONTENT_SIZE, 8) + 1..)?;
 
     let mut filled = 0;
@@ -179,6 +182,7 @@ fn decompress_frame(frame: &[u8], output: &mut [u8]) -> Option<()> {
 /// Undoes byte grouping. Grouping stores the first byte of every 4-byte word first, then the second byte of every word,
 /// and so on.
 fn ungroup(output: &mut [u8], mut grouped: &[u8]) {
+    // Split the input into four groups. If the length is not a multiple of 4, the first groups have one more byte.
     let groups =
         [4, 3, 2, 1].map(|left| grouped.split_off(..grouped.len().div_ceil(left)).unwrap_or_default());
     let [a, b, c, d] = groups;

@@ -71,12 +71,14 @@ pub(crate) fn parse<A: Clone>(
 
     let mut end = wanted.start().checked_sub(document.offset_into_first_range).ok_or(WRONG)?;
     let term = |ListedTerm { hash, unpacked_length, range }: &ListedTerm<'_>| {
+        // Find the last signed range of this xorb that begins at or before the term's first chunk.
         let (_, (address, SignedRange { chunks, bytes })) =
             signed.range((*hash, 0)..=(*hash, range.start)).next_back()?;
         let packed = u64::from(bytes.end().checked_sub(*bytes.start())?) + 1;
         let in_file = ByteRange::at(end, (*unpacked_length).into());
         end = in_file.end();
 
+        // The signed range must contain the term, and both lengths must be possible for their numbers of chunks.
         let is_valid = range.end <= chunks.end
             && (1..=range.len() * MAX_CHUNK_BYTES).contains(&(*unpacked_length as usize))
             && ((chunks.len() * HEADER_BYTES) as u64..=MAX_XORB_BYTES).contains(&packed);

@@ -74,7 +74,8 @@ impl Selection {
     }
 
     pub(super) fn allows(self, kind: Self) -> bool {
-        self == kind || self == Self::All || self == Self::Production && kind != Self::Login
+        let is_allowed_in_production = self == Self::Production && kind != Self::Login;
+        self == kind || self == Self::All || is_allowed_in_production
     }
 }
 

@@ -80,7 +80,8 @@ pub(crate) fn parse(body: &[u8], base: &str) -> Result<Page, String> {
         // Azure marks a folder with an empty blob whose name does not end in a slash. Add the slash, which identifies a
         // folder in other stores.
         let is_marked = metadata.is_some_and(|metadata| metadata.hdi_isfolder.as_deref() == Some("true"));
-        if (is_marked || properties.resource_type == "directory") && size == 0 && !key.ends_with('/') {
+        let is_folder = is_marked || properties.resource_type == "directory";
+        if is_folder && size == 0 && !key.ends_with('/') {
             key.push('/');
         }
 

@@ -65,17 +65,19 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
     let named = ACCOUNT.iter().find_map(|name| settings.first_word(name));
     let account = parts.next().or(account_at(&endpoint)).or(named).or(connection.account());
 
-    let mut is_other = |owner: Option<&str>| {
+    let mut warn_if_other_account = |owner: Option<&str>| {
         let is_other = owner.is_some() && owner != account;
         if is_other {
             settings.warn(format!("keys of another storage account are not used for {bucket}"));
         }
         is_other
     };
-    if is_other(connection.account()) {
+    let is_connection_for_other_account = warn_if_other_account(connection.account());
+    if is_connection_for_other_account {
         connection.0 = "";
     }
-    let are_keys_usable = !is_other(named);
+    let are_keys_for_other_account = warn_if_other_account(named);
+    let are_keys_usable = !are_keys_for_other_account;
 
     if let Some(account) = account {
         config.bucket = format!("{container}@{account}");

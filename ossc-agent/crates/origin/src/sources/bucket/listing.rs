@@ -150,6 +150,7 @@ async fn list_all_pages<B: Bucket>(bucket: &B, prefix: &str) -> Result<Vec<Liste
             Some(Cursor::Token(token)) => Some(format!("token {token}")),
             _ => None,
         };
+        // `insert` records each mark, and returns false if an earlier page had the same mark.
         let is_repeated = first.into_iter().chain(token).any(|mark| !seen.insert(mark));
         if is_repeated {
             match (cursor, objects.last()) {
@@ -184,7 +185,8 @@ async fn list_all_pages<B: Bucket>(bucket: &B, prefix: &str) -> Result<Vec<Liste
 /// A link without a readable target is skipped, unless it is a weight file. Archived objects in S3 also get a HEAD,
 /// because S3's listing does not show whether they are restored.
 async fn resolve_symlinks<B: Bucket>(bucket: &B, listed: Vec<ListedObject>) -> Result<Vec<ListedObject>> {
-    let needs_head = |one: &ListedObject| one.is_symlink || one.is_archived && B::PAGING == Paging::Plain;
+    let listing_hides_restores = B::PAGING == Paging::Plain;
+    let needs_head = |one: &ListedObject| one.is_symlink || (one.is_archived && listing_hides_restores);
     let (links, mut found): (Vec<_>, Vec<_>) = listed.into_iter().partition(needs_head);
 
     let stat = |link: ListedObject| async move { (bucket.stat(&link.object.key).await, link.object.key) };

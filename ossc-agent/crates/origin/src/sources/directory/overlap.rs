@@ -45,7 +45,7 @@ impl Config {
 fn is_within(path: &Path, folder: &Path, levels: usize) -> bool {
     let inode = |path: &Path| path.metadata().ok().map(|about| (about.dev(), about.ino()));
     let wanted = inode(folder);
-    path.ancestors().take(levels).any(|above| above == folder || wanted.is_some() && inode(above) == wanted)
+    path.ancestors().take(levels).any(|above| above == folder || (wanted.is_some() && inode(above) == wanted))
 }
 
 /// Resolves the links in an absolute path, whose components need not exist.

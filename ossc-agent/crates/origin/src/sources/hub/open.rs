@@ -17,7 +17,8 @@ impl Repository {
     pub(crate) fn open(config: &Config, headers: HubHeaders, observer: Arc<RequestObserver>) -> Result<Self> {
         let Config { bucket: name, region, .. } = config;
         let is_part = |part: &str| is_host_name(part) && part.len() <= 96;
-        if config.is_hub() && (name.split('/').count() > 2 || !name.split('/').all(is_part)) {
+        let is_valid_hub_name = name.split('/').count() <= 2 && name.split('/').all(is_part);
+        if config.is_hub() && !is_valid_hub_name {
             return Err(Error::setting("model", name, "expected ORG/NAME, as on the web page of the model"));
         }
         if let Some(region) = region.as_deref().filter(|region| !is_host_name(region)) {

@@ -106,7 +106,8 @@ impl Repository {
     /// Sends a GET without retries.
     pub(crate) async fn ask_once(&self, target: &str) -> Result<()> {
         let request = ControlRequest { route: Some(&self.at_hub(target)), ..Default::default() };
-        self.session.attempt(&request, 1, &mut AuthRecovery::default()).await.map(drop)
+        let attempt = 1;
+        self.session.attempt(&request, attempt, &mut AuthRecovery::default()).await.map(drop)
     }
 
     /// Selects the model's files, which are the files at the prefix. The prefix names a folder or a single file.

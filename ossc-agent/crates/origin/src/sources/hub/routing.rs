@@ -110,7 +110,8 @@ impl Repository {
 
         let found = Sha256::digest(&*response.body);
         if *found != *listed.value() {
-            return Err(Error::changed(url, &object.etag, &ETag::new(&hex(&found)), false));
+            let looks_same = false;
+            return Err(Error::changed(url, &object.etag, &ETag::new(&hex(&found)), looks_same));
         }
 
         if let Some(etag) = response.header("etag").and_then(parse_etag) {
@@ -128,7 +129,8 @@ impl Repository {
         if let Some(found) = found
             && found != object.etag
         {
-            return Err(Error::changed(url, &object.etag, &found, false));
+            let looks_same = false;
+            return Err(Error::changed(url, &object.etag, &found, looks_same));
         }
 
         let size = response.header("x-linked-size").and_then(|size| size.parse::<u64>().ok());

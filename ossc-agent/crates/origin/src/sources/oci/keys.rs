@@ -122,7 +122,8 @@ pub(crate) fn parse(text: &str, repository: &str) -> Result<Entry, String> {
     }
 
     let keys = auth.and_then(keys_in);
-    let has_login = keys.is_some() || helper.is_some() && auth.or(own_helper).is_some();
+    let is_registry_listed = auth.or(own_helper).is_some();
+    let has_login = keys.is_some() || (helper.is_some() && is_registry_listed);
     let other_namespace = keys_of_other_namespace(&config, repository);
     Ok(Entry { keys, other_namespace, helper: helper.map(str::to_owned), has_login })
 }
@@ -159,10 +160,10 @@ fn keys_of_other_namespace(config: &Json, repository: &str) -> Option<Credential
 fn closeness(key: &str, repository: &str) -> Option<(bool, usize)> {
     let (pattern, namespace) = split(key);
     let (host, name) = split(repository);
-    let fits = |(wanted, label): (&str, &str)| wanted == label || wanted == "*" && !label.contains(':');
-    if pattern.split('.').count() != host.split('.').count()
-        || !pattern.split('.').zip(host.split('.')).all(fits)
-    {
+    let fits = |(wanted, label): (&str, &str)| wanted == label || (wanted == "*" && !label.contains(':'));
+    let has_same_label_count = pattern.split('.').count() == host.split('.').count();
+    let matches_host = has_same_label_count && pattern.split('.').zip(host.split('.')).all(fits);
+    if !matches_host {
         return None;
     }
 

@@ -218,7 +218,8 @@ impl Manifest {
         let is_oras_file =
             !is_image && name.is_some() && kind.starts_with("application/vnd.oci.image.layer.");
 
-        if layer.is_compressed() || kind.ends_with(".tar") && !is_oras_file {
+        let is_plain_tar = kind.ends_with(".tar") && !is_oras_file;
+        if layer.is_compressed() || is_plain_tar {
             let single_file_digest = layer.annotations["olot.layer.content.digest"].as_str().and_then(sha256);
             let folder = if is_image || single_file_digest.is_some() { "models/" } else { "" };
             Ok(Packing::Tar { folder, single_file_digest })

@@ -150,7 +150,8 @@ impl TarIndex {
             is_at_end = false;
         }
 
-        if is_at_end || end == size && self.position <= end {
+        let has_read_rest_of_layer = end == size && self.position <= end;
+        if is_at_end || has_read_rest_of_layer {
             if end < size {
                 return Err("it has more data after the end of its archive".to_owned());
             }

@@ -183,6 +183,7 @@ async fn discover_region(session: &Session) -> bool {
     let mut recovery = AuthRecovery::default();
     let request = ControlRequest { query: &[("location", "")], ..Default::default() };
     let outcome = loop {
+        // Repeat the request as long as `recover` corrects the cause of its error.
         match session.attempt(&request, 1, &mut recovery).await {
             Err(error) if recovery.recover(session, &error).await => {}
             outcome => break outcome,

@@ -157,6 +157,7 @@ impl S3Bucket {
         let mut response = self.session.request(Method::HEAD, key, &[], headers).await;
         if !headers.is_empty() && has_status(&response, &[400]) {
             response = self.session.request(Method::HEAD, key, &[], &[]).await;
+            // If the request succeeded without the header, stop sending the header.
             self.asks_for_checksum.fetch_and(response.is_err(), Ordering::Relaxed);
         }
         let response = response?;

@@ -126,8 +126,9 @@ fn find_key(settings: &Settings<'_>, is_at_google: bool) -> Result<Option<Key>, 
 
     let is_auto = is_auto && settings.profile.is_none();
     let text = env.get_raw(KEY_TEXT).filter(|text| !text.is_empty());
+    let is_env_without_hmac_key = choice == "env" && !has_hmac_key;
     if let Some(text) = text
-        && (is_auto || choice == "env" && !has_hmac_key)
+        && (is_auto || is_env_without_hmac_key)
     {
         return Key::from_text(text)
             .map(Some)

@@ -38,8 +38,9 @@ const MAX_JSON_BYTES: u64 = 64 << 10;
 pub(super) fn ignores(variable: &str, location: &Location, env: &dyn Variables) -> bool {
     let is_named = location.endpoint.is_some() || location.profile.is_some();
     let is_endpoint = variable.starts_with("AWS_ENDPOINT_URL");
-    is_endpoint && (is_named || env.get_bool(IGNORE_ENDPOINTS) == Some(true))
-        || is_named && variable.ends_with("_REGION")
+    let is_ignored_endpoint = is_endpoint && (is_named || env.get_bool(IGNORE_ENDPOINTS) == Some(true));
+    let is_ignored_region = is_named && variable.ends_with("_REGION");
+    is_ignored_endpoint || is_ignored_region
 }
 
 pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
@@ -50,6 +51,7 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
     let files = &profile.files();
     for (file, path) in files.iter().zip([&profile.credentials_file, &profile.config_file]) {
         let is_default = path.starts_with(profile.home.join(".aws"));
+        // Warn about every error, except that a file in the default folder does not exist.
         if let Err(error) = file
             && (error.kind() != ErrorKind::NotFound || !is_default)
         {
