@@ -1,6 +1,9 @@
 //! Checksums and hashes that sources provide for whole objects.
 //!
-//! `origin` parses them, and the model directory compares them.
+//! The crate `origin` parses these digests, and the crate `modeldir` compares them with the downloaded files.
+//!
+//! S3 may provide a *composite* checksum for an object that was uploaded in parts. It is the digest of the parts'
+//! digests, so verifying it requires the size of each part.
 
 use std::fmt;
 use std::num::NonZeroU64;
@@ -10,7 +13,8 @@ use super::text::hex;
 /// How a digest is calculated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Algorithm {
-    /// Can be combined from the checksums of blocks. All others are calculated from the bytes in order.
+    /// A CRC-64, which can be combined from the checksums of the blocks. All other algorithms must process the bytes in
+    /// order.
     Crc64(Polynomial),
     /// CRC-32/ISO-HDLC, as in zlib.
     Crc32,
@@ -58,19 +62,19 @@ impl fmt::Display for Algorithm {
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Digest {
     algorithm: Algorithm,
-    /// Big endian.
+    /// The digest's bytes, in big-endian order.
     value: Box<[u8]>,
-    /// None for a digest of all bytes.
+    /// The parts of a composite checksum. `None` if the digest covers all bytes directly.
     parts: Option<Box<Parts>>,
 }
 
-/// How well the parts of a composite checksum are known.
+/// How well the part sizes of a composite checksum are known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Certainty {
-    /// Bytes with another digest are wrong.
+    /// The sizes are known, so a mismatch proves that the bytes are wrong.
     Known,
-    /// The first and the last part suggest that all but the last are equal in size. The store can report the other
-    /// sizes.
+    /// The sizes of the first and the last part suggest that all parts except the last have the same size. The store
+    /// can be asked for the actual sizes.
     Inferred,
     /// The store does not report the sizes, and several sizes fit the number of parts. A match proves that the bytes
     /// are right, but a mismatch proves nothing.
@@ -93,7 +97,7 @@ impl PartialEq for Parts {
 
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 enum PartSizes {
-    /// Only the last part may be shorter.
+    /// All parts have this size, except that the last part may be shorter.
     Equal(NonZeroU64),
     Unequal(Box<[u64]>),
 }
@@ -121,14 +125,14 @@ impl Digest {
         Self { algorithm: Algorithm::Crc64(polynomial), value: crc64.to_be_bytes().into(), parts: None }
     }
 
-    /// The same value as a composite checksum. Only the last part may be shorter than `part_size`.
+    /// Turns this digest into a composite checksum over parts of `part_size` bytes. Only the last part may be shorter.
     #[must_use]
     pub fn by_parts(self, part_size: NonZeroU64, certainty: Certainty) -> Self {
         let parts = Parts { sizes: PartSizes::Equal(part_size), certainty };
         Self { parts: Some(Box::new(parts)), ..self }
     }
 
-    /// The same value as a composite checksum of parts with exactly these sizes.
+    /// Turns this digest into a composite checksum over parts with exactly these sizes.
     #[must_use]
     pub fn by_part_sizes(self, sizes: &[u64]) -> Self {
         let sizes = match common_part_size(sizes) {
@@ -184,7 +188,8 @@ impl Digest {
         }
     }
 
-    /// The offset of each part in an object of `size` bytes. Without parts, the object is the only one.
+    /// Returns the offset of each part in an object of `size` bytes. If the digest is not composite, the whole object
+    /// counts as one part.
     #[must_use]
     pub fn part_starts(&self, size: u64) -> Vec<u64> {
         match self.parts.as_ref().map(|parts| &parts.sizes) {
@@ -229,11 +234,12 @@ impl fmt::Display for Digest {
     }
 }
 
-/// Which CRC-64 a checksum is. Both are reflected, and both invert all bits at the start and at the end.
+/// The variant of CRC-64 that a checksum uses. Both variants are reflected, and both invert all bits at the start and
+/// at the end.
 ///
-/// A checksum is a remainder over GF(2). Appending bytes B to A multiplies A's remainder by x^(8 |B|), and the initial
-/// and the final inversion cancel out, as in zlib's crc32_combine. `sys` computes checksums, `modeldir` combines those
-/// of blocks.
+/// A checksum is a remainder over GF(2). Appending the bytes B to the bytes A multiplies A's remainder by x^(8 |B|),
+/// where |B| is the length of B. The initial and the final inversion cancel out, as in zlib's crc32_combine. The crate
+/// `sys` computes checksums, and the crate `modeldir` combines the checksums of blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 pub enum Polynomial {
     /// CRC-64/XZ (ECMA-182), which OSS sends as `x-oss-hash-crc64ecma`.
@@ -263,14 +269,15 @@ impl Polynomial {
         let mut bit = u64::BITS;
         while bit > 0 {
             bit -= 1;
-            // Avoid branches: the bits are random, and a misprediction costs more than the step.
+            // `0 - bit` is a mask of all ones or all zeros. The masks avoid branches, because the bits are random and a
+            // mispredicted branch costs more than the whole step.
             product ^= shifted & 0_u64.wrapping_sub(a >> bit & 1);
             shifted = shifted >> 1 ^ self.reflected() & 0_u64.wrapping_sub(shifted & 1);
         }
         product
     }
 
-    /// x^`exponent`. The factor for N appended bytes has the exponent 8 N.
+    /// Returns x^`exponent`. Appending N bytes multiplies a remainder by the power with the exponent 8 N.
     #[must_use]
     pub const fn power(self, exponent: u64) -> u64 {
         let mut result = Self::ONE;

@@ -1,6 +1,6 @@
 //! Metadata of one object, as listed by its store.
 //!
-//! `origin` lists objects, `modeldir` lays out their files, and `fetch` requests their bytes.
+//! The crate `origin` lists objects, `modeldir` creates their files, and `fetch` requests their bytes.
 
 use std::fmt;
 use std::time::SystemTime;
@@ -12,39 +12,45 @@ use super::digest::{Algorithm, Digest, Polynomial};
 pub struct Object {
     /// Full key in the bucket, decoded UTF-8.
     pub key: String,
-    /// Name below `MODEL_DIR`: the key without the prefix of `OSS_PATH`. Checked by `modeldir`, not here.
+    /// The file's path relative to `MODEL_DIR`: the key without the prefix of `OSS_PATH`. The crate `modeldir`
+    /// validates it.
     pub name: String,
-    /// Bytes.
+    /// Size in bytes.
     pub size: u64,
-    /// Version pin: every GET sends it as `If-Match`.
+    /// Identifies the object's version. Every GET sends it as `If-Match`, so that all bytes come from this version.
     pub etag: ETag,
     /// `Last-Modified`, one-second resolution as OSS gives it; becomes the file's mtime.
     pub modified: SystemTime,
-    /// Checksum or hash of the whole object, if known. A hub lists it; a bucket sends it for a HEAD, and OSS with each
-    /// GET. Some objects have none, and cannot be verified.
+    /// Checksum or hash of the whole object, if known.
+    ///
+    /// A model hub includes it in its listing. A bucket sends it in response to a HEAD, and OSS also sends it with each
+    /// GET. Some objects have no digest, and cannot be verified.
     pub digest: Option<Digest>,
     /// Polynomial of the checksums of the object's blocks.
     pub polynomial: Polynomial,
-    /// Where to request it.
+    /// The source from which the object is requested.
     pub source: SourceId,
 }
 
 impl Object {
-    /// Bytes of the largest object of any store: 48.8 TiB (OSS, its limits page). A larger size means a broken
-    /// response, and its block tables could use up the memory.
+    /// Maximum size of an object in bytes: 48.8 TiB, the highest limit of any store (see the limits page of OSS).
+    ///
+    /// A larger size can only come from a broken response, and the tables for so many blocks could exhaust the memory.
     pub const MAX_SIZE: u64 = 50_000 << 30;
-    /// Suffix of the ETag of a registry layer that stands in for its files, which only unpacking reveals.
+    /// Suffix of the ETag of a layer (an archive in a container image) that must be unpacked. The listing contains the
+    /// layer instead of its files, because only unpacking reveals them.
     pub const LAYER_MARK: &str = "_layer";
     /// Marks the ETag of each file in such a layer.
     pub const UNPACKED_MARK: &str = "_unpacked_";
 
-    /// Whether it is a layer that has to be unpacked. It never becomes a file itself.
+    /// Whether this object is a layer of a container image that must be unpacked. The layer itself never becomes a
+    /// file.
     #[must_use]
     pub fn is_layer(&self) -> bool {
         self.etag.0.trim_matches('"').ends_with(Self::LAYER_MARK)
     }
 
-    /// Whether it is a file of such a layer. No request can fetch a range of it.
+    /// Whether this object is a file that is unpacked from a layer. No request can fetch a range of such a file.
     #[must_use]
     pub fn is_unpacked(&self) -> bool {
         self.etag.0.contains(Self::UNPACKED_MARK)
@@ -56,26 +62,27 @@ impl Object {
         self.digest.as_ref().filter(|digest| self.can_combine(digest))?.crc64()
     }
 
-    /// The digest, if it needs the bytes in order.
+    /// The digest, if it can only be computed by reading the file's bytes in order.
     #[must_use]
     pub fn digest_in_order(&self) -> Option<&Digest> {
         self.digest.as_ref().filter(|digest| !self.can_combine(digest))
     }
 
-    /// Whether a digest of this kind can be combined from the checksums of the blocks. Any other needs the bytes in
-    /// order.
+    /// Whether a digest of this kind can be combined from the checksums of the blocks. Any other digest must be
+    /// computed from the bytes in order.
     #[must_use]
     pub fn can_combine(&self, digest: &Digest) -> bool {
         digest.algorithm() == Algorithm::Crc64(self.polynomial) && !digest.is_composite()
     }
 
-    /// Whether the same store computed both ETags in the same way, so that both are MD5s or neither is.
+    /// Whether the same store computed the ETags of both objects in the same way. If so, either both ETags are MD5
+    /// hashes or neither is.
     ///
     /// The ETag of a multipart upload ends in `-` and the number of parts. Several stores differ from AWS only in how
-    /// they compute those (`useMultipartEtag` in rclone's S3 backend).
+    /// they compute such multipart ETags (`useMultipartEtag` in rclone's S3 backend).
     #[must_use]
     pub fn has_etag_like(&self, other: &Self) -> bool {
-        // MinIO also ends random ETags in `-1`.
+        // The suffix `-1` counts as a form of its own, because MinIO also appends it to random ETags.
         let form =
             |object: &Self| (object.source, object.etag.0.contains('-'), object.etag.0.ends_with("-1\""));
         form(self) == form(other)
@@ -93,7 +100,8 @@ pub fn total_size<'a>(objects: impl IntoIterator<Item = &'a Object>) -> u64 {
     objects.into_iter().fold(0, |sum, object| sum.saturating_add(object.size))
 }
 
-/// Hash of the keys, sizes and ETags of the files. The CSI driver stores it, so it must not change.
+/// Returns a hash of the keys, sizes and ETags of the files. The CSI driver stores this hash, so the way it is computed
+/// must never change.
 #[must_use]
 pub fn version_of(objects: &[Object]) -> String {
     let files = objects.iter().filter(|object| !object.name.ends_with('/'));
@@ -107,22 +115,23 @@ pub fn version_of(objects: &[Object]) -> String {
     hasher.finalize().to_hex().to_string()
 }
 
-/// Index of a source among those of a model, which may be in several buckets.
+/// Index of a source in the list of a model's sources. A model may be spread over several buckets.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct SourceId(pub u16);
 
 /// An entity tag as on the wire, quotes included.
 ///
-/// Tags are opaque and compared byte for byte, with three exceptions. The mark of a weak tag, which proxies add, is
-/// ignored (weak comparison, RFC 9110 8.8.3.2). The letter case of a hexadecimal tag is ignored, because some servers
-/// list upper case and respond with lower case. [`ETag::ANY_TIME`] matches any time.
+/// Tags are opaque and compared byte for byte, with three exceptions. First, the prefix `W/` of a weak tag, which
+/// proxies add, is ignored (weak comparison, RFC 9110 8.8.3.2). Second, the letter case of a hexadecimal tag is
+/// ignored, because some servers use upper case in listings and lower case in responses. Third, [`ETag::ANY_TIME`]
+/// matches any modification time.
 #[derive(Debug, Clone, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(transparent)]
 pub struct ETag(String);
 
 impl ETag {
-    /// Placeholder in the tag of a file for a modification time that is ignored. All tags recorded by release 0.3.0
-    /// contain the actual time.
+    /// Wildcard that replaces the modification time in the tag of a local file, if that time is ignored. All tags that
+    /// release 0.3.0 recorded contain the actual time.
     pub const ANY_TIME: &str = "*.*";
 
     /// Takes the tag as received; adds the quotes that some listings leave out.
@@ -207,7 +216,8 @@ pub enum InvalidObjectName {
     DirectoryWithContents,
 }
 
-/// Checks a name without a slash at its end, independently of the directory.
+/// Checks that an object's name can be used as a relative path, in whichever directory. The name must not end in a
+/// slash.
 ///
 /// # Errors
 /// Why the name cannot be a path.

@@ -1,4 +1,7 @@
-//! The client of a model: lists and probes its sources, and makes connections to them.
+//! The client that lists, probes and connects to the sources of a model.
+//!
+//! A source is a bucket, a repository on a hub (a model registry such as Hugging Face), an image in a container
+//! registry, or a directory.
 
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
@@ -26,8 +29,9 @@ use ossc_base::{ByteRange, Nic, Object, SourceId, lock};
 use ossc_http::request_observer::{Observers, RequestObserver};
 use ossc_telemetry::metrics;
 
-/// If a listing takes longer, connections to its store are opened ahead, because the controller will treat the store as
-/// distant.
+/// A store counts as distant if its listing takes longer than this.
+///
+/// The connection controller will then use more connections, so the client opens them in advance.
 pub const DISTANT_FROM: Duration = ossc_flow::ConnectionController::FIRST_RESPONSE_TIMEOUT;
 
 /// Maximum number of bytes that [`Client::read`] takes from a response at a time.
@@ -63,25 +67,28 @@ impl Client {
         self.observer.metrics.clone()
     }
 
-    /// Number of responses so far, without those of an outage or a rate limit.
+    /// Number of responses so far, not counting responses that indicate an outage or a rate limit.
     #[must_use]
     pub fn answers(&self) -> u64 {
         self.observer.answers.get()
     }
 
-    /// A lazily connected, kept-alive connection for ranged GETs, bound to `nic` before connect.
+    /// Creates a connection for ranged GETs. It connects through `nic` at its first request, and stays open between
+    /// requests.
     #[must_use]
     pub fn connection(&self, nic: Option<Nic>) -> Connection {
         Connection::new(Arc::clone(&self.sources), nic)
     }
 
-    /// What this client has learned from its listing, for [`Self::restore`] of another one.
+    /// Returns what this client has learned from its listing. Another client can pass it to [`Self::restore`].
     #[must_use]
     pub fn save(&self) -> SavedClient {
         SavedClient(self.sources.iter().map(|located| located.save()).collect())
     }
 
-    /// Continues where a client of the same sources was after its listing. Call it before any request.
+    /// Restores the state that another client of the same sources saved after its listing.
+    ///
+    /// Call it before any request.
     pub fn restore(&self, saved: SavedClient) {
         for (located, saved) in self.sources.iter().zip(saved.0) {
             located.restore(saved);
@@ -95,7 +102,7 @@ impl Client {
         }
     }
 
-    /// Records that the listing was late, and starts to open this many more connections to each source.
+    /// Records that the listing was late, and starts to open `connections` additional connections to each source.
     pub fn on_late_listing(&self, connections: u32) {
         for located in self.sources.iter() {
             if let Some(session) = located.session() {
@@ -105,14 +112,15 @@ impl Client {
         }
     }
 
-    /// Fetches the current metadata of a listed object, with its digest if the source has one. May send a request for
-    /// each part.
+    /// Fetches the current metadata of a listed object, including its digest if the source has a digest. For a
+    /// multipart upload, this may send one request for each part.
     pub async fn head(&self, object: &Object) -> Result<Object> {
         let current = source_of(&self.sources, object)?.source.head(object).await?;
         Ok(Object { source: object.source, ..current })
     }
 
-    /// Reads a listed object, and retries as a listing does. The caller limits its size.
+    /// Reads a whole listed object into memory, with the same retries as a listing. The caller must check that the
+    /// object is small enough.
     pub async fn read(&self, object: &Object) -> Result<Vec<u8>> {
         self.read_start(object, object.size).await
     }
@@ -152,14 +160,17 @@ impl Client {
         Ok(())
     }
 
-    /// Reads the first byte of a listed object, with the retries of a listing. A listing does not prove that
-    /// permission.
+    /// Checks the permission to read a listed object, by reading its first byte with the same retries as a listing.
+    ///
+    /// A successful listing does not prove that the objects may be read.
     pub async fn check_readable(&self, object: &Object) -> Result<()> {
         self.read_start(object, 1).await.map(drop)
     }
 
-    /// Fails if every listed source only adds files to a model that is somewhere else, as the ModelKit of an adapter
-    /// does.
+    /// Fails if none of the listed sources contains a model of its own.
+    ///
+    /// A source may only add files to a base model that is stored elsewhere. An example is an adapter that is packaged
+    /// as a ModelKit, the OCI format of KitOps.
     pub fn check_has_model(&self) -> Result<()> {
         let mut result = Ok(());
         for located in self.sources.iter() {
@@ -174,14 +185,15 @@ impl Client {
         result
     }
 
-    /// Makes later listings show the files of the layers that these indexes know, in place of those layers.
+    /// Provides the file lists of container image layers that were unpacked before. Later listings show the files of
+    /// these layers instead of the layers themselves.
     pub fn set_layer_indexes(&self, indexes: &Arc<dyn LayerIndexes>) {
         for source in self.sources.iter().filter_map(|it| it.source.http()) {
             source.set_layer_indexes(indexes);
         }
     }
 
-    /// The layer that a listed object is, or is unpacked from.
+    /// Returns the container image layer that this object stands for, or from which it is unpacked.
     #[must_use]
     pub fn layer_of(&self, object: &Object) -> Option<PackedLayer> {
         let mut layer = source_of(&self.sources, object).ok()?.source.http()?.layer_of(object)?;
@@ -189,7 +201,8 @@ impl Client {
         Some(layer)
     }
 
-    /// Whether the prefix and the patterns of the source of a layer admit its file with this key.
+    /// Whether the layer's file with this key belongs to the model, according to the prefix and the patterns of the
+    /// layer's source.
     #[must_use]
     pub fn admits(&self, layer: &PackedLayer, key: &str) -> bool {
         let Ok(located) = source_of(&self.sources, &layer.object) else { return false };
@@ -199,7 +212,8 @@ impl Client {
             && filter.classify(name, &mut filter.no_matches()) == FilterResult::Included
     }
 
-    /// Whether the object is a file of a directory that its owner may execute, according to a listing of this client.
+    /// Whether the object is a file in a directory source that its owner may execute. Only files that this client has
+    /// listed are known.
     #[must_use]
     pub fn is_executable(&self, object: &Object) -> bool {
         let Ok(located) = source_of(&self.sources, object) else { return false };
@@ -207,15 +221,16 @@ impl Client {
         lock(&directory.executables).contains(&object.key)
     }
 
-    /// The server of each source as `SCHEME://HOST[:PORT]`, without the bucket. That of a directory is the URL of its
-    /// parent.
+    /// Returns the server of each source as `SCHEME://HOST[:PORT]`, without the bucket. For a directory, returns the
+    /// URL of its parent directory.
     #[must_use]
     pub fn servers(&self) -> Vec<String> {
         let server = |source: &Source| Some(source.http()?.session().endpoint.server.origin());
         self.sources.iter().map(|it| server(&it.source).unwrap_or_else(|| it.source.url(""))).collect()
     }
 
-    /// The commit that a load from Hugging Face is pinned to; None for other stores. Sends no request after a listing.
+    /// Returns the commit to which a download from Hugging Face is pinned, or `None` for other stores. After a listing,
+    /// this sends no request.
     pub async fn commit(&self) -> Result<Option<String>> {
         for source in self.sources.iter().filter_map(|located| located.source.http()) {
             if let Some(commit) = source.commit().await? {
@@ -225,7 +240,8 @@ impl Client {
         Ok(None)
     }
 
-    /// The commit that changed each file last, by its path. Empty unless ModelScope was listed.
+    /// Maps the path of each file to the commit that last changed it. The map is empty unless a ModelScope repository
+    /// was listed.
     #[must_use]
     pub fn last_commits(&self) -> std::collections::BTreeMap<String, String> {
         self.sources.iter().filter_map(|it| it.source.http()).flat_map(|it| it.last_commits()).collect()
@@ -233,9 +249,11 @@ impl Client {
 
     /// Lists all objects of the model under the prefix, or the one object that the prefix names.
     ///
-    /// An empty result is an error. The log names archived objects and those that are left out. Meanwhile, connections
-    /// to each source are opened, so that the first requests for bytes need not wait for handshakes: the minimum of
-    /// `connections` at once, and the maximum if the store is distant.
+    /// An empty result is an error. Archived objects and skipped objects are logged.
+    ///
+    /// During the listing, the client opens connections to each source, so that the first requests for data need not
+    /// wait for handshakes. It opens the minimum of `connections` immediately, and the maximum if the store turns out
+    /// to be distant.
     pub async fn list_and_connect(&self, connections: RangeInclusive<u32>) -> Result<Listing> {
         let listing = self.list_sources(connections).await?;
         let archived = &listing.archived;
@@ -256,7 +274,7 @@ impl Client {
         self.list_sources(0..=0).await
     }
 
-    /// Lists all sources at the same time. Of several errors, that of the first source is returned.
+    /// Lists all sources concurrently. If several sources fail, returns the error of the first source.
     async fn list_sources(&self, connections: RangeInclusive<u32>) -> Result<Listing> {
         let (near, distant) = connections.into_inner();
         let mut listings: FuturesOrdered<_> =
@@ -296,19 +314,21 @@ impl Client {
         Err(Error::Listing { target: url(one)?, reason })
     }
 
-    /// The first source. The probes of the doctor are for a client that has only one.
+    /// Returns the first source. Only the checks of `ossc-agent doctor` use it, and they work on a client with a single
+    /// source.
     fn source(&self) -> Result<&dyn HttpSource> {
         let only = self.sources.first().and_then(|located| located.source.http());
         only.ok_or_else(|| Error::NoObject { target: "the model".to_owned() })
     }
 
-    /// Asks a hub for the repository once: a listing waits while the hub limits requests, and this returns the error.
+    /// Requests the repository from a hub once, and returns the error if the hub is limiting requests. A listing would
+    /// wait instead of reporting that error.
     pub async fn probe_rate_limit(&self) -> Result<()> {
         let Ok(source) = self.source() else { return Ok(()) };
         source.probe_rate_limit().await
     }
 
-    /// Addresses of the endpoint's host name, or of the proxy's if one is set.
+    /// Resolves the endpoint's host name, or the proxy's host name if a proxy is set.
     pub async fn resolve_endpoint(&self) -> Result<Vec<SocketAddr>> {
         let authority = self.source()?.session().endpoint.authority();
         let lookup = tokio::net::lookup_host(authority.next_hop()).await;
@@ -317,7 +337,8 @@ impl Client {
         Ok(found.collect())
     }
 
-    /// Region for which requests are signed: the configured one, unless the store named another.
+    /// The region for which requests are signed. This is the configured region, unless the store reported a different
+    /// region.
     #[must_use]
     pub fn region(&self) -> Option<&str> {
         self.source().ok()?.session().endpoint.region()
@@ -355,7 +376,7 @@ async fn list_source(located: &Arc<LocatedSource>, near: u32, distant: u32) -> R
     let assumed = server();
     connect_ahead(located, near);
 
-    // The end of the listing cancels this task.
+    // Dropping `timer` at the end of the listing cancels this task.
     let mut timer = JoinSet::new();
     let shared = Arc::clone(located);
     timer.spawn(async move {
@@ -381,7 +402,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Result of the endpoint check.
 #[derive(Debug, Clone)]
 pub struct EndpointProbe {
-    /// From the dial to the end of the response.
+    /// Time from the start of connecting to the end of the response.
     pub round_trip_time: Duration,
     /// Seconds by which the server's clock is ahead of this machine's; None without a `Date` header.
     pub clock_offset_seconds: Option<i64>,

@@ -1,7 +1,7 @@
 //! Server, addressing style and region of a bucket or repository.
 //!
-//! Each kind of source resolves the user's endpoint into this, before anything is sent. Responses may correct it once.
-//! Pure.
+//! Each kind of source converts the user's endpoint setting into an [`Endpoint`] before anything is sent. If a response
+//! shows that the address or the region is wrong, each can be corrected once. This module does no I/O.
 
 use std::sync::{Arc, OnceLock};
 
@@ -14,11 +14,11 @@ use ossc_http::uri;
 /// Where a URL contains the bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AddressingStyle {
-    /// `bucket.endpoint/key`; the bucket is already in the authority.
+    /// `bucket.endpoint/key`: the bucket is part of the host name.
     VirtualHost,
-    /// `endpoint/bucket/key`.
+    /// `endpoint/bucket/key`: the bucket is part of the path.
     Path,
-    /// `cname/key`.
+    /// `cname/key`: the host name is an alias for the bucket, so the URL does not contain the bucket.
     Cname,
 }
 
@@ -37,23 +37,24 @@ pub(crate) struct Endpoint {
     pub(crate) bucket: String,
     /// The server as it was given, without the bucket in its host name.
     pub(crate) server: Authority,
-    /// Path of the service on its server, encoded, without a `/` at its end.
+    /// The encoded path of the service on its server, without a trailing `/`.
     pub(crate) base: String,
-    /// Path style is used if the host name with the bucket does not exist.
+    /// Whether to fall back to path style if the host name that contains the bucket does not exist.
     pub(crate) may_use_path_style: bool,
     /// Returns the host name for another region, if the name contains the region.
     pub(crate) host_in_region: fn(host: &str, region: &str) -> Option<String>,
     address: Address,
-    /// Address that the client uses since it detected that the first one is wrong.
+    /// The corrected address, which replaces `address` once the client has found that `address` is wrong.
     found_address: OnceLock<Address>,
-    /// Region from the settings or the endpoint, else as found.
+    /// The region from the settings or from the endpoint. If neither specifies a region, the client stores the region
+    /// here when it discovers it.
     region: OnceLock<String>,
-    /// Region that the store named when it refused the first one.
+    /// The region that the store reported when it refused the value in `region`.
     corrected_region: OnceLock<String>,
 }
 
 impl Endpoint {
-    /// The bucket at this server.
+    /// Creates the endpoint of a bucket on this server.
     pub(crate) fn new(
         provider: &'static Provider,
         server: Authority,
@@ -77,14 +78,14 @@ impl Endpoint {
 
     /// The same bucket through a proxy.
     pub(crate) fn with_proxy(mut self, proxy: Option<Arc<Proxy>>) -> Self {
-        // The proxy resolves the host name.
+        // With a proxy, the client cannot tell whether the host name exists, because the proxy resolves it.
         self.may_use_path_style &= proxy.is_none();
         self.server.proxy = proxy.clone();
         self.address.authority.proxy = proxy;
         self
     }
 
-    /// The address for path style, if it may be needed and is not in use yet.
+    /// Returns the server for path style, if the client may still fall back to path style.
     pub(crate) fn path_style_candidate(&self) -> Option<&Authority> {
         if self.may_use_path_style && self.found_address.get().is_none() { Some(&self.server) } else { None }
     }
@@ -116,9 +117,10 @@ impl Endpoint {
         self.corrected_region.get().or_else(|| self.region.get()).map(String::as_str)
     }
 
-    /// Signs for another region from now on. False if the region was corrected before.
+    /// Uses this region for all later signatures. Returns false if the name is invalid, or if the region was already
+    /// corrected to a different value.
     pub(crate) fn set_region(&self, region: &str) -> bool {
-        // The region becomes part of a request header.
+        // Validate the name, because the region becomes part of a request header.
         if !is_host_name(region) {
             return false;
         }
@@ -149,7 +151,7 @@ impl Endpoint {
 }
 
 impl Address {
-    /// The bucket at this server.
+    /// Creates the address of a bucket on this server.
     fn new(mut authority: Authority, bucket: &str, style: AddressingStyle) -> Self {
         if style == AddressingStyle::VirtualHost {
             authority.host = format!("{bucket}.{}", authority.host);

@@ -1,6 +1,7 @@
-//! The trait of a server: what differs between buckets and hubs of each kind.
+//! The trait for sources that speak HTTP: buckets, model hubs and container registries.
 //!
-//! `source` lists through it, and `connection` asks it for the form of each GET. The implementations are in `sources`.
+//! The module `source` lists objects through this trait, and `connection` asks it how to send each GET. The
+//! implementations are in `sources`.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -18,44 +19,50 @@ use crate::saved::SavedVersion;
 use crate::xet::Xet;
 use ossc_base::{Digest, Object, Polynomial};
 
-/// Headers with the CRC-64/XZ of the whole object, also on ranged responses; unsigned decimal. Absent for some old or
-/// copied objects. The second one is that of COS (tencentcloud.com "CRC64 Check").
+/// Headers with the CRC-64/XZ of the whole object, as an unsigned decimal number.
+///
+/// Ranged responses have the header too, but some old or copied objects lack it. OSS sends the first header, and
+/// Tencent's COS sends the second (tencentcloud.com "CRC64 Check").
 const CRC64_HEADERS: [&str; 2] = ["x-oss-hash-crc64ecma", "x-cos-hash-crc64ecma"];
 /// Header with the type of the object; `Symlink` for a symbolic link.
 pub(crate) const OBJECT_TYPE_HEADER: &str = "x-oss-object-type";
-/// Type of a symbolic link. Size, version and storage class in the response are then those of the link's target, and
-/// all other headers the link's own (help.aliyun.com "HeadObject"), so its checksum proves nothing.
+/// The object type of a symbolic link.
+///
+/// The size, version and storage class in such a response describe the link's target. All other headers describe the
+/// link itself (help.aliyun.com "HeadObject"), so the checksum cannot verify the target's bytes.
 pub(crate) const SYMLINK: &str = "Symlink";
 
 /// Finds the value of a response header by its name in lower case.
 pub(crate) type HeaderLookup<'a> = &'a dyn Fn(&str) -> Option<&'a str>;
 
-/// Which parts of a multipart upload to ask for. Each needs a request.
+/// Which parts of a multipart upload to query for their sizes. Each part takes one request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ask {
-    /// The first and the last part, and the others only if these two show that the parts are unequal.
+    /// Query the first and the last part. Query the other parts only if these two show that the parts differ in size.
     FirstAndLast,
     All,
 }
 
-/// A tar archive with files that have no digests of their own.
+/// A tar archive whose files have no digests of their own. The files are verified by hashing the whole archive.
 #[derive(Debug)]
 pub struct Archive {
     /// Digest of all its bytes.
     pub digest: Digest,
     /// Size in bytes.
     pub size: u64,
-    /// The key of each such file, after the bytes that come before it.
+    /// For each file in order: the archive's bytes between the previous file and this file, and the file's key.
     pub parts: Vec<(Vec<u8>, String)>,
-    /// The bytes after the last one.
+    /// The archive's bytes after the last file.
     pub tail: Vec<u8>,
 }
 
-/// A bucket or a repository. Only `session` and `list` are required; the defaults are those of a server that sends each
-/// object from its endpoint, and has no checksums beside those in its listing and the CRC-64 of OSS.
+/// A bucket or a repository.
+///
+/// Only `session` and `list` are required. The default methods suit a server that sends each object from its own
+/// endpoint, and whose only checksums are the digests in its listing and OSS's CRC-64.
 #[async_trait]
 pub(crate) trait HttpSource: Debug + Send + Sync {
-    /// Signs and sends its requests.
+    /// The session that signs and sends this source's requests.
     fn session(&self) -> &Session;
 
     /// Lists the objects at the prefix of the session, in key order.
@@ -69,12 +76,13 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
     /// Pins the version that another client has listed.
     fn restore_version(&self, _: SavedVersion) {}
 
-    /// Fails if the last listing showed that this source only adds files to a model that is somewhere else.
+    /// Fails if the last listing showed that this source only adds files to a base model that is stored elsewhere.
     fn check_has_model(&self, _: &ObjectFilter) -> Result<()> {
         Ok(())
     }
 
-    /// Discovers what the settings leave open, such as the region. Returns `false` if it must be retried.
+    /// Discovers what the settings do not specify, such as the region. Returns `false` if the discovery failed and must
+    /// be retried.
     async fn locate(&self) -> bool {
         true
     }
@@ -84,12 +92,12 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
         Ok(object.clone())
     }
 
-    /// Returns the headers of a GET. `is_whole` means that it has no range.
+    /// Returns the additional headers for a GET. `is_whole` means that the GET has no `Range` header.
     fn get_headers(&self, _is_whole: bool) -> Headers {
         &[]
     }
 
-    /// Called if a GET of a whole object succeeded only without those headers.
+    /// Called if a GET of a whole object succeeded only without the headers from `get_headers`.
     fn on_refused_headers(&self) {}
 
     /// Whether digests come only with a HEAD, or with a GET that has no range.
@@ -97,35 +105,39 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
         false
     }
 
-    /// Returns the digest in the response to a GET, and whether a HEAD would reveal nothing more.
+    /// Returns the digest in the response to a GET. The second value is true if a HEAD would reveal nothing more about
+    /// the digest.
     fn digest_in(&self, header: HeaderLookup<'_>, _is_whole: bool) -> (Option<Digest>, bool) {
         (crc64_xz(header), true)
     }
 
-    /// The offset of an object that is a part of a larger blob, and the size of this blob.
+    /// If the object is part of a larger blob, returns its offset in the blob and the size of the blob.
     fn in_blob(&self, _: &Object) -> Option<(u64, u64)> {
         None
     }
 
-    /// The archive whose digest covers a listed object.
+    /// Returns the tar archive that contains a listed object, if the object is verified through the archive's digest.
     fn archive_of(&self, _: &Object) -> Option<Arc<Archive>> {
         None
     }
 
-    /// Makes later listings show the files of the layers that these indexes know.
+    /// Provides the file lists of container image layers that were unpacked before, so that later listings show their
+    /// files.
     fn set_layer_indexes(&self, _: &Arc<dyn LayerIndexes>) {}
 
-    /// The layer that a listed object is, or is unpacked from.
+    /// Returns the container image layer that a listed object stands for, or from which it is unpacked.
     fn layer_of(&self, _: &Object) -> Option<PackedLayer> {
         None
     }
 
-    /// Where to request an object; None = at the endpoint, by its key.
+    /// Returns the address at which to request an object. `None` means that the object is requested from the endpoint
+    /// by its key.
     async fn route(&self, _: &Object) -> Result<Option<Arc<Route>>> {
         Ok(None)
     }
 
-    /// Returns the Xet storage that holds an object. Until the object's route is known, returns that of other objects.
+    /// Returns the Xet storage (of Hugging Face) that holds an object. While the object's route is unknown, returns the
+    /// storage that holds other objects of this source.
     fn xet(&self, _: &Object) -> Option<Arc<Xet>> {
         None
     }
@@ -135,18 +147,20 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
         Ok(None)
     }
 
-    /// The commit that changed each file last, by its path, if the last listing names these.
+    /// Maps the path of each file to the commit that last changed it, if the last listing included these commits.
     fn last_commits(&self) -> BTreeMap<String, String> {
         BTreeMap::new()
     }
 
-    /// Sends one request whose error shows a rate limit, for which a listing would wait.
+    /// Sends one request, and returns the error if the server is limiting requests. A listing would wait instead of
+    /// reporting that error.
     async fn probe_rate_limit(&self) -> Result<()> {
         Ok(())
     }
 }
 
-/// The CRC-64/XZ in a response; None for a symbolic link, whose checksum is not that of the bytes.
+/// Returns the CRC-64/XZ in a response. Returns `None` for a symbolic link, because its checksum does not describe the
+/// target's bytes.
 pub(crate) fn crc64_xz(header: HeaderLookup<'_>) -> Option<Digest> {
     let crc64 = CRC64_HEADERS.into_iter().find_map(header)?.parse().ok()?;
     if header(OBJECT_TYPE_HEADER) == Some(SYMLINK) {

@@ -1,12 +1,14 @@
 //! Client of object storage, model hubs and directories: lists objects, and reads their ranges.
 //!
-//! `sources` has a folder for each kind of source, behind the enum in `source`; the rest is shared. The agent makes one
-//! `Client` per model; each fetch worker has its own `Connection`s from it. The client checks every response against
-//! its request before it hands out a byte. Errors classify themselves (`Error::is_retryable` and its like). `fetch`
-//! chooses the ranges and retries failed reads.
+//! Each kind of source has a module in `sources`, and is used through the enum in `source`. All other modules are
+//! shared. The agent creates one `Client` for each model, and each fetch worker gets its own `Connection`s from that
+//! client.
 //!
-//! The client needs a tokio runtime with I/O and time, but keeps no handle of one: several threads may share it, each
-//! with its own current-thread runtime.
+//! The client checks every response against its request before it returns any byte. Methods such as
+//! `Error::is_retryable` classify the errors. The crate `fetch` chooses the ranges and retries failed reads.
+//!
+//! The client needs a tokio runtime with I/O and timers, but it keeps no handle to a runtime. Several threads can
+//! therefore share the client, each with its own current-thread runtime.
 
 mod aws_domains;
 mod body;

@@ -13,7 +13,7 @@ use super::source::Source;
 use ossc_base::Object;
 use ossc_http::request_observer::RequestObserver;
 
-/// One source of a model. All clones and connections of a client share it.
+/// One source of a model. All clones and connections of a client share this value.
 #[derive(Debug)]
 pub(crate) struct LocatedSource {
     pub(crate) source: Source,
@@ -79,7 +79,7 @@ impl LocatedSource {
             endpoint.set_region(region);
         }
         if saved.is_located {
-            // It fails only if the source is located already.
+            // The error does not matter, because it only means that the source is located already.
             self.is_located.set(()).ok();
         }
 
@@ -87,12 +87,14 @@ impl LocatedSource {
         source.restore_version(saved.version);
     }
 
-    /// Locates the source, unless an earlier call did. After a failure, the next call retries.
+    /// Discovers the source's region and addressing style, unless an earlier call has done so. After a failure, the
+    /// next call tries again.
     pub(crate) async fn locate_once(&self) {
         let Some(source) = self.source.http() else { return };
         let locate = || async { if source.locate().await { Ok(()) } else { Err(()) } };
 
-        // A failure only leaves the cell empty. The request that follows reports its own error.
+        // The error is ignored: a failure only leaves the cell empty, and the request that follows reports its own
+        // error.
         self.is_located.get_or_try_init(locate).await.ok();
     }
 }

@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 pub struct SavedClient(pub(crate) Vec<SavedSource>);
 
 impl SavedClient {
-    /// Whether the other client still has to call the listing. A registry derives its files from the saved manifests,
-    /// and from the layers that the model directory has unpacked.
+    /// Whether a client that restores this state must still call the listing. This is the case for a container
+    /// registry, whose files are derived from the saved manifests and from the layers that were already unpacked.
     #[must_use]
     pub fn needs_listing(&self) -> bool {
         self.0.iter().any(|source| matches!(source.version, SavedVersion::Manifests(_)))
@@ -26,11 +26,11 @@ impl SavedClient {
 /// The state of one source.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct SavedSource {
-    /// The region and the addressing style need no further request.
+    /// Whether the region and the addressing style are known, so that no request has to discover them.
     pub(crate) is_located: bool,
     pub(crate) region: Option<String>,
     pub(crate) uses_path_style: bool,
-    /// The hub rejected the stored token, and accepted an anonymous request.
+    /// Whether requests are anonymous, because a model hub rejected the stored token but accepted a request without it.
     pub(crate) is_anonymous: bool,
     pub(crate) version: SavedVersion,
 }

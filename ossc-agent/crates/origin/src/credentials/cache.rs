@@ -1,8 +1,9 @@
 //! Credential cache shared by all connections of a client.
 //!
-//! It keeps the keys of a credential source fresh, whichever threads the connections run on. One caller renews the keys
-//! before they expire, while the others continue with the old ones. A failed renewal is not an error as long as the old
-//! keys are valid. Keys that the store rejects are renewed at once, and only once.
+//! The cache keeps the keys of a credential source fresh, whichever threads the connections run on. One caller renews
+//! the keys before they expire, while the other callers continue with the old keys. A failed renewal is not an error as
+//! long as the old keys are valid. If the store rejects the keys, they are renewed immediately, but only once for all
+//! callers.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, RwLock};
@@ -16,14 +17,15 @@ use crate::error::CredentialsError;
 use ossc_base::ignore_poison;
 use ossc_http::dial::Dialer;
 
-/// Keys are renewed at the latest with this lifetime left (credentials-go: 180 s).
+/// Keys are renewed at the latest when only this much of their lifetime remains. Alibaba Cloud's credentials-go uses
+/// the same 180 s.
 const MIN_REMAINING_LIFETIME: Duration = Duration::from_secs(180);
-/// Keys are renewed after this part of their lifetime, in percent.
+/// Keys are renewed after this percentage of their lifetime has passed.
 const RENEW_AT_PERCENT: u32 = 80;
 /// Shortest time between two renewals, in case the source keeps returning old keys.
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Keys to sign with; None = requests are anonymous.
+/// The keys to sign with, or `None` if requests are anonymous.
 pub(crate) type ActiveCredentials = Option<Arc<Credentials>>;
 
 /// A credential source and the keys that it returned last.
@@ -32,7 +34,8 @@ pub(crate) struct CredentialCache {
     pub(crate) source: CredentialSource,
     clock: ServerClock,
     cached: RwLock<Option<CachedCredentials>>,
-    /// Locked by the one caller that queries the source.
+    /// The outcome of the last query. A caller holds this lock while it queries the source, so only one query runs at a
+    /// time.
     last_attempt: tokio::sync::Mutex<LastAttempt>,
     is_suspended: AtomicBool,
 }
@@ -42,11 +45,11 @@ pub(crate) struct CredentialCache {
 struct CachedCredentials {
     credentials: ActiveCredentials,
     expires: Option<SystemTime>,
-    /// None = never.
+    /// When to renew the keys. `None` if they never expire.
     renew_at: Option<SystemTime>,
 }
 
-/// Result of the last query, for callers that waited for it.
+/// Result of the last query of the source. Callers that waited for that query use its result instead of querying again.
 #[derive(Debug, Default)]
 struct LastAttempt {
     ended: Option<Instant>,
@@ -74,7 +77,7 @@ impl CredentialCache {
         self.is_suspended.load(Ordering::Relaxed)
     }
 
-    /// Returns the keys to sign with. Queries the source if there are none or if they expire soon.
+    /// Returns the keys to sign with. Queries the source if no keys are cached, or if the cached keys expire soon.
     pub(crate) async fn get(&self, dialer: &Dialer) -> Result<ActiveCredentials, CredentialsError> {
         if self.is_suspended() {
             return Ok(None);
@@ -170,7 +173,8 @@ impl CredentialCache {
 }
 
 impl CachedCredentials {
-    /// Keys just received. They are used even if they seem to have expired, because stores judge by their own clocks.
+    /// Wraps keys that were just received. They are used even if they seem to have expired, because the store checks
+    /// the expiry against its own clock.
     fn new(credentials: Option<Credentials>, now: SystemTime) -> Self {
         let expires = credentials.as_ref().and_then(|credentials| credentials.expiration);
         let renew_at = expires.map(|expires| {

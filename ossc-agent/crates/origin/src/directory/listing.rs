@@ -1,6 +1,10 @@
 //! Walks a directory, and describes its files as objects.
 //!
-//! Links are followed. An entry that cannot be an object is an error only if the patterns choose it.
+//! Symbolic links are followed. Some entries cannot be objects, such as FIFOs and broken links. Such an entry is an
+//! error only if the include and exclude patterns select it.
+//!
+//! A *share* is a mounted network file system. A *hub's cache* is the directory in which the clients of Hugging Face
+//! store their downloads.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, Metadata};
@@ -26,15 +30,17 @@ use ossc_http::request_observer::{Operation, RequestInfo, RequestObserver};
 use ossc_sys::crc64::Crc64;
 use ossc_sys::small_file;
 
-/// Maximum number of files and folders, as for a bucket. With more, the path usually names a whole share by mistake.
+/// Maximum number of files and folders, which is the same as for a bucket. A path with more entries usually names a
+/// whole share by mistake.
 const MAX_ENTRIES: usize = 200_000;
-/// Folders that file systems add, such as NetApp's snapshots. NFS also renames open files that were removed to `.nfs`
-/// and a number.
+/// Folders that file systems add, such as NetApp's snapshots. The listing skips them. It also skips names that begin
+/// with `.nfs`, which NFS gives to files that were removed while open.
 const SYSTEM_FOLDERS: [&str; 4] = [".snapshot", ".snapshots", ".zfs", "lost+found"];
-/// Suffixes of logs, to which a training run only appends. Those of TensorBoard contain `.tfevents.` instead.
+/// Suffixes of log files, to which a training run only appends. TensorBoard's logs are recognized by `.tfevents.` in
+/// their names instead.
 const LOGS: [&str; 3] = [".log", ".out", ".wandb"];
-/// 2015, in seconds. Earlier times of modification are the constants of reproducible builds, such as 1 in the store of
-/// Nix.
+/// The start of 2015, in seconds since the epoch. An earlier modification time is not real, but a constant of a
+/// reproducible build, such as 1 in the Nix store.
 const EARLIEST_WRITE: i64 = 1_420_070_400;
 
 pub(crate) static PROVIDER: Provider = Provider {
@@ -49,17 +55,18 @@ pub(crate) static PROVIDER: Provider = Provider {
     is_web_api: false,
 };
 
-/// An open source of this kind.
+/// A directory that serves as the source of a model.
 #[derive(Debug)]
 pub(crate) struct Directory {
-    /// The parent of the source, and its name.
+    /// The path of the source's parent directory. `prefix` is the name of the source within that directory.
     bucket: String,
     prefix: String,
-    /// The folder of the first listing, which pins the target of a link, and the snapshot of a hub's cache.
+    /// The resolved folder that the first listing used. Keeping it pins the target of a symbolic link, and the snapshot
+    /// in a hub's cache.
     root: Mutex<Option<PathBuf>>,
     /// The keys of the files that their owner may execute.
     pub(crate) executables: Mutex<HashSet<String>>,
-    /// Minimum size of the next read, based on the speed of the last one.
+    /// Minimum size of the next read. It depends on the speed of the previous read.
     pub(super) min_piece: AtomicUsize,
     pub(super) pool: ThreadPool,
     pub(super) access: DirectoryAccess,
@@ -68,7 +75,8 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
-    /// Starts the threads for the source `prefix` in the folder `bucket`. Fails if they cannot change their user.
+    /// Starts the threads that read the source `prefix` in the folder `bucket`. Fails if the threads cannot switch to
+    /// the user of `access`.
     pub(crate) fn open(
         bucket: String,
         prefix: String,
@@ -134,8 +142,9 @@ impl Directory {
         Ok(if is_same { object.clone() } else { Object { name: object.name.clone(), ..current } })
     }
 
-    /// A listed file that is gone counts as replaced. After `ESTALE`, the next request opens it again and finds that
-    /// out.
+    /// Converts the error of a read. A listed file that no longer exists counts as replaced.
+    ///
+    /// `ESTALE` is retried. The retry opens the file again, and so finds out whether the file still exists.
     pub(super) fn read_error(&self, object: &Object, error: io::Error) -> Error {
         if error.kind() == io::ErrorKind::NotFound {
             return self.changed(object, &ETag::new("no such file"));
@@ -147,9 +156,10 @@ impl Directory {
         Error::changed(&self.url(&object.key), &object.etag, found, false)
     }
 
-    /// Classifies an I/O error. A share that hangs or lost its server is an outage: a soft mount of NFS then returns
-    /// `EIO` or `ETIMEDOUT` (nfs(5)), a FUSE mount whose daemon exits `ECONNABORTED`, and a lease of another program
-    /// `EAGAIN`.
+    /// Classifies an I/O error. A share that hangs or has lost its server counts as an outage, which is retried.
+    ///
+    /// In that case, a soft NFS mount returns `EIO` or `ETIMEDOUT` (nfs(5)), and a FUSE mount whose daemon exits
+    /// returns `ECONNABORTED`. `EAGAIN` means that another program holds a lease on the file.
     fn error(&self, key: &str, step: &'static str, source: io::Error) -> Error {
         use Errno::{EAGAIN, ECONNABORTED, EHOSTDOWN, EIO, ENOTCONN, ESHUTDOWN, ESTALE};
 
@@ -175,14 +185,14 @@ impl Directory {
     }
 }
 
-/// Maximum size of the file with the commit of a branch.
+/// Maximum size of a file such as `refs/main`, which contains the commit of a branch.
 const MAX_REFERENCE_BYTES: u64 = 4096;
 
 impl Directory {
-    /// Returns the folder or file that contains the objects. Asks the share if nothing was listed yet.
+    /// Returns the folder or file that contains the objects. Accesses the file system only if nothing was listed yet.
     ///
-    /// Resolves the links to a folder, which may be moved to another version during a load. The folder of a model in a
-    /// hub's cache stands for the snapshot of `main`, or else for its only one.
+    /// Symbolic links to a folder are resolved, because a link may be switched to another version during the download.
+    /// A model's folder in a hub's cache resolves to the snapshot of the branch `main`, or else to its only snapshot.
     fn root(&self) -> io::Result<PathBuf> {
         let Self { bucket, prefix, access, root, .. } = self;
         if let Some(listed) = lock(root).clone() {
@@ -224,11 +234,14 @@ impl Directory {
         Ok(path)
     }
 
-    /// Computes the version of a file.
+    /// Computes an ETag that identifies the version of a file, from its size and timestamps.
     ///
-    /// Its ctime also changes with ln(1) and chown(1), so it counts only if a program such as tar set the mtime, which
-    /// all versions may then share (inode(7)). Devices and inode numbers differ among nodes. Whole seconds, as on
-    /// Lustre and in mounted buckets, do not tell two folders apart, so the path does.
+    /// The ctime also changes with ln(1) and chown(1) (inode(7)), so it is normally ignored. It is included only if a
+    /// program such as tar has set the mtime, because all versions of the file may then have the same mtime. Device and
+    /// inode numbers are not included, because they differ among nodes.
+    ///
+    /// Lustre and mounted buckets report only whole seconds, which cannot tell the files of two folders apart. The ETag
+    /// then also includes a hash of the path.
     pub(super) fn etag_of(&self, metadata: &Metadata) -> ETag {
         let mut place = Crc64::new(PROVIDER.polynomial);
         place.update(self.bucket.as_bytes());
@@ -252,7 +265,8 @@ impl Directory {
         if !metadata.is_file() {
             return refuse("it is a FIFO, a socket or a device; hint: skip it with --exclude");
         }
-        // The name of a large blob in a hub's cache is its SHA-256. Users edit the small ones, which have git's hashes.
+        // In a hub's cache, the name of a large blob is its SHA-256. Small blobs are named after their git hashes,
+        // which are not used here because users edit those files.
         let blob =
             fs::read_link(path).ok().filter(|target| target.parent().is_some_and(|it| it.ends_with("blobs")));
         let digest = blob.and_then(|blob| Digest::from_hex(Algorithm::Sha256, blob.file_name()?.to_str()?));
@@ -270,7 +284,8 @@ impl Directory {
     }
 }
 
-/// Whether a file that has this size now is a log that still begins with the listed bytes.
+/// Whether the listed file is a log that has at most grown, now that it has `size` bytes. Such a log is assumed to
+/// still begin with the listed bytes.
 pub(super) fn is_grown_log(listed: &Object, size: u64) -> bool {
     size >= listed.size
         && (LOGS.iter().any(|end| listed.key.ends_with(end)) || listed.key.contains(".tfevents."))
@@ -297,7 +312,8 @@ fn empty_object(key: String) -> Object {
 struct Walked {
     root: PathBuf,
     listed: Vec<ListedObject>,
-    /// Why entries cannot be objects, by their keys. That of a folder ends in `/*`.
+    /// For the key of each entry that cannot be an object, the reason why. The key of an unreadable folder ends in
+    /// `/*`.
     errors: HashMap<String, io::Error>,
 }
 
@@ -315,7 +331,8 @@ impl Directory {
         }
 
         let inode = |metadata: &Metadata| (metadata.dev(), metadata.ino());
-        // The folders to visit, each with its key and with the inodes on the way to it.
+        // The folders that remain to be visited. Each has its key, and its own and its ancestors' inodes for detecting
+        // cycles.
         let mut folders = vec![(root, prefix.clone(), vec![inode(&metadata)])];
         let mut count = 0;
         while let Some((folder, above, inodes)) = folders.pop() {
@@ -368,7 +385,8 @@ impl Directory {
             }
         }
 
-        // Folders alone are not a model: they may be all that an unmounted share shows.
+        // Treat a tree without any file as empty, because the mount point of an unmounted share may contain only
+        // folders.
         if walked.listed.iter().all(|one| one.object.key.ends_with('/')) {
             walked.listed.clear();
         }

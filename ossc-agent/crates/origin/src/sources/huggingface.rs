@@ -1,4 +1,7 @@
-//! Hugging Face and its mirrors as a kind of source, with the variables of huggingface_hub.
+//! Hugging Face and its mirrors as a kind of source.
+//!
+//! The settings come from the environment variables of huggingface_hub, the Python client. "The hub" is the server that
+//! hosts the repositories, and Xet is the system in which Hugging Face stores large files.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -83,7 +86,7 @@ fn folder(repository: &str, env: &dyn Variables, home: Option<&Path>) -> Option<
     Some(cache.join(format!("models--{}", repository.replace('/', "--"))))
 }
 
-/// Folder of huggingface_hub, with its token and its cache (`huggingface_hub/constants.py`).
+/// Returns the folder in which huggingface_hub keeps its token and its cache (`huggingface_hub/constants.py`).
 fn client_home(env: &dyn Variables, home: Option<&Path>) -> Option<PathBuf> {
     if let Some(named) = env.get("HF_HOME") {
         return Some(expand(named, env, home));
@@ -95,12 +98,13 @@ fn client_home(env: &dyn Variables, home: Option<&Path>) -> Option<PathBuf> {
 /// Maximum number of pages in a listing. A page holds 1000 files.
 const MAX_PAGES: usize = 200;
 
-/// Protocol: huggingface.co/docs/hub/api, and `file_download.py` of huggingface_hub.
+/// A repository on Hugging Face. The protocol is described at huggingface.co/docs/hub/api and in `file_download.py` of
+/// huggingface_hub.
 #[derive(Debug)]
 struct HuggingFace {
     repository: Arc<Repository>,
     commit: OnceCell<Commit>,
-    /// `None` if Xet is turned off.
+    /// The Xet storage, which is created when the first file turns out to be in Xet. `None` if Xet is disabled.
     xet: Option<OnceLock<Arc<Xet>>>,
 }
 
@@ -122,7 +126,7 @@ struct Entry {
     size: u64,
     /// SHA-1 of git's object.
     oid: Option<String>,
-    /// The large file that git's object stands for.
+    /// The details of the large file, if git's object is only a Git LFS pointer.
     lfs: Option<LargeFile>,
 }
 
@@ -156,7 +160,8 @@ impl HuggingFace {
 
     /// Sends the first request, and retries anonymously if the stored token is rejected.
     ///
-    /// The token of `hf auth login` expires unless the client renews it, and a public model needs none.
+    /// The token that `hf auth login` stores expires unless Hugging Face's client renews it. A public model can be read
+    /// without any token.
     async fn ask_for_commit(&self) -> Result<Response> {
         let target = self.first_target();
         let ask = || self.repository.get(&target, &[]);
@@ -188,7 +193,9 @@ impl HuggingFace {
         Err(Error::Service(refusal))
     }
 
-    /// The hub lists a gated model for everybody, but hides the ids
+    /// Builds the error for a gated model, whose terms the user has not accepted.
+    ///
+    /// The hub lists such a model for everybody, but hides the ids of its files
     /// (github.com/huggingface/huggingface_hub/issues/4595).
     fn gated(&self) -> Error {
         let session = &self.repository.session;
@@ -253,7 +260,7 @@ impl HttpSource for HuggingFace {
         let xet = self.xet.as_ref()?;
         let Commit { repository, id, .. } = self.commit.get()?;
 
-        // Only the file's digest reveals a wrong chunk.
+        // Use Xet only for a file with a SHA-256, because only that digest would reveal a wrong chunk.
         if object.digest.as_ref()?.algorithm() != Algorithm::Sha256 {
             return None;
         }
@@ -291,7 +298,7 @@ fn parse_commit(body: &[u8], repository: &str) -> Result<Commit, String> {
     }
 
     Ok(Commit {
-        // The name becomes part of requests.
+        // Percent-encode the name, because it becomes part of later requests.
         repository: uri::path(info.id.as_deref().unwrap_or(repository)),
         id: info.sha,
         time: info.last_modified.as_deref().and_then(parse_time).unwrap_or(SystemTime::UNIX_EPOCH),
@@ -315,8 +322,8 @@ pub(crate) fn parse_page(body: &[u8], committed: SystemTime) -> Result<Vec<Objec
     entries.map(object).collect()
 }
 
-/// The cursor of the next page, as in `<https://hub/api/...?cursor=X>; rel="next"`. Mirrors name the hub, not
-/// themselves.
+/// Extracts the cursor from a `Link` header such as `<https://hub/api/...?cursor=X>; rel="next"`. The URL itself is not
+/// used, because mirrors send the URL of the hub rather than their own.
 fn next_cursor(link: &str) -> Option<&str> {
     let next = link.split(',').find(|part| part.contains("rel=\"next\""))?;
     let (_, cursor) = next.split_once("cursor=")?;

@@ -1,4 +1,6 @@
-//! ModelScope as a kind of source, with the variables of its client.
+//! The model hub ModelScope as a kind of source.
+//!
+//! The settings come from the environment variables of ModelScope's Python client.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -29,7 +31,7 @@ use ossc_base::{Algorithm, Digest, Object, lock};
 use ossc_http::request_observer::RequestObserver;
 use ossc_http::uri;
 
-/// Minor version of the first client that uses snapshots.
+/// The minor version of the first ModelScope client (1.38) whose cache has a snapshot folder for each revision.
 const SNAPSHOTS_SINCE: u32 = 38;
 
 static PROVIDER: Provider = hub::provider("ModelScope", "ms", "ms:");
@@ -66,7 +68,8 @@ fn parse_url(text: &str) -> Option<Parsed> {
     Some(url::parse(text, &["ms", "modelscope"], &hosts)?.and_then(with_organization))
 }
 
-/// Also finds the region of this machine: if the hub knows it, it serves files from its storage there.
+/// Chooses the endpoint and the token, and how to find the region of this machine. If the hub knows the region, it
+/// serves files from its storage in that region.
 fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
     let env = settings.env;
     let first_of = |names: [&str; 2]| names.into_iter().find_map(|name| env.get(name));
@@ -85,8 +88,11 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
     hub::configure(config, settings, endpoint, None)
 }
 
-/// Clients before 1.38 store the files in `models/ORG/NAME`, by default below `hub`. Later ones use that folder unless
-/// it is empty (`_find_legacy_repo_dir` of modelscope-hub), and fall back to `models/ORG--NAME` with its snapshots.
+/// Returns the folder in which ModelScope's client caches a repository.
+///
+/// Clients before 1.38 store the files in `models/ORG/NAME`, by default below `hub`. Later clients keep using that
+/// folder if it is not empty (`_find_legacy_repo_dir` of modelscope-hub). Otherwise they use `models/ORG--NAME`, which
+/// contains snapshots.
 fn folder(repository: &str, env: &dyn Variables, home: Option<&Path>) -> Option<PathBuf> {
     let named = env.get("MODELSCOPE_CACHE").map(|path| expand(path, env, home));
     let cache = named.clone().or_else(|| Some(home?.join(".cache/modelscope")))?;
@@ -102,7 +108,7 @@ fn folder(repository: &str, env: &dyn Variables, home: Option<&Path>) -> Option<
     Some(used.unwrap_or_else(|| cache.join("models").join(repository.replace('/', "--"))))
 }
 
-/// Whether a client before 1.38 is installed for a Python in `PATH` or for the user.
+/// Whether a ModelScope client older than 1.38 is installed, either for a Python in `PATH` or in the user's `~/.local`.
 fn has_earlier_client(env: &dyn Variables, home: Option<&Path>) -> bool {
     let minor_version = |package: PathBuf| {
         let version = package.file_name()?.to_str()?.strip_prefix("modelscope-1.")?;
@@ -124,22 +130,26 @@ fn has_earlier_client(env: &dyn Variables, home: Option<&Path>) -> bool {
         .any(|minor| minor < SNAPSHOTS_SINCE)
 }
 
-/// The entries of a folder; none if it cannot be read.
+/// Returns the entries of a folder, or no entries if the folder cannot be read.
 fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
-/// The hub silently truncates a listing at this many files and folders (`REPO_FILES_TRUNCATION_LIMIT` of its client).
+/// Maximum number of files and folders in a listing. The hub silently truncates a longer listing
+/// (`REPO_FILES_TRUNCATION_LIMIT` in its client).
 const MAX_ENTRIES: usize = 3000;
-/// Older parts of the hub know only the cookie, so its client sends both. With the region, the hub names the internal
-/// address of its storage there, which is faster and costs no traffic.
+/// The additional headers for ModelScope.
+///
+/// Like the hub's own client, ossc sends the token both in `Authorization` and in a cookie, because older parts of the
+/// hub read only the cookie. If the request states a region, the hub redirects to the internal address of its storage
+/// in that region, which is faster and has no traffic fees.
 const HEADERS: HubHeaders = HubHeaders { cookie: Some("m_session_id"), region: Some("x-aliyun-region-id") };
 
-/// Protocol: `_legacy_api.py` of modelscope-hub.
+/// A repository on ModelScope. The protocol follows `_legacy_api.py` of modelscope-hub.
 #[derive(Debug)]
 struct ModelScope {
     repository: Arc<Repository>,
-    /// Names the region of this machine.
+    /// The cloud's metadata service, which is asked for the region of this machine.
     metadata_service: Option<InstanceRole>,
     last_commits: Mutex<BTreeMap<String, String>>,
 }
@@ -165,7 +175,7 @@ struct Entry {
     #[serde(default)]
     size: u64,
     sha256: Option<String>,
-    /// Commit that changed the file last; the only id of some files.
+    /// The commit that last changed the file. For some files, this is the only id that the listing provides.
     revision: Option<String>,
     /// Time of that commit, seconds since 1970.
     committed_date: Option<u64>,

@@ -1,11 +1,15 @@
-//! A repository of a registry as a source: lists its files, and locates their bytes.
+//! Lists the files of a repository in a container registry, and locates their bytes.
 //!
-//! The ETag of a file is the digest of its layer. For a file in a tar, it also contains the file's offset and the size
-//! of the layer, so a recorded listing is enough to fetch the file.
+//! A registry stores a model as a list of blobs, called layers. A layer is a single file or a tar archive. The ETag of
+//! a file is the digest of its layer. For a file in a tar archive, the ETag also contains the file's offset and the
+//! layer's size, so that a saved listing is enough to fetch the file.
 //!
-//! A layer is left to the caller as a stream (`layer`) if it has no useful ranges, or if the registry redirects to an
-//! address without TLS, whose bytes must not be used before their digest is checked. In an image, one such layer or one
-//! replaced file forces all layers to be streamed, because a tar can only be verified with all of its files.
+//! Some layers are not read by ranges, but *streamed*: the caller downloads and unpacks the whole layer (see the module
+//! `layer`). This applies if range requests would be useless, as with a compressed layer. It also applies if the
+//! registry redirects to an address without TLS, because such bytes must not be used before their digest is checked.
+//!
+//! In a container image, all layers are streamed as soon as one layer must be streamed or one file is replaced. The
+//! reason is that a tar archive can only be verified together with all of its files.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};
@@ -50,14 +54,14 @@ struct Registry {
     path: String,
     /// The configured tag or digest.
     reference: String,
-    /// Read once, so that a tag that moves changes nothing.
+    /// The image. It is read only once, so that the download is not affected if the tag moves.
     image: OnceCell<Image>,
     /// The verified bytes of the manifests, by their references.
     manifests: Mutex<BTreeMap<String, Vec<u8>>>,
-    /// Whether the registry uses TLS, but its storage does not.
+    /// Whether the registry uses TLS, but redirects to storage that does not.
     redirects_to_http: OnceCell<bool>,
     indexes: Mutex<Option<Arc<dyn LayerIndexes>>>,
-    /// The archive of each file, by the file's key.
+    /// The tar archive that verifies each file, by the file's key.
     archives: Mutex<HashMap<String, Arc<Archive>>>,
 }
 
@@ -68,7 +72,8 @@ struct Image {
     version: String,
     manifest: Manifest,
     layers: Vec<ImageLayer>,
-    /// The reference of another ModelKit, which contains the model for the files of this one.
+    /// If this is a ModelKit (the format of KitOps) that only adds files to a model, the reference of the ModelKit that
+    /// contains the model.
     base_kit: Option<String>,
 }
 
@@ -76,15 +81,15 @@ struct Image {
 struct ImageLayer {
     layer: Layer,
     packed: PackedLayer,
-    /// The layer's files, if they are read by ranges. An inner `None` means that the layer must be streamed.
+    /// The layer's files, if they can be read by ranges. The cell contains `None` if the layer must be streamed.
     ranged: OnceCell<Option<Vec<Object>>>,
 }
 
 /// What is known about one layer before it is applied.
 struct LayerChanges {
-    /// The layer is read as a stream, not by ranges.
+    /// Whether the layer is streamed rather than read by ranges.
     is_stream: bool,
-    /// `None` until the layer is unpacked.
+    /// The changes that the layer makes to the file tree. `None` if the layer must be unpacked first.
     changes: Option<Vec<Change>>,
 }
 
@@ -101,7 +106,7 @@ pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<So
     let mut repository = Repository::open(config, HubHeaders::default(), observer)?;
     let session = &mut repository.session;
     if session.proxy.is_some() {
-        // The token service is behind the proxy, too.
+        // Use the configured proxy for the registry's token service too.
         session.dialer.proxies = ProxyVariables {
             http: session.proxy.clone(),
             https: session.proxy.clone(),
@@ -134,7 +139,7 @@ pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<So
 }
 
 impl Registry {
-    /// Returns a manifest with its digest. Fetches it unless this client or the one that it continues did.
+    /// Returns a manifest with its digest. Sends a request only if the manifest was not fetched or restored before.
     async fn manifest(&self, reference: &str) -> Result<(Manifest, String)> {
         let known = lock(&self.manifests).get(reference).cloned();
         let bytes = match known {
@@ -182,8 +187,8 @@ impl Registry {
             .map_err(|reason| self.repository.bad_listing(&reason))
     }
 
-    /// Lists the files of an uncompressed layer, or returns `None` if it must be streamed. Records how to verify the
-    /// files that have no digest.
+    /// Lists the files of an uncompressed layer, or returns `None` if the layer must be streamed. For files without a
+    /// digest, records the archive through which they can be verified.
     async fn ranged_files(&self, image: &Image, layer: &Layer) -> Result<Option<Vec<Object>>> {
         let Layer { digest, size, packing, .. } = layer;
         let (folder, single_file_digest) = match packing {
@@ -219,7 +224,8 @@ impl Registry {
     /// Returns the changes of a layer that was unpacked before.
     fn unpacked_changes(&self, image: &Image, layer: &ImageLayer) -> Option<Result<Vec<Change>>> {
         let entries = lock(&self.indexes).clone()?.entries(&layer.packed.id)?;
-        // Release 0.5 stored a sparse file as it appears in the archive, so such a layer is unpacked again.
+        // Release 0.5 stored a sparse file under its substitute name, without expanding it. Treat such a layer as not
+        // unpacked, so that it is unpacked again.
         let is_stand_in = |entry: &LayerEntry| match entry {
             LayerEntry::File { name, .. } => SparseFile::is_stand_in(name),
             _ => false,
@@ -259,7 +265,8 @@ impl Registry {
         Ok(LayerChanges { is_stream: files.is_none(), changes })
     }
 
-    /// Checks where the largest layer redirects to. An error is ignored: the load will hit it again and report it.
+    /// Whether a registry with TLS redirects the request for its largest layer to plain HTTP. An error is ignored here,
+    /// because the download will fail in the same way and report the error.
     async fn redirects_to_http(&self, image: &Image) -> bool {
         let ask = async || {
             let largest = image.layers.iter().map(|it| &it.layer).max_by_key(|it| it.size)?;
@@ -272,8 +279,8 @@ impl Registry {
             && *self.redirects_to_http.get_or_init(async || ask().await == Some(true)).await
     }
 
-    /// Reads the headers of a tar layer. They may be corrupted in transit, so every error except an exceeded limit is
-    /// retryable.
+    /// Reads the tar headers of a layer. The headers may have been corrupted in transit, so every error is retryable,
+    /// except for an exceeded limit.
     async fn index(&self, digest: &Digest, size: u64, folder: &str) -> Result<TarIndex> {
         let target = self.session().object_url("");
         let blob = format!("{}/blobs/sha256:{digest}", self.path);
@@ -285,11 +292,11 @@ impl Registry {
         while let Some(range) = index.next_range(size) {
             let header = format!("bytes={}-{}", range.start(), range.end() - 1);
             let headers = [("range", header.as_str())];
-            // Fetch the range twice: the files are checked against these bytes, so refetching a file would not fix an
-            // error in them.
+            // Fetch the range twice and compare the responses. The files are later verified together with these bytes,
+            // so downloading a file again could not repair an error in them.
             let get = || self.repository.get(&blob, &headers);
             let (response, again) = match tokio::try_join!(get(), get()) {
-                // The range is far below that limit, so the server sent the whole layer.
+                // The range is far smaller than the limit for responses, so the server must have sent the whole layer.
                 Err(Error::ResponseTooLarge { .. }) => return Err(Error::NoRanges { target }),
                 responses => responses?,
             };
@@ -316,7 +323,7 @@ impl Registry {
         Ok(index)
     }
 
-    /// See [`Manifest::base_kit`]. Only a ModelKit without a layer for its model needs a request.
+    /// See [`Manifest::base_kit`]. This sends a request only for a ModelKit without a model layer.
     async fn base_kit(&self, manifest: &Manifest) -> Result<Option<String>> {
         let Some(digest) = manifest.kitfile_without_model() else { return Ok(manifest.base_kit(None)) };
         let response = self.repository.get(&format!("{}/blobs/sha256:{digest}", self.path), &[]).await?;
@@ -358,8 +365,8 @@ impl Registry {
         })
     }
 
-    /// Applies the layers: all of them as streams if `must_stream`, or else those above the base image, each in the way
-    /// that suits it.
+    /// Applies the layers to each other. If `must_stream` is true, all layers are used and streamed. Otherwise the base
+    /// image is skipped, and each layer is read by ranges if possible.
     async fn contents(&self, image: &Image, must_stream: bool) -> Result<Contents> {
         let layers: Vec<_> = image.layers.iter().filter(|it| must_stream || !it.layer.is_base).collect();
         let changes: Vec<_> = layers.iter().map(|layer| self.changes(image, layer, must_stream)).collect();
@@ -370,7 +377,7 @@ impl Registry {
             contents.has_streams |= is_stream;
             match changes {
                 None => contents.packed.push(layer.packed.object.clone()),
-                // A link may lead into a layer that is not unpacked yet.
+                // Skip this layer for now, because it may contain a link into a layer that is not unpacked yet.
                 Some(_) if is_stream && !contents.packed.is_empty() => {}
                 Some(changes) => {
                     contents.overlay.apply(changes).map_err(|reason| self.repository.bad_listing(&reason))?
@@ -425,7 +432,7 @@ impl Registry {
         let mut retry = RetryState::default();
         loop {
             match self.read_files().await {
-                // The session already retries the other kinds of failure.
+                // Retry only protocol errors here, because the session already retries the other kinds of failure.
                 Err(error @ Error::Protocol { .. }) => {
                     let delay = retry.next_delay(&error, fastrand::f64()).ok_or(error)?;
                     tokio::time::sleep(delay).await;
@@ -447,7 +454,8 @@ impl HttpSource for Registry {
         if !files.iter().any(Object::is_layer) {
             return self.repository.select(files, filter);
         }
-        // Any layer may contain files that match the prefix and the patterns.
+        // Do not filter yet, because any layer that is still packed may contain files that match the prefix and the
+        // patterns.
         let listed = |object| ListedObject { object, is_symlink: false, is_archived: false };
         Ok((files.into_iter().map(listed).collect(), Vec::new()))
     }
@@ -466,7 +474,7 @@ impl HttpSource for Registry {
         let Some(base) = self.image.get().and_then(|image| image.base_kit.as_deref()) else {
             return Ok(());
         };
-        // A path or an `--include` asks for a part.
+        // A path or an `--include` shows that the user wants only a part of the model.
         if !self.session().prefix.is_empty() || filter.is_allowlist {
             return Ok(());
         }
@@ -488,7 +496,7 @@ impl HttpSource for Registry {
         layers.find(|layer| etag.starts_with(&layer.packed.id)).map(|layer| layer.packed.clone())
     }
 
-    /// The checksum of the storage would be that of the whole layer.
+    /// Ignores the checksum in the response, because it describes the whole layer rather than the file.
     fn digest_in(&self, _: HeaderLookup<'_>, _: bool) -> (Option<Digest>, bool) {
         (None, true)
     }
@@ -502,8 +510,8 @@ impl HttpSource for Registry {
         lock(&self.archives).get(&object.key).cloned().filter(|_| !object.is_unpacked())
     }
 
-    /// Sends no HEAD for the address of a blob, because public ECR rejects that
-    /// (github.com/distribution/distribution/issues/4383).
+    /// Returns the blob's address at the registry, and leaves any redirect to the GET. It sends no HEAD, because public
+    /// ECR rejects that (github.com/distribution/distribution/issues/4383).
     async fn route(&self, object: &Object) -> Result<Option<Arc<Route>>> {
         if object.is_unpacked() {
             let reason = format!(
