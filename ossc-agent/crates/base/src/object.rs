@@ -162,7 +162,7 @@ impl PartialEq for ETag {
         let [this, other] = [self, other].map(|tag| tag.0.trim_start_matches("W/"));
         let is_hexadecimal =
             || this.bytes().all(|byte| byte.is_ascii_hexdigit() || matches!(byte, b'"' | b'-'));
-        let matches = |pattern: &str, tag: &str| {
+        let matches_any_time = |pattern: &str, tag: &str| {
             pattern
                 .split_once(Self::ANY_TIME)
                 .is_some_and(|(start, end)| tag.starts_with(start) && tag.ends_with(end))
@@ -170,8 +170,8 @@ impl PartialEq for ETag {
 
         this == other
             || (this.eq_ignore_ascii_case(other) && is_hexadecimal())
-            || matches(this, other)
-            || matches(other, this)
+            || matches_any_time(this, other)
+            || matches_any_time(other, this)
     }
 }
 

@@ -300,6 +300,7 @@ impl Client {
             objects.dedup_by(|a, b| a.name == b.name && a.name.ends_with('/'));
         }
 
+        // Two sources must not provide a file of the same name.
         let Some([one, other]) =
             objects.array_windows().find(|[a, b]| a.name == b.name && a.source != b.source)
         else {

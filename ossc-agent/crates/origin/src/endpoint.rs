@@ -125,7 +125,8 @@ impl Endpoint {
             return false;
         }
 
-        if self.region.set(region.to_owned()).is_err() && self.region() != Some(region) {
+        let had_region = self.region.set(region.to_owned()).is_err();
+        if had_region && self.region() != Some(region) {
             self.corrected_region.get_or_init(|| region.to_owned());
         }
 

@@ -100,6 +100,7 @@ impl CredentialCache {
         if let Some(cached) = usable() {
             return Ok(cached.credentials);
         }
+        // If a query failed while this caller waited for the lock, share its error instead of querying again.
         if let Some(failure) = &last.failure
             && last.ended >= Some(started_at)
         {

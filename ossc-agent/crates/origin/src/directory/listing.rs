@@ -153,7 +153,8 @@ impl Directory {
     }
 
     pub(super) fn changed(&self, object: &Object, found: &ETag) -> Error {
-        Error::changed(&self.url(&object.key), &object.etag, found, false)
+        let looks_same = false;
+        Error::changed(&self.url(&object.key), &object.etag, found, looks_same)
     }
 
     /// Classifies an I/O error. A share that hangs or has lost its server counts as an outage, which is retried.
@@ -246,8 +247,10 @@ impl Directory {
         let mut place = Crc64::new(PROVIDER.polynomial);
         place.update(self.bucket.as_bytes());
         let place = if metadata.ctime_nsec() == 0 { format!("-{:x}", place.value()) } else { String::new() };
-        let changed = if metadata.mtime_nsec() == 0 && (place.is_empty() || metadata.mtime() < EARLIEST_WRITE)
-        {
+        let has_precise_times = place.is_empty();
+        let is_mtime_set_by_program =
+            metadata.mtime_nsec() == 0 && (has_precise_times || metadata.mtime() < EARLIEST_WRITE);
+        let changed = if is_mtime_set_by_program {
             &format!("{}.{:09}", metadata.ctime(), metadata.ctime_nsec())
         } else {
             ETag::ANY_TIME
@@ -271,7 +274,8 @@ impl Directory {
             fs::read_link(path).ok().filter(|target| target.parent().is_some_and(|it| it.ends_with("blobs")));
         let digest = blob.and_then(|blob| Digest::from_hex(Algorithm::Sha256, blob.file_name()?.to_str()?));
 
-        if metadata.mode() & 0o100 != 0 {
+        let owner_may_execute = metadata.mode() & 0o100 != 0;
+        if owner_may_execute {
             lock(&self.executables).insert(key.clone());
         }
         Ok(Object {

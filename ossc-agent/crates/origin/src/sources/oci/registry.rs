@@ -406,7 +406,8 @@ impl Registry {
             };
             let needs_base = image.layers.iter().any(|it| it.layer.is_base) && !has_weights();
             if contents.has_streams || contents.overlay.replaced.is_some() || needs_base {
-                contents = self.contents(image, true).await?;
+                let must_stream = true;
+                contents = self.contents(image, must_stream).await?;
             }
         }
 
