@@ -1,20 +1,23 @@
 //! Bounds the memory of all connections by limiting how many may buffer bytes.
 //!
-//! The others write what arrives at once, so that they hold no buffer while they wait. `origin` owns the buffers
-//! themselves.
+//! A connection without a permit writes its bytes as soon as they arrive, so that it holds no buffer while it waits.
+//! The crate `origin` owns the buffers themselves.
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use ossc_sys::processors::scaled;
 
-/// Bytes that a slow connection receives and writes at once, so that its progress is seen in time.
+/// Number of bytes that a slow connection receives and writes in one step. It is small, so that the connection's
+/// progress becomes visible in time.
 pub(super) const MIN_CHUNK_SIZE: u64 = 128 << 10;
 
-/// The same for a fast connection without a large buffer.
+/// Number of bytes that a fast connection without a large buffer receives and writes in one step.
 const CHUNK_SIZE: u64 = 256 << 10;
 
-/// The same for a fast connection with a large buffer. The page cache then consists of huge pages, which are cheaper
-/// than small ones. In memory, the kernel would also zero the rest of a huge page that is not written at once.
+/// Number of bytes that a fast connection with a large buffer receives and writes in one step.
+///
+/// With this size, the page cache consists of huge pages, which are cheaper than small pages. For a model in memory,
+/// the kernel would also zero the rest of a huge page that is not written at once.
 const MAX_CHUNK_SIZE: u64 = ossc_sys::pages::PIECE_SIZE;
 
 /// Number of large buffers, before it is [`scaled`]: 32 MiB of the 128 MiB that the agent may use.
@@ -46,7 +49,8 @@ impl Default for Buffers {
 }
 
 impl Buffers {
-    /// The largest chunks for which there is memory. A slow connection would hold a large buffer for long.
+    /// Returns the largest chunks for which there is memory. A slow connection never receives a large buffer, because
+    /// it would hold the buffer for a long time.
     pub(super) fn acquire(&self, is_fast: bool) -> Chunks<'_> {
         if is_fast && let Ok(permit) = self.large.try_acquire() {
             return Chunks { size: MAX_CHUNK_SIZE, permit: Some(permit) };

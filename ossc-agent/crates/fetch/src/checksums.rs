@@ -1,7 +1,10 @@
 //! Tracks the requests for the checksum of each whole object.
 //!
-//! S3 sends that checksum with a whole object and for a HEAD, but never with a range. `worker` sends the HEAD alongside
-//! the first range, so that the end of the load does not wait for it.
+//! S3 sends that checksum in response to a GET of a whole object and to a HEAD, but never with a range. `worker`
+//! sends the HEAD alongside the first range of the file, so that the end of the load does not wait for the HEAD.
+//!
+//! A file is *full* when all its blocks have arrived, but it has not been verified yet. The *origin* is the store
+//! that the model comes from.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -13,14 +16,16 @@ use super::sync::Lock;
 use ossc_base::{Digest, FileId};
 use ossc_modeldir::File;
 
-/// Maximum of concurrent checksum requests besides the connections. Other files request theirs when they are full.
+/// Maximum number of concurrent checksum requests, in addition to the requests for blocks. If a file exceeds this
+/// limit, its checksum is requested only when the file is full.
 const MAX_REQUESTS: usize = 32;
 
 // The states of a file's checksum. A state only ever increases.
 const UNKNOWN: u8 = 0;
 const ASKED: u8 = 1;
 const ANSWERED: u8 = 2;
-/// The file does not match a composite checksum whose parts were inferred, so the origin must be asked for all parts.
+/// The file does not match a composite checksum (a checksum over the parts of an upload) whose part sizes were
+/// inferred. The origin must therefore be asked for the real sizes of all parts.
 const DOUBTED: u8 = 3;
 const EXACT: u8 = 4;
 
@@ -30,9 +35,9 @@ pub(super) struct Checksums {
     requests: Semaphore,
     /// The digest that was found at each file's latest mismatch.
     mismatches: Lock<HashMap<FileId, Digest>>,
-    /// Files with a wrong MD5, which wait until others show whether the ETags are MD5s.
+    /// Files whose MD5 differs from their ETag. They wait until other files show whether this store's ETags are MD5s.
     pub(super) undecided: Lock<HashSet<FileId>>,
-    /// Files of which a block could not be fetched. The undecided ones do not wait for them.
+    /// Files in which a block could not be fetched. The files in `undecided` do not wait for these files.
     pub(super) unavailable: Lock<HashSet<FileId>>,
     /// Full files that wait for the digest of their archive.
     pub(super) in_archives: Lock<HashSet<FileId>>,
@@ -56,17 +61,18 @@ impl Checksums {
         !self.is_doubted(file) && (file.has_object_digest() || self.state(file) >= ANSWERED)
     }
 
-    /// Marks the file, so that the origin is asked for all parts of its checksum. False if it was marked before.
+    /// Marks the file, so that the origin is asked for all parts of the file's checksum. Returns false if the file
+    /// was marked before.
     pub(super) fn doubt(&self, file: &File) -> bool {
         self.advance(file, DOUBTED) < DOUBTED
     }
 
-    /// Whether the answer to [`Self::doubt`] is missing.
+    /// Whether the file was marked by [`Self::doubt`], and the origin has not answered yet.
     pub(super) fn is_doubted(&self, file: &File) -> bool {
         self.state(file) == DOUBTED
     }
 
-    /// Records the answer to [`Self::doubt`].
+    /// Records the origin's answer for a file that was marked by [`Self::doubt`].
     pub(super) fn answer_exactly(&self, file: &File, digest: Option<&Digest>) {
         if let Some(digest) = digest {
             file.set_exact_digest(digest);
@@ -81,12 +87,14 @@ impl Checksums {
         }
     }
 
-    /// True once for a file without an answer: the caller must [`Self::ask`].
+    /// Records that the file's checksum is being requested. Returns true only for the first call for a file whose
+    /// checksum is unknown. The caller must then call [`Self::ask`].
     pub(super) fn is_first_request(&self, file: &File) -> bool {
         !self.is_answered(file) && self.advance(file, ASKED) == UNKNOWN
     }
 
-    /// Asks once. After an error, `worker` asks again when the file is full, and reports the error then.
+    /// Asks the origin for the file's checksum, without retrying. An error is ignored here, because `worker` asks
+    /// again when the file is full, and reports the error then.
     pub(super) async fn ask(&self, file: &File, mut source: impl Connection) {
         if let Ok(_permit) = self.requests.try_acquire()
             && let Ok(digest) = source.object_digest(file.object()).await
@@ -103,7 +111,7 @@ impl Checksums {
         self.advance(file, ANSWERED);
     }
 
-    /// Records the wrong checksum of a full file, and returns the one before it.
+    /// Records the wrong checksum of a full file, and returns the wrong checksum that was recorded before, if any.
     pub(super) fn record_mismatch(&self, file: FileId, found: &Digest) -> Option<Digest> {
         self.mismatches.with(|mismatches| mismatches.insert(file, found.clone()))
     }

@@ -1,4 +1,7 @@
 //! Settings of the fetcher, and their defaults.
+//!
+//! A *peer* is another node that loads the same model and shares its blocks. A *reader* is a process that reads a
+//! model file, and waits until its bytes have arrived.
 
 use std::num::{NonZeroU32, NonZeroU64};
 use std::time::Duration;
@@ -7,23 +10,30 @@ use super::connections::{self, MAX_THREADS};
 use ossc_base::Nic;
 use ossc_sys::processors::{self, scaled};
 
-/// Default connections per thread, half of which request blocks from peers: enough to fill a link between nodes.
+/// Default number of connections per thread. Half of them request blocks from peers, which is enough to fill a link
+/// between nodes.
 const CONNECTIONS_PER_THREAD: u32 = 8;
-/// Default maximum of those connections over all threads. Each thread still keeps at least two.
+/// Default limit for the sum of the connections per thread. Each thread still keeps at least two connections.
 const MAX_CONNECTIONS_WITH_PEERS: u32 = 96;
-/// Maximum of concurrent block requests to peers, before it is [`scaled`]. More would only delay each block.
+/// Maximum number of concurrent block requests to peers, before it is [`scaled`]. More requests would only delay each
+/// block.
 const MAX_PEER_SLOTS: u32 = 16;
-/// Default maximum of connections to the object store: the 1000 that AWS's own client uses for 400 Gbit/s (`aws-c-s3`,
-/// `s3_client.c`), a quarter more that fill the link while others wait for a response, and the spare ones.
+/// Default maximum number of connections to the object store.
+///
+/// AWS's own client uses 1000 connections for 400 Gbit/s (`aws-c-s3`, `s3_client.c`). We add a quarter, which fills
+/// the link while other connections wait for a response. We also add the spare connections, which are kept free for
+/// waiting readers.
 pub(super) const MAX_CONNECTIONS: u32 = 1280;
 
-/// Default number of tries per request, up to 25 s with the backoff between them.
+/// Default number of tries per request. With the backoff between them, the tries take up to 25 s.
 const TRIES: u32 = 8;
-/// Default time that a reader waits without any success: longer than engines and Kubernetes wait by default, 10 to 30
-/// minutes, so that those decide whether a start has failed.
+/// Default time for which a reader waits while no request succeeds.
+///
+/// It is longer than the default timeouts of inference engines and Kubernetes, which are 10 to 30 minutes. Their
+/// timeouts therefore decide whether the engine has failed to start.
 const READER_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Default pause before planned and background work retry a file that could not be fetched: long enough not to
-/// overload the object store, short enough that a load continues by itself after an outage.
+/// Default pause before planned and background work retry a file that could not be fetched. The pause is long enough
+/// not to overload the object store, and short enough that a load continues by itself after an outage.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_secs(30);
 
 /// Settings of the fetcher.
@@ -33,30 +43,36 @@ pub struct Config {
     pub threads: NonZeroU32,
     /// Connections per thread, from which [`Self::peer_slots`] is derived.
     pub connections_per_thread: NonZeroU32,
-    /// Maximum of connections to the object store; how many are active at once depends on the path.
+    /// Maximum number of connections to the object store. How many are active at once depends on the network path.
     pub max_connections: NonZeroU32,
     /// NICs to connect through; if empty, the routing table decides.
     pub nics: Vec<Nic>,
-    /// Tries of a request that makes no progress, including the first one.
+    /// Number of tries of a request that makes no progress, including the first try.
     pub tries: NonZeroU32,
-    /// After the last try, how long only demands fetch from the file.
+    /// How long a file is left alone after the last try has failed. During this pause, its blocks are fetched only
+    /// for waiting readers.
     pub retry_pause: Duration,
-    /// How long a reader waits for bytes without any success before it gets an error; `None`: up to the last try.
+    /// How long a reader waits while no request succeeds, before it receives an error. With `None`, the reader waits
+    /// only until the last try has failed.
     pub reader_timeout: Option<Duration>,
-    /// How long readers wait while the store refuses requests, because an agent with other keys may follow.
+    /// How long readers keep waiting while the store refuses requests. Waiting can help, because an agent with other
+    /// credentials may replace this agent.
     pub refusal_timeout: Duration,
-    /// Maximum of bytes per second, for all connections together.
+    /// Maximum number of bytes per second, for all connections together.
     pub bandwidth_limit: Option<NonZeroU64>,
-    /// Maximum of bytes per second from the object store, for this node and all its peers together.
+    /// Maximum number of bytes per second from the object store, for this node and all its peers together.
     pub origin_max_rate: Option<NonZeroU64>,
-    /// Fetch nothing from the object store until [`Fetcher::resume`](crate::Fetcher::resume) is called, or until a copy
-    /// of the model runs out of blocks ([`Fetcher::fill_from`](crate::Fetcher::fill_from)). Used to start from such a
-    /// copy without the object store and without peers.
+    /// If set, nothing is fetched from the object store at first. The pause ends when
+    /// [`Fetcher::resume`](crate::Fetcher::resume) is called, or when a copy of the model runs out of blocks
+    /// ([`Fetcher::fill_from`](crate::Fetcher::fill_from)). This lets a load start from such a copy without the
+    /// object store and without peers.
     pub is_paused: bool,
-    /// [`Fetcher::fill_from`](crate::Fetcher::fill_from) may be called.
+    /// Whether [`Fetcher::fill_from`](crate::Fetcher::fill_from) may be called.
     pub has_copy: bool,
-    /// Readers start together with the load, as when a pod's mount starts it. Parts are then fetched for them before
-    /// the path is measured, because measuring takes as long as the first blocks.
+    /// Whether readers start together with the load, as they do when a pod's mount starts the load.
+    ///
+    /// Parts of blocks are then fetched for the readers even before the network path is measured, because the
+    /// measurement takes as long as the first blocks do.
     pub has_early_readers: bool,
 }
 
@@ -67,8 +83,8 @@ impl Config {
         connections::controller(self.max_connections.get(), self.threads.get()).limit()
     }
 
-    /// Maximum of concurrent block requests to peers. The other connections are left for the object store, because
-    /// peers wait for the blocks that this node reads.
+    /// Maximum number of concurrent block requests to peers. The other connections are left for the object store,
+    /// because peers wait for the blocks that this node reads from the store.
     #[must_use]
     pub fn peer_slots(&self) -> u32 {
         (self.threads.saturating_mul(self.connections_per_thread).get() / 2).clamp(1, scaled(MAX_PEER_SLOTS))

@@ -1,7 +1,7 @@
 //! Traits for a connection to an origin and for the body of its response.
 //!
-//! Connections to stores and peers implement them. Tests run `worker` against a scripted source, and other origins can
-//! be added.
+//! An *origin* is a store that the model comes from. Connections to stores and to peers (other nodes) implement these
+//! traits. The traits let tests run `worker` against a scripted source, and let other origins be added.
 
 use std::sync::Arc;
 
@@ -16,10 +16,11 @@ pub(super) trait Connection {
     where
         Self: 'a;
 
-    /// Sets the priority of the next GETs, and the number of the try, from 1. Only for logs.
+    /// Sets the priority of the next GETs, and the number of the try, counted from 1. Both are used only for logs.
     fn set_purpose(&mut self, _priority: Priority, _attempt: u32) {}
 
-    /// Lets the next GET, which ends with the object, accept the whole object if the server ignores ranges.
+    /// Lets the next GET accept the whole object if the server ignores ranges. The range of that GET must reach the
+    /// end of the object.
     fn accept_whole_object(&mut self) {}
 
     /// See [`ossc_origin::Connection::xet`].
@@ -40,7 +41,7 @@ pub(super) trait Connection {
         false
     }
 
-    /// The dials of all connections to the origin of an object.
+    /// Statistics of all attempts to connect to the origin of an object.
     fn dial_stats(&self, _object: &Object) -> Option<DialStats> {
         None
     }
@@ -54,7 +55,8 @@ pub(super) trait Connection {
         Ok(self.get(object, ByteRange::new(0, 1)).await?.object_digest().cloned())
     }
 
-    /// Like [`Self::object_digest`], but with the sizes of all parts, which may take a request for each.
+    /// Like [`Self::object_digest`], but also asks for the sizes of all parts of the upload. This may take one
+    /// request for each part.
     async fn exact_digest(&mut self, object: &Object) -> Result<Option<Digest>, RequestError> {
         self.object_digest(object).await
     }
@@ -64,7 +66,8 @@ pub(super) trait Connection {
         None
     }
 
-    /// Whether a range of this object comes without the checksum, which [`Self::object_digest`] may bring.
+    /// Whether the response for a range of this object lacks the checksum, so that [`Self::object_digest`] must ask
+    /// for it separately.
     fn needs_digest_request(&self, _object: &Object) -> bool {
         false
     }
@@ -82,7 +85,8 @@ pub(super) trait Body {
         false
     }
 
-    /// Whether the body has ended without an error. With a Xet term, it may end before the end of the range.
+    /// Whether the body has ended without an error. If the response is a term (a run of chunks in Hugging Face's Xet
+    /// storage), the body may end before the end of the range.
     fn is_finished(&self) -> bool {
         false
     }
@@ -95,15 +99,15 @@ pub(super) trait Body {
     /// Limits the receive window of the connection to `bytes`, or removes the limit.
     fn limit_window(&mut self, _bytes: Option<u32>) {}
 
-    /// Announces that no call will ask for more bytes at once.
+    /// Announces that no later call will ask for more than this number of bytes at once.
     fn limit_pieces(&mut self, _bytes: usize) {}
 
-    /// As `fill`, but may wait for fewer bytes, at least one.
+    /// Like `fill`, but may return when fewer than `max` bytes have arrived. It waits for at least one byte.
     async fn fill_some(&mut self, max: usize) -> Result<(), RequestError> {
         self.fill(max).await
     }
 
-    /// Waits until `next` can return `max` bytes at once. May be dropped and called again.
+    /// Waits until `next` can return `max` bytes at once. The future may be dropped, and the method called again.
     async fn fill(&mut self, max: usize) -> Result<(), RequestError>;
 
     /// How many of the bytes that `fill` waits for have arrived.
@@ -115,8 +119,8 @@ pub(super) trait Body {
     /// Whether the body is not encrypted, so that the kernel can write it into a file.
     fn is_plain(&self) -> bool;
 
-    /// Puts the next bytes of a plain body into `sink`: at least one and at most `max`, or none after the end of the
-    /// range. May be dropped and called again.
+    /// Puts the next bytes of a plain body into `sink`, and returns their number. The number is from 1 to `max`, or 0
+    /// after the end of the range. The future may be dropped, and the method called again.
     async fn receive_into(&mut self, sink: &mut impl Sink, max: usize) -> Result<usize, RequestError>;
 
     /// The next bytes, at least one and at most `max`; `None` after the end of the range.

@@ -1,7 +1,10 @@
 //! Number of connections of a load, and the role of each.
 //!
-//! All threads report their requests here, and the controller of `flow` derives the limit from these reports.
-//! `worker_threads` starts the task of a connection when it is first given a role.
+//! All threads report their requests here, and the controller of the crate `flow` derives the limit on connections
+//! from these reports. `worker_threads` starts the task of a connection when the connection first receives a role.
+//!
+//! A *reader* is a process that waits for bytes of a model file. A *part* is a piece of a block that is fetched with
+//! its own request, so that it arrives sooner.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -12,35 +15,37 @@ use tokio::sync::{Notify, watch};
 use super::sync::Lock;
 use ossc_flow::ConnectionController;
 
-/// Default maximum of threads, before it is [`scaled`](ossc_sys::processors::scaled). A thread moves about 5 Gbit/s
-/// over https into a file with small folios.
+/// Default maximum number of threads, before it is [`scaled`](ossc_sys::processors::scaled). A thread moves about 5
+/// Gbit/s over https into a file whose page cache consists of small folios.
 pub(super) const MAX_THREADS: u32 = 16;
-/// Connections beyond the limit that fetch only the parts that readers wait for. Loaders read with up to 16 threads.
+/// Number of spare connections. They exist beyond the limit, and fetch only the parts that readers wait for. Model
+/// loaders read with up to 16 threads.
 const SPARE: u32 = 24;
-/// At most one connection in this many is reserved as a spare. The other spare ones exist while the limit leaves room
-/// for them.
+/// At most one connection in this many is reserved as a spare. The remaining spare connections exist only while the
+/// limit leaves room for them below the maximum.
 const SPARE_RATIO: u32 = 32;
 
 /// What a connection may do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
-    /// Any work.
+    /// The connection takes any work.
     Active,
-    /// Parts that readers wait for.
+    /// The connection fetches only the parts that readers wait for.
     Spare,
-    /// No fetching.
+    /// The connection fetches nothing.
     Inactive,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Limit {
     active: u32,
-    /// Highest value of `active` so far. The connections below it may still have long requests.
+    /// Highest value of `active` so far. The connections whose numbers are below this value may still be busy with
+    /// long requests.
     peak: u32,
-    /// At some point, the store seemed distant, or more connections were active than at the start.
+    /// Whether the store has ever seemed distant, or more connections have ever been active than at the start.
     has_grown: bool,
     is_paused: bool,
-    /// Spare connections that are not reserved.
+    /// Number of spare connections that are not reserved.
     unreserved: u32,
 }
 
@@ -50,21 +55,23 @@ pub(super) struct Connections {
     limit: watch::Sender<Limit>,
     initial: u32,
     max: u32,
-    /// Open connections with a request in flight.
+    /// Number of open connections with a request in flight.
     pub(super) busy: AtomicU32,
-    /// Bytes that TCP has received on a far path, in order or not.
+    /// Number of bytes that TCP has received, in order or not. They are counted while the store is far away.
     pub(super) arrived: AtomicU64,
     /// Signals to one task that a request has reported to the controller.
     pub(super) measured: Notify,
 }
 
-/// The controller for at most `max` connections, including the spare ones. Many threads do not prove a fast link, so
-/// threads beyond `MAX_THREADS` are given connections only as the throughput grows.
+/// Creates the controller for at most `max` connections, including the spare connections.
+///
+/// Having many threads does not prove that the link is fast. Threads beyond `MAX_THREADS` therefore receive
+/// connections only as the throughput grows.
 pub(super) fn controller(max: u32, threads: u32) -> ConnectionController {
     ConnectionController::new(reserved(max).start, threads.min(MAX_THREADS))
 }
 
-/// The connections that are always spare: the last ones.
+/// The numbers of the connections that are always spare. They are the highest numbers below `max`.
 fn reserved(max: u32) -> Range<u32> {
     max - SPARE.min(max / SPARE_RATIO)..max
 }
@@ -93,7 +100,7 @@ impl Connections {
         }
     }
 
-    /// Reads the controller, or reports to it.
+    /// Runs `action` on the controller. If that changes the limit, the tasks that watch the limit are notified.
     pub(super) fn with<R>(&self, action: impl FnOnce(&mut ConnectionController) -> R) -> R {
         let state =
             |controller: &mut ConnectionController| (controller.limit(), controller.is_presumed_distant());
@@ -118,7 +125,8 @@ impl Connections {
         result
     }
 
-    /// Reports `count` dials that are unanswered after a timeout. `is_repeated` means that one of them was retried.
+    /// Reports `count` attempts to connect that are still unanswered after a timeout. `is_repeated` means that one of
+    /// these attempts was retried.
     pub(super) fn on_unanswered_dials(&self, count: u32, is_repeated: bool) {
         let busy = self.busy.load(Ordering::Relaxed);
         self.with(|controller| controller.on_unanswered_dials(count, is_repeated, busy, Instant::now()));
@@ -145,7 +153,7 @@ impl Connections {
         self.limit.borrow().role(number, self.max)
     }
 
-    /// Whether this connection was added to the initial ones, and is no longer active.
+    /// Whether this connection was added after the start of the load, and is no longer active.
     pub(super) fn is_surplus(&self, number: u32) -> bool {
         number >= self.initial && self.role(number) != Role::Active
     }
@@ -155,8 +163,9 @@ impl Connections {
         self.wait_for(|limit| limit.role(number, self.max) != role).await;
     }
 
-    /// Waits until the number of active connections, ignoring a pause, differs from `known`. Returns that number, and
-    /// the number of unreserved connections that were ever given a role.
+    /// Waits until the number of active connections differs from `known`. A pause does not change that number.
+    ///
+    /// Returns that number, and the number of unreserved connections that were ever given a role.
     pub(super) async fn next_limit(&self, known: u32) -> (u32, u32) {
         let Limit { active, peak, unreserved, .. } = self.wait_for(|limit| limit.active != known).await;
         (active, peak.saturating_add(unreserved).min(self.reserved().start))
@@ -176,6 +185,7 @@ impl Connections {
 
 impl Limit {
     fn role(self, number: u32, max: u32) -> Role {
+        // The unreserved spare connections are numbered directly after the active connections, and after the peak.
         let follows = |start: u32| (start..start.saturating_add(self.unreserved)).contains(&number);
         if self.is_paused {
             Role::Inactive

@@ -1,4 +1,9 @@
 //! State that all connections of a load share, and the phases of their shutdown.
+//!
+//! A file is *full* when all its blocks have arrived, and *complete* once it is also verified (finalized). A *slice*
+//! is the smallest piece of a block that is tracked, and a *part* is a run of slices that one request fetches. A
+//! *hedge* is a second request for bytes that are already in flight. A *peer* is another node that loads the same
+//! model.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::AtomicBool;
@@ -32,13 +37,15 @@ use ossc_modeldir::{File, ModelFiles};
 use ossc_peer::Peers;
 use ossc_sys::process;
 
-/// Connections take at most one in this many of the free descriptors. The gate leaves that share to them.
+/// Connections take at most one in this many of the free file descriptors. The gate (the fanotify listener that
+/// blocks readers) leaves that share to the connections.
 pub const DESCRIPTOR_RATIO: u64 = 8;
 /// Log target for failed blocks and files. Earlier releases use this name, so it must not change.
 pub(super) const FAILURE_TARGET: &str = "ossc_fetch::worker::failure";
-/// Maximum number of blocks from peers that are buffered until they are verified. Each is up to 16 MiB.
+/// Maximum number of blocks from peers that are buffered until they are verified. A block has up to 16 MiB.
 const BLOCK_BUFFERS: usize = 2;
-/// After longer waits for the bandwidth limit, bytes arrive in bursts, which say nothing about their senders.
+/// Longest wait for the bandwidth limit that does not distort measurements. After a longer wait, bytes arrive in
+/// bursts, which say nothing about the speed of their senders.
 const MAX_BANDWIDTH_WAIT: Duration = Duration::from_millis(500);
 
 /// State that all connections share.
@@ -53,15 +60,17 @@ pub(super) struct FetchContext {
     pub(super) connections: Connections,
     /// Requests are sized as if at least this many connections shared the work.
     min_shares: u32,
-    /// Number of connections that are active for peers, besides those for the object store.
+    /// Number of connections that are active for peers, in addition to the connections for the object store.
     pub(super) peer_slots: u32,
-    /// Maximum of concurrent reads from the object store in a cluster, derived from the cluster's rate limit.
+    /// Maximum number of concurrent reads from the object store while this node has peers. It is derived from the
+    /// cluster's rate limit.
     max_origin_reads: u32,
     /// Permits to keep a whole block from a peer in memory.
     pub(super) block_buffers: Semaphore,
-    /// A request was sent to the object store.
+    /// Whether a request has been sent to the object store.
     pub(super) has_begun: AtomicBool,
-    /// The written slices of each block that is not ready, one bit for each, so that a hedge or a retry counts once.
+    /// The written slices of each block that is not ready. Each slice is one bit, so that it counts only once even if
+    /// a hedge or a retry writes it again.
     pub(super) arrived: Lock<HashMap<(FileId, BlockIndex), u128>>,
     pub(super) term_limiter: TermLimiter,
     pub(super) threads: u32,
@@ -82,21 +91,22 @@ pub(super) struct FetchContext {
     /// Notified when a write fails for lack of space.
     pub(super) disk_full: Notify,
     pub(super) refusals: Lock<Refusals>,
-    /// One permit, so that the ready files of complete files are written one by one.
+    /// A single permit, so that the ready files of complete files are written one by one. A ready file is the record
+    /// on disk of which blocks of a file are downloaded.
     pub(super) ready_file_permit: Semaphore,
-    /// Complete files that wait for this permit.
+    /// Complete files that wait for `ready_file_permit`.
     pub(super) unrecorded: Lock<Vec<Arc<File>>>,
     pub(super) buffers: Buffers,
     pub(super) peers: Option<Peers>,
-    /// No block is fetched in parts. A copy on disk writes a block before it is verified, and a streamed file serves
-    /// only whole blocks.
+    /// If set, no block is fetched in parts. This is needed with a copy on disk, from which a block is written before
+    /// it is verified, and with a streamed file, which serves only whole blocks.
     has_whole_blocks: bool,
     /// See [`Config::has_early_readers`].
     has_early_readers: bool,
 }
 
 impl FetchContext {
-    /// The state at the start of a load, in which the blocks that are ready in `ModelFiles` need no fetch.
+    /// Creates the state at the start of a load. Blocks that are already ready in `ModelFiles` are not fetched.
     pub(super) fn new(
         config: &Config,
         model: Arc<ModelFiles>,
@@ -178,8 +188,8 @@ impl FetchContext {
         PartPolicy::new(file.layout().block_size(), path)
     }
 
-    /// Size of the parts into which the last blocks of the load are split. `None` if they stay whole. They always do
-    /// with several NICs, because a part cannot move to a faster NIC.
+    /// Size of the parts into which the last blocks of the load are split, or `None` if these blocks stay whole. With
+    /// several NICs the blocks always stay whole, because a part cannot move to a faster NIC.
     pub(super) fn last_part_bytes(&self, file: &File) -> Option<u64> {
         if !self.may_split() {
             return None;
@@ -213,7 +223,7 @@ impl FetchContext {
         flow
     }
 
-    /// Calls `done` when the file is complete, or lacks only its digest.
+    /// Calls `done` when the file is complete, or when only the calculation of its digest is outstanding.
     pub(super) fn await_completion(&self, file: FileId, done: FetchCallback) {
         self.completion_waiters.with(|waiters| waiters.push((file, done)));
 
@@ -280,13 +290,15 @@ impl FetchContext {
         }
     }
 
-    /// The number that determines a connection's role while there are peers, when `peer_slots` more are active.
+    /// Maps a connection's number to the number that determines its role while this node has peers. The mapping makes
+    /// `peer_slots` additional connections active.
     pub(super) fn number_among_peers(&self, number: u32) -> u32 {
         let is_reserved = self.connections.reserved().contains(&number);
         if is_reserved { number } else { number.saturating_sub(self.peer_slots) }
     }
 
-    /// Whether a connection should return its blocks after a failed request, because fewer connections may read.
+    /// Whether a connection should return its blocks to the queue after a failed request, because the limit on
+    /// concurrent reads has fallen.
     pub(super) fn is_surplus(&self, number: u32) -> bool {
         match &self.peers {
             Some(peers) if !self.queue.has_no_peers() => peers.has_surplus_reads(),
@@ -294,7 +306,7 @@ impl FetchContext {
         }
     }
 
-    /// Waits until the rate limits allow `bytes`. `is_awaited` returns whether a reader waits for them.
+    /// Waits until the rate limits allow `bytes`. `is_awaited` returns whether a reader waits for these bytes.
     pub(super) async fn acquire_bandwidth(
         &self,
         bytes: u64,
@@ -345,7 +357,8 @@ fn initial_queue(model: &ModelFiles, mut scheduler: BlockScheduler, peers: Optio
 
     let queue = Queue::new(scheduler, full, peers.cloned());
     for file in model.files() {
-        // Nothing of an unproven file is fetched, and its readers wait until it is compared.
+        // An unproven file has yet to be compared with its object. Until then, none of its blocks is fetched, and its
+        // readers wait.
         if file.is_unproven() {
             queue.suspend_file(file.id());
         }
@@ -353,7 +366,7 @@ fn initial_queue(model: &ModelFiles, mut scheduler: BlockScheduler, peers: Optio
     queue
 }
 
-/// Raises the limit on open files, and returns how many connections fit into their share of the free descriptors.
+/// Raises the limit on open files, and returns how many connections may be open. See [`DESCRIPTOR_RATIO`].
 fn max_connections_by_descriptors() -> u32 {
     let limit = process::raise_nofile_limit().unwrap_or(0);
     let free = limit.saturating_sub(process::count_open_fds().unwrap_or(0) as u64);

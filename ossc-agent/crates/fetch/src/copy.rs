@@ -1,11 +1,12 @@
 //! Fills files from a copy on disk while connections fetch the rest.
 //!
 //! Each block comes from whichever source is free first. A few threads take blocks from the same queue as the
-//! connections. When the queue is empty, they also read blocks that connections are still fetching (hedging), because
-//! the disk may deliver them sooner. In the same way, idle connections fetch the blocks that the disk is still reading.
+//! connections. When the queue is empty, these threads also read blocks that connections are still fetching
+//! (hedging), because the disk may deliver the blocks sooner. In the same way, idle connections fetch the blocks that
+//! the threads are still reading from the disk.
 //!
-//! The copy is a model directory of its own. Its recorded checksums show whether a block is still what was written; a
-//! damaged block comes from the object store.
+//! The copy is a separate model directory. The checksums that it records for its blocks show whether a block is still
+//! intact. A damaged block is fetched from the object store.
 
 use std::collections::HashSet;
 use std::fs;
@@ -21,30 +22,32 @@ use ossc_modeldir::{CopyError, File, ModelFiles};
 use ossc_sys::file::{AlignedBuffer, reopen_direct};
 use ossc_sys::privileges;
 
-/// Concurrent reads: cloud disks need several for their full throughput.
+/// Number of threads that read the copy. Cloud disks need several concurrent reads for their full throughput.
 const THREADS: u32 = 8;
 /// How often to poll for idle connections.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// A smaller file is not worth a second descriptor.
+/// Size above which a file is read with direct I/O. A smaller file is not worth a second descriptor.
 const MIN_DIRECT_BYTES: u64 = 2 << 20;
 
 /// The copy of one file.
 #[derive(Debug)]
 struct FileCopy {
     file: Arc<File>,
-    /// Descriptor for direct I/O, which bypasses the page cache. Opened before any block is taken, because open(2) may
-    /// wait for a virus scanner, which may itself wait for that block.
+    /// Descriptor for direct I/O, which bypasses the page cache.
+    ///
+    /// It is opened before any block is taken from the queue. Otherwise there could be a deadlock: open(2) may wait
+    /// for a virus scanner, and the scanner may wait for the block that was taken.
     direct: Option<fs::File>,
 }
 
 /// The copy of the model.
 struct ModelCopy {
     shared: Arc<FetchContext>,
-    /// By the id of the original file.
+    /// The copy of each file, indexed by the id of the original file.
     files: Vec<Option<FileCopy>>,
     /// Blocks whose read has begun.
     begun: Mutex<HashSet<(FileId, BlockIndex)>>,
-    /// Those of them that a thread took from the queue, so that no connection fetches them.
+    /// The blocks in `begun` that a thread took from the queue. No connection fetches these blocks.
     claimed: Mutex<Vec<Extent>>,
 }
 
@@ -78,7 +81,7 @@ impl ModelCopy {
         self.files.get(file.index())?.as_ref().filter(|copy| copy.file.ready().is_ready(block))
     }
 
-    /// Copies one block. `None`: the copy lacks it, or turns out to be damaged.
+    /// Copies one block. Returns `None` if the copy lacks the block, or turns out to be damaged.
     ///
     /// # Errors
     /// If the model file cannot be written.
@@ -112,7 +115,8 @@ impl ModelCopy {
         Ok(None)
     }
 
-    /// Copies blocks from the queue, and then those in flight. Blocks that cannot be copied go back to the connections.
+    /// Copies the blocks in the queue, and then the blocks that connections are fetching. Blocks that cannot be
+    /// copied go back to the connections.
     fn fill(&self) -> Result<(), ossc_modeldir::Error> {
         let queue = &self.shared.queue;
         let mut buffer = AlignedBuffer::default();
@@ -125,7 +129,8 @@ impl ModelCopy {
 
             let is_claimed = lock(&self.claimed).extract_if(.., |claimed| *claimed == extent).count() > 0;
             if !is_claimed {
-                // The queue counts only a block that it has handed out, so this one may have to be claimed again.
+                // `share_claimed_blocks` has returned the block to the queue. The queue counts only a block that it
+                // has handed out, so this block may have to be claimed again.
                 lock(&self.begun).remove(&(extent.file, block));
             } else if !matches!(copied, Ok(Some(_))) {
                 queue.give_back(&extent);
@@ -193,8 +198,10 @@ impl BlockPicker for ModelCopy {
 }
 
 impl Fetcher {
-    /// Starts threads that fill the files from this copy of the model, until it contains no block that is missing.
-    /// That ends a [pause](super::Config::is_paused). Called by the agent.
+    /// Starts threads that fill the files from this copy of the model. Called by the agent.
+    ///
+    /// The threads run until the copy contains none of the missing blocks. When they exit, a
+    /// [pause](super::Config::is_paused) ends.
     ///
     /// # Errors
     /// If the kernel refuses to create a thread.

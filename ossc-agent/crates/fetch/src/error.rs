@@ -1,7 +1,7 @@
 //! Errors of `fetch`: why one request ended, and why blocks failed permanently.
 //!
-//! [`RequestError`] decides whether and how a request is retried. [`FetchError`] determines the errno that a reader's
-//! call returns, and the message in the log.
+//! [`RequestError`] determines whether and how a request is retried. [`FetchError`] determines the message in the
+//! log, and the errno that a waiting reader's system call returns.
 
 use std::error::Error;
 use std::io;
@@ -38,10 +38,11 @@ pub(super) enum RequestError {
     /// `silent` means that the request's NIC receives nothing.
     #[error("the request stalled: the source or its name server does not answer")]
     Stalled { silent: bool },
-    /// `blames_nic` means that it was compared with the requests through another NIC.
+    /// `blames_nic` means that the request was compared with the requests through another NIC.
     #[error("the request is far slower than the others")]
     Straggler { blames_nic: bool },
-    /// That NIC is faster at the end of the load, or it was down and is tried again.
+    /// The request moves to another NIC. Either that NIC is faster and the load is about to end, or that NIC was down
+    /// and is being tried again.
     #[error("the request continues through NIC {nic}")]
     Moved { nic: usize },
     /// The rest of the request is back in the queue.
@@ -81,7 +82,7 @@ impl RequestError {
 /// Underlying error of any type.
 pub(super) type BoxError = Box<dyn Error + Send + Sync>;
 
-/// Permanent failure of blocks. All readers that it affects share one value, which is cheap to clone.
+/// Permanent failure of blocks. All affected readers share one value, which is cheap to clone.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error(transparent)]
 pub struct FetchError(Arc<Cause>);
@@ -118,8 +119,8 @@ pub(super) enum Cause {
 }
 
 impl FetchError {
-    /// Errno of a reader's system call, whatever the cause. ENOSPC means nothing to a reader, and fanotify cannot
-    /// return ESTALE (fanotify(7), `FAN_DENY_ERRNO`).
+    /// The errno that a reader's system call returns, whatever the cause of the failure. A more specific errno would
+    /// not help: ENOSPC means nothing to a reader, and fanotify cannot return ESTALE (fanotify(7), `FAN_DENY_ERRNO`).
     pub const ERRNO: Errno = Errno::EIO;
 
     pub(super) fn new(cause: Cause) -> Self {
@@ -138,8 +139,8 @@ impl FetchError {
         matches!(*self.0, Cause::ShuttingDown)
     }
 
-    /// The failure as an error of the source at `target`, for a start that ends with it. An answer of the store keeps
-    /// its status and code.
+    /// Converts the failure into an error of the source at `target`, for a load that fails because of it. If the
+    /// store answered with an error, the result keeps the status and the code of that answer.
     #[must_use]
     pub fn to_origin_error(&self, target: &str) -> OriginError {
         let target = target.to_owned();
@@ -159,7 +160,7 @@ impl FetchError {
         }
     }
 
-    /// The message followed by those of its causes, for a log line.
+    /// The message, followed by the messages of its causes, for a log line.
     #[must_use]
     pub fn error_chain(&self) -> String {
         error_chain(self)
@@ -172,7 +173,7 @@ impl FetchError {
 pub struct LastFailure {
     /// The error with its causes.
     pub cause: String,
-    /// When it failed, if the host refused the connection.
+    /// When the request failed. Set only if the host refused the connection.
     pub refused_at: Option<Instant>,
     /// The error that the store answered with, if any.
     answer: Option<Box<ServiceError>>,

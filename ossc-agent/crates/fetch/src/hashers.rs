@@ -1,8 +1,8 @@
 //! Threads that calculate digests while files are loaded.
 //!
-//! They follow the ready blocks of each file, whose bytes are in the page cache, and run at a lower priority than
-//! connections and readers. Several threads hash one file if its digest allows it. `modeldir` implements the digests; a
-//! CRC-64 needs no thread.
+//! The threads hash the blocks of each file as the blocks become ready, while their bytes are still in the page
+//! cache. They run at a lower priority than connections and readers. Several threads hash one file if the kind of
+//! digest allows it. The crate `modeldir` implements the digests. A CRC-64 needs no thread.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,9 +16,9 @@ use ossc_modeldir::{Error, File, Hasher};
 use ossc_origin::Archive;
 use ossc_sys::{privileges, process};
 
-/// The threads, which exist while they have work.
+/// The hashing threads, which exist only while they have work.
 pub(super) struct Hashers {
-    /// Only its pool of threads is used. `None` after the drop.
+    /// A runtime that is used only for its pool of blocking threads. It is `None` after the drop.
     pool: Option<Runtime>,
     threads: usize,
     state: Arc<State>,
@@ -34,13 +34,13 @@ struct State {
 
 #[derive(Default)]
 struct Job {
-    /// Threads that work on the file, or will.
+    /// Number of threads that work on the file, or are about to.
     threads: usize,
-    /// The error of one of them.
+    /// The first error of one of these threads.
     error: Option<Error>,
-    /// A block became ready since a thread last checked.
+    /// Whether a block has become ready since a thread last checked.
     has_new_blocks: bool,
-    /// The task that finalizes the file.
+    /// Receives the result on behalf of the task that finalizes the file.
     waiter: Option<oneshot::Sender<Result<(), Error>>>,
 }
 
@@ -56,14 +56,16 @@ impl Hashers {
         Ok(Self { pool: Some(pool.build()?), threads, state: Arc::default() })
     }
 
-    /// Hashes the ready blocks of a file, as far as its digest allows. `waiter` learns when that is done.
+    /// Hashes the ready blocks of a file, as far as its kind of digest allows. `waiter` is notified when the hashing
+    /// is done.
     pub(super) fn follow(&self, file: &Arc<File>, waiter: Option<oneshot::Sender<Result<(), Error>>>) {
         let Some(pool) = &self.pool else { return };
         let max_threads = if file.hashes_in_parallel() { self.threads } else { 1 };
 
         let mut jobs = lock(&self.state.jobs);
         let job = jobs.entry(file.id()).or_default();
-        // A new block is work for one more thread, and a full file for all.
+        // A new block adds at most one thread. A waiter means that all blocks have arrived, which adds all available
+        // threads.
         let available = max_threads.saturating_sub(job.threads);
         let added = if waiter.is_some() { available } else { available.min(1) };
         job.has_new_blocks = job.threads > 0;
@@ -80,7 +82,8 @@ impl Hashers {
         }
     }
 
-    /// The digest of an archive whose `files` are full. Nothing is sent after [`Self::stop`].
+    /// Calculates the digest of an archive, after all blocks of its `files` have arrived. After [`Self::stop`], the
+    /// receiver is sent no result.
     pub(super) fn hash_archive(
         &self,
         archive: Arc<Archive>,
@@ -100,7 +103,7 @@ impl Hashers {
         receiver
     }
 
-    /// Whether a file lacks only its digest.
+    /// Whether all blocks of a file have arrived, and a task waits only for its digest.
     pub(super) fn is_awaited(&self, file: FileId) -> bool {
         lock(&self.state.jobs).get(&file).is_some_and(|job| job.waiter.is_some())
     }
@@ -162,7 +165,8 @@ impl State {
 
             job.error = job.error.take().or(outcome.err());
             job.threads -= 1;
-            // Without a waiter, the next block makes a thread try again.
+            // The last thread removes the job. If there is no waiter, an error is dropped, because the next ready
+            // block starts a thread that tries again.
             if job.threads == 0
                 && let Some(Job { waiter: Some(waiter), error, .. }) = jobs.remove(&file.id())
             {

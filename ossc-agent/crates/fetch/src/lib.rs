@@ -1,13 +1,19 @@
 //! Fetches blocks from object stores and peers into the model files, by priority.
 //!
-//! The gate requests ranges for held readers, and the agent plans the order and starts the background fetch. Worker
-//! threads take extents from one queue and write them from the connections directly into the files. Each block is
-//! fetched once, however many readers wait for it. If a block is slow to fetch, the part that a reader needs is fetched
-//! first (`parts`).
+//! A *reader* is a process that reads a model file. The *gate* is the fanotify listener that blocks readers until
+//! their bytes have arrived. A *peer* is another node that loads the same model.
 //!
-//! Failures are retried while readers wait, up to the reader timeout. A permanent failure is logged once with its
-//! cause, and returned as an errno to exactly the readers that wait for the block. The gate decides which readers are
-//! held, and `ModelFiles` knows which blocks are ready.
+//! The gate requests the ranges that blocked readers need. The agent plans the order of the other ranges, and starts
+//! the background fetch. Worker threads take extents (runs of adjacent blocks) from one queue, and write the bytes
+//! from the connections directly into the files. Each block is fetched once, however many readers wait for it. If a
+//! block is slow to fetch, the part that a reader needs is fetched first (`parts`).
+//!
+//! Failed requests are retried while readers wait, up to the reader timeout. A permanent failure is logged once with
+//! its cause. It is returned as an errno to exactly the readers that wait for the block. The gate decides which
+//! readers are blocked, and `ModelFiles` knows which blocks are ready.
+//!
+//! A file is *full* when all its blocks have arrived. It is *complete* once it has also been finalized, which
+//! includes verifying it.
 
 mod buffers;
 mod checksums;
@@ -81,8 +87,10 @@ impl fmt::Debug for Fetcher {
 }
 
 impl Fetcher {
-    /// Starts the threads. Nothing is fetched until it is requested, but files that an earlier run filled and did not
-    /// finalize are finalized at once. Called by the agent after `ModelFiles` created the files.
+    /// Starts the threads. Called by the agent after `ModelFiles` has created the files.
+    ///
+    /// Nothing is fetched until it is requested. However, files that an earlier run filled and did not finalize are
+    /// finalized at once.
     ///
     /// # Errors
     /// If the kernel refuses to create a thread.
@@ -118,20 +126,22 @@ impl Fetcher {
         self.shared.connections.resume();
     }
 
-    /// Fetches `range`, which a reader waits for, before everything else, then calls `done`. Calls it at once if the
-    /// range is ready or its file has failed. Called by the gate.
+    /// Fetches `range` before everything else, because a reader waits for it, and then calls `done`. Calls `done` at
+    /// once if the range is ready or its file has failed. Called by the gate.
     pub fn demand(&self, file: FileId, range: ByteRange, done: FetchCallback) {
         self.request(file, range, Priority::Demand, done);
     }
 
-    /// Calls `done` once a full file's timestamps are set and the file is verified. It does not wait for a digest that
-    /// needs the bytes in order. Never calls `done` if the file fails ([`Event::Failed`]). Called by the gate.
+    /// Calls `done` once a full file is verified and its timestamps are set. Called by the gate.
+    ///
+    /// The call does not wait for a digest that must be calculated over the bytes in order. If the file fails
+    /// ([`Event::Failed`]), `done` is never called.
     pub fn await_completion(&self, file: FileId, done: FetchCallback) {
         self.shared.await_completion(file, done);
     }
 
-    /// Plans `range` as [`Self::plan`] does, and calls `done` as [`Self::demand`] does. For the agent, which reads the
-    /// header of a model file to plan the ranges that readers need first.
+    /// Plans `range` as [`Self::plan`] does, and calls `done` as [`Self::demand`] does. Called by the agent, which
+    /// reads the header of a model file in order to plan the ranges that readers need first.
     pub fn plan_then(&self, file: FileId, range: ByteRange, done: FetchCallback) {
         self.request(file, range, Priority::Planned, done);
     }
@@ -168,7 +178,8 @@ impl Fetcher {
         self.shared.model.file(file).is_some_and(|file| file.ready().is_ready(block))
     }
 
-    /// Plans `range` after the ranges that are already planned. Demands come first. Called by the agent.
+    /// Plans `range` after the ranges that are already planned. Ranges that readers wait for still come first. Called
+    /// by the agent.
     pub fn plan(&self, file: FileId, range: ByteRange) {
         self.shared.queue.plan(file, range);
     }
@@ -179,7 +190,8 @@ impl Fetcher {
         self.shared.queue.plan_readahead(ranges);
     }
 
-    /// Plans a whole file before other planned ranges. Returns the number of missing bytes. Called for an operator.
+    /// Plans a whole file before the other planned ranges, at an operator's request. Returns the number of missing
+    /// bytes.
     pub fn plan_first(&self, file: FileId) -> u64 {
         let Some(stored) = self.shared.model.file(file) else { return 0 };
         let size = stored.size();
@@ -197,7 +209,7 @@ impl Fetcher {
         self.shared.queue.wake();
     }
 
-    /// Current progress of the load. Cheap; takes the queue's lock.
+    /// Current progress of the load. The call is cheap, but it takes the queue's lock.
     #[must_use]
     pub fn progress(&self) -> Progress {
         let files = self.shared.model.files();
@@ -213,13 +225,14 @@ impl Fetcher {
     /// Written bytes of the blocks that are not ready yet.
     fn bytes_in_flight(&self) -> u64 {
         self.shared.arrived.with(|blocks| {
-            // A request may continue after its hedge completed the block.
+            // A request may keep writing slices after a second request (a hedge) has completed the block. Such blocks
+            // must not be counted.
             blocks.retain(|(file, block), _| !self.is_ready(*file, *block));
             blocks.values().map(|slices| u64::from(slices.count_ones()) * Layout::SLICE_BYTES).sum()
         })
     }
 
-    /// A number that grows while bytes arrive or are hashed, and why the latest request failed.
+    /// Returns a number that grows while bytes arrive or are hashed, and the reason why the latest request failed.
     #[must_use]
     pub fn activity(&self) -> (u64, LastFailure) {
         let steps = self.shared.total_progress() + self.shared.hashers.hashed_blocks();
@@ -232,8 +245,8 @@ impl Fetcher {
         self.shared.write_error.get().map(|errno| (*errno).into())
     }
 
-    /// Started and queued blocks of each priority, the most urgent first. Holds the queue's lock while it counts the
-    /// requested blocks: less than a millisecond for each thousand.
+    /// Numbers of started and queued blocks for each priority, the most urgent priority first. Holds the queue's lock
+    /// while it counts the requested blocks, which takes less than a millisecond for each thousand blocks.
     #[must_use]
     pub fn priority_stats(&self) -> Vec<PriorityStats> {
         self.shared.queue.priority_stats()
@@ -252,8 +265,8 @@ impl Fetcher {
         states.map(|(state, file)| if file.is_complete() { FileState::Complete } else { state }).collect()
     }
 
-    /// Called by the agent before `ModelFiles` evicts this complete file. Until [`Self::resume_file`], nothing of the
-    /// file is fetched, and its readers wait.
+    /// Called by the agent before `ModelFiles` evicts this complete file. Until [`Self::resume_file`] is called, no
+    /// block of the file is fetched, and its readers wait.
     pub fn suspend_file(&self, file: FileId) {
         self.shared.queue.suspend_file(file);
     }
@@ -279,14 +292,16 @@ impl Fetcher {
         ConnectionStats { active, max, nics: self.shared.nics.stats() }
     }
 
-    /// Shuts down: hands out no more work, waits up to `timeout` for the blocks in flight, joins the threads, and fails
-    /// all remaining waiters. Later demands fail at once. Blocks the calling thread.
+    /// Shuts the fetcher down, and blocks the calling thread until that is done.
+    ///
+    /// It stops handing out work, waits up to `timeout` for the blocks in flight, joins the threads, and fails all
+    /// remaining waiters. Later demands fail at once.
     pub fn drain(&self, timeout: Duration) {
         self.threads.drain(self.file_counts().is_load_complete(), timeout);
         self.shared.hashers.stop();
     }
 
-    /// [`Self::drain`] without waiting for the blocks in flight.
+    /// Like [`Self::drain`], but does not wait for the blocks in flight.
     pub fn abort(&self) {
         self.threads.drain(true, Duration::MAX);
         self.shared.hashers.stop();

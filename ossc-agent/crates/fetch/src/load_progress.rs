@@ -14,11 +14,12 @@ pub struct LoadProgress {
     pub fetched: u64,
     /// Bytes read from the copy on a disk.
     pub copied: u64,
-    /// Bytes of blocks that are not ready yet. On a slow link, the first blocks take a minute.
+    /// Received bytes of the blocks that are not ready yet. They show progress on a slow link, where the first blocks
+    /// take a minute.
     pub in_flight: u64,
     /// Files of the model.
     pub files: FileCounts,
-    /// Readers held at this moment.
+    /// Number of readers that are blocked at this moment, because their bytes have not arrived.
     pub held: u64,
 }
 

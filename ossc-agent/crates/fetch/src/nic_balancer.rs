@@ -1,12 +1,13 @@
 //! Distributes connections over the NICs, with a circuit breaker for each.
 //!
-//! All working NICs carry about the same number of connections. A fast NIC still moves more bytes, because a connection
-//! takes its next extent as soon as it finishes one. At the end of a load, requests through a slow NIC continue through
-//! a fast one.
+//! All working NICs carry about the same number of connections. A fast NIC still moves more bytes, because a
+//! connection takes its next blocks as soon as it has finished the previous blocks. At the end of a load, requests on
+//! a slow NIC move to a fast NIC.
 //!
-//! The breaker of a NIC opens when several requests in a row fail and the NIC receives nothing in between, or when they
-//! are far slower than others. It opens only if another NIC works. The connections then move to the other NICs, and
-//! after a while one connection tries the NIC again. `worker` calls this module, and `http` binds the sockets.
+//! The breaker of a NIC opens in two cases: several requests in a row fail and the NIC receives nothing in between,
+//! or several requests in a row are far slower than those on other NICs. The breaker opens only if another NIC works.
+//! The connections then move to the other NICs, and after a while one connection tries the NIC again. `worker` calls
+//! this module, and the crate `http` binds the sockets.
 //!
 //! With one NIC, or none configured, connections never move.
 
@@ -18,10 +19,11 @@ use super::sync::Lock;
 use ossc_base::Backoff;
 use ossc_flow::CircuitBreaker;
 
-/// Failures in a row, of any connections, that open the breaker. A single connection may fail by chance.
+/// Number of consecutive failures on a NIC that open its breaker. The failures of all its connections count. One
+/// failure is not enough, because a single connection may fail by chance.
 const FAILURE_THRESHOLD: u32 = 2;
-/// Breaker of a NIC at the start. It stays open for 1 s, and after each failed trial for twice as long, up to 8 s.
-/// Until a request succeeds, the NIC is down.
+/// Initial state of a NIC's breaker. Once the breaker opens, it stays open for 1 s. Each failed trial doubles that
+/// time, up to 8 s. The NIC counts as down until a request through it succeeds.
 const CLOSED_BREAKER: CircuitBreaker =
     CircuitBreaker::new(Backoff::new(Duration::from_secs(1), Duration::from_secs(8)), 1);
 
@@ -29,7 +31,7 @@ const CLOSED_BREAKER: CircuitBreaker =
 pub(super) struct NicBalancer {
     nics: Lock<Vec<NicState>>,
     rx: Vec<RxCounter>,
-    /// Start of the times in `RxCounter`.
+    /// The instant from which `RxCounter` measures its times.
     epoch: Instant,
 }
 
@@ -89,7 +91,7 @@ impl NicBalancer {
         self.rx.len() > 1
     }
 
-    /// Counts received bytes of a body, or a response head with 0 bytes.
+    /// Counts received bytes of a body. The head of a response is reported as 0 bytes.
     pub(super) fn on_bytes(&self, nic: usize, bytes: u64, now: Instant) {
         if !self.has_several() {
             return;
@@ -133,7 +135,7 @@ impl NicBalancer {
         other_bytes - other_bytes / 5 > own_bytes
     }
 
-    /// Whether a NIC has received nothing since then, while another one has.
+    /// Whether the NIC `own` has received nothing after `since`, while another NIC has received bytes.
     pub(super) fn has_no_rx_since(&self, own: usize, since: Instant) -> bool {
         let since = self.nanos(since);
         self.last_rx(own) <= since && (0..self.rx.len()).any(|at| at != own && self.last_rx(at) > since)
@@ -154,8 +156,10 @@ impl NicBalancer {
         self.nics.with(|nics| nics.iter().map(stats_of).collect())
     }
 
-    /// Chooses the NIC of a new connection, the `nth` of its thread. Each thread connects through every NIC. All
-    /// connections of a thread fetch the same file, so a problem with a file does not look like a problem with a NIC.
+    /// Chooses the NIC of a new connection, which is the `nth` connection of its thread.
+    ///
+    /// Each thread connects through every NIC. All connections of a thread fetch the same file, so each file is
+    /// spread over all NICs. A problem with one file therefore does not look like a problem with one NIC.
     pub(super) fn assign(&self, nth: u32, thread: u32, threads: u32) -> usize {
         self.nics.with(|nics| {
             let offset = nics.len().div_ceil(threads.max(1) as usize);
@@ -165,7 +169,8 @@ impl NicBalancer {
         })
     }
 
-    /// Removes a connection that becomes inactive, because otherwise the active ones would avoid its NIC.
+    /// Stops counting a connection that becomes inactive. Otherwise the NIC would seem busy, and the active
+    /// connections would avoid it.
     pub(super) fn release(&self, nic: usize) {
         self.nics.with(|nics| remove_connection(nics, nic));
     }
@@ -175,7 +180,7 @@ impl NicBalancer {
         self.nics.with(|nics| add_connection(nics, nic));
     }
 
-    /// Records a complete request, and closes the breaker. True if it was open.
+    /// Records a complete request, and closes the breaker. Returns true if the breaker was open.
     pub(super) fn on_success(&self, nic: usize) -> bool {
         self.nics.with(|nics| {
             let Some(nic) = nics.get_mut(nic) else { return false };
@@ -186,11 +191,11 @@ impl NicBalancer {
         })
     }
 
-    /// Records a failed request. True if this opens the breaker.
+    /// Records a failed request. Returns true if this failure opens the breaker.
     pub(super) fn on_failure(&self, own: usize, failure: NicFailure, now: Instant) -> bool {
         let last = self.last_rx(own);
         self.nics.with(|nics| {
-            // If no other NIC has received anything since this one has, the fault is probably not in this NIC.
+            // If no other NIC has received bytes more recently than this NIC, the fault is probably not in this NIC.
             let others_work =
                 others_up(nics, own).any(|(at, _)| failure == NicFailure::Slow || self.last_rx(at) > last);
 
@@ -211,7 +216,7 @@ impl NicBalancer {
         })
     }
 
-    /// Moves a connection to another NIC after a failure, if one works. Returns its NIC.
+    /// Moves a connection to another NIC after a failure, if another NIC works. Returns the connection's NIC.
     pub(super) fn fail_over(&self, own: usize) -> usize {
         self.nics.with(|nics| {
             let target = others_up(nics, own).min_by_key(|(_, nic)| nic.connections);
@@ -227,21 +232,22 @@ impl NicBalancer {
         self.nics.with(|nics| move_connection(nics, own, to));
     }
 
-    /// Moves a connection to a NIC whose breaker is half-open, and returns that NIC. The breaker stays open for the
-    /// other connections until this one fails or succeeds.
+    /// Moves a connection to a NIC whose breaker is half-open, and returns that NIC. For the other connections, the
+    /// breaker stays open until this connection's request fails or succeeds.
     pub(super) fn begin_trial(&self, own: usize, now: Instant) -> Option<usize> {
         if !self.has_several() {
             return None;
         }
         self.nics.with(|nics| {
             let (at, nic) = nics.iter_mut().enumerate().find(|(_, nic)| nic.is_half_open(now))?;
+            // Recording a failure opens the breaker again, which keeps the other connections away during the trial.
             nic.breaker.on_failure(now);
             Some(move_connection(nics, own, at))
         })
     }
 
-    /// Chooses the NIC of a connection between two requests. The connection moves to a NIC whose breaker is half-open,
-    /// away from a NIC that is down, or to one with fewer connections.
+    /// Chooses the NIC of a connection between two requests. The connection moves to a NIC whose breaker is
+    /// half-open, away from a NIC that is down, or to a NIC with fewer connections.
     pub(super) fn rebalance(&self, own: usize, now: Instant) -> usize {
         if let Some(nic) = self.begin_trial(own, now) {
             return nic;
@@ -263,7 +269,7 @@ fn others_up(nics: &[NicState], own: usize) -> impl Iterator<Item = (usize, &Nic
     nics.iter().enumerate().filter(move |(at, nic)| *at != own && nic.is_up())
 }
 
-/// The NIC with the fewest connections among those that are up, or among all if none is.
+/// The NIC with the fewest connections among the NICs that are up. If all NICs are down, all are considered.
 fn least_loaded(nics: &[NicState]) -> usize {
     let least = nics.iter().enumerate().min_by_key(|(_, nic)| (!nic.is_up(), nic.connections));
     least.map_or(0, |(at, _)| at)

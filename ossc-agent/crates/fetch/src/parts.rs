@@ -1,33 +1,36 @@
 //! Blocks that are fetched in parts, so that a reader's own bytes arrive first.
 //!
-//! This module does no I/O: `queue` calls it under its lock.
+//! A *reader* is a process that waits for bytes of a model file. A block consists of *slices* of a fixed size, and a
+//! *part* is a run of slices that one request fetches. This module does no I/O: `queue` calls it under its lock.
 //!
-//! A missing block is split. The slices that readers wait for go first, over several connections if they are many, and
-//! the rest follows. Slices that a longer request already covers are requested a second time (hedging), within a
-//! budget.
+//! When a reader needs a missing block, the block is split. The slices that readers wait for go first, over several
+//! connections if there are many slices. The rest of the block follows. If a longer request is already fetching the
+//! slices, they are requested a second time (hedging), within a budget.
 //!
-//! The last blocks of a load are also split if they take long, so that all connections work until the end, and so is
-//! the rest of a block whose request was preempted.
+//! The last blocks of a load are also split if they take long, so that all connections work until the end. When a
+//! request is preempted, the rest of its block is split in the same way.
 
 use std::time::Duration;
 
 use super::scheduler::BlockScheduler;
 use ossc_base::{BlockIndex, BlockSize, ByteRange, Extent, FileId, Layout};
 
-/// A block that a near store sends within this time is never fetched in parts.
+/// If a near store sends a block within this time, the block is never fetched in parts.
 const MAX_BLOCK_TIME: Duration = Duration::from_millis(50);
-/// A block of up to 2 MiB that a near store sends within this time is not hedged, so that its bytes are fetched once.
+/// If a near store sends a block of up to 2 MiB within this time, the block is not hedged. Its bytes are then fetched
+/// only once.
 const MAX_SMALL_BLOCK_TIME: Duration = Duration::from_secs(1);
 /// Smallest size of the parts into which a long read is divided.
 const MIN_PART_BYTES: u64 = 512 << 10;
-/// Maximum of bytes hedged in a burst. One read takes at most a quarter of what is left, to leave some for short reads.
+/// Maximum number of bytes that are hedged in a burst. One read takes at most a quarter of the remaining budget, so
+/// that some budget is left for short reads.
 const HEDGE_BURST: u64 = 16 << 20;
 /// One byte in this many may be hedged in the long run.
 const HEDGE_RATIO: u64 = 100;
 
-/// Maximum of retries per block, for failed hedges or for failed parts of one of the last blocks.
+/// Maximum number of retries per block. They apply to failed hedges, and to failed parts of the load's last blocks.
 const MAX_RETRIES: u32 = 4;
-/// Preemption stops once parts have failed to complete this many blocks.
+/// Number of blocks that their parts may fail to complete. After that many blocks, requests are no longer preempted.
 const MAX_FAILURES: u32 = 8;
 
 /// Adjacent slices of a block, fetched with one request.
@@ -36,7 +39,7 @@ pub(super) struct Part {
     pub(super) file: FileId,
     pub(super) block: BlockIndex,
     pub(super) range: ByteRange,
-    /// A reader waits for it.
+    /// Whether a reader waits for this part.
     pub(super) is_awaited: bool,
 }
 
@@ -52,18 +55,18 @@ impl Part {
 pub(super) struct PartPolicy {
     /// Maximum size of a part.
     pub(super) part_bytes: u64,
-    /// Parts are also fetched of blocks in flight, and not only of missing ones.
+    /// Whether parts are also fetched from blocks in flight, and not only from missing blocks.
     pub(super) may_hedge: bool,
 }
 
-/// The measurements that a [`PartPolicy`] follows.
+/// The measurements of the network path from which a [`PartPolicy`] is derived.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct PathEstimate {
     pub(super) is_distant: bool,
     pub(super) latency: Duration,
     /// Bytes per second of one connection; `None` before the first bytes.
     pub(super) speed: Option<f64>,
-    /// The first response was late, and no quick one has followed.
+    /// Whether the first response was late, and no quick response has followed.
     pub(super) is_presumed_distant: bool,
 }
 
@@ -88,19 +91,20 @@ struct SplitBlock {
     file: FileId,
     block: BlockIndex,
     layout: Layout,
-    /// The scheduler handed out the block for these parts, and not to a connection.
+    /// Whether the parts must fetch the whole block. If not, a connection fetches the block, and the parts are only
+    /// hedges.
     is_claimed: bool,
     /// Slices that readers have asked for.
     asked: u128,
-    /// Those of them that are not handed out yet.
+    /// The slices in `asked` that are not handed out to a connection yet.
     awaited: u128,
     /// Other slices that are not handed out yet.
     rest: u128,
     /// Maximum size of a part that a reader waits for.
     part_bytes: u64,
-    /// It is one of the last blocks of the load, and `part_bytes` applies to all its parts.
+    /// Whether this is one of the last blocks of the load. `part_bytes` then applies to all its parts.
     is_last: bool,
-    /// Parts in flight.
+    /// Number of parts in flight.
     running: u32,
     retries: u32,
 }
@@ -109,17 +113,19 @@ struct SplitBlock {
 #[derive(Debug, Default)]
 pub(super) struct Parts {
     blocks: Vec<SplitBlock>,
-    /// Bytes of the budget for hedging that are used.
+    /// Number of bytes that have been used of the budget for hedging.
     hedged: u64,
-    /// Number of blocks that their parts failed to complete. After the first failure, no last block is split.
+    /// Number of blocks that their parts failed to complete. After the first such failure, the last blocks of the
+    /// load are no longer split.
     failures: u32,
-    /// Blocks that peers are sending. Their bytes are written before they are verified, so no parts are fetched.
+    /// Blocks that peers (other nodes) are sending. A peer's bytes are written before they are verified, so no parts
+    /// of these blocks are fetched.
     from_peers: Vec<(FileId, BlockIndex)>,
 }
 
 impl Parts {
     /// Queues the slices of a block that contain `range`. If `is_claimed`, the block was missing and is to be fetched
-    /// in parts. Otherwise it is in flight.
+    /// in parts. Otherwise the block is already in flight, and the slices are hedged.
     pub(super) fn request(
         &mut self,
         (file, block, layout): (FileId, BlockIndex, Layout),
@@ -185,8 +191,8 @@ impl Parts {
         self.failures < MAX_FAILURES
     }
 
-    /// Queues the rest of a block in flight whose request ended at offset `from`, in parts of `part_bytes`. False if no
-    /// part is left that could complete the block.
+    /// Queues the rest of a block in flight, whose request ended at offset `from`, in parts of `part_bytes`. Returns
+    /// false if no part is left that could complete the block.
     pub(super) fn split_rest(
         &mut self,
         (file, block, layout): (FileId, BlockIndex, Layout),
@@ -210,7 +216,8 @@ impl Parts {
         true
     }
 
-    /// Prevents new parts of a block, because a peer begins to send it. Returns whether it is free of parts.
+    /// Prevents new parts of a block, because a peer begins to send the block. Returns true if no parts of the block
+    /// are queued or in flight.
     pub(super) fn begin_peer_block(&mut self, file: FileId, block: BlockIndex) -> bool {
         self.from_peers.push((file, block));
         self.position(file, block).is_none()
@@ -234,7 +241,7 @@ impl Parts {
         Some(split.take(true, split.part_bytes))
     }
 
-    /// Hands out the next part of any kind, of about `request_bytes` bytes if no reader waits for it.
+    /// Hands out the next part of any kind. A part that no reader waits for has about `request_bytes` bytes.
     pub(super) fn next(&mut self, request_bytes: u64) -> Option<Part> {
         self.next_awaited().or_else(|| self.next_rest(request_bytes))
     }
@@ -246,7 +253,8 @@ impl Parts {
         Some(split.take(false, bytes))
     }
 
-    /// Queues a failed part again, before its [`Self::end`]. False if its block has no retries left.
+    /// Queues a failed part again. Must be called before [`Self::end`] for that part. Returns false if the part may
+    /// not be retried, for example because its block has no retries left.
     pub(super) fn retry(&mut self, part: &Part) -> bool {
         let Some(at) = self.position(part.file, part.block) else { return false };
         let Some(split) = self.blocks.get_mut(at) else { return false };
@@ -256,7 +264,7 @@ impl Parts {
 
         let slices = match (split.is_last, split.is_claimed) {
             (true, _) => &mut split.rest,
-            // The part is a hedge, and its reader would have to wait for the whole block.
+            // The part is a hedge. Without a retry, its reader would have to wait for the whole block.
             (false, false) => &mut split.awaited,
             (false, true) => return false,
         };
@@ -266,8 +274,8 @@ impl Parts {
         true
     }
 
-    /// Records the end of a part. After a failure, no more parts of its block are handed out. True if the block was
-    /// claimed and its parts will not complete it.
+    /// Records the end of a part. After a failure, no more parts of its block are handed out. Returns true if the
+    /// parts were responsible for the whole block, and will not complete it.
     pub(super) fn end(&mut self, part: &Part, is_complete: bool) -> bool {
         let Some(at) = self.position(part.file, part.block) else { return false };
         let Some(split) = self.blocks.get_mut(at) else { return false };
@@ -326,7 +334,8 @@ impl SplitBlock {
         self.running == 0 && self.awaited == 0 && self.rest == 0
     }
 
-    /// Hands out the first run of the awaited slices or of the rest, of which there must be some.
+    /// Hands out the first run of slices in `awaited` if `is_awaited`, and otherwise in `rest`. The chosen set must
+    /// not be empty.
     fn take(&mut self, is_awaited: bool, max_bytes: u64) -> Part {
         let slices = if is_awaited { &mut self.awaited } else { &mut self.rest };
         let first = slices.trailing_zeros();

@@ -1,6 +1,8 @@
 //! Fetches an extent from peers, or reports that the origin must be read.
 //!
-//! `worker` asks this module first for each extent. Without peers, every extent comes from the origin.
+//! A *peer* is another node that loads the same model, and the *origin* is the store that the model comes from.
+//! `worker` asks this module first for each extent (a run of adjacent blocks). Without peers, every extent comes from
+//! the origin.
 
 use super::context::ShutdownPhase;
 use super::error::RequestError;
@@ -10,13 +12,14 @@ use ossc_peer::{BodyError, FetchSource, OriginLease, PeerMode};
 
 /// Result of a fetch from peers.
 pub(super) enum PeerFetch {
-    /// The caller must read the origin, and hold the lease meanwhile, which tells peers to wait for these blocks.
+    /// The caller must read the origin. It must hold the lease during the read, because the lease tells peers to wait
+    /// for these blocks.
     ReadOrigin(Option<OriginLease>),
     /// The extent has arrived or failed, or the load is shutting down.
     Done,
 }
 
-/// Fetches an extent from peers, if it is a single block and they have it.
+/// Fetches an extent from peers, if the extent is a single block and a peer can send it.
 pub(super) async fn fetch_from_peers(transfer: &mut Transfer<'_>, priority: Priority) -> PeerFetch {
     let shared = transfer.shared;
     let file = transfer.file;
@@ -42,8 +45,9 @@ pub(super) async fn fetch_from_peers(transfer: &mut Transfer<'_>, priority: Prio
         // A slow peer is abandoned anyway, so there is no need for small chunks that show progress.
         transfer.choose_chunk_size(true);
 
-        // A peer's unverified bytes must not overwrite slices that readers can already read, so a block with parts is
-        // buffered. A part writes its slices before it ends.
+        // A peer's unverified bytes must not overwrite slices that readers can already read. A block of which parts
+        // were fetched separately is therefore buffered until it is verified. A part writes its slices before it
+        // ends, so one of the two checks finds every part.
         let has_parts =
             !shared.queue.begin_peer_block(file.id(), block) || file.ready().slices(block).is_some();
         let _permit = if has_parts { shared.block_buffers.acquire().await.ok() } else { None };

@@ -1,7 +1,7 @@
 //! What a load reports: events, counters, and the states of files, blocks and connections.
 //!
-//! `queue` counts once per block or request. The agent's event loop, the progress bar, the status and the metrics read
-//! the results.
+//! `queue` updates the counters once per block or request. The agent's event loop, the progress bar, the status and
+//! the metrics read the results.
 
 use super::error::FetchError;
 use ossc_base::{FileId, Priority};
@@ -12,15 +12,16 @@ pub enum Event {
     /// Every block is ready and the checksum matches (or the object store has none). Not sent for files that were
     /// complete at start.
     Complete(FileId),
-    /// The object store refuses bytes of the file, for this reason, and an immediate retry cannot help. The next demand
-    /// of a reader retries, and so does planned and background work after `retry_pause`.
+    /// The object store refuses to send bytes of the file, for the given reason, and an immediate retry cannot help.
+    /// The bytes are requested again when the next reader needs them. Planned and background work requests them again
+    /// after `retry_pause`.
     Refused(FileId, String),
-    /// The file cannot be completed: its object was replaced, or its bytes are wrong. Sent once per file. Its ready
-    /// blocks stay ready, except after wrong bytes.
+    /// The file cannot be completed, because its object was replaced or its bytes are wrong. The event is sent once
+    /// per file. The file's ready blocks stay ready, unless its bytes are wrong.
     Failed(FileId, FetchError),
 }
 
-/// State of a block, and the source of a ready one.
+/// State of a block. For a ready block, the state says where the block came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BlockState {
     /// Missing, and not being fetched yet.
@@ -42,10 +43,10 @@ pub enum BlockState {
 pub struct ConnectionStats {
     /// Current limit for active connections.
     pub active: u32,
-    /// Maximum of that limit.
+    /// Highest value that `active` can reach.
     pub max: u32,
-    /// State of each NIC, in the order of the configuration. If none is configured, one entry for the NICs that the
-    /// routing table chooses.
+    /// State of each NIC, in the order of the configuration. If no NIC is configured, a single entry stands for the
+    /// NICs that the routing table chooses.
     pub nics: Vec<NicStats>,
 }
 
@@ -65,7 +66,7 @@ pub enum FileState {
     Loading,
     /// Every block is ready, and the file is verified.
     Complete,
-    /// The file is being evicted or compared. None of its blocks is fetched, and its readers wait.
+    /// The file is being evicted, or compared with its object. None of its blocks is fetched, and its readers wait.
     Suspended,
     /// The file was evicted, and is not fetched until it is requested.
     Evicted,
@@ -113,11 +114,11 @@ pub struct Progress {
     pub bytes_total: u64,
     /// Bytes of ready blocks, which readers get without waiting.
     pub bytes_ready: u64,
-    /// Bytes that are written, of blocks that are not ready yet.
+    /// Bytes that have been written to blocks that are not ready yet.
     pub bytes_in_flight: u64,
     /// Totals of this run.
     pub counts: FetchStats,
-    /// Demands that are not answered yet: system calls of held readers.
+    /// Number of readers' system calls that are blocked until their bytes arrive.
     pub waiting_readers: usize,
 }
 

@@ -1,9 +1,14 @@
 //! Work queue of the connections: the block scheduler and the waiters behind one lock.
 //!
-//! The lock is taken once per block and once per request, never while bytes are transferred. Callbacks run after it is
-//! released. A block changes its state and its waiters are found under the same lock, so that no reader is missed.
+//! A *waiter* is a callback for a range of bytes, usually on behalf of a reader (a process that is blocked until
+//! these bytes arrive). An *extent* is a run of adjacent blocks. A file is *full* when all its blocks have arrived.
 //!
-//! A failed extent fails its waiters, a failed file also rejects later requests, and a closed queue rejects all.
+//! The lock is taken once per block and once per request, and never while bytes are transferred. Callbacks run after
+//! the lock is released. The queue changes a block's state and finds the block's waiters under the same lock, so that
+//! no reader is missed.
+//!
+//! When an extent fails, its waiters fail. When a file fails, later requests for the file are rejected as well. A
+//! closed queue rejects all requests.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -24,7 +29,8 @@ mod failures;
 #[path = "queue/parts.rs"]
 mod parts;
 
-/// How often one idle connection, on behalf of all, polls for blocks that peers offer, unless peers wake it earlier.
+/// How often to poll for blocks that peers (other nodes) offer. One idle connection polls on behalf of all. An
+/// announcement from a peer wakes that connection earlier.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Next task of a connection.
@@ -34,7 +40,8 @@ pub(super) enum Work {
     Part(Part),
     /// Every block is ready: verify the file and record it as complete.
     Finalize(FileId),
-    /// No work yet, but the first peer joined or the last one left, which may change the number of active connections.
+    /// There is no work yet, but the first peer has joined or the last peer has left. This may change the number of
+    /// active connections.
     Recheck,
     /// The queue is closed.
     Shutdown,
@@ -55,13 +62,13 @@ struct State {
     /// Full files that wait to be finalized.
     full: VecDeque<FileId>,
     counts: FetchStats,
-    /// One idle connection polls for work, and wakes the others when it finds some.
+    /// Whether an idle connection is polling for work. That connection wakes the others when it finds work.
     has_idle_poller: bool,
     closing: bool,
 }
 
 impl State {
-    /// Schedules the blocks of a file that `ModelFiles` has invalidated. False if there are none.
+    /// Schedules the blocks of a file that `ModelFiles` has invalidated. Returns false if there are no such blocks.
     fn add_missing(&mut self, file: FileId, is_ready: impl Fn(BlockIndex) -> bool) -> bool {
         self.scheduler.change(file, |file| file.add_missing(is_ready)).is_some_and(|added| added > 0)
     }
@@ -78,14 +85,15 @@ impl State {
         }
     }
 
-    /// Drops the demands of a file's failed readers, and keeps those of the remaining ones.
+    /// Drops the demands of a file's failed readers, and keeps the demands of its remaining readers.
     fn renew_demands(&mut self, file: FileId) {
         self.scheduler.drop_demands(file);
         self.request_awaited(file);
     }
 }
 
-/// Marks the connection that polls for all idle ones. When it is dropped, another connection takes over.
+/// Marks the connection that polls on behalf of all idle connections. When this guard is dropped, another connection
+/// takes over.
 struct IdlePoller<'a> {
     queue: &'a Queue,
     is_active: bool,
@@ -107,12 +115,12 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    /// `full`: files that an earlier run filled but did not finalize.
+    /// Creates the queue. `full` lists the files that an earlier run filled but did not finalize.
     pub(super) fn new(scheduler: BlockScheduler, full: VecDeque<FileId>, peers: Option<Peers>) -> Self {
         Self { state: Lock::new(State { scheduler, full, ..State::default() }), peers, ..Self::default() }
     }
 
-    /// Reads the scheduler, or changes it in a way that gives no connection work.
+    /// Runs `action` on the scheduler. No connection is woken, so `action` must not create work.
     pub(super) fn with_scheduler<R>(&self, action: impl FnOnce(&mut BlockScheduler) -> R) -> R {
         self.state.with(|state| action(&mut state.scheduler))
     }
@@ -124,8 +132,8 @@ impl Queue {
         result
     }
 
-    /// Calls `done` when every block of `range` is ready or one fails. The file must exist, and `priority` is Demand or
-    /// Planned. `is_ready` asks `ModelFiles` about a block.
+    /// Calls `done` when every block of `range` is ready, or when one of the blocks fails. The file must exist, and
+    /// `priority` must be Demand or Planned. `is_ready` asks `ModelFiles` about a block.
     pub(super) fn request(
         &self,
         file: FileId,
@@ -171,7 +179,8 @@ impl Queue {
         }
     }
 
-    /// Adds the missing blocks that follow an extent to it, up to block `end`. False if there are none.
+    /// Extends an extent by the missing blocks that follow it, up to block `end`. Returns false if no block was
+    /// added.
     pub(super) fn extend(&self, extent: &mut Extent, end: u64, priority: Priority) -> bool {
         self.state.with(|State { scheduler, counts, .. }| {
             let Extent { file, blocks } = extent;
@@ -188,7 +197,7 @@ impl Queue {
         })
     }
 
-    /// Whether a reader waits for a single range or a small file.
+    /// Whether a reader waits for a short range or a small file.
     pub(super) fn has_short_read(&self) -> bool {
         self.state.with(|state| state.waiters.reads().any(|(_, range)| range.len() <= SINGLE_RANGE))
     }
@@ -201,7 +210,8 @@ impl Queue {
         })
     }
 
-    /// Waits until a block has a waiter, or `is_needless` is true, which is checked after each request. Cancel safe.
+    /// Waits until a block has a waiter, or until `is_needless` returns true. `is_needless` is checked after each
+    /// call of [`Self::request`] that adds a waiter. Cancel safe.
     pub(super) async fn requested(&self, file: FileId, block: BlockIndex, is_needless: impl Fn() -> bool) {
         let has_waiter = || {
             self.state.with(|state| state.waiters.for_file(file).any(|(blocks, _)| blocks.contains(&block.0)))
@@ -216,12 +226,12 @@ impl Queue {
         self.change(|state| state.scheduler.request(file, state.blocks_of(file, range), Priority::Planned));
     }
 
-    /// Puts a range before the other planned ones.
+    /// Puts a range before the other planned ranges.
     pub(super) fn plan_first(&self, file: FileId, range: ByteRange) {
         self.change(|state| state.scheduler.plan_first(file, state.blocks_of(file, range)));
     }
 
-    /// Replaces the ranges that readers are about to need, which precede the other planned ones.
+    /// Replaces the ranges that readers are about to need. These ranges precede the other planned ranges.
     pub(super) fn plan_readahead(&self, ranges: &[(FileId, ByteRange)]) {
         self.change(|state| {
             let blocks: Vec<_> =
@@ -244,7 +254,8 @@ impl Queue {
         self.state.with(|state| state.scheduler.missing_bytes())
     }
 
-    /// Wakes an idle connection: when peers announce blocks, or in place of a connection that becomes inactive.
+    /// Wakes an idle connection. Called when peers announce blocks, and when a connection becomes inactive, so that
+    /// another connection takes its work.
     pub(super) fn wake(&self) {
         self.signal.notify_one();
     }
@@ -254,7 +265,7 @@ impl Queue {
         self.peers.as_ref().is_none_or(|peers| peers.mode() == PeerMode::NoPeers)
     }
 
-    /// Waits for a full file to finalize. For connections that may not fetch. Cancel safe.
+    /// Waits for a full file to finalize. Called by connections that may not fetch. Cancel safe.
     pub(super) async fn next_full_file(&self) -> FileId {
         self.full_signal.wait_until(|| self.state.with(|state| state.full.pop_front()).ok_or(None)).await
     }
@@ -267,7 +278,7 @@ impl Queue {
         let try_next = || self.try_next(request_bytes, thread, had_no_peers, &mut idle_poller.is_active);
         let work = self.signal.wait_until(try_next).await;
 
-        // Each connection that finds work wakes the next idle one, until one finds nothing.
+        // Each connection that finds work wakes the next idle connection, until a connection finds nothing.
         self.wake();
         work
     }
@@ -298,7 +309,7 @@ impl Queue {
                 return Ok(Work::Recheck);
             }
 
-            // An idle spare connection takes the parts that readers wait for.
+            // If a spare connection is idle, leave the parts that readers wait for to that connection.
             let part = if self.idle.has_spare() {
                 state.parts.next_rest(request_bytes)
             } else {
@@ -355,8 +366,10 @@ impl Queue {
         });
     }
 
-    /// Called when `ModelFiles` commits a block from the copy on disk. Counts the block once, although two threads may
-    /// copy it: one takes it from the queue, and another hedges it.
+    /// Called when `ModelFiles` commits a block from the copy on disk.
+    ///
+    /// The block counts only once, although two threads may copy it. That happens if one thread takes the block from
+    /// the queue, and another thread copies it because it is in flight.
     pub(super) fn block_copied(&self, file: FileId, block: BlockIndex) -> AfterBlock {
         self.block_ready(file, block, BlockState::Copy)
     }
@@ -385,14 +398,16 @@ impl Queue {
             let is_cancelled = state.closing || state.scheduler.failure(file).is_some();
             let flow = if is_cancelled { AfterBlock::Break } else { AfterBlock::Continue };
 
-            // A block from the copy on disk arrives a second time, from the connection that was also fetching it.
+            // A block that came from the copy on disk may arrive a second time, from a connection that was also
+            // fetching it. Its waiters must be counted only the first time.
             let done = if pending.is_some() { state.waiters.block_ready(file, block) } else { Vec::new() };
             (done, flow, is_full)
         });
 
         if is_full {
-            // The connection that fetched the last block may become inactive now (`connections`), and all
-            // active ones may wait for a stalled file.
+            // The connection that fetched the last block may become inactive now (`connections`), and all active
+            // connections may be waiting for a stalled file. So also wake an inactive connection to finalize the
+            // file.
             self.wake();
             self.full_signal.notify_one();
         }
@@ -433,7 +448,7 @@ impl Queue {
             let state_of = |block| match (file.block_state(block), is_ready(block)) {
                 (BlockState::Fetching, _) => BlockState::Fetching,
                 (_, false) => BlockState::Missing,
-                // Hedges completed a block that was not handed out.
+                // The block was never handed out, but requests for its parts (hedges) completed it.
                 (BlockState::Missing, true) => BlockState::Origin,
                 (source, true) => source,
             };
@@ -442,7 +457,7 @@ impl Queue {
         })
     }
 
-    /// State of each file. Never `Complete`, which only `ModelFiles` knows.
+    /// State of each file. The state is never `Complete`, because only `ModelFiles` knows whether a file is complete.
     pub(super) fn file_states(&self) -> Vec<FileState> {
         self.state.with(|state| state.scheduler.file_states())
     }
@@ -452,7 +467,7 @@ impl Queue {
         self.state.with(|state| state.counts.clone())
     }
 
-    /// Number of held readers.
+    /// Number of readers that are blocked until their bytes arrive.
     pub(super) fn waiting_readers(&self) -> usize {
         self.state.with(|state| state.waiters.reads().count())
     }

@@ -1,12 +1,13 @@
 //! Rate limiters for the bytes received per second.
 //!
-//! One limit applies to all connections together, for machines that share their link. The other applies to what a whole
-//! cluster reads from the object store, and each node keeps to its share of it.
+//! There are two limits. The first applies to all connections together, and is meant for machines that share their
+//! link. The second applies to the bytes that a whole cluster reads from the object store, and each node keeps to its
+//! share of that limit.
 //!
-//! Each connection reserves a time slot for one chunk at a time, in the order of the requests. A chunk that a reader
-//! waits for is received before its slot, which then stays unused. This keeps the mean rate, but up to twice as much
-//! may arrive for a moment, while chunks with earlier slots are still due. The kernel's receive buffers are filled
-//! before the limit takes effect, once.
+//! Each connection reserves a time slot for one chunk at a time, in the order of the requests. If a blocked reader
+//! waits for a chunk, the chunk is received before its slot, and the slot stays unused. This keeps the mean rate.
+//! However, bytes may arrive at up to twice the rate for a moment, while chunks with earlier slots are still due.
+//! Also, the kernel's receive buffers fill once before the limit takes effect.
 
 use std::num::NonZeroU64;
 use std::time::{Duration, Instant};
@@ -16,9 +17,10 @@ use tokio::time::sleep_until;
 use super::sync::{Lock, Signal};
 use ossc_flow::{TokenBucket, transfer_time};
 
-/// How long unused time can still be used. This makes up for late wake-ups, so that the mean rate is exact.
+/// How long a time slot that went unused remains available. This makes up for late wake-ups, so that the mean rate is
+/// exact.
 const MAX_BURST: Duration = Duration::from_millis(50);
-/// Longer than any load. Only keeps sums within the range of `Instant`.
+/// Upper limit for a wait. It is longer than any load, and only keeps sums within the range of `Instant`.
 const MAX_DELAY: Duration = Duration::from_nanos(u64::MAX >> 8);
 
 /// Rate limiter; without a rate, it never waits.
@@ -26,7 +28,7 @@ const MAX_DELAY: Duration = Duration::from_nanos(u64::MAX >> 8);
 pub(super) struct RateLimiter {
     bytes_per_second: Option<NonZeroU64>,
     bucket: Lock<TokenBucket>,
-    /// For the chunks that a reader waits for.
+    /// A second bucket for the chunks that a reader waits for.
     priority_bucket: Lock<TokenBucket>,
     /// Notified when a reader begins to wait.
     priority_changed: Signal,
@@ -50,8 +52,8 @@ impl RateLimiter {
         }
     }
 
-    /// Waits until `bytes` may be received at a `share` of the limit, which is above 0 and at most 1. `is_awaited`
-    /// returns whether a reader currently waits for these bytes.
+    /// Waits until `bytes` may be received. `share` returns the fraction of the limit that applies, which is above 0
+    /// and at most 1. `is_awaited` returns whether a reader currently waits for these bytes.
     pub(super) async fn acquire(
         &self,
         bytes: u64,
@@ -67,7 +69,7 @@ impl RateLimiter {
             return;
         }
 
-        // Wait for the slot, or until a reader waits for the bytes. In that case, reserve an earlier slot.
+        // Wait for the slot, or until a reader waits for the bytes. If a reader does, reserve an earlier slot below.
         let check = || match Instant::now() {
             now if slot <= now => Ok(None),
             now if is_awaited() => Ok(Some(now)),
@@ -88,13 +90,16 @@ fn shared_transfer_time(bytes: u64, rate: NonZeroU64, share: f64) -> Duration {
     Duration::try_from_secs_f64(seconds).map_or(MAX_DELAY, |time| time.min(MAX_DELAY))
 }
 
-/// Maximum of concurrent requests for blocks of this size, under a limit in bytes per second. The store fills the
-/// socket of each request regardless of the limit, so together they may buffer only a few seconds' worth of it.
+/// Maximum number of concurrent requests for blocks of this size, under a limit in bytes per second.
+///
+/// The store fills the socket of each request regardless of the limit. The number of requests is therefore chosen so
+/// that all sockets together buffer only what the limit allows in a few seconds.
 pub(super) fn max_reads(bytes_per_second: NonZeroU64, block_bytes: u64) -> u32 {
     const SECONDS: u64 = 4;
     /// About the largest receive window by default (`tcp_rmem`, tcp(7)).
     const WINDOW_BYTES: u64 = 4 << 20;
-    /// With fewer, the look-ahead is so short that some nodes leave their parts of the rate unused.
+    /// Lower limit for the result. With fewer reads, the nodes look so few blocks ahead that some nodes leave their
+    /// shares of the rate unused.
     const MIN_READS: u32 = 12;
 
     let reads = bytes_per_second.get().saturating_mul(SECONDS) / block_bytes.clamp(1, WINDOW_BYTES);

@@ -1,4 +1,7 @@
 //! Measures one request for the controller: its latency, its bytes, and TCP's signals.
+//!
+//! The controller, in the crate `flow`, derives the number of connections from these measurements. A *far* path is a
+//! network path with a long round trip.
 
 use std::cell::Cell;
 use std::sync::atomic::Ordering;
@@ -10,12 +13,13 @@ use super::connection::Body;
 use super::connections::Connections;
 use super::stragglers::{Pace, TRICKLE, is_straggler};
 
-/// How long a request counts its bytes by itself, so that the lock of the controller is taken rarely.
+/// How long a request accumulates its bytes before it reports them, so that the controller's lock is rarely taken.
 const REPORT_INTERVAL: Duration = Duration::from_millis(10);
-/// Limits of the time between two samples of a waiting connection, which is otherwise a third of the round trip.
+/// Limits for the time between two TCP samples of a waiting connection. Within these limits, the time is a third of
+/// the round trip.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(25);
 const MAX_SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
-/// A connection that receives this many bytes during a comparison does not trickle.
+/// Number of bytes that end a comparison early. A connection that receives this many bytes is not trickling.
 const TRICKLE_BYTES: u64 = 256 << 10;
 /// Minimum duration of a comparison, in round trips.
 const TRICKLE_RTTS: u32 = 15;
@@ -23,7 +27,7 @@ const TRICKLE_RTTS: u32 = 15;
 /// The period over which a connection is compared with the others.
 #[derive(Clone, Copy, Default)]
 struct Comparison {
-    /// How long the request has waited for bytes, which leaves out rate limits and writes.
+    /// How long the request has waited for bytes. Time spent on rate limits and writes does not count.
     waited: Duration,
     /// Bytes that had arrived at the start of the period: for this request, and for all requests.
     own_before: u64,
@@ -36,9 +40,10 @@ pub(super) struct RequestMeter<'a> {
     is_open: bool,
     /// Bytes that are not reported yet.
     unreported_bytes: Cell<u64>,
-    /// Since when these bytes are counted. Before the response, when the request was sent.
+    /// When the counting of `unreported_bytes` began. Until the response arrives, this is when the request was sent.
     unreported_since: Cell<Instant>,
-    /// `None` on a near path, where only the response is sampled.
+    /// Time between two TCP samples. It is `None` on a near path, where TCP is sampled only when the response
+    /// arrives.
     sample_interval: Option<Duration>,
     sampled_at: Cell<Instant>,
     /// The sum of the bytes of all samples.
@@ -117,7 +122,8 @@ impl<'a> RequestMeter<'a> {
         }
     }
 
-    /// Whether the connection only trickles on a far path, although a new one would be fast.
+    /// Whether the connection receives only a trickle of bytes on a far path, although a new connection would be
+    /// fast.
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
     pub(super) fn is_trickling(&self) -> bool {
         let Comparison { waited, own_before, all_before } = self.comparison.get();
@@ -139,13 +145,15 @@ impl<'a> RequestMeter<'a> {
 
         let busy = self.connections.busy.load(Ordering::Relaxed).max(1);
         let mean = (self.comparison.get().all_before - all_before) / u64::from(busy);
-        // At the end of a load, too few connections are left to compare with, so the earlier speed counts, too.
+        // At the end of a load, too few connections are left to compare with. So also compare with the bytes that the
+        // connection would have received at the speed that was measured earlier.
         let earlier = match speed {
             Some(speed) if busy <= limit / 2 => (speed * waited.as_secs_f64()) as u64,
             _ => 0,
         };
 
-        // Silence is for the stall detector to judge. A request that waits lacks at least one byte.
+        // A request that receives nothing is left to the stall detector. `left` is 1, because a request that is still
+        // waiting lacks at least one byte.
         own > 0 && is_straggler(Pace { time: waited, received: own, left: 1 }, mean.max(earlier), &TRICKLE)
     }
 

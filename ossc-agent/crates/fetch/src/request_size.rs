@@ -1,7 +1,7 @@
 //! Chooses the size of requests by the measured speed of their connection.
 //!
-//! Each body should take the request time that the connection controller sets. The module does no I/O and reads no
-//! clock.
+//! The size is chosen so that receiving each body takes the request time that the connection controller (in the crate
+//! `flow`) sets. The module does no I/O and reads no clock.
 
 use std::time::Duration;
 
@@ -11,31 +11,37 @@ use ossc_flow::ConnectionController;
 /// Highest speed that requests are sized for, in bytes per second: 32 MiB in 100 ms. At this size, the overhead per
 /// request is small.
 const MAX_SPEED: f64 = (320 << 20) as f64;
-/// Speed from which a connection fills a large buffer within 100 ms.
+/// Lowest speed at which a connection fills a large buffer within 100 ms, in bytes per second.
 const FAST_SPEED: f64 = (20 << 20) as f64;
-/// A request is at most this many times as large as the bodies on which the speed was measured, because a short body
-/// may already be in the kernel's buffer when it is timed.
+/// A request is at most this many times as large as the bodies on which the speed was measured. The measured speed
+/// may be too high, because a short body may already be in the kernel's buffer when it is timed.
 const MAX_GROWTH: f64 = 16.0;
 /// Highest speed that is assumed for a connection before it is measured.
 const MAX_FIRST_SPEED: f64 = (80 << 20) as f64;
-/// Blocks of a first request before the random factor. About half of these requests end up with one, the rest with two.
+/// Minimum size of a connection's first request in blocks, before the random factor is applied. About half of these
+/// requests end up with one block, and the rest with two blocks.
 const MIN_FIRST_BLOCKS: f64 = 1.75;
-/// Latency from which the gaps between requests matter.
+/// Lowest latency at which the idle gaps between requests matter.
 const MIN_LATENCY: Duration = Duration::from_millis(5);
-/// Minimum duration of a part of the last blocks. Chosen in the simulation.
+/// Minimum time that it should take to fetch one part of the load's last blocks. Chosen in the simulation.
 const MIN_LAST_PART_TIME: Duration = Duration::from_millis(500);
-/// Duration of such a part in latencies. Chosen in the simulation.
+/// Time that it should take to fetch one part of the load's last blocks, as a multiple of the latency. Chosen in the
+/// simulation.
 const LAST_PART_LATENCIES: u32 = 6;
 
-/// Size of the parts into which the last blocks of a load are split. `None` if a block is less than two parts. Without
-/// the split, a load would end with a few connections that need seconds for their blocks while the others are idle.
+/// Size of the parts into which the last blocks of a load are split. Returns `None` if a block is smaller than two
+/// parts.
+///
+/// Without the split, a load would end with a few connections that need seconds for their blocks, while the other
+/// connections are idle.
 pub(super) fn last_part_bytes(path: &ConnectionController, block: BlockSize) -> Option<u64> {
     let parts = block.bytes() / part_bytes(path, path.speed()?);
     if parts < 2 {
         return None;
     }
 
-    // On a full link, the other connections of a small load take over the bandwidth of an idle one.
+    // Small blocks on a path without loss need no split. The link is full then, so the other connections take over
+    // the bandwidth of an idle connection.
     if block <= BlockSize::MIN_AUTOMATIC && !path.is_lossy() {
         return None;
     }
@@ -47,7 +53,8 @@ pub(super) fn last_part_bytes(path: &ConnectionController, block: BlockSize) -> 
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
 pub(super) fn part_bytes(path: &ConnectionController, speed: f64) -> u64 {
     let time = MIN_LAST_PART_TIME.max(path.latency().saturating_mul(LAST_PART_LATENCIES));
-    // With loss, the speed of a connection falls for seconds after its slow start.
+    // On a path that loses packets, the speed of a connection falls for seconds after TCP's slow start. So assume
+    // half the speed.
     let time = if path.is_lossy() { time / 2 } else { time };
     ((speed * time.as_secs_f64()) as u64).max(Layout::SLICE_BYTES)
 }
@@ -62,8 +69,8 @@ pub(super) struct RequestSizer {
 impl RequestSizer {
     /// Size of the next request in bytes; 0 stands for the smallest size, one block of `block` bytes.
     ///
-    /// `random`, from 0 to 1, adds jitter. Requests of equal size on one link would end together, and leave the link
-    /// idle for one latency.
+    /// `random` is a number from 0 to 1, which adds jitter to the size. Without jitter, requests of equal size on one
+    /// link would end together, and would leave the link idle for one latency.
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
     pub(super) fn next_request_bytes(&self, path: &ConnectionController, block: u64, random: f64) -> u64 {
         let has_gaps = path.latency() >= MIN_LATENCY;
@@ -91,8 +98,8 @@ impl RequestSizer {
         (self.seconds > 0.0).then(|| self.bytes / self.seconds)
     }
 
-    /// Records a body that took `time` for `bytes`. Earlier bodies keep half their weight, so that one outlier does not
-    /// dominate.
+    /// Records that a body of `bytes` bytes took `time`. Earlier bodies keep half their weight, so that one outlier
+    /// does not dominate.
     pub(super) fn record(&mut self, bytes: u64, time: Duration) {
         self.bytes = self.bytes / 2.0 + bytes as f64;
         self.seconds = self.seconds / 2.0 + time.as_secs_f64();

@@ -2,12 +2,12 @@
 //!
 //! The caller provides the kind of failure and the randomness.
 //!
-//! There are two schedules, as in the OSS clients. Ordinary failures (broken connection, 5xx, short body) wait with
-//! full jitter like the SDKs, and their number is limited. A request that has received at least one more block starts
-//! counting from zero. Throttled requests (QPS and bandwidth limits) wait longer, and only the sum of their waits is
-//! limited, as in ossfs 2.
+//! There are two schedules, as in Alibaba Cloud's OSS clients. After an ordinary failure (broken connection, 5xx,
+//! short body), the request waits with full jitter, as in the SDKs. The number of such failures is limited, but the
+//! count restarts from zero whenever the request has received another block. A throttled request (QPS and bandwidth
+//! limits) waits longer, and only the sum of its waits is limited, as in ossfs 2.
 //!
-//! Readers keep waiting after the last try (`watchers`), and their bytes are requested again.
+//! Blocked readers keep waiting after the last try (see `watchers`), and their bytes are requested again.
 
 use std::time::{Duration, Instant};
 
@@ -19,15 +19,15 @@ use ossc_base::{Backoff, ThrottleBackoff};
 /// Limits of both schedules; tests use short ones.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RetryPolicy {
-    /// Maximum of tries for a request that makes no progress, including the first one.
+    /// Maximum number of tries for a request that makes no progress, including the first try.
     pub(super) tries: u32,
     /// Waits between these tries.
     pub(super) backoff: Backoff,
     /// Waits after a throttled request.
     pub(super) throttle_backoff: ThrottleBackoff,
-    /// After all retries failed, how long only demands fetch from the file.
+    /// How long a file is fetched only for blocked readers, after all retries have failed.
     pub(super) retry_pause: Duration,
-    /// How long readers wait without any success; `None` if they fail with the last try.
+    /// How long readers wait while no request succeeds. With `None`, the readers fail when the last try fails.
     pub(super) reader_timeout: Option<Duration>,
     /// Default timeout for stalled requests (`stall_detector`).
     pub(super) stall_timeout: Duration,
@@ -63,13 +63,14 @@ impl Retry {
         Self { policy, failures: 0, throttle_backoff: policy.throttle_backoff }
     }
 
-    /// Starts counting from zero, because a block has arrived: the request works, only its connection broke.
+    /// Resets the tries and waits, because a block has arrived. That shows that the request works, and that only its
+    /// connection broke.
     pub(super) fn progressed(&mut self) {
         *self = Self::new(self.policy);
     }
 
-    /// The backoff before the next try. `None` after the last try, after the longest total wait of a throttled request,
-    /// or if a retry cannot help.
+    /// Returns the backoff before the next try. Returns `None` after the last try, when a throttled request has used
+    /// up its total waiting time, or if a retry cannot help.
     pub(super) fn after(&mut self, action: RetryAction, jitter: f64) -> Option<Duration> {
         match action {
             RetryAction::TryAgain => {

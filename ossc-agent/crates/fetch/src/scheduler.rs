@@ -1,23 +1,28 @@
 //! Priority scheduler for blocks, which decides what to fetch next.
 //!
+//! A *reader* is a process that waits for bytes of a model file. A *peer* is another node that loads the same model.
+//! An *extent* is a run of adjacent blocks that one request fetches.
+//!
 //! It tracks which blocks are missing or in flight, and keeps queues for three priorities. `ModelFiles` knows which
 //! blocks are ready. The scheduler does no I/O and reads no clock: `queue` calls it under its lock and passes the time.
 //!
-//! - Demand: ranges that held readers wait for, in two queues. Single ranges (a header, a tensor) go first, in order of
-//!   arrival. Whole files (mapped, or read from the start on) follow one after the other: the file that was asked for
-//!   first gets all connections until it has every block. Files that were asked for at the same moment go in their
-//!   order. Whole files cannot starve: every block is fetched once, so the work that can overtake them is finite.
-//!   A stream, which is a reader of a file from its start on, counts as a reader of the whole file.
+//! - Demand: ranges that blocked readers wait for. There are two queues. Single ranges, such as a header or a tensor,
+//!   go first, in order of arrival. Whole files follow one after the other. A reader asks for a whole file by mapping
+//!   it, or by reading it from its start on, which is called a *stream*. The file that was asked for first receives
+//!   all connections until it has every block. Files that were asked for at the same moment go in the order of the
+//!   files. Whole files cannot starve: every block is fetched once, so only a finite amount of work can overtake
+//!   them.
 //! - Planned: first the ranges that readers are about to need, by the latest prediction of `order`, then other ranges
 //!   in the order in which they were given.
 //! - Background: all other blocks, files in order, and one file for each thread at a time.
 //!
-//! At each priority, requests spill over to the next files while the first one is saturated.
+//! A file is *saturated* when it has too many concurrent writers. At each priority, requests go to the next files
+//! while the first file is saturated. This is called *spillover*.
 //!
-//! A block is handed out once, however many readers request it. A failed block becomes missing again and its file backs
-//! off: until the backoff ends, only a reader's demand fetches from the file. For a moment after each round of tries,
-//! not even a demand does, so that a file that cannot be fetched leaves connections to the others. `waiters` tracks the
-//! readers that wait for a block.
+//! A block is handed out once, however many readers request it. A failed block becomes missing again, and its file
+//! enters a backoff. Until the backoff ends, the file is fetched only for a reader's demand. For a moment after each
+//! round of tries, the file is not even fetched for a demand, so that a file that cannot be fetched leaves
+//! connections to the other files. `waiters` tracks the readers that wait for a block.
 
 mod file_blocks;
 
@@ -35,19 +40,21 @@ use super::write_slots::WriteSlots;
 use ossc_base::{BlockIndex, ByteRange, Extent, FileId, Layout, Priority};
 use ossc_peer::Peers;
 
-/// Maximum of demanded blocks offered to `BlockPicker::claim`. If it takes none of these, it would take no other.
+/// Maximum number of demanded blocks that are offered to `BlockPicker::claim`. If the picker takes none of these
+/// blocks, it would not take a later block either.
 const MAX_CLAIMED: usize = 64;
-/// Maximum of requests that the spillover scans in a queue, and of blocks per request that it offers a `BlockPicker`.
+/// Maximum number of requests that the spillover scans in a queue. It is also the maximum number of blocks per
+/// request that are offered to a `BlockPicker`.
 const MAX_SCANNED: usize = 512;
 /// A request of up to this many blocks, such as a header or a tokenizer, keeps its turn in the spillover.
 const MAX_SHORT_BLOCKS: usize = 16;
-/// How far the oldest stream is served ahead of its reader, in requests of each connection.
+/// How far ahead of its reader the oldest stream is fetched, in requests per connection.
 const STREAM_AHEAD: u32 = 2;
 
 /// Scheduled blocks and queues of all files. Files are numbered in the order in which they were added.
 #[derive(Debug, Default)]
 pub(super) struct BlockScheduler {
-    /// Connections that share the work, at least one.
+    /// Number of connections that share the work, at least one.
     connections: u32,
     files: Vec<FileBlocks>,
     /// Single ranges that readers wait for, in order of arrival. Each queue holds blocks that are not handed out yet.
@@ -58,7 +65,7 @@ pub(super) struct BlockScheduler {
     streams: Vec<FileId>,
     readahead: VecDeque<Extent>,
     planned: VecDeque<Extent>,
-    /// Blocks that nobody has requested are fetched, too.
+    /// Whether blocks that nobody has requested are fetched, too.
     pub(super) background: bool,
     /// Counts the writers of each file.
     write_slots: Arc<WriteSlots>,
@@ -67,14 +74,14 @@ pub(super) struct BlockScheduler {
     has_contention: bool,
     /// Index of the last file that a reader asked for as a whole.
     last_whole_file: Option<usize>,
-    /// No file before this one has a missing block.
+    /// Index of the first file that may have a missing block.
     first_missing_file: usize,
-    /// Blocks of all files that can be handed out.
+    /// Number of blocks that can be handed out, in all files.
     missing: u64,
     /// Size of all files.
     total_bytes: u64,
     total_blocks: u64,
-    /// Size of the request that a connection last had room for.
+    /// Request size, in bytes, that a connection last passed to `next_demand`.
     request_bytes: u64,
 }
 
@@ -105,8 +112,8 @@ impl BlockScheduler {
         self.missing.saturating_mul(self.total_bytes / self.total_blocks.max(1))
     }
 
-    /// Queues blocks for a held reader (Demand), or after the ranges that are already planned (Planned). Background
-    /// blocks need no request.
+    /// Queues blocks for a blocked reader (Demand), or after the ranges that are already planned (Planned).
+    /// Background blocks need no request.
     pub(super) fn request(&mut self, file: FileId, blocks: Range<u32>, priority: Priority) {
         let Some(requested) = self.file(file) else { return };
         let request = Extent { file, blocks };
@@ -118,18 +125,18 @@ impl BlockScheduler {
         }
     }
 
-    /// Queues blocks before the other planned ranges, but after those that readers are about to need.
+    /// Queues blocks before the other planned ranges, but after the ranges that readers are about to need.
     pub(super) fn plan_first(&mut self, file: FileId, blocks: Range<u32>) {
         self.reactivate(file);
         self.planned.push_front(Extent { file, blocks });
     }
 
-    /// Replaces the ranges that readers are about to need, which precede the other planned ones.
+    /// Replaces the ranges that readers are about to need. These ranges precede the other planned ranges.
     pub(super) fn plan_readahead(&mut self, ranges: impl IntoIterator<Item = (FileId, Range<u32>)>) {
         self.readahead = ranges.into_iter().map(|(file, blocks)| Extent { file, blocks }).collect();
     }
 
-    /// Enables the background, which fetches all blocks that were not requested.
+    /// Enables the background work, which fetches all blocks that were not requested.
     pub(super) fn start_background(&mut self) {
         self.background = true;
     }
@@ -177,9 +184,10 @@ impl BlockScheduler {
 
     /// The missing blocks of each file, in the order in which the background fetches them.
     ///
-    /// A reader that maps whole files will soon map the next one, so the order starts at its last file. Without such a
-    /// reader, each thread starts with a file of its own, or else with the longest, so that files are written and
-    /// hashed in parallel. Without a `thread`, the files keep their own order, which all peers follow.
+    /// A reader that maps whole files will soon map the next file, so the order starts at the file that the reader
+    /// asked for last. Without such a reader, each thread starts with a file of its own, or else with the longest
+    /// file, so that files are written and hashed in parallel. If `thread` is `None`, the files keep their own order,
+    /// which all peers follow.
     pub(super) fn background(
         &self,
         thread: Option<usize>,
@@ -206,7 +214,8 @@ impl BlockScheduler {
         preferred.into_iter().chain(files)
     }
 
-    /// Picks among the first `files`, one per thread: the file that belongs to `thread`, or else the longest.
+    /// Picks a file for `thread` among the first `files`, of which it considers as many as there are threads. It
+    /// prefers the file whose index belongs to `thread`, and otherwise picks the longest file.
     fn preferred_file(&self, files: impl Iterator<Item = Extent>, thread: usize) -> Option<Extent> {
         let threads = self.threads as usize;
         let candidates: Vec<_> = files.take(threads).collect();
@@ -219,11 +228,13 @@ impl BlockScheduler {
         missing_of(&self.files, request).next().is_some() && !self.is_backing_off(request.file, now, priority)
     }
 
-    /// The requests to serve while the file of the most urgent request is saturated, the best first. Empty otherwise.
+    /// The requests to serve while the file of the most urgent request is saturated, the best request first. The
+    /// result is empty while that file is not saturated.
     ///
-    /// These are the next requests, one for every two threads. Short ones keep their order. Of the others, the file
-    /// with the most missing blocks goes first (longest remaining processing time), because a last file alone would
-    /// leave most of the link idle.
+    /// The result contains the next requests in the queues, one for every two threads. Short requests keep their
+    /// order. Among the long requests, the file with the most missing blocks goes first (longest remaining processing
+    /// time). Otherwise that file would be left over at the end, and one file alone would leave most of the link
+    /// idle.
     fn spillover(&self, thread: Option<usize>, now: Instant) -> Vec<(Extent, Priority)> {
         use Priority::{Background, Demand, Planned};
 
@@ -244,7 +255,8 @@ impl BlockScheduler {
             |(request, _): &(Extent, _)| self.file(request.file).is_some_and(|file| !file.is_saturated());
 
         let count = self.threads.div_ceil(2) as usize;
-        // Peers may lack the last blocks of the first files. Their requests then go to a later file.
+        // Peers may lack the last blocks of the first files, in which case the requests to peers go to a later file.
+        // With peers, it is therefore not enough to watch the first request.
         let watched = if thread.is_none() && self.whole_files.is_empty() { count } else { 1 };
         if requests.clone().take(watched).all(|it| has_room(&it)) {
             return Vec::new();
@@ -255,7 +267,8 @@ impl BlockScheduler {
 
         let first = requests.next().filter(has_room);
         let mut next: Vec<_> = requests.filter(has_room).take(count).collect();
-        // Saturated files share the remaining capacity, which would otherwise all queue for the first file.
+        // Also offer the saturated files, so that they share the remaining connections. These connections would
+        // otherwise all queue for the first file.
         next.extend(background().filter(|it| thread.is_some() && !has_room(it)).take(count));
         next.sort_by_key(|entry @ (request, priority)| {
             let missing_if_long = match self.file(request.file) {
@@ -288,9 +301,9 @@ impl BlockScheduler {
 
     /// Hands out one block while blocks are shared with peers or come from the copy on disk.
     ///
-    /// This is the first demanded block that `picker` claims, or else the one that it chooses among the planned and
-    /// background blocks. Files that are backing off at `now` are skipped. `None` ignores backoffs, which only concern
-    /// failures of the origin.
+    /// The block is the first demanded block that `picker` claims. If there is none, it is the block that `picker`
+    /// chooses among the planned and background blocks. Files that are backing off at `now` are skipped. If `now` is
+    /// `None`, backoffs are ignored, because they only concern failures of the object store.
     pub(super) fn next_shared(
         &mut self,
         now: Option<Instant>,
@@ -308,7 +321,8 @@ impl BlockScheduler {
         let ((file, block), priority) = match self.choose_demanded(now, picker, spillover.is_empty()) {
             Some(demanded) => (demanded, Priority::Demand),
             None if spillover.is_empty() => (self.choose_planned(now, picker)?, Priority::Planned),
-            // Saturated files are skipped: their blocks would occupy the few slots for peers while they queue.
+            // Skip the saturated files. Their blocks would occupy the few connections for peers while they wait to be
+            // written.
             None => {
                 let chosen = spillover.iter().find_map(|(request, _)| {
                     picker.choose(&mut missing_of(&self.files, request).take(MAX_SCANNED))
@@ -355,7 +369,8 @@ impl BlockScheduler {
             file: FileId(number),
             blocks: file.first_missing()..file.layout().block_count(),
         });
-        // `choose_demanded` offered only the first blocks of the files that readers wait for.
+        // Include `whole_files`, because `choose_demanded` offered only the first blocks of the files that readers
+        // wait for.
         let planned = [&self.whole_files, &self.readahead, &self.planned].into_iter().flatten().cloned();
         let requests = planned.chain(background).filter(|request| {
             now.is_none_or(|now| !self.is_backing_off(request.file, now, Priority::Planned))
@@ -413,7 +428,7 @@ impl BlockScheduler {
         self.change(extent.file, |file| file.give_back(extent.blocks.clone()));
     }
 
-    /// When the requests started to fail for the block that has been failing longest.
+    /// The earliest time since which the requests for any block have been failing.
     pub(super) fn first_failing(&self) -> Option<Instant> {
         self.files.iter().filter_map(|file| file.failing_since(0..u32::MAX)).min()
     }
@@ -430,7 +445,7 @@ impl BlockScheduler {
         }
     }
 
-    /// State of each file. Never `Complete`, which only `ModelFiles` knows.
+    /// State of each file. The state is never `Complete`, because only `ModelFiles` knows whether a file is complete.
     pub(super) fn file_states(&self) -> Vec<FileState> {
         self.files.iter().map(|file| file.state().clone()).collect()
     }
@@ -472,7 +487,8 @@ impl BlockScheduler {
         self.file(file).is_some_and(|file| file.is_in_flight(block))
     }
 
-    /// How many of these blocks are missing or in flight. All count during an eviction, which may remove them.
+    /// How many of these blocks are missing or in flight. While the file is suspended, all blocks count, because an
+    /// eviction may remove them.
     pub(super) fn pending(&self, file: FileId, blocks: Range<u32>) -> u32 {
         self.file(file).map_or(0, |file| file.pending(blocks))
     }
@@ -484,7 +500,8 @@ impl BlockScheduler {
 
     /// Number of missing blocks for each priority. Each block counts once, for its most urgent priority.
     pub(super) fn queued(&self) -> [u64; Priority::ALL.len()] {
-        // By file and block. A vector grows up to the last requested block, since a whole model may be planned.
+        // `seen` is indexed by file and block. Each vector grows only up to the last requested block, because a whole
+        // model may be planned.
         let mut seen: Vec<Vec<bool>> = vec![Vec::new(); self.files.len()];
         let mut count = 0;
         let mut count_with = |queues: [&VecDeque<Extent>; 2]| {
@@ -513,7 +530,8 @@ impl BlockScheduler {
         self.missing > 0
     }
 
-    /// Whether a reader of this range needs little else of the file soon, and the file is being fetched.
+    /// Whether the file is being fetched, and a reader of this range is not expected to need much more of the file
+    /// soon.
     pub(super) fn is_single_read(&self, file: FileId, range: ByteRange, now: Instant) -> bool {
         let is_single = self.file(file).is_some_and(|file| file.is_single_read(range));
         is_single && !self.is_backing_off(file, now, Priority::Planned)
@@ -524,12 +542,13 @@ impl BlockScheduler {
         self.missing < u64::from(self.connections)
     }
 
-    /// Hands out one block. False if it is not missing.
+    /// Hands out one block. Returns false if the block is not missing.
     pub(super) fn claim_block(&mut self, file: FileId, block: BlockIndex) -> bool {
         self.change(file, |file| file.claim(block.0..block.0 + 1, 1)).flatten().is_some()
     }
 
-    /// Queues a demand of a reader that needs the whole file, behind those of the files that are needed before.
+    /// Queues a demand of a reader that needs the whole file. The demand goes behind the demands for the files that
+    /// are needed earlier.
     fn request_whole_file(&mut self, request: Extent) {
         let file = request.file;
         self.last_whole_file = Some(file.index());
@@ -540,8 +559,10 @@ impl BlockScheduler {
         self.queue_whole_file(request);
     }
 
-    /// Extends the demands of waiting streams again, before blocks are handed out for a file that is needed later. That
-    /// file's reader, or more connections, may have appeared since a stream's last read.
+    /// Extends the demands of waiting streams again, before blocks are handed out for a file that is needed later.
+    ///
+    /// This is necessary because the reader of the later file, or more connections, may have appeared since a
+    /// stream's last read.
     fn renew_streams(&mut self) {
         let files = &self.files;
         self.streams.retain(|file| files.get(file.index()).is_some_and(FileBlocks::is_awaited));
@@ -564,8 +585,9 @@ impl BlockScheduler {
 
     /// Inserts a demand into `whole_files`, in the order in which the files are needed.
     ///
-    /// A stream requests too little at a time to keep all connections busy. If readers of other files wait behind it,
-    /// its demand is therefore extended, so that the oldest stream uses the whole link while its reader keeps up.
+    /// A stream requests too little at a time to keep all connections busy. If readers of other files wait behind the
+    /// stream, its demand is therefore extended. The oldest stream then uses the whole link for as long as its reader
+    /// keeps up.
     fn queue_whole_file(&mut self, mut request: Extent) {
         let file = request.file;
 
@@ -578,7 +600,8 @@ impl BlockScheduler {
             let end = request.blocks.end.saturating_add(in_flight.saturating_mul(STREAM_AHEAD));
             request.blocks.end = end.min(stream.layout().block_count());
 
-            // Keep one entry for the stream, because extents become smaller towards the end of each entry.
+            // Merge the demand into the stream's existing entry, because extents become smaller towards the end of
+            // each entry.
             let touches = |other: &&mut Extent| {
                 other.file == file
                     && other.blocks.start <= request.blocks.end
@@ -617,7 +640,8 @@ impl BlockScheduler {
 
 /// Chooses the next block while blocks are shared with peers, or come from the copy on a disk.
 pub(super) trait BlockPicker {
-    /// Chooses the first of these blocks, which readers wait for, that can be fetched now. The caller must fetch it.
+    /// Chooses the first of these blocks that can be fetched now. Readers wait for all of them. The caller must fetch
+    /// the chosen block.
     fn claim(&self, blocks: &mut dyn Iterator<Item = (FileId, BlockIndex)>) -> Option<(FileId, BlockIndex)>;
     /// Chooses one of the missing blocks, which the caller must fetch.
     fn choose(&self, blocks: &mut dyn Iterator<Item = (FileId, BlockIndex)>) -> Option<(FileId, BlockIndex)>;
@@ -648,8 +672,8 @@ fn blocks_per_request(request_bytes: u64, layout: Layout) -> u32 {
     u32::try_from(request_bytes / layout.block_size().bytes()).unwrap_or(u32::MAX).max(1)
 }
 
-/// Hands out the next extent of a queue, skipping files that are backing off for this priority. `max_blocks` takes the
-/// number of blocks left in the request, and returns the maximum length of the extent.
+/// Hands out the next extent of a queue, and skips files that are backing off for this priority. `max_blocks` takes
+/// the number of blocks left in the request, and returns the maximum length of the extent.
 fn claim_next(
     files: &mut [FileBlocks],
     queue: &mut VecDeque<Extent>,

@@ -1,31 +1,38 @@
 //! Detects stalled requests.
 //!
-//! The remaining range of a stalled request is retried on another connection, which hides slow replies and dead paths.
-//! Bytes that already arrived are kept, so the price is one more request. The stalled connection is closed, so no byte
-//! is written twice. `transfer` uses the detector, and `nic_balancer` chooses the path of the new connection.
+//! The remaining range of a stalled request is retried on another connection, which hides slow replies and dead
+//! paths. Bytes that have already arrived are kept, so a retry costs only one more request. The stalled connection is
+//! closed, so no byte is written twice. `transfer` uses the detector, and `nic_balancer` chooses the path of the new
+//! connection.
 //!
-//! Each wait uses one of two timeouts. The speculative timeout is a few times the recent latency, so that the one
-//! response in a hundred that takes a hundred times as long costs little. It may be wrong, so a retry budget limits it
-//! to a small share of the requests. The stall timeout needs no budget. It is longer when all responses are slow,
-//! because on a narrow path that many connections share each chunk takes long, and even longer after TCP loses a
-//! packet.
+//! A *wait* is the time in which a request waits for its response or for its next chunk. Each wait uses one of two
+//! timeouts:
 //!
-//! After its timeout, a request is stalled only if others overtake it: since it began to wait, more waits of its kind
-//! have completed than were in flight then, so a later request was served before it. When a shared limit slows all
-//! requests down, or an origin serves them one by one, no request is overtaken. There are two exceptions:
+//! The *speculative timeout* is a few times the recent latency. It limits the cost of the one response in a hundred
+//! that takes a hundred times as long as the others. This timeout may fire for a healthy request, so a retry budget
+//! limits it to a small share of the requests.
+//!
+//! The *stall timeout* needs no budget. It becomes longer when all responses are slow. That is necessary because each
+//! chunk takes long on a narrow path that many connections share, and even longer after TCP loses a packet.
+//!
+//! After its timeout, a request counts as stalled only if other requests have overtaken it. The detector counts the
+//! waits of the same kind that have completed since the request began to wait. If they are more than were in flight
+//! at that time, a later request was served first. No request is overtaken when a shared limit slows all requests
+//! down, or when a server answers them one by one. There are two exceptions to this rule:
 //!
 //! - If its NIC receives nothing, a request is stalled after its first timeout.
-//! - If no connection receives anything, the server or this machine has probably stalled and more requests would not
-//!   help, so a request is retried only after several timeouts in a row. The fewer requests are in flight, the less
-//!   their silence says about the server, and the earlier they are retried. One timeout is enough for the only request
-//!   in flight, if all that were in flight when it began are served: it is the last one of the load, and no later one
-//!   can overtake it.
+//! - If no connection receives anything, the server or this machine has probably stalled, and more requests would not
+//!   help. A request is then retried only after several timeouts in a row. The fewer requests are in flight, the less
+//!   their silence says about the server, and the earlier they are retried. One timeout is enough if a request is the
+//!   only one in flight, and all requests that were in flight when it began have been served. Such a request is the
+//!   last of the load, so no later request can overtake it.
 //!
-//! The timeouts of `origin` apply in any case.
+//! The timeouts of the crate `origin` apply in any case.
 //!
-//! At the end of a load, too few waits are left to overtake a request by their number. After several timeouts without a
-//! byte, one later wait that was served is therefore enough. Otherwise dead connections would be replaced one at a
-//! time, because each replacement ends the silence that the others count.
+//! At the end of a load, too few waits are left to overtake a request by their number. If a request has had several
+//! timeouts without a byte, it is therefore enough that one later wait was served. Without this rule, dead
+//! connections would be replaced one at a time, because each new connection makes progress and so resets the count of
+//! silent timeouts of the others.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -34,28 +41,30 @@ use super::sync::Lock;
 
 /// Default stall timeout. A dead path is detected within twice this time.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_millis(750);
-/// Timeouts in a row after which a request is stalled although no other connection makes progress. Two are enough for
-/// the only request in flight, and three for one of two.
+/// Number of timeouts in a row after which a request is stalled although no other connection makes progress. Two
+/// timeouts are enough if only one request is in flight, and three are enough if two requests are in flight.
 const MAX_GLOBAL_STALLS: u64 = 4;
 /// Speculative timeout, as a multiple of the average latency and of its deviation.
 const SPECULATIVE_TIMEOUT_FACTOR: u32 = 8;
-/// Latency samples that the speculative timeout requires.
+/// Number of latency samples that are required before the speculative timeout is used.
 const MIN_SAMPLES: u32 = 16;
-/// The stall timeout is at least this many average waits for a response, or one average wait for a chunk.
+/// The stall timeout is at least this many times the average wait for a response. It is also at least the average
+/// wait for a chunk.
 const STALL_TIMEOUT_LATENCY_FACTOR: u32 = 4;
 /// One request in this many may be retried speculatively.
 const RETRY_BUDGET_RATIO: u32 = 20;
 /// Size of the budget: four speculative retries may follow each other at once.
 const RETRY_BUDGET: u32 = 4 * RETRY_BUDGET_RATIO;
 
-/// Latencies and progress of all connections. The minimum rates of `origin` and `peer` look at one response alone.
+/// Latencies and progress of all connections. In contrast, the minimum rates in the crates `origin` and `peer` judge
+/// each response by itself.
 #[derive(Debug, Default)]
 pub(super) struct StallDetector {
     stall_timeout: Duration,
     state: Lock<State>,
     responses: WaitStats,
     chunks: WaitStats,
-    /// How often a wait had received bytes at its timeout without being complete.
+    /// How often a wait had received some, but not all, of its bytes at its timeout.
     partial_progress: AtomicU64,
 }
 
@@ -72,10 +81,12 @@ struct WaitStats {
     in_flight: AtomicU64,
     /// Waits that ended with a response or a chunk.
     completed: AtomicU64,
-    /// Waits that have begun, and the highest number among the completed ones. Numbers begin at 1.
+    /// Number of waits that have begun. Each wait is numbered by this counter, from 1. `latest_completed` is the
+    /// highest number of a completed wait.
     begun: AtomicU64,
     latest_completed: AtomicU64,
-    /// Moving average of their durations, in nanoseconds. Two waits that end at the same time may count as one.
+    /// Moving average of the durations of the waits, in nanoseconds. Two waits that end at the same time may count as
+    /// one.
     ewma_nanos: AtomicU64,
 }
 
@@ -86,7 +97,8 @@ struct State {
     /// Moving average of the distance from `ewma_latency`.
     deviation: Duration,
     samples: u32,
-    /// Used part of the budget for speculative retries. Each adds `RETRY_BUDGET_RATIO`, and each response subtracts 1.
+    /// Used part of the budget for speculative retries. Each such retry adds `RETRY_BUDGET_RATIO`, and each response
+    /// subtracts 1.
     used_budget: u32,
 }
 
@@ -136,7 +148,7 @@ impl StallDetector {
                 return;
             }
 
-            // As TCP estimates round trips (RFC 6298 section 2.3).
+            // These are the weights with which TCP estimates round trips (RFC 6298 section 2.3).
             state.deviation = state.deviation * 3 / 4 + state.ewma_latency.abs_diff(latency) / 4;
             state.ewma_latency = state.ewma_latency * 7 / 8 + latency / 8;
         });
@@ -190,25 +202,27 @@ pub(super) struct PendingWait<'a> {
     stats: &'a WaitStats,
     timeout: Timeout,
     began: Instant,
-    /// Other waits of its kind that were in flight when this one began.
+    /// Number of other waits of the same kind that were in flight when this wait began.
     in_flight_before: u64,
-    /// Waits of its kind that were complete when this one began.
+    /// Number of waits of the same kind that were complete when this wait began.
     completed_before: u64,
     /// `StallDetector::total_progress` when the current timeout began.
     total_progress_before: u64,
     /// Timeouts in a row without progress on any connection.
     global_stalls: u64,
-    /// Its number among the waits of its kind.
+    /// The number of this wait among the waits of its kind.
     number: u64,
-    /// The highest number of any such wait when this one last made progress.
+    /// The highest number of any wait of the same kind, at the time when this wait last made progress.
     begun_before: u64,
-    /// Timeouts in a row without progress of its own.
+    /// Timeouts in a row in which this wait made no progress.
     own_stalls: u64,
 }
 
 impl PendingWait<'_> {
-    /// Called after each timeout. Returns whether the request is stalled and should be retried. `has_progress` means
-    /// that it received bytes during the timeout, and `is_silent` that its NIC received nothing.
+    /// Called after each timeout. Returns whether the request is stalled and should be retried.
+    ///
+    /// `has_progress` means that the request received bytes during the timeout. `is_silent` means that its NIC
+    /// received nothing.
     pub(super) fn is_stalled(&mut self, has_progress: bool, is_silent: bool) -> bool {
         let total_progress = self.detector.total_progress();
         let others_progress = total_progress != self.total_progress_before;
@@ -219,7 +233,7 @@ impl PendingWait<'_> {
         let in_flight = self.stats.in_flight.load(Ordering::Relaxed);
         if has_progress {
             self.detector.record_progress();
-            // Next time, its own progress must not count as progress of another request.
+            // At the next timeout, this request's own progress must not count as progress of another request.
             self.total_progress_before += 1;
             self.in_flight_before = in_flight.saturating_sub(1);
             self.completed_before = completed;

@@ -1,8 +1,8 @@
-//! The rule for stragglers: requests so slow that another connection continues them.
+//! The rule for stragglers, which are requests so slow that another connection should continue them.
 //!
-//! One pure function compares a request with other connections, and each case has its own thresholds. A limit that all
-//! connections share slows all of them down, so that no request is a straggler. `stall_detector` handles requests that
-//! receive nothing.
+//! One pure function compares a request with other connections, and each use of the function has its own thresholds.
+//! A limit that all connections share slows all of them down, so it makes no request a straggler. `stall_detector`
+//! handles requests that receive nothing.
 
 use std::time::Duration;
 
@@ -15,35 +15,40 @@ pub(super) struct Pace {
     pub(super) left: u64,
 }
 
-/// When a request is a straggler.
+/// The conditions under which a request is a straggler. All three must be met.
 pub(super) struct Thresholds {
-    /// The comparison has lasted this long, ...
+    /// The comparison must have lasted at least this long.
     pub(super) min_time: Duration,
-    /// ... other connections are more than this many times as fast, ...
+    /// Other connections must be more than this many times as fast.
     min_speedup: u64,
-    /// ... and the rest would take longer than this.
+    /// The rest of the request must take longer than this at its current speed.
     min_time_left: Duration,
 }
 
-/// Against another NIC, at any time: a reader may wait long for a block through a NIC that is far slower than the rest.
+/// Thresholds for a comparison with another NIC, at any time of the load. Without this comparison, a reader could
+/// wait long for a block that comes through a NIC that is far slower than the others.
 pub(super) const SLOW_NIC: Thresholds =
     Thresholds { min_time: Duration::from_secs(1), min_speedup: 8, min_time_left: Duration::from_secs(1) };
 
-/// Against another NIC, when all missing blocks are in flight (BitTorrent's endgame, but no byte is requested twice).
-/// The rest must take longer than opening a new connection.
+/// Thresholds for a comparison with another NIC, when all missing blocks are in flight.
+///
+/// This resembles BitTorrent's endgame, but no byte is requested twice. The rest of the request must take longer than
+/// opening a new connection does.
 pub(super) const ENDGAME: Thresholds = Thresholds {
     min_time: Duration::from_millis(100),
     min_speedup: 2,
     min_time_left: Duration::from_millis(200),
 };
 
-/// Against the other connections of a far path. After heavy loss, BBR can mistake the path for a policer, and send only
-/// a few segments per round trip for many seconds.
+/// Thresholds for a comparison with the other connections to a distant store. After heavy loss, the congestion
+/// control BBR can mistake the path for a traffic policer. It then sends only a few segments per round trip for many
+/// seconds.
 pub(super) const TRICKLE: Thresholds =
     Thresholds { min_time: Duration::from_secs(3), min_speedup: 8, min_time_left: Duration::ZERO };
 
-/// Whether a request is a straggler, if another connection received `others` bytes in the same time. With `u64::MAX`,
-/// the result says whether it is worth measuring the others.
+/// Whether a request is a straggler, given that another connection received `others` bytes in the same time.
+///
+/// A caller can pass `u64::MAX` as `others` to learn whether it is worth measuring the other connections at all.
 pub(super) fn is_straggler(pace: Pace, others: u64, thresholds: &Thresholds) -> bool {
     pace.time >= thresholds.min_time
         && pace.received < others / thresholds.min_speedup

@@ -1,7 +1,7 @@
 //! Lock and wake-up signal for state that the threads of `fetch` share.
 //!
-//! Both use the `primitives` of the parent module, so that `tests/interleaving` can replace these with primitives that
-//! it controls. Neither type fails. A poisoned lock is still used, because its state is consistent between any two
+//! Both types use the `primitives` of the parent module, so that `tests/interleaving` can substitute primitives that
+//! it controls. Neither type can fail. A poisoned lock is still used, because its state is consistent between any two
 //! statements.
 
 use std::pin::pin;
@@ -19,8 +19,8 @@ impl<T> Lock<T> {
         Self(Mutex::new(state))
     }
 
-    /// Runs `update` on the state. `update` must not block or run callbacks. The only other lock that it may take is
-    /// that of a `BlockPicker`, whose owner never takes this one.
+    /// Runs `update` on the state. `update` must not block or run callbacks. The only other lock that `update` may
+    /// take is the lock of a `BlockPicker`, whose owner never takes this lock.
     pub(super) fn with<R>(&self, update: impl FnOnce(&mut T) -> R) -> R {
         let mut state = ignore_poison(self.0.lock());
         update(&mut state)
@@ -42,8 +42,10 @@ impl Signal {
         self.0.notify_waiters();
     }
 
-    /// Waits until `condition` returns a value. It is checked after each wake-up, and at the time that its error
-    /// contains. The task registers as idle before the check, so that a change right after the check still wakes it.
+    /// Waits until `condition` returns `Ok`.
+    ///
+    /// The condition is checked after each wake-up. If it returns `Err(Some(time))`, it is also checked at that time.
+    /// The task registers as idle before each check, so that a change right after the check still wakes the task.
     pub(super) async fn wait_until<T>(&self, mut condition: impl FnMut() -> Result<T, Option<Instant>>) -> T {
         loop {
             let mut notified = pin!(self.0.notified());

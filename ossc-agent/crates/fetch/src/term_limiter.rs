@@ -1,6 +1,8 @@
 //! Limits the number of Xet terms that run at a time.
 //!
-//! `transfer` reports the bytes of the load, and `terms` decides which requests fetch terms.
+//! Xet is the storage of Hugging Face. A *term* is a compressed run of chunks of a file, which one connection reads
+//! in order. A *plain request* fetches uncompressed bytes instead. `transfer` reports the bytes of the load to this
+//! module, and `terms` decides which requests fetch terms.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -11,22 +13,24 @@ use super::queue::Queue;
 use super::sync::Lock;
 use ossc_base::FileId;
 
-/// Seconds for which a queue on the path counts as a full link. Proving that the link is full takes more connections,
-/// and all of those use plain requests.
+/// Number of seconds for which the link counts as full after packets were seen to queue on the path. A real proof
+/// that the link is full would take more connections, and all these connections would use plain requests.
 const QUEUE_TRUST_SECONDS: f64 = 1.0;
-/// A queue is trusted in this way only during the first seconds of a load.
+/// Second of the load after which a queue on the path no longer counts as a sign of a full link.
 const QUEUE_TRUST_UNTIL_SECOND: f64 = 10.0;
-/// One more term runs per this many bytes in flight, so that the others can use the link while one begins.
+/// One more term runs for each multiple of this many bytes in flight, so that the other terms can use the link while
+/// one term begins.
 const BYTES_IN_FLIGHT: f64 = 0.6e6;
-/// Minimum of concurrent terms, which is enough on a near path.
+/// Minimum number of concurrent terms. It is enough for a near store.
 const MIN_TERMS: u32 = 2;
 /// At least one term runs per this many missing bytes, since a long load can afford more.
 const MISSING_BYTES_PER_TERM: u64 = 512 << 20;
-/// A measurement of the rate lasts for this many bytes, within the following limits.
+/// Number of bytes that one measurement of the rate covers. The next two constants limit the measurement's duration.
 const WINDOW_BYTES: f64 = 16e6;
 const MIN_WINDOW_SECONDS: f64 = 0.5;
 const MAX_WINDOW_SECONDS: f64 = 5.0;
-/// More terms run if the rate falls below this share of the best rate. Otherwise a queue on the path removes one.
+/// More terms run if the rate falls below this share of the best rate. If the rate is higher and packets queue on the
+/// path, one term fewer runs.
 const MIN_UTILIZATION: f64 = 0.85;
 /// Largest factor by which the number of terms grows at once. New connections take some time to reach their speed.
 const MAX_GROWTH: f64 = 2.0;
@@ -34,15 +38,16 @@ const MAX_GROWTH: f64 = 2.0;
 /// Measures a load, and lets only as many terms run at a time as keep the link full.
 #[derive(Default)]
 pub(super) struct TermLimiter {
-    /// About how many bytes have crossed the link, and when the first did.
+    /// About how many bytes have crossed the link. `began` is when the first byte did.
     bytes: AtomicU64,
     began: OnceLock<Instant>,
     /// The file of each running term.
     pub(super) files: Arc<Lock<Vec<FileId>>>,
     state: Lock<Limit>,
-    /// The last terms left the link idle, so their blocks are fetched in short requests.
+    /// Whether the last terms have left the link idle. Their blocks are then fetched in short requests.
     pub(super) is_ending: AtomicBool,
-    /// Waiting connections continue one by one. Together they would take the blocks of a term from each other.
+    /// Makes waiting connections continue one by one. If they continued together, they would take the blocks of a
+    /// term from each other.
     pub(super) turn: tokio::sync::Mutex<()>,
 }
 
@@ -52,9 +57,9 @@ struct Limit {
     window_start_seconds: f64,
     window_start_bytes: u64,
     best_rate: f64,
-    /// Terms for the bytes in flight on the path.
+    /// Number of terms that the bytes in flight on the path call for.
     for_path: u32,
-    /// Terms that the link turned out to need.
+    /// Number of terms that turned out to be needed to fill the link.
     needed: u32,
     /// The last second of the load in which the path had a queue.
     queued_at: Option<f64>,
@@ -79,7 +84,7 @@ impl Limit {
         let Sample { seconds, bytes, running, missing, rtt, queued_rate, is_link_full } = sample;
         let average = bytes as f64 / seconds;
 
-        // The first measurement includes the slow start.
+        // Do not rely on `best_rate` alone, because the first measurement includes TCP's slow start.
         let link_rate = self.best_rate.max(queued_rate.unwrap_or(average));
         self.for_path = MIN_TERMS.saturating_add((link_rate * rtt.as_secs_f64() / BYTES_IN_FLIGHT) as u32);
         let for_load = u32::try_from(missing / MISSING_BYTES_PER_TERM).unwrap_or(u32::MAX);
@@ -112,7 +117,7 @@ impl Limit {
 }
 
 impl TermLimiter {
-    /// Counts written bytes. A term is about an eighth smaller on the link.
+    /// Counts written bytes. The bytes of a term are compressed, so about an eighth fewer have crossed the link.
     pub(super) fn on_bytes(&self, bytes: u64, is_term: bool) {
         self.began.get_or_init(Instant::now);
         self.bytes.fetch_add(if is_term { bytes - bytes / 8 } else { bytes }, Ordering::Relaxed);
@@ -131,7 +136,7 @@ impl TermLimiter {
         self.state.with(|limit| limit.best_rate * MIN_UTILIZATION).max(self.bytes() as f64 / self.seconds())
     }
 
-    /// The terms that the path needs, however short the load is.
+    /// The number of terms that the path needs, however short the load is.
     pub(super) fn for_path(&self) -> u32 {
         self.state.with(|limit| limit.for_path)
     }

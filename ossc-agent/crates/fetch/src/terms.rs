@@ -1,9 +1,13 @@
 //! Decides when a request fetches whole Xet terms, and when it gives them up.
 //!
-//! A term is smaller than its blocks, but one connection must read all of its 64 MiB in order. That saves time only on
-//! a full link, and costs time at the end, when the file's hash has to catch up with the last terms. Few terms
-//! therefore run at a time (`term_limiter`), in different files if the order allows it, and a connection continues with
-//! the next term of its file. A term returns its blocks to plain requests as soon as it delays a reader or the load.
+//! Xet is the storage of Hugging Face. A *term* is a compressed run of chunks of a file. A *plain request* fetches
+//! uncompressed bytes instead. An *extent* is a run of adjacent blocks.
+//!
+//! A term is smaller than its blocks, but one connection must read all of its 64 MiB in order. A term therefore saves
+//! time only on a full link. It costs time at the end of the load, when the file's hash has to catch up with the last
+//! terms. For these reasons, few terms run at a time (`term_limiter`), in different files if the order allows it, and
+//! a connection continues with the next term of its file. As soon as a term delays a blocked reader or the load, its
+//! blocks are returned to plain requests.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -23,28 +27,28 @@ const TERM_BYTES: u64 = 64 << 20;
 const SAVING: f64 = 0.13;
 /// Bytes per second of SHA-256 on a CPU without SHA instructions.
 const HASH_RATE: f64 = 400e6;
-/// Bytes per second that such a CPU receives, unpacks, writes and hashes, with time to spare.
+/// Bytes per second that a CPU without SHA instructions can receive, unpack, write and hash, with time to spare.
 const MAX_RATE_PER_THREAD: f64 = 125e6;
-/// Maximum of connections with terms, each of which holds a chunk of 128 KiB.
+/// Maximum number of connections that fetch terms. Each of them holds a chunk of 128 KiB.
 const MAX_CONNECTIONS: u32 = 256;
-/// Longest wait for Xet's list of terms, during which other requests use the link.
+/// Longest wait for Xet's list of terms. Other requests use the link during the wait.
 const MAX_QUERY_WAIT: Duration = Duration::from_secs(1);
-/// Number of files after the current one whose terms are listed in advance.
+/// Number of files after the current file whose terms are listed in advance.
 const PREPARED_FILES: usize = 2;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Seconds that the last terms may lose by leaving the link partly idle, beyond the time of one block.
 const MAX_LOST_TIME: f64 = 0.02;
 /// Seconds that the change from plain requests to terms may cost.
 const CHANGE_TIME: f64 = 0.5;
-/// Maximum of bytes past an extent that are drained to keep the connection of its term. On a fast path they are on
-/// their way already, and a new connection would take seconds to reach the same speed.
+/// Maximum number of bytes past an extent that are read and discarded in order to keep the term's connection open. On
+/// a fast path these bytes are on their way already, and a new connection would take seconds to reach the same speed.
 const MAX_DRAIN_BYTES: u64 = 2 << 20;
 /// Timeout for draining these bytes.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(150);
 
 /// How to fetch an extent.
 pub(super) enum Choice {
-    /// Fetch the extent with a plain request, or as this term.
+    /// Fetch the extent as this term, or with a plain request if there is no term.
     Fetch(Option<TermRequest>),
     /// The extent is in the queue again, because a term may take it.
     GivenBack,
@@ -54,20 +58,23 @@ pub(super) enum Choice {
 pub(super) struct TermRequest {
     xet: Arc<Xet>,
     priority: Priority,
-    /// Offset at which the term ends. That is inside the block after the extent, unless the file ends there.
+    /// Offset at which the term ends. The offset lies inside the block after the extent, unless the file ends with
+    /// the term.
     pub(super) end: u64,
-    /// The request does not continue with the next term.
+    /// If set, the request does not continue with the next term.
     pub(super) is_last: bool,
     /// When the load last filled the link.
     on_time_at: Instant,
-    /// Bytes of the load at that time.
+    /// Bytes that the load had received at `on_time_at`.
     on_time_bytes: u64,
     file: FileId,
     running: Arc<Lock<Vec<FileId>>>,
 }
 
-/// Swaps a background extent for a block of a file with fewer running terms. The hash of a file keeps up only with its
-/// first term, and has to catch up with the others later.
+/// Swaps a background extent for a block of a file with fewer running terms.
+///
+/// The hashing of a file keeps up only with the first of the file's running terms. It has to catch up with the other
+/// terms later.
 pub(super) fn balance_files(shared: &FetchContext, extent: &mut Extent) {
     let running = shared.term_limiter.files.with(|files| files.clone());
     if !running.contains(&extent.file) || !shared.queue.has_no_peers() {
@@ -90,7 +97,8 @@ pub(super) fn balance_files(shared: &FetchContext, extent: &mut Extent) {
     });
 }
 
-/// Extends `extent` to the end of its term, if that saves time. The rest of an earlier term uses plain requests.
+/// Extends `extent` to the end of its term, if that saves time. What is left of an earlier term is fetched with plain
+/// requests.
 pub(super) async fn choose(
     shared: &FetchContext,
     source: &impl Connection,
@@ -109,7 +117,8 @@ pub(super) async fn choose(
 
     let range = layout.range_of_blocks(extent.blocks.clone());
     if xet.is_required(object) {
-        // The next extent discards what this one takes of its term, which is less than a block.
+        // The next extent begins inside a term, and discards the bytes of that term that this extent has taken. These
+        // are less than a block.
         let end = xet.term_end(object, (range.start() + TERM_BYTES).min(object.size - 1)).unwrap_or(0);
         queue.extend(extent, end.div_ceil(layout.block_size().bytes()), priority);
         return Choice::Fetch(None);
@@ -121,7 +130,7 @@ pub(super) async fn choose(
     let limiter = &shared.term_limiter;
     let is_at_limit =
         |requests: u32| limiter.limit(&shared.connections, queue).is_some_and(|terms| requests >= terms);
-    // Half of the requests can use the link for a moment.
+    // Wait for the list of terms only if half of the busy requests are enough to use the link for a moment.
     let is_query_due = |since: Instant| {
         since.elapsed() < MAX_QUERY_WAIT && is_at_limit(2 * shared.connections.busy.load(Ordering::Relaxed))
     };
@@ -167,7 +176,8 @@ fn useful_terms(shared: &FetchContext, file: &File) -> Option<u32> {
     is_useful.then_some(terms)
 }
 
-/// Adds the missing blocks of the compressed term at `offset` to an extent. Returns the term's end, if there were any.
+/// Adds the missing blocks of the compressed term at `offset` to an extent. Returns the term's end, or `None` if no
+/// block was added.
 fn extend_to_term(
     shared: &FetchContext,
     xet: &Xet,
@@ -189,7 +199,8 @@ fn extend_to_term(
     Some(end.min((u64::from(extent.blocks.end) + 1) * block_bytes))
 }
 
-/// Asks for the terms of the files that follow, so that no connection idles and loses its speed during their queries.
+/// Asks for the terms of the next files in advance, so that no connection sits idle and loses its speed while these
+/// terms are listed.
 fn prepare_next_files(shared: &FetchContext, source: &impl Connection, file: &File) {
     for next in shared.model.files().iter().skip(file.id().index() + 1).take(PREPARED_FILES) {
         let first_missing = shared.queue.with_scheduler(|scheduler| {
@@ -239,8 +250,9 @@ impl TermRequest {
         }
     }
 
-    /// Adapts the `remaining` blocks after each block: adds the next term, or returns some or all of them to the queue.
-    /// False if all were returned, for a reader or for peers.
+    /// Adapts the `remaining` blocks after each block. It adds the next term, or returns some or all of the blocks to
+    /// the queue. Returns false if all blocks were returned, which happens when a reader waits or a peer has
+    /// appeared.
     pub(super) fn adapt(&mut self, shared: &FetchContext, file: &File, remaining: &mut Extent) -> bool {
         let blocks = remaining.blocks.clone();
         if blocks.is_empty() {
@@ -286,11 +298,12 @@ impl TermRequest {
         is_late
     }
 
-    /// Discards a short rest of the term from `position` on, so that its connection can serve the next request.
+    /// Reads and discards the rest of the term from `position` on, if the rest is short. The connection can then
+    /// serve the next request.
     pub(super) async fn drain(&self, body: &mut impl Body, position: u64) {
         if self.end.saturating_sub(position) <= MAX_DRAIN_BYTES {
             let rest = async { while let Ok(Some(_)) = body.next(usize::MAX).await {} };
-            // A timeout only costs the connection: the next request opens a new one.
+            // A timeout can be ignored. It only costs the connection, and the next request opens a new connection.
             tokio::time::timeout(DRAIN_TIMEOUT, rest).await.ok();
         }
     }

@@ -1,8 +1,13 @@
 //! The receive loop: transfers an extent, or a part of a block, into its file.
 //!
+//! An *extent* is a run of adjacent blocks. A *part* is a piece of one block that is fetched with its own request,
+//! and consists of fixed-size *slices*. A *hedge* is a second fetch of bytes that are already in flight. A *peer* is
+//! another node that loads the same model. A *term* is a compressed run of chunks in Hugging Face's Xet storage.
+//!
 //! Each chunk is added to the checksum and written to the file while it is in the CPU cache, without a queue in
-//! between. Each full block is committed at once. After a broken body, the next try requests the next missing byte and
-//! continues the checksum of the partial block. `worker` decides whether to retry.
+//! between. Each block is committed (made readable) as soon as it is fully written. After a broken body, the next try
+//! starts at the next missing byte and continues the checksum of the partial block. `worker` decides whether to
+//! retry.
 
 mod slow_requests;
 
@@ -39,14 +44,15 @@ const CHECKSUM_BYTES: usize = 256 << 10;
 /// Number of stalled requests in a row that counts as a failure.
 const MAX_CONSECUTIVE_STALLS: u32 = 6;
 
-/// The timeout of a part, in stall timeouts. The stall detector cannot tell whether others overtake a part.
+/// The timeout of a part, as a multiple of the stall timeout. A part has a fixed timeout, because the stall detector
+/// cannot tell whether other requests overtake a part.
 const PART_TIMEOUTS: u32 = 2;
 
 /// The sender of a body.
 pub(super) enum Sender<'a> {
     /// The object store. Its request is abandoned if it stalls or is far slower than others.
     Origin(OriginRequest<'a>),
-    /// The object store, for a part. Its slices become readable one by one.
+    /// The object store, which sends a part. The slices of the part become readable one by one.
     Part(PartRequest<'a>),
     /// A peer. The body enforces its own timeout, and the block is verified against the expected checksum.
     Peer(PeerBlock),
@@ -57,7 +63,7 @@ pub(super) struct PartRequest<'a> {
     part: &'a Part,
     timeout: Duration,
     meter: RequestMeter<'a>,
-    /// The request reports to the controller.
+    /// Whether the request reports its measurements to the connection controller.
     is_measured: bool,
 }
 
@@ -87,27 +93,29 @@ pub(super) struct Transfer<'a> {
     pub(super) shared: &'a FetchContext,
     pub(super) file: &'a Arc<File>,
     layout: Layout,
-    /// The chunk size divides the block size.
+    /// How the bytes are received. The chunk size divides the block size.
     chunks: Chunks<'a>,
     /// Blocks that are not committed yet.
     pub(super) remaining: Extent,
-    /// Offset of the next missing byte: in the first block of `remaining`, or at the end.
+    /// Offset of the next missing byte. It lies in the first block of `remaining`, or equals `end`.
     pub(super) position: u64,
     end: u64,
-    /// Generation of the file before the first byte was written.
+    /// Generation of the file before the first byte was written. The generation changes when the file is evicted or
+    /// loses bytes.
     generation: u32,
     /// Checksum of the first block of `remaining`, up to `position`.
     crc64: Crc64,
     /// Bytes of the current body that the rate limits have allowed and that have not arrived yet.
     allowed: usize,
-    /// How long the last request waited for its response; zero if none came.
+    /// How long the last request waited for its response. It is zero if no response came.
     pub(super) latency: Duration,
-    /// All stalled requests, and those since the last chunk arrived.
+    /// Number of all stalled requests. `consecutive_stalls` counts only the stalls since the last chunk arrived.
     stalls: u32,
     consecutive_stalls: u32,
-    /// No byte has arrived since the last failed request, which may have belonged to another transfer.
+    /// Whether no byte has arrived since the last failed request. That request may have belonged to another transfer.
     is_failing: bool,
-    /// Number of the connection. `None` if no other one may continue the request: a stream would restart at byte 0.
+    /// Number of the connection. It is `None` if no other connection may continue the request. For example, a request
+    /// to a server without support for ranges would have to restart at byte 0.
     connection: Option<u32>,
     /// Set if the extent covers a whole Xet term.
     pub(super) term: Option<TermRequest>,
@@ -142,7 +150,8 @@ impl<'a> Transfer<'a> {
         }
     }
 
-    /// Chooses the size of the next chunks. A streamed file has no page cache that would benefit from large ones.
+    /// Chooses the size of the next chunks. A streamed file has no page cache, so it would not benefit from large
+    /// chunks.
     pub(super) fn choose_chunk_size(&mut self, is_fast: bool) {
         // Release the current buffer first, so that it can be acquired again.
         self.chunks = Chunks::UNBUFFERED;
@@ -156,16 +165,16 @@ impl<'a> Transfer<'a> {
         self.crc64 = Crc64::new(self.file.object().polynomial);
     }
 
-    /// Whether the first remaining block has yet to arrive. A hedge may have completed it, from the copy on disk or in
-    /// parts.
+    /// Whether the first remaining block has yet to arrive. The block may have been completed in another way, from
+    /// the copy on disk or by parts.
     pub(super) fn is_in_flight(&self) -> bool {
         self.shared
             .queue
             .with_scheduler(|scheduler| scheduler.is_in_flight(self.remaining.file, self.block()))
     }
 
-    /// Skips to the first block that has yet to arrive, so that retries do not keep a connection from missing blocks.
-    /// False if there is no such block.
+    /// Skips to the first block that has yet to arrive, so that the connection does not retry blocks that are already
+    /// there. Returns false if there is no such block.
     pub(super) fn skip_hedged_blocks(&mut self) -> bool {
         while !self.is_in_flight() {
             self.remaining.blocks.start += 1;
@@ -177,7 +186,7 @@ impl<'a> Transfer<'a> {
         true
     }
 
-    /// Returns all remaining blocks but the first to the queue. False if there are none.
+    /// Returns all remaining blocks except the first to the queue. The result is false if only one block remains.
     pub(super) fn keep_first_block(&mut self) -> bool {
         let rest = self.remaining.blocks.start + 1..self.remaining.blocks.end;
         if rest.is_empty() {
@@ -203,7 +212,8 @@ impl<'a> Transfer<'a> {
             }
 
             let result = self.request(source, nic, is_new_connection || self.term.is_some()).await;
-            // A retried transfer ends with its term, because the retries of many terms would add up and pause Xet.
+            // After a failure, the transfer does not continue with another term. Otherwise the retries of many terms
+            // would add up, and would pause the use of Xet.
             if result.is_err()
                 && let Some(term) = &mut self.term
             {
@@ -264,11 +274,13 @@ impl<'a> Transfer<'a> {
             stall_detector.record_latency(self.latency);
         }
 
+        // Passing `true` (as for a new connection) turns off the speculative timeout for the chunks of the body.
         let timeout = stall_detector.timeout(self.consecutive_stalls, true);
         let request = OriginRequest { nic, timeout, sent_at, start: self.position, rx_before, meter };
         let result = self.receive(&mut body, Sender::Origin(request)).await;
         if result.is_err() {
-            // The received bytes of an unwritten chunk are lost. The next try uses small chunks, to lose fewer.
+            // The bytes that were received for an unwritten chunk are lost. The next try uses small chunks, so that
+            // it loses fewer bytes if it fails too.
             self.chunks.size = MIN_CHUNK_SIZE;
         } else if let Some(term) = &self.term {
             term.drain(&mut body, self.position).await;
@@ -288,8 +300,10 @@ impl<'a> Transfer<'a> {
         self.end = part.range.end();
         self.choose_chunk_size(false);
 
+        // These arguments select the plain stall timeout: no earlier stalls, and no speculative timeout.
         let limit = stall_detector.timeout(0, true).duration.saturating_mul(PART_TIMEOUTS);
-        // From a near store, a part is already in the kernel's buffer when it is timed.
+        // Do not measure a part from a near store, because the part is already in the kernel's buffer when it is
+        // timed.
         let is_measured = !part.is_awaited && connections.with(|path| path.rtt().is_some());
         let mut meter = RequestMeter::start(connections, is_new_connection || !is_measured);
 
@@ -348,7 +362,8 @@ impl<'a> Transfer<'a> {
                 }
                 self.check_speed(request, self.position)?;
                 self.check_preemption(request)?;
-                // If the thread is slower than the link, this task would never yield before its request ends.
+                // Let the tasks that fetch parts for readers run. If the thread is slower than the link, this task
+                // would otherwise never yield before its request ends.
                 if self.shared.queue.has_part_demand() {
                     tokio::task::yield_now().await;
                 }
@@ -357,7 +372,8 @@ impl<'a> Transfer<'a> {
         Ok(AfterBlock::Continue)
     }
 
-    /// At a block boundary, lets a Xet term extend or shorten the remaining blocks. Fails if it gave all of them back.
+    /// At a block boundary, lets a Xet term extend or shorten the remaining blocks. Fails if the term gave all blocks
+    /// back to the queue.
     fn adapt_term(&mut self) -> Result<(), RequestError> {
         let block_bytes = self.layout.block_size().bytes();
         if let Some(term) = &mut self.term
@@ -371,14 +387,15 @@ impl<'a> Transfer<'a> {
         Ok(())
     }
 
-    /// Keeps a server without ranges from sending more of a streamed file than its reader requested, which would fill
-    /// the memory.
+    /// Waits until the next block of a streamed file is requested, if the server does not support ranges. Such a
+    /// server would otherwise send more than the reader has requested, which would fill the memory.
     async fn wait_for_room(&self) {
         let file = self.file;
         let block = self.block();
 
         if self.connection.is_none() && file.is_streamed() {
-            // The bytes of a ready block are discarded, and a transfer of an earlier generation ends with this block.
+            // There is no need to wait in two cases. The bytes of a ready block are discarded, and a transfer of an
+            // earlier generation ends with this block.
             let is_needless = || file.ready().is_ready(block) || file.generation() != self.generation;
             self.shared.queue.requested(file.id(), block, is_needless).await;
         }
@@ -421,7 +438,8 @@ impl<'a> Transfer<'a> {
         body: &mut impl Body,
         sender: &mut Sender<'_>,
     ) -> Result<(), RequestError> {
-        // After the bytes that arrived with the head, realign to a page boundary. See `ossc_sys::file::AlignedBuffer`.
+        // The first bytes of the body arrived with the response's head, so the position may have to be realigned to a
+        // page boundary. See `ossc_sys::file::AlignedBuffer`.
         let is_aligned = self.position.is_multiple_of(ALIGNMENT as u64);
         let max = self.next_chunk(if is_aligned { self.chunks.size } else { ALIGNMENT as u64 });
 
@@ -448,7 +466,8 @@ impl<'a> Transfer<'a> {
             self.restart_block();
             return Err(RequestError::LostBytes);
         }
-        // Once another source completes the file, it accepts no more bytes, and the checksum is incomplete.
+        // Once another source has completed the file, the file accepts no more bytes. The checksum is then
+        // incomplete, and must not be verified.
         if !self.file.is_complete() && self.file.generation() == self.generation {
             self.verify_peer_bytes(sender, &[], count, self.crc64.value())?;
         }
@@ -514,8 +533,8 @@ impl<'a> Transfer<'a> {
         Ok(())
     }
 
-    /// Writes the next bytes of a part, and releases the readers of its full slices. The checksum of such a block is
-    /// computed from the file.
+    /// Writes the next bytes of a part, and releases the readers of the slices that are fully written. The checksum
+    /// of a block with parts is computed from the file.
     fn write_part(&mut self, request: &PartRequest<'_>, bytes: &[u8]) -> Result<(), RequestError> {
         let shared = self.shared;
         let count = bytes.len() as u64;
@@ -535,8 +554,8 @@ impl<'a> Transfer<'a> {
 
     /// Verifies a block from a peer once its last byte arrives. Does nothing for other senders.
     ///
-    /// `count` is the number of new bytes, and `bytes` contains them if the hash needs them. `found` is the block's
-    /// checksum up to their end.
+    /// `count` is the number of new bytes. `bytes` contains the new bytes if the hash needs them. `found` is the
+    /// block's checksum up to the end of the new bytes.
     fn verify_peer_bytes(
         &self,
         sender: &mut Sender<'_>,
@@ -584,7 +603,8 @@ impl<'a> Transfer<'a> {
         mut receive: impl AsyncFnMut(&mut B) -> Result<T, RequestError>,
         sender: &Sender<'_>,
     ) -> Result<T, RequestError> {
-        // Only the waits of whole blocks are compared with each other.
+        // Only requests for whole blocks are tracked by the stall detector, which compares their waits with each
+        // other.
         let (meter, limit, mut buffered, mut tracked) = match sender {
             Sender::Origin(request) => {
                 let wait = self.shared.stall_detector.track(WaitKind::Chunk, request.timeout);
@@ -611,7 +631,8 @@ impl<'a> Transfer<'a> {
             }
 
             let before = std::mem::replace(&mut buffered, body.buffered());
-            // Bytes behind a lost segment are progress, too: a new connection would fetch them again.
+            // Bytes that arrive behind a lost TCP segment count as progress too, because a new connection would have
+            // to fetch them again.
             let has_progress = buffered > before || meter.arrived() > arrived;
             if has_progress {
                 self.count_bytes(sender, 0);
@@ -668,7 +689,8 @@ impl<'a> Transfer<'a> {
 
         let errno = FetchError::ERRNO;
         let cause = failure.error_chain();
-        // Each new demand retries the block, and only its first failure is logged as an error.
+        // Each new demand retries the block. Only the first failure is logged as an error, so that the retries do not
+        // repeat the message.
         if shared.queue.fail_extent(&self.remaining, &failure, shared.retry_policy.retry_pause) {
             tracing::error!(
                 target: FAILURE_TARGET,
@@ -688,7 +710,8 @@ impl<'a> Transfer<'a> {
         }
     }
 
-    /// Records that the first remaining block could not be written, and reports a full disk to its watcher.
+    /// Records that the first remaining block could not be written. If the disk is full, notifies
+    /// `watchers::full_disk`.
     fn record_write_error(&self, error: &FileError) {
         let os_error = match error {
             FileError::Write { source, .. } | FileError::Io { source, .. } => source.raw_os_error(),
@@ -703,7 +726,8 @@ impl<'a> Transfer<'a> {
         }
     }
 
-    /// Counts a stalled request. False if `MAX_CONSECUTIVE_STALLS` is reached, which is a failure.
+    /// Counts a stalled request. Returns false if `MAX_CONSECUTIVE_STALLS` is reached, in which case the stall counts
+    /// as a failure.
     pub(super) fn count_stall(&mut self) -> bool {
         self.stalls += 1;
         self.consecutive_stalls += 1;

@@ -1,8 +1,11 @@
-//! Waiters for blocks: held readers, and requests of the agent.
+//! Waiters for blocks: blocked readers, and requests of the agent.
 //!
-//! One fetch serves all waiters of a block. Each waiter counts its missing blocks, and ends when the last one arrives,
-//! the first one fails, or a held reader has waited for too long without any success. This module does no I/O: `queue`
-//! calls it under its lock, and runs the returned callbacks after releasing the lock.
+//! A reader is a process that is blocked until its bytes of a model file have arrived. One fetch serves all waiters
+//! of a block. Each waiter counts its missing blocks. A waiter ends when its last block arrives, when one of its
+//! blocks fails, or when it is a reader that has waited too long while no request succeeded.
+//!
+//! This module does no I/O. `queue` calls it under its lock, and runs the returned callbacks after releasing the
+//! lock.
 
 use std::ops::Range;
 use std::time::Instant;
@@ -14,19 +17,21 @@ use ossc_base::{BlockIndex, ByteRange, FileId, Priority};
 /// requests the range. Must not block.
 pub type FetchCallback = Box<dyn FnOnce(Result<(), FetchError>) + Send>;
 
-/// One held reader, or one request of the agent.
+/// One blocked reader, or one request of the agent.
 struct Waiter {
     range: ByteRange,
     blocks: Range<u32>,
-    /// Number of these blocks that are not ready; never 0 in the list.
+    /// Number of the blocks in `blocks` that are not ready. A waiter is removed when this reaches 0.
     missing: u32,
     priority: Priority,
     since: Instant,
     callback: FetchCallback,
 }
 
-/// Waiters of all files. All waiters of a file are scanned for each block that arrives. This costs little compared to
-/// the fetch, and a waiter for a whole file needs no more memory than any other.
+/// Waiters of all files.
+///
+/// All waiters of a file are scanned for each block that arrives. The scan costs little compared to the fetch. In
+/// return, a waiter for a whole file needs no more memory than any other waiter.
 #[derive(Default)]
 pub(super) struct Waiters {
     by_file: Vec<Vec<Waiter>>,
@@ -80,8 +85,8 @@ impl Waiters {
         self.remove_if(file, |_| true)
     }
 
-    /// Removes the held readers that have waited without success since `deadline` or earlier, and returns their
-    /// callbacks by file. `stuck_since` returns since when the given blocks cannot be fetched.
+    /// Removes the blocked readers that have waited without success since `deadline` or earlier, and returns their
+    /// callbacks by file. `stuck_since` returns the time since which the given blocks could not be fetched.
     pub(super) fn expire(
         &mut self,
         deadline: Instant,
@@ -121,7 +126,7 @@ impl Waiters {
             .map(|waiter| (waiter.blocks.clone(), waiter.priority))
     }
 
-    /// The ranges that held readers wait for.
+    /// The ranges that blocked readers wait for.
     pub(super) fn reads(&self) -> impl Iterator<Item = (FileId, ByteRange)> {
         (0..).map(FileId).zip(&self.by_file).flat_map(|(file, waiters)| {
             let readers = waiters.iter().filter(|waiter| waiter.priority == Priority::Demand);

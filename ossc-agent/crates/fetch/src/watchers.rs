@@ -1,6 +1,7 @@
-//! Timer tasks that watch a whole load, beside the tasks of its connections.
+//! Timer tasks that watch a whole load, alongside the tasks of its connections.
 //!
-//! They enforce the reader timeout, wait for the first response, and poll the disk and the policy for parts. All but
+//! The tasks enforce the timeout of readers (processes that are blocked until their bytes arrive), and time the first
+//! response. They also poll the state of the disk, and the policy for fetching parts of blocks. All tasks except
 //! [`first_response`] run until their thread ends.
 
 use std::sync::Arc;
@@ -21,17 +22,18 @@ const READERS_TARGET: &str = "ossc_fetch::reader_timeout";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long requests must keep failing before a warning is logged. Most faults are over sooner.
 const REPORT_AFTER: Duration = Duration::from_secs(10);
-/// Free space that is worth a retry, unless less is missing.
+/// Free space on the disk from which a retry is worthwhile. If the load lacks fewer bytes than this, space for those
+/// bytes is enough.
 const MIN_FREE_BYTES: u64 = 64 << 20;
-/// Shortest time between two checks of the policy for parts, each of which searches the files.
+/// Shortest time between two checks of the policy for parts. Each check searches the files.
 const POLICY_INTERVAL: Duration = Duration::from_millis(100);
 /// Resolution of tokio's timers.
 const TICK: Duration = Duration::from_millis(1);
 
 /// Times out readers whose bytes do not arrive, and logs when requests keep failing.
 ///
-/// Only time without any success counts. While bytes arrive, a reader waits for its turn, however long that takes,
-/// unless the requests for its own bytes are the failing ones.
+/// Only time without any success counts. While bytes arrive, a reader waits for its turn, however long that takes.
+/// The exception is a reader for whose own bytes the requests keep failing.
 pub(super) async fn readers(shared: Arc<FetchContext>, reader_timeout: Duration) {
     let mut known_progress = 0;
     let mut last_progress = Instant::now();
@@ -95,8 +97,10 @@ fn report(shared: &FetchContext, is_failing: bool, reader_timeout: Duration) {
     }
 }
 
-/// Resumes a load as soon as its full disk has space again. A retry downloads bytes from the store, so a file that
-/// cannot be written backs off for a long time. Polling the free space costs nothing.
+/// Resumes a load as soon as its full disk has space again.
+///
+/// A file that cannot be written backs off for a long time, because each retry downloads bytes from the store.
+/// Polling the free space costs nothing, and lets this task end the backoff early.
 pub(super) async fn full_disk(shared: Arc<FetchContext>) {
     let free_bytes = || {
         let space = statvfs(shared.model.model_dir()).ok()?;
@@ -106,7 +110,8 @@ pub(super) async fn full_disk(shared: Arc<FetchContext>) {
     let mut pause = CHECK_INTERVAL;
     loop {
         shared.disk_full.notified().await;
-        // Some file systems refuse writes while they report free space.
+        // Some file systems refuse writes while they report free space. The growing pause keeps the retries rare in
+        // that case.
         sleep(pause).await;
         pause = pause.saturating_mul(2).min(shared.retry_policy.retry_pause);
 
@@ -126,11 +131,14 @@ pub(super) async fn dirty_pages(shared: Arc<FetchContext>) {
     }
 }
 
-/// Whenever hedging begins, requests parts for the readers that began to wait before the path was measured.
+/// Requests parts for the waiting readers whenever hedging becomes allowed.
+///
+/// Hedging means requesting a reader's bytes a second time while their block is in flight. Readers that began to wait
+/// before the network path was measured would otherwise not benefit from it.
 pub(super) async fn hedging(shared: Arc<FetchContext>) {
     let mut was_hedging = false;
     loop {
-        // A complete file may have the block size of an earlier load.
+        // Use an incomplete file, because a complete file may have the block size of an earlier load.
         let file = shared.model.files().iter().find(|file| !file.is_complete());
         let hedging = file.and_then(|file| shared.part_policy(file)).filter(|policy| policy.may_hedge);
         if !was_hedging && let Some(policy) = hedging {
@@ -143,11 +151,12 @@ pub(super) async fn hedging(shared: Arc<FetchContext>) {
     }
 }
 
-/// Tells the controller when the first response of the load is due.
+/// Tells the connection controller when the first response of the load should have arrived.
 pub(super) async fn first_response(shared: Arc<FetchContext>, dials: Option<DialStats>) {
     let was_listing_late = dials.as_ref().is_some_and(DialStats::was_listing_late);
 
-    // Time in which this thread is busy or waits for a CPU says nothing about the store.
+    // Count at most two ticks for each sleep. Time in which this thread is busy or waits for a CPU says nothing about
+    // the store.
     let mut waited = Duration::ZERO;
     while !was_listing_late && waited < ConnectionController::FIRST_RESPONSE_TIMEOUT {
         let began = Instant::now();

@@ -1,11 +1,15 @@
 //! Task of one connection: takes an extent from the queue, fetches it, and repeats.
 //!
-//! The task receives and writes on the same thread, and shares only the queue with other connections. `worker_threads`
-//! runs these tasks.
+//! An *extent* is a run of adjacent blocks. A *part* is a piece of one block that is fetched with its own request. A
+//! *reader* is a process that is blocked until its bytes arrive. A *peer* is another node that loads the same model.
 //!
-//! A failed request is retried on a new connection as `retry` allows. After the last try, the blocks go back to the
-//! queue, and their readers keep waiting (`watchers`). If the object store refuses a block, its waiters fail at once,
-//! and so do those of the whole file if its object was replaced. The next free connection finalizes a full file.
+//! The task receives and writes on the same thread, and shares only the queue with other connections.
+//! `worker_threads` runs these tasks.
+//!
+//! A failed request is retried on a new connection, as far as `retry` allows. After the last try, the blocks go back
+//! to the queue, and their readers keep waiting (see `watchers`). If the object store refuses a block, the block's
+//! waiters fail at once. If the object was replaced, all waiters of its file fail. When all blocks of a file have
+//! arrived, the file is *full*, and the next free connection finalizes (verifies) it.
 
 mod finalize;
 mod idle;
@@ -44,7 +48,7 @@ const MAX_READER_BACKOFF: Duration = Duration::from_secs(5);
 /// How often an inactive connection checks whether there are peers to fetch from, or whether throttling has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A connection without work is closed after this time, so that a complete load keeps no sockets.
+/// Time after which a connection without work is closed, so that a complete load keeps no sockets open.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Creates a connection through the NIC of this number.
@@ -67,9 +71,9 @@ pub(super) struct Worker<C> {
     idle: SharedConnections<C>,
     /// Number of the NIC that the source uses.
     nic: usize,
-    /// Nothing was received from the source yet, so it may have to connect first.
+    /// Whether nothing has been received from `source` yet, so that it may have to connect first.
     is_new_connection: bool,
-    /// The connection is counted in its NIC's load.
+    /// Whether the connection is counted among the active connections of its NIC.
     is_active: bool,
     /// Number of this connection among all, from 0.
     number: u32,
@@ -81,7 +85,7 @@ pub(super) struct Worker<C> {
 }
 
 impl<C: Connection + 'static> Worker<C> {
-    /// The connection with this `number`. Adjacent numbers belong to different `threads`.
+    /// Creates the worker of the connection with this `number`. Adjacent numbers belong to different threads.
     pub(super) fn new(
         shared: Arc<FetchContext>,
         connector: Connector<C>,
@@ -119,10 +123,11 @@ impl<C: Connection + 'static> Worker<C> {
             match timeout(idle_timeout, self.next_work()).await {
                 Ok(Work::Fetch(extent, priority)) => Box::pin(self.fetch(extent, priority)).await,
                 Ok(Work::Part(part)) => Box::pin(self.fetch_part(part)).await,
-                // May ask the object store for a checksum, also through another NIC.
+                // Finalizing may ask the object store for a checksum, and may retry that through another NIC.
                 Ok(Work::Finalize(file)) => {
                     self.take_idle_connection();
-                    // A HEAD takes its connection from the dialer.
+                    // A HEAD request takes its connection from the dialer's pool. If connections are scarce, release
+                    // this connection first.
                     self.is_new_connection |= self.source.release_if_scarce(true);
                     Box::pin(self.finalize(file)).await;
                 }
@@ -137,8 +142,8 @@ impl<C: Connection + 'static> Worker<C> {
         }
     }
 
-    /// Connects as soon as the load uses more connections than it began with, as it does for a distant store. The first
-    /// reader would otherwise wait for two more round trips.
+    /// Opens this spare connection as soon as the load uses more connections than it began with, which happens with a
+    /// distant store. The first reader would otherwise wait two more round trips for the connection to open.
     async fn open_for_readers(&mut self) {
         let shared = &*self.shared;
         let Some(file) = shared.model.files().iter().max_by_key(|file| file.size()) else { return };
@@ -213,8 +218,10 @@ impl<C: Connection + 'static> Worker<C> {
         }
     }
 
-    /// Reports a request for the object store to the controller. The first request of the load also starts the timer
-    /// for the first response, and the first one of a file starts the request for its checksum.
+    /// Reports a request to the object store to the connection controller.
+    ///
+    /// The first request of the load also starts the timer for the first response. The first request for a file also
+    /// starts the request for the file's checksum.
     fn begin_request(&self, file: &Arc<File>, bytes: u64) {
         let remaining = self.shared.missing_origin_bytes();
         self.shared.connections.with(|path| path.on_request(bytes, remaining));
@@ -239,8 +246,9 @@ impl<C: Connection + 'static> Worker<C> {
 
     /// Fetches a part, and reports the result to the queue.
     ///
-    /// A part is tried once, or a few times if the path is lossy, a hedge stalls or its connection only trickles. After
-    /// that, the whole block is fetched like any other, with all retries and reports.
+    /// A part is normally tried once. It is tried a few times if the path loses packets, if the part stalls while a
+    /// reader waits for it, or if its connection only trickles. After that, the whole block is fetched like any other
+    /// block, with all retries and reports.
     async fn fetch_part(&mut self, part: Part) {
         self.take_idle_connection();
         let shared = &*self.shared;
@@ -266,8 +274,8 @@ impl<C: Connection + 'static> Worker<C> {
         let may_retry = match error {
             RequestError::Stalled { .. } if part.is_awaited => true,
             RequestError::Straggler { .. } => true,
-            // On a lossy path, some of many connections always stall, and a whole block takes long. It also does on a
-            // congested path.
+            // On a lossy path, some of many connections always stall, and fetching the whole block instead would take
+            // long. The same is true on a congested path.
             _ => error.action() == RetryAction::TryAgain && shared.connections.with(|path| path.is_lossy()),
         };
 
@@ -305,7 +313,8 @@ impl<C: Connection + 'static> Worker<C> {
             if let Some(lease) = &lease {
                 lease.overtaken().await;
             }
-            // A stream would have to begin at the first byte again.
+            // Never give way to a peer if the server does not support ranges, because the request would have to begin
+            // at the first byte again.
             if lease.is_none() || is_stream.get() {
                 std::future::pending::<()>().await;
             }
@@ -332,7 +341,10 @@ impl<C: Connection + 'static> Worker<C> {
         transfer.give_back();
     }
 
-    /// Reads the blocks of a transfer from the object store. With a trial lease, a single request is tried first.
+    /// Reads the blocks of a transfer from the object store.
+    ///
+    /// If the lease is only for a trial, a single request is tried first. If the store fails that request, the blocks
+    /// are left to peers.
     async fn try_origin(
         &mut self,
         transfer: &mut Transfer<'_>,
@@ -390,7 +402,8 @@ impl<C: Connection + 'static> Worker<C> {
                 RequestError::Stalled { .. } | RequestError::Straggler { .. } if transfer.count_stall() => {
                     self.replace_connection(transfer, &error);
                 }
-                // The first such error is only recorded and retried, because a single cache may be at fault.
+                // The guard records that the server ignored a range, and matches only from the second time on. The
+                // first time is retried like any other error, because a single cache may be at fault.
                 RequestError::Origin(OriginError::NoRanges { .. })
                     if std::mem::replace(&mut had_no_ranges, true) =>
                 {
@@ -409,7 +422,7 @@ impl<C: Connection + 'static> Worker<C> {
                             shared.connections.with(|path| path.on_refused(Instant::now()));
                         }
                         RetryAction::SlowDown => shared.on_throttled(),
-                        // The store may refuse only a later block of the range.
+                        // The store may have refused only a later block of the range, so retry the first block alone.
                         RetryAction::GiveUp if !is_stream.get() && transfer.keep_first_block() => continue,
                         RetryAction::GiveUpFile => {
                             return shared.fail_file(transfer.file.id(), Cause::Changed(error));
@@ -492,8 +505,8 @@ impl<C: Connection + 'static> Worker<C> {
         self.shared.queue.count_retry(false);
     }
 
-    /// Replaces the blocks of a transfer with the rest of its file, because the server does not support ranges. False
-    /// if another request already streams the file, including these blocks.
+    /// Replaces the blocks of a transfer with the rest of its file, because the server does not support ranges.
+    /// Returns false if another request is already fetching the rest of the file, including these blocks.
     fn begin_stream(&self, transfer: &mut Transfer<'_>) -> bool {
         let shared = transfer.shared;
         let file = transfer.file;
@@ -511,8 +524,8 @@ impl<C: Connection + 'static> Worker<C> {
         true
     }
 
-    /// Waits before the next try of a failed request. False if there is no next try: the blocks failed or are back in
-    /// the queue, or the load is shutting down.
+    /// Waits before the next try of a failed request. Returns false if there is no next try, because the blocks have
+    /// failed or are back in the queue, or because the load is shutting down.
     async fn prepare_retry(
         &mut self,
         transfer: &mut Transfer<'_>,
@@ -551,7 +564,8 @@ impl<C: Connection + 'static> Worker<C> {
         }
         shared.queue.count_retry(action == RetryAction::SlowDown);
 
-        // The store may not accept more connections than those that remain active.
+        // If this connection is above the limit by now, leave its blocks to the active connections. The store might
+        // not accept an additional connection.
         let is_surplus = shared.is_surplus(self.number);
         if is_surplus {
             transfer.give_back();
@@ -559,7 +573,7 @@ impl<C: Connection + 'static> Worker<C> {
         !is_surplus
     }
 
-    /// Replaces a connection that failed or stalled by a new one, through another NIC if there is one.
+    /// Replaces a connection that failed or stalled. The new connection uses another NIC if there is one.
     fn reconnect(&mut self, failure: Option<NicFailure>, error: &RequestError) {
         let nics = &self.shared.nics;
         if failure.is_some_and(|failure| nics.on_failure(self.nic, failure, Instant::now())) {
@@ -574,7 +588,8 @@ impl<C: Connection + 'static> Worker<C> {
         self.connect(nics.fail_over(self.nic));
     }
 
-    /// Replaces the connection by a new one through this NIC. The speed through another NIC is not known yet.
+    /// Replaces the connection with a new connection through this NIC. If the NIC changes, the measured speed is
+    /// discarded, because it says nothing about the new NIC.
     fn connect(&mut self, nic: usize) {
         if nic != self.nic {
             self.request_sizer = RequestSizer::default();
@@ -585,8 +600,8 @@ impl<C: Connection + 'static> Worker<C> {
     }
 }
 
-/// Ends a transfer after its last try. If readers keep waiting, its blocks go back to the queue. Otherwise the first
-/// block fails, unless a hedge completed it.
+/// Ends a transfer after its last try. If readers keep waiting, the transfer's blocks go back to the queue. Otherwise
+/// the first block fails, unless it has already arrived in another way.
 fn give_up(transfer: &Transfer<'_>, error: RequestError) {
     if !transfer.is_in_flight() {
         return transfer.give_back();
@@ -597,7 +612,8 @@ fn give_up(transfer: &Transfer<'_>, error: RequestError) {
     let readers_wait = shared.retry_policy.reader_timeout.is_some()
         && (!is_refused || shared.refusals.with(|refusals| refusals.add(Instant::now())));
 
-    // A load that ends when it is complete does not wait for a server whose responses are all invalid.
+    // Report invalid responses as a refusal too. A load that exits when it is complete must not keep waiting for a
+    // server whose responses are all invalid.
     if is_refused || matches!(error, RequestError::Origin(OriginError::Protocol { .. })) {
         shared.send_event(Event::Refused(transfer.file.id(), error_chain(&error)));
     }

@@ -1,12 +1,13 @@
 //! Thread pool that runs the connections of a load.
 //!
-//! This module starts and stops the threads. Each runs its own single-threaded runtime, with one task per connection
-//! (`worker`), which starts when it is first needed. The reserved spare connections run on one more thread, so that the
-//! bytes of a waiting reader never queue behind a long request.
+//! This module starts and stops the threads. Each thread runs its own single-threaded runtime, with one task per
+//! connection (`worker`). A task starts when it is first needed. The reserved spare connections, which only fetch
+//! bytes that a reader is blocked on, run on an additional thread. These bytes therefore never queue behind a long
+//! request.
 //!
-//! On drain, every task ends at its next block. At the deadline, the remaining tasks are aborted, which loses only
-//! partial blocks. If a task panics, the others continue, and the panic is logged. Readers of the blocks that it was
-//! fetching stay held and never see wrong bytes.
+//! When the pool is drained, every task ends at its next block. At the deadline, the remaining tasks are aborted,
+//! which loses only partial blocks. If a task panics, the panic is logged and the other tasks continue. Readers of
+//! the blocks that the panicked task was fetching stay blocked, and never see wrong bytes.
 
 use std::mem::ManuallyDrop;
 use std::rc::Rc;
@@ -33,7 +34,7 @@ pub(super) struct WorkerThreads {
 
 struct ThreadHandles {
     handles: Vec<JoinHandle<()>>,
-    /// Disconnected when the last thread has ended; nothing is ever sent.
+    /// A channel that disconnects when the last thread has ended. Nothing is ever sent on it.
     ended: Receiver<()>,
 }
 
@@ -50,7 +51,8 @@ impl WorkerThreads {
         let reserved_threads = u32::from(!shared.connections.reserved().is_empty());
         for number in 0..threads + reserved_threads {
             let fail = |source| StartError { number, source };
-            // If the thread cannot start, dropping this runtime inside the caller's runtime would panic.
+            // If the thread cannot start, this runtime would be dropped inside the caller's runtime, which panics.
+            // `ManuallyDrop` leaks it in that case.
             let runtime = ManuallyDrop::new(ossc_sys::wait::event_loop().map_err(fail)?);
             let shared = Arc::clone(shared);
             let connector = Arc::clone(connector);
@@ -59,7 +61,8 @@ impl WorkerThreads {
             let run = move || {
                 let runtime = ManuallyDrop::into_inner(runtime);
                 let tasks = LocalSet::new();
-                // As a separate task, the supervisor is polled when a connection ends, and not whenever bytes arrive.
+                // The supervisor is a separate task, so that it is polled only when a connection ends, and not
+                // whenever bytes arrive.
                 let supervisor = tasks.spawn_local(supervise(shared, connector, number, threads, alive));
                 if let Err(error) = tasks.block_on(&runtime, supervisor) {
                     tracing::error!(
@@ -76,8 +79,10 @@ impl WorkerThreads {
         Ok(started)
     }
 
-    /// Ends and joins the threads. Blocks in flight have until the deadline to arrive. After a complete load, the
-    /// remaining requests are aborted at once: they stalled, and their blocks came from elsewhere.
+    /// Ends and joins the threads. Blocks in flight may still arrive until `timeout` expires.
+    ///
+    /// After a complete load, the remaining requests are aborted at once. They have stalled, and their blocks came
+    /// from elsewhere.
     pub(super) fn drain(&self, is_load_complete: bool, timeout: Duration) {
         let FetchContext { queue, phase, .. } = &*self.shared;
         queue.close();
@@ -105,7 +110,7 @@ impl WorkerThreads {
         }
     }
 
-    /// Registers a thread for `drain` to join. It must end soon after the queue is closed.
+    /// Registers a thread for `drain` to join. The thread must end soon after the queue is closed.
     pub(super) fn join_on_drain(&self, thread: JoinHandle<()>) {
         lock(&self.handles).handles.push(thread);
     }
@@ -127,8 +132,10 @@ fn spawn_watchers(shared: &Arc<FetchContext>) {
     spawn_local(watchers::full_disk(Arc::clone(shared)));
 }
 
-/// Starts the connection tasks of one `thread` as the limit grows, and waits until they end. `threads` excludes the
-/// thread of the reserved connections, which is the last one. `_alive` is dropped at the end.
+/// Starts the connection tasks of one `thread` as the limit grows, and waits until they end.
+///
+/// `threads` does not count the thread of the reserved connections, which has the highest number. Dropping `_alive`
+/// at the end tells `drain` that this thread has ended.
 async fn supervise<C: Connection + 'static>(
     shared: Arc<FetchContext>,
     connector: Connector<C>,
@@ -156,7 +163,8 @@ async fn supervise<C: Connection + 'static>(
         peers.register_thread();
     }
 
-    // The lowest numbers, which are active when few connections are, are spread over the threads.
+    // Each thread runs the connections `thread`, `thread + threads`, and so on. This spreads the lowest numbers over
+    // all threads, and these are the active connections when only a few are active.
     let mut next = thread;
     let mut limit = 0;
     loop {

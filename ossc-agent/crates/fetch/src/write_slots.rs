@@ -1,21 +1,26 @@
-//! Limits the concurrent writers per file, and counts those that wait.
+//! Limits the concurrent writers per file, and counts the writers that wait.
 //!
-//! The kernel lets one writer at a time into a file on a disk (`inode_lock` in `ext4_buffered_write_iter`,
-//! `xfs_file_buffered_write`, `btrfs_buffered_write`), and lets the others spin. Here, the threads of all but the next
-//! writer serve their other connections instead. `transfer` acquires a slot for each chunk, and `scheduler` directs
-//! requests to other files while one has too many writers.
+//! The kernel lets only one thread at a time write to a file on a disk, and the other writers spin (`inode_lock` in
+//! `ext4_buffered_write_iter`, `xfs_file_buffered_write`, `btrfs_buffered_write`). With the slots of this module,
+//! only the next writer waits in the kernel. The threads of the remaining writers serve their other connections in
+//! the meantime.
+//!
+//! `transfer` acquires a slot for each chunk, and `scheduler` directs requests to other files while a file has too
+//! many writers.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use super::sync::Signal;
 use ossc_base::FileId;
 
-/// Concurrent writers per file: one writes, and the next one waits in the kernel, which lets it in at once. A task that
-/// had to be woken first would be too late, and the file would be idle (docs/developers/data-path.md). More writers
-/// would only keep CPUs busy, because they spin in the kernel (`rwsem_optimistic_spin`).
+/// Number of concurrent writers per file.
+///
+/// One writer writes, and the next writer waits in the kernel, which lets it in as soon as the first is done. A task
+/// that had to be woken first would come too late, and the file would be idle (docs/developers/data-path.md). More
+/// writers would only keep CPUs busy, because they spin in the kernel (`rwsem_optimistic_spin`).
 const SLOTS_PER_FILE: u32 = 2;
-/// One more slot is added per this many threads. With many files, a woken task often finds its thread busy with a write
-/// to another file.
+/// One more slot is added per this many threads. The reason is that with many files, the thread of a woken task is
+/// often busy with a write to another file.
 const THREADS_PER_FURTHER_SLOT: u32 = 32;
 
 /// Write slots of all files.
@@ -23,16 +28,19 @@ const THREADS_PER_FURTHER_SLOT: u32 = 32;
 pub(super) struct WriteSlots {
     files: Vec<FileSlots>,
     per_file: u32,
-    /// Writers wait for the disk. Writing more files would then only take bandwidth from the first one.
+    /// Whether the kernel makes writers wait for the disk. Writing more files would then only take bandwidth from the
+    /// first file.
     pub(super) is_throttled: AtomicBool,
 }
 
-/// Slots of one file. A free slot goes to the first task that asks, not to the one that has waited longest, whose
-/// thread may be busy with another connection while the file would be idle (a lock convoy).
+/// Slots of one file.
+///
+/// A free slot goes to the first task that asks, and not to the task that has waited longest. The thread of that task
+/// may be busy with another connection, and the file would be idle in the meantime (a lock convoy).
 #[derive(Debug, Default)]
 struct FileSlots {
     taken: AtomicU32,
-    /// Tasks that have a chunk for this file, with a slot or without.
+    /// Number of tasks that have a chunk for this file, with or without a slot.
     writers: AtomicU32,
     released: Signal,
 }
@@ -58,8 +66,8 @@ impl WriteSlots {
         Self { files: (0..files).map(|_| FileSlots::default()).collect(), per_file, ..Self::default() }
     }
 
-    /// Counts a writer of a file, and waits for a slot if `may_wait`. A writer without a buffer waits in the kernel
-    /// instead. Cancel safe.
+    /// Counts a writer of a file, and waits for a slot if `may_wait`. A writer without a buffer may not wait here,
+    /// and waits in the kernel instead. Cancel safe.
     pub(super) async fn acquire(&self, file: FileId, may_wait: bool) -> Option<WritePermit<'_>> {
         let slots = self.files.get(file.index())?;
         slots.writers.fetch_add(1, Ordering::Relaxed);
@@ -75,7 +83,8 @@ impl WriteSlots {
         Some(permit)
     }
 
-    /// Number of tasks with a chunk for this file. Zero while the disk is the reason why they queue.
+    /// Number of tasks with a chunk for this file. It is reported as zero while the tasks queue only because the disk
+    /// is slow.
     pub(super) fn writers(&self, file: FileId) -> u32 {
         match self.files.get(file.index()) {
             Some(slots) if !self.is_throttled.load(Ordering::Relaxed) => {

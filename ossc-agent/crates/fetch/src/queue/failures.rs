@@ -1,7 +1,8 @@
 //! Queue operations for blocks that fail, are invalidated or are evicted.
 //!
-//! They reschedule the blocks, and either fail the waiters or request the blocks for them again. `worker` and
-//! `watchers` call them, and so does the agent for evictions.
+//! These operations reschedule the blocks. They either fail the waiters (the callbacks of blocked readers), or
+//! request the blocks again for the waiters. `worker` and `watchers` call the operations, and the agent calls them
+//! for evictions.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,8 @@ use crate::progress::FileState;
 use crate::waiters::FetchCallback;
 use ossc_base::{BlockIndex, Extent, FileId, Priority};
 
-/// Backoff for the demands on a file after a whole round of tries. It frees the connections for readers of other files.
+/// How long a file is not fetched even for its readers, after all tries of a request have failed. The pause frees the
+/// connections for readers of other files.
 const DEMAND_PAUSE: Duration = Duration::from_secs(2);
 
 impl Queue {
@@ -42,8 +44,10 @@ impl Queue {
         self.reader_signal.wait_until(|| if has_reader() { Ok(()) } else { Err(None) }).await;
     }
 
-    /// Removes the held readers that have waited since before `deadline` while the requests for one of their blocks
-    /// kept failing, or while nothing arrived at all. Returns their callbacks, by file.
+    /// Removes the readers that have timed out, and returns their callbacks by file.
+    ///
+    /// A reader has timed out if it has waited since before `deadline`, and if during that time the requests for one
+    /// of its blocks kept failing or nothing arrived at all.
     pub(crate) fn expire_readers(
         &self,
         deadline: Instant,
@@ -63,7 +67,8 @@ impl Queue {
         })
     }
 
-    /// Fails the first block of an extent for its current waiters; a later demand retries it.
+    /// Fails the first block of an extent for its current waiters. The block is retried when a reader demands it
+    /// later.
     ///
     /// The other blocks go back to the scheduler, which fetches them again for their own waiters. Planned and
     /// background work does not fetch from the file for `retry_pause`. A block that arrived from the copy on disk does
@@ -98,7 +103,8 @@ impl Queue {
         is_first_failure
     }
 
-    /// Fails a file permanently, for its current waiters and for every later demand. False if it had failed before.
+    /// Fails a file permanently, for its current waiters and for every later demand. Returns false if the file had
+    /// already failed.
     pub(crate) fn fail_file(&self, file: FileId, failure: &FetchError) -> bool {
         let (is_first_failure, done) = self.state.with(|state| {
             let is_first_failure = state.scheduler.failure(file).is_none();
@@ -118,8 +124,8 @@ impl Queue {
         self.full_signal.notify_one();
     }
 
-    /// Fetches the blocks of a full file that are no longer ready, before the background, unless the file has failed.
-    /// `is_ready` asks `ModelFiles` about a block.
+    /// Schedules the blocks of a full file that are no longer ready, ahead of the background work. They are not
+    /// fetched if the file has failed. `is_ready` asks `ModelFiles` about a block.
     pub(crate) fn refetch(&self, file: FileId, is_ready: impl Fn(BlockIndex) -> bool) {
         self.change(|state| {
             state.add_missing(file, is_ready);
@@ -139,7 +145,8 @@ impl Queue {
         let done = self.change(|state| {
             state.scheduler.set_state(file, FileState::Loading);
             if !state.add_missing(file, is_ready) {
-                // No block was invalidated, so all waiters are removed here and succeed below.
+                // No block was invalidated, so all waiters can succeed. `fail_file` only removes them, and their
+                // callbacks run below.
                 return state.waiters.fail_file(file);
             }
 

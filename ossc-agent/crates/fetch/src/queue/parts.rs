@@ -1,7 +1,11 @@
 //! Queue operations for blocks that are fetched in parts.
 //!
-//! A part that a reader waits for goes to an open spare connection, whose thread has no other work. If there is none,
-//! an idle active connection takes the part. Only as a last resort does a spare connection connect.
+//! A *part* is a piece of a block that is fetched with its own request. A *spare* connection fetches only the parts
+//! that blocked readers wait for.
+//!
+//! Such a part goes to a spare connection that is already open, because the thread of a spare connection has no other
+//! work. If no spare connection is open, an idle active connection takes the part. A spare connection connects only
+//! as a last resort.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -11,12 +15,15 @@ use crate::parts::{Part, PartPolicy};
 use ossc_base::{BlockIndex, ByteRange, Extent, FileId, Layout, Priority, millis};
 use ossc_peer::PeerMode;
 
-/// How long a read counts as waiting for its parts, in milliseconds: 4 latencies of the most distant store.
+/// How long a read counts as waiting for its parts, in milliseconds. This is 4 times the latency of the most distant
+/// store.
 const DEMAND_MS: u64 = 1000;
-/// How long a part is left to idle connections, whose thread may be blocked in a write, before a spare one connects.
+/// How long a part is left to the idle connections before a spare connection connects to fetch it. The time is
+/// limited because the thread of an idle connection may be blocked in a write.
 const IDLE_GRACE: Duration = Duration::from_millis(10);
 
-/// Until when readers wait for parts. Lock-free, because connections check it after each chunk.
+/// The time until which readers count as waiting for parts. It is lock-free, because connections check it after each
+/// chunk.
 pub(super) struct Demand {
     start: Instant,
     until_ms: AtomicU64,
@@ -48,7 +55,7 @@ impl IdleConnections {
 /// Counts a connection as idle and ready for a part, until it is dropped.
 pub(super) struct Idle<'a> {
     queue: &'a Queue,
-    /// One of [`IdleConnections`].
+    /// The counter in [`IdleConnections`] that includes this connection.
     count: &'a AtomicU32,
 }
 
@@ -60,7 +67,8 @@ impl<'a> Idle<'a> {
 }
 
 impl Drop for Idle<'_> {
-    /// The last connection of its kind leaves the awaited parts to the next kind.
+    /// If this was the last idle connection of its kind (spare or active), wakes the other connections, so that they
+    /// take the parts that readers wait for.
     fn drop(&mut self) {
         let Self { queue, count } = self;
         if count.fetch_sub(1, Ordering::SeqCst) == 1 && queue.state.with(|state| state.parts.has_awaited()) {
@@ -74,8 +82,9 @@ impl Queue {
     /// Schedules the bytes of a read before the rest of their blocks. Call it before [`Self::request`] for the same
     /// range. Does nothing for a reader of the whole file.
     ///
-    /// Among peers, the bytes are always hedged: the rest of the block comes from its owner, so that the cluster reads
-    /// the block once.
+    /// While this node shares blocks with peers (other nodes), the bytes are always hedged, which means that they are
+    /// requested in addition to their block. The whole block still comes from the peer that owns it, so that the
+    /// cluster reads the block from the store once.
     pub(crate) fn request_parts(&self, file: FileId, range: ByteRange, policy: PartPolicy) {
         let now = Instant::now();
         let peers = self.peers.as_ref().filter(|peers| peers.mode() == PeerMode::Sharing);
@@ -97,7 +106,8 @@ impl Queue {
                         state.scheduler.pending(file, block.0..block.0 + 1) > 0
                             && peers.try_hedge((file, block), u64::from(slices) * Layout::SLICE_BYTES)
                     }
-                    // A hedge for a whole file would skip no byte of the running request.
+                    // If the read covers the whole file, a second request would skip no byte of the running request,
+                    // so it would gain nothing.
                     None => range.len() < layout.size() && state.scheduler.is_in_flight(file, block),
                 };
                 if is_claimed || (policy.may_hedge && try_hedge()) {
@@ -123,8 +133,8 @@ impl Queue {
         }
     }
 
-    /// Must be called before a peer's bytes are written to a block. False if parts of the block are queued or in
-    /// flight. No new parts are queued for it until [`Self::end_peer_block`].
+    /// Must be called before a peer's bytes are written to a block. Returns false if parts of the block are queued or
+    /// in flight. No new parts of the block are queued until [`Self::end_peer_block`].
     pub(crate) fn begin_peer_block(&self, file: FileId, block: BlockIndex) -> bool {
         self.state.with(|state| state.parts.begin_peer_block(file, block))
     }
@@ -138,7 +148,8 @@ impl Queue {
         millis(self.part_demand.start.elapsed()) < self.part_demand.until_ms.load(Ordering::Relaxed)
     }
 
-    /// Exchanges one of the last blocks for its first part, and lets idle connections take the others.
+    /// Splits an extent into parts if it is one of the load's last blocks. Returns the first part, and lets idle
+    /// connections take the other parts.
     pub(crate) fn split_last(&self, extent: &Extent, part_bytes: u64) -> Option<Part> {
         let part = self.state.with(|state| state.parts.split_last(&state.scheduler, extent, part_bytes))?;
         self.wake();
@@ -170,7 +181,8 @@ impl Queue {
         self.give_back(&Extent { file, blocks: start..extent.blocks.end });
     }
 
-    /// Waits for a part that a reader waits for. For spare connections. Cancel safe.
+    /// Returns the next part that a reader needs, and waits if there is none. Called by spare connections. Cancel
+    /// safe.
     pub(crate) async fn next_awaited_part(&self, is_open: bool) -> Part {
         let _idle = is_open.then(|| Idle::new(self, &self.idle.spare));
         let mut connect_at = None;
@@ -204,7 +216,8 @@ impl Queue {
         is_queued
     }
 
-    /// Records the end of a part. If the parts did not complete their block, it is fetched like any other.
+    /// Records the end of a part. If the parts did not complete their block, the block goes back to the queue as a
+    /// whole.
     pub(crate) fn end_part(&self, part: &Part, is_complete: bool) {
         if self.state.with(|state| state.parts.end(part, is_complete)) {
             self.give_back(&part.extent());

@@ -1,8 +1,13 @@
 //! Tracks the blocks of one file: missing, in flight, or fetched from which source.
 //!
-//! This module does no I/O and reads no clock. `ModelFiles` knows which blocks are ready. A block is handed out once,
-//! and is missing again if it is given back or fails. After a failure the file also backs off: for a long time if no
-//! reader waits for it, and briefly for readers, so that other files are served in between.
+//! This module does no I/O and reads no clock. `ModelFiles` knows which blocks are ready. A block is handed out to a
+//! connection once, and becomes missing again if it is given back or fails.
+//!
+//! After a failure, the file also backs off. The backoff is long for work that no reader waits for. It is short for
+//! the demands of blocked readers, and only lets other files be served in between.
+//!
+//! A *stream* is a reader that reads a file sequentially from its start. `has_stream` and `claim_stream` mean
+//! something else: a single request for the rest of a file, to a server that does not support ranges.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -11,21 +16,21 @@ use std::time::{Duration, Instant};
 use crate::progress::{BlockState, FileState};
 use ossc_base::{BlockIndex, ByteRange, Layout, Priority};
 
-/// Longest demand that counts as a single range, in bytes. Model loaders read 4 KiB to 16 MiB at a time, or sometimes a
-/// whole tensor (hundreds of MiB). They map whole files.
+/// Longest demand that counts as a single range, in bytes. Model loaders read 4 KiB to 16 MiB at a time, or sometimes
+/// a whole tensor (hundreds of MiB). When they map a file, they map all of it.
 pub(crate) const SINGLE_RANGE: u64 = 32 << 20;
-/// A reader that has read more than this from the start of a file, without a gap, reads the whole file: headers are
-/// shorter.
+/// Largest size that is assumed for a file's header. A reader that has read more than this from the start of a file,
+/// without a gap, is assumed to read the whole file.
 const MAX_HEADER: u64 = 12 << 20;
-/// A read of up to this size never belongs to a stream: programs that read a whole file read 32 KiB or more at a time.
+/// Largest read that never counts as part of a stream. Programs that read a whole file read 32 KiB or more at a time.
 const SHORT_READ: u64 = 16 << 10;
-/// Whole files that are requested within this time count as requested at once. The threads of a loader start one after
-/// the other, in any order, and the loader uses the files in the order of their names.
+/// Time within which requests for whole files count as simultaneous. The threads of a model loader start one after
+/// the other, in any order, but the loader uses the files in the order of their names.
 const SAME_MOMENT: Duration = Duration::from_millis(200);
 /// Number of writers that keeps a file busy although chunks arrive in bursts.
 pub(super) const MAX_WRITERS: u32 = 8;
-/// Minimum by which the window shrinks, in blocks, when a block ends with more than `MAX_WRITERS` writers. The window
-/// grows by one block if no writer is queued behind the next one.
+/// Minimum number of blocks by which the window shrinks, when a block ends while the file has more than `MAX_WRITERS`
+/// writers. The window grows by one block if the file has at most one other writer.
 const WINDOW_DECREASE: f64 = 0.25;
 
 impl BlockState {
@@ -43,10 +48,13 @@ pub(crate) struct FileBlocks {
     missing: u32,
     /// Blocks in state `Missing` or `Fetching`.
     pending: u32,
-    /// How many blocks in flight the file's one writer keeps up with. The window follows the queue of writers, as that
-    /// of TCP Vegas follows the queue of a link. The queue alone shows too late that requests are too many or too few.
+    /// Number of blocks in flight with which the writes to the file can keep up. Only one thread writes to a file at
+    /// a time.
+    ///
+    /// The window follows the length of the queue of writers, just as the window of TCP Vegas follows the queue of a
+    /// link. The queue alone would show too late that there are too many or too few requests.
     window: f64,
-    /// No block before this one is missing.
+    /// Index of the first block that may be missing.
     first_missing: u32,
     /// End of the backoff after a failure. Before that, blocks are handed out for demands only.
     retry_at: Option<Instant>,
@@ -56,17 +64,18 @@ pub(crate) struct FileBlocks {
     failed_blocks: BTreeSet<u32>,
     /// Blocks whose requests fail and are retried, with the time of the first failure.
     failing_since: BTreeMap<u32, Instant>,
-    /// Readers requested all blocks before this one sequentially.
+    /// Index of the first block that readers have not requested sequentially from the start of the file.
     read_up_to: u32,
-    /// When readers requested the first of these blocks.
+    /// When readers requested the first of the blocks before `read_up_to`.
     read_since: Option<Instant>,
     /// When a reader first asked for the whole file.
     asked_at: Option<Instant>,
-    /// One request covers all pending blocks, because the server does not support ranges.
+    /// Whether one request covers all pending blocks, because the server does not support ranges.
     has_stream: bool,
-    /// Blocks may be fetched ahead of the readers' demands.
+    /// Whether blocks may be fetched ahead of the readers' demands.
     has_readahead: bool,
-    /// Blocks are handed out only while this is `Loading`. Never `Complete`, which `ModelFiles` knows.
+    /// Blocks are handed out only while this is `Loading`. It is never `Complete`, because only `ModelFiles` knows
+    /// whether a file is complete.
     state: FileState,
 }
 
@@ -94,7 +103,7 @@ impl FileBlocks {
         file
     }
 
-    /// Schedules the blocks that are not ready. Returns the number of those that were not scheduled before.
+    /// Schedules the blocks that are not ready. Returns the number of blocks that were not scheduled before.
     pub(crate) fn add_missing(&mut self, is_ready: impl Fn(BlockIndex) -> bool) -> u32 {
         let before = self.pending;
         for block in (0..self.layout.block_count()).map(BlockIndex) {
@@ -149,7 +158,7 @@ impl FileBlocks {
         f64::from(self.pending - self.missing) > self.window
     }
 
-    /// Adapts the window at the end of a block, to the number of other `writers` of the file.
+    /// Adapts the window when a block ends. `writers` is the number of other writers of the file.
     pub(super) fn adapt_window(&mut self, writers: u32) {
         let in_flight = f64::from(self.pending - self.missing);
         let max_writers = f64::from(MAX_WRITERS);
@@ -164,7 +173,8 @@ impl FileBlocks {
             }
         };
 
-        // An unused window proves nothing (RFC 7661), and would give the next awaited file all connections at once.
+        // Keep the window close to the blocks in flight. An unused window proves nothing (RFC 7661), and a large
+        // window would give this file all connections at once when a reader next waits for it.
         self.window = window.clamp(max_writers, in_flight * 2.0 + max_writers);
     }
 
@@ -191,7 +201,8 @@ impl FileBlocks {
         self.block_state(block) == BlockState::Fetching
     }
 
-    /// How many of these blocks are missing or in flight. A suspended file may lose all of them.
+    /// How many of these blocks are missing or in flight. While the file is suspended, all blocks count, because the
+    /// file may lose them.
     pub(super) fn pending(&self, blocks: Range<u32>) -> u32 {
         let states = self.states.get(blocks.start as usize..blocks.end as usize).unwrap_or_default();
         let is_suspended = matches!(self.state, FileState::Suspended);
@@ -244,8 +255,9 @@ impl FileBlocks {
         Some(start..start + count(run))
     }
 
-    /// Hands out the rest of the file from its first pending block on. That includes the blocks of other requests,
-    /// which must leave them to this one. `None` if another request already streams the file.
+    /// Hands out the rest of the file, from its first pending block on, to a single request. The result includes the
+    /// blocks of other requests, which must leave these blocks to this request. Returns `None` if another request
+    /// already streams the file.
     pub(crate) fn claim_stream(&mut self) -> Option<Range<u32>> {
         let first = self.states.iter().position(|state| state.is_pending())?;
         if self.has_stream {
@@ -292,7 +304,8 @@ impl FileBlocks {
         }
     }
 
-    /// Gives blocks back after the first one failed for its readers. True if no other block of the file is failed.
+    /// Gives blocks back after the first of them has failed for its readers. Returns true if the file had no failed
+    /// block before.
     pub(crate) fn fail(&mut self, blocks: Range<u32>, retry_at: Instant) -> bool {
         self.failing_since.remove(&blocks.start);
         let is_first_failure = self.failed_blocks.is_empty();
@@ -309,9 +322,11 @@ impl FileBlocks {
         self.give_back(blocks);
     }
 
-    /// Records that a request for a block failed at `now` and is retried, or with `None` that its bytes arrive.
+    /// Records that a request for a block failed at `now` and is being retried. `None` records that the block's bytes
+    /// are arriving again.
     pub(crate) fn set_failing(&mut self, block: u32, now: Option<Instant>) {
-        // If a hedge completed the block, no later arrival would clear its failure.
+        // A block that another request has completed is not marked as failing, because no later arrival would clear
+        // the mark.
         if let Some(now) = now
             && self.block_state(BlockIndex(block)).is_pending()
         {
@@ -348,8 +363,8 @@ impl FileBlocks {
         self.bytes(blocks) <= SINGLE_RANGE && !self.is_next_piece(blocks)
     }
 
-    /// Like [`Self::is_single_range`], but before [`Self::add_reader`] records the reader. False unless the file is
-    /// being fetched.
+    /// Like [`Self::is_single_range`], but for a reader that [`Self::add_reader`] has not recorded yet. Returns false
+    /// unless the file is being fetched.
     pub(super) fn is_single_read(&self, range: ByteRange) -> bool {
         let blocks = self.layout.blocks_of(range);
         let is_next_piece =
@@ -359,7 +374,8 @@ impl FileBlocks {
         is_single && !self.is_paused() && !self.has_stream && self.failing_since(blocks).is_none()
     }
 
-    /// Whether a reader of these blocks has read all blocks before them, which are more than a header.
+    /// Whether these blocks continue a stream: readers have requested all earlier blocks, and are past the file's
+    /// header.
     pub(super) fn is_next_piece(&self, blocks: &Range<u32>) -> bool {
         blocks.end <= self.read_up_to && self.is_behind_header(blocks)
     }
@@ -385,8 +401,10 @@ impl FileBlocks {
         self.is_behind_header(&(0..self.read_up_to))
     }
 
-    /// Whether readers of whole files need this file before `other`, whose number is higher. Two streams are ordered by
-    /// their first reads, because it is chance which of them passes the header first.
+    /// Whether readers of whole files need this file before `other`, whose number is higher.
+    ///
+    /// Two streams are ordered by the times of their first reads, because it is a matter of chance which stream gets
+    /// past the header first.
     pub(super) fn is_needed_before_next(&self, other: &Self) -> bool {
         let are_streams = self.is_stream() && other.is_stream();
         let needed_since = |file: &Self| if are_streams { file.read_since } else { file.asked_at };
@@ -412,7 +430,7 @@ impl FileBlocks {
     }
 }
 
-/// Converts a number of blocks of one file, which always fits (`Layout`).
+/// Converts a number of blocks of one file. `Layout` guarantees that the number fits.
 fn count(blocks: usize) -> u32 {
     u32::try_from(blocks).unwrap_or(u32::MAX)
 }

@@ -1,12 +1,16 @@
 //! Ends a slow request early, so that other connections continue it.
 //!
-//! A straggler (`stragglers`) continues on a new connection, or through another NIC. A long request on a far path may
-//! be preempted.
+//! A straggler is a request that is much slower than the others (see `stragglers`). It continues on a new connection,
+//! or through another NIC. A long request to a distant store may instead be *preempted*: the rest of its bytes go
+//! back to the queue.
 //!
-//! A request is preempted if the controller shed its connection from a congested link, or if other connections are idle
-//! at the end of a load that does not fill the link (work stealing). The written slices are kept. The bytes in flight
-//! are lost with the connection, so only requests that would last many more round trips are preempted. A shed
-//! connection that cannot connect gives up its request on any path.
+//! A request is preempted in two cases. In the first case, the connection controller has *shed* the request's
+//! connection, which means that it lowered the limit on connections because the link is congested. In the second
+//! case, other connections are idle at the end of a load that does not fill the link (work stealing).
+//!
+//! The slices (pieces of a block) that are already written are kept. The bytes in flight are lost with the
+//! connection, so a request is preempted only if it would last many more round trips. A shed connection that cannot
+//! connect gives up its request whether the store is distant or near.
 
 use std::time::{Duration, Instant};
 
@@ -19,21 +23,24 @@ use crate::stragglers::{ENDGAME, Pace, SLOW_NIC, is_straggler};
 use ossc_base::Layout;
 use ossc_flow::ConnectionController;
 
-/// After this many stalls of a transfer, the cause is the store being slow for this object, and not one connection.
+/// Number of stalls after which a transfer's connection is no longer replaced for being slow. After that many stalls,
+/// the cause is that the store is slow for this object, and not the connection.
 const MAX_STALLS_OF_STRAGGLER: u32 = 3;
 /// A request is preempted only if its rest would take at least this long, and at least this many round trips.
 const MIN_TIME_LEFT: Duration = Duration::from_secs(1);
 const MIN_RTTS_LEFT: u32 = 15;
-/// Duration of each request for the rest of a shed connection's block: this long, or this many round trips if that is
-/// longer. Other connections use the link in between.
+/// Target duration of each request for the rest of a shed connection's block. The duration is `SHED_PART_TIME` or
+/// `SHED_PART_RTTS` round trips, whichever is longer. Other connections use the link between these requests.
 const SHED_PART_TIME: Duration = Duration::from_secs(2);
 const SHED_PART_RTTS: u32 = 20;
-/// Round trips that a load must still take for its initial connections to be shed at once, which costs about one.
+/// Number of round trips that a load must still take for its initial connections to be shed at once. Shedding them
+/// costs about one round trip.
 const MIN_LOAD_LEFT: u32 = 50;
 /// Time by which a lost SYN is retransmitted and answered: the first timeout is 1 s (RFC 6298, 2.1).
 const SYN_RETRIED: Duration = Duration::from_secs(2);
 
-/// The measurements that decide about a preemption, read under one lock of the controller.
+/// The measurements on which the decision to preempt a request is based. They are read under one lock of the
+/// controller.
 struct PathSnapshot {
     /// Bytes per second of the request, or of a typical connection if that is slower.
     speed: f64,
@@ -78,12 +85,14 @@ impl Transfer<'_> {
         let left = self.end.saturating_sub(offset);
         let pace = Pace { time: request.sent_at.elapsed(), received, left };
 
-        // Every candidate of `SLOW_NIC` is one of `ENDGAME` too.
+        // Every request that can meet the thresholds of `SLOW_NIC` can also meet those of `ENDGAME`, so one check
+        // rules out both.
         if !is_straggler(pace, u64::MAX, &ENDGAME) {
             return Ok(());
         }
 
-        // Start a due NIC trial here, because the next new request may be many seconds away.
+        // If a NIC that was down is due to be tried again, try it with this request. The next new request may be many
+        // seconds away.
         if is_straggler(pace, u64::MAX, &SLOW_NIC)
             && let Some(nic) = nics.begin_trial(request.nic, Instant::now())
         {
@@ -97,7 +106,8 @@ impl Transfer<'_> {
             return Err(RequestError::Straggler { blames_nic: true });
         }
 
-        // Among many connections some are slow by chance. If they all moved, they would leave an equal NIC idle.
+        // Also require that the other NIC as a whole is faster. Among many connections, some are slow by chance. If
+        // they all moved, they would leave an equally fast NIC idle.
         if is_straggler(pace, others, &ENDGAME)
             && nics.is_faster(fastest, request.nic, &request.rx_before)
             && self.shared.queue.is_endgame()
@@ -108,8 +118,8 @@ impl Transfer<'_> {
         Ok(())
     }
 
-    /// Reports that a new connection timed out without a response, while `pending` dials are unanswered. If the
-    /// controller shed this connection, returns its extent to the queue and fails.
+    /// Reports that a new connection timed out without a response, while `pending` attempts to connect are
+    /// unanswered. If the controller has shed this connection, returns its extent to the queue and fails.
     pub(super) fn check_dial(&self, pending: u32, waited: Duration) -> Result<(), RequestError> {
         let connections = &self.shared.connections;
         connections.on_unanswered_dials(pending, self.consecutive_stalls > 0 || waited >= SYN_RETRIED);
@@ -189,7 +199,8 @@ impl Transfer<'_> {
             return None;
         }
 
-        // The request for a part is not preempted, so it must end by itself soon if its connection is shed.
+        // The request for a part is never preempted. The part must therefore be small enough to end soon by itself if
+        // its connection is shed too.
         let share = rate / f64::from(path.limit);
         let time = SHED_PART_TIME.max(path.rtt.saturating_mul(SHED_PART_RTTS));
         Some(bytes_in(share, time).max(path.part_bytes).min(self.layout.block_size().bytes()))

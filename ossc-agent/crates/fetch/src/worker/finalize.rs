@@ -1,7 +1,8 @@
 //! Finalizes a full file by comparing its checksum with that of its object.
 //!
-//! This file gathers what the comparison needs: the checksum from the origin, and the hash of the file. `outcome` acts
-//! on the result.
+//! A file is *full* when all its blocks have arrived. It is *complete* once it has been finalized. This module
+//! gathers what the comparison needs: the checksum from the origin (the store that the model comes from), and the
+//! hash of the file. `outcome` acts on the result.
 
 mod archives;
 mod md5_etags;
@@ -22,12 +23,14 @@ use crate::retry::Retry;
 use ossc_base::{FileId, error_chain};
 use ossc_modeldir::File;
 
-/// Wait before the origin is asked again for a checksum that it did not return.
+/// How long to wait before the origin is asked again for a checksum that it did not return.
 const DIGEST_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 impl<C: Connection + 'static> Worker<C> {
-    /// Asks the origin for the checksum of the whole object, if no response contained it. S3 never sends it with a
-    /// range, and peers are not trusted for it. False if the file failed or will be finalized later.
+    /// Asks the origin for the checksum of the whole object, if no response has contained it. S3 never sends the
+    /// checksum with a range, and other nodes are not trusted to supply it.
+    ///
+    /// Returns false if the file has failed or will be finalized later.
     async fn fetch_digest(&mut self, file: &File) -> bool {
         let mut retry = Retry::new(self.shared.retry_policy);
         while !self.shared.checksums.is_answered(file) && file.size() > 0 {
@@ -49,7 +52,8 @@ impl<C: Connection + 'static> Worker<C> {
                 self.shared.fail_file(file.id(), Cause::Changed(error));
                 return false;
             }
-            // Some caches in front of a store refuse each HEAD.
+            // Some caches in front of a store refuse every HEAD request. The file is then finalized without this
+            // checksum.
             if action == RetryAction::GiveUp && self.source.needs_digest_request(object) {
                 return true;
             }
@@ -75,11 +79,13 @@ impl<C: Connection + 'static> Worker<C> {
         true
     }
 
-    /// Verifies a full file. Readers could already read each block, because it arrived over a checked request. So a
-    /// mismatch is a fault of the path or of the origin, and earlier readers have seen the wrong bytes. The file is
-    /// fetched once more, and fails permanently after a second mismatch.
+    /// Verifies a full file.
+    ///
+    /// Readers were already allowed to read each block, because it arrived over a checked request. A mismatch is
+    /// therefore a fault of the network path or of the origin, and earlier readers have seen the wrong bytes. After a
+    /// mismatch, the file is fetched once more. It fails permanently after a second mismatch.
     pub(super) async fn finalize(&mut self, id: FileId) {
-        // The reader of a streamed file verifies it.
+        // A streamed file is verified by its reader, and not here.
         let Some(file) = self.shared.model.file(id).filter(|file| !file.is_streamed()).cloned() else {
             return;
         };
@@ -105,7 +111,7 @@ async fn finalize_later(shared: Arc<FetchContext>, id: FileId) {
     shared.queue.retry_finalize(id);
 }
 
-/// Releases the readers of a full file, and finalizes it once its digest is calculated.
+/// Releases the readers of a full file, and finalizes the file once its digest is calculated.
 async fn finalize_when_hashed(shared: Arc<FetchContext>, file: Arc<File>) {
     loop {
         let (waiter, hashed) = oneshot::channel();

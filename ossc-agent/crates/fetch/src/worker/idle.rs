@@ -1,8 +1,9 @@
 //! Idle connections to the store, which the workers of one thread share in a cluster.
 //!
-//! Among peers, most workers fetch from other nodes, and they take turns at the store. If each kept its own connection,
-//! a node with three reads would hold dozens, use up NAT entries that other nodes need, and begin each block with TCP's
-//! slow start.
+//! Peers are other nodes that load the same model. Among peers, most workers fetch from other nodes, and take turns
+//! at reading from the store. If each worker kept its own connection to the store, a node with three concurrent reads
+//! would hold dozens of connections. It would use up NAT entries that other nodes need, and begin each block with
+//! TCP's slow start.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -14,7 +15,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::{IDLE_TIMEOUT, POLL_INTERVAL, Worker};
 use crate::connection::Connection;
 
-/// After this time, all idle connections but the latest are closed.
+/// Time after which all idle connections are closed, except the most recently used connection.
 const SURPLUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The idle connections of a thread, the most recently used last.
@@ -29,7 +30,8 @@ pub(crate) struct IdleConnection<C> {
 }
 
 impl<C: Connection + 'static> Worker<C> {
-    /// Takes the latest idle connection through this worker's NIC, unless the worker's own connection is open.
+    /// Takes the most recently used idle connection that goes through this worker's NIC, unless the worker's own
+    /// connection is open.
     pub(super) fn take_idle_connection(&mut self) {
         let mut idle = self.idle.borrow_mut();
         if self.is_new_connection
@@ -40,8 +42,10 @@ impl<C: Connection + 'static> Worker<C> {
         }
     }
 
-    /// Leaves the connection to the other workers, if there are peers. A spare worker keeps its own for readers. If
-    /// connections are scarce, the requests of all threads take turns, with or without peers.
+    /// Leaves this worker's connection to the other workers, if there are peers.
+    ///
+    /// A spare worker keeps its connection, so that it can serve a blocked reader at once. If connections are scarce
+    /// (the network or the store accepts only a few), the requests of all threads take turns, with or without peers.
     pub(super) fn share_connection(&mut self) {
         self.is_new_connection |= self.source.release_if_scarce(self.shared.peers.is_some());
         if self.is_new_connection || !self.is_active || self.shared.queue.has_no_peers() {

@@ -1,6 +1,8 @@
-//! Verifies files whose only digest is that of the tar archive that contains them.
+//! Verifies files that have no checksum except the digest of their tar archive.
 //!
-//! A full file stays incomplete until the other files of its archive are full, too. The last one hashes all of them.
+//! A file is *full* when all its blocks have arrived, and *complete* once it has also been finalized. A full file
+//! stays incomplete until the other files of its archive are full too. The task of the last file then hashes the
+//! whole archive.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,10 +13,11 @@ use crate::progress::FileState;
 use ossc_modeldir::File;
 use ossc_origin::Archive;
 
-/// Interval at which a full file checks whether the others can still be fetched.
+/// How often the task of a full file checks whether the archive's other files can still be fetched.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Finalizes a full file. It is not verified if another file of its archive is filtered out or cannot be fetched.
+/// Finalizes a full file. The file becomes complete without verification if another file of its archive is filtered
+/// out or cannot be fetched.
 pub(super) async fn finalize(shared: Arc<FetchContext>, file: Arc<File>, archive: Arc<Archive>) {
     let Some(members) = find_members(&shared, &file, &archive) else {
         try_finalize(&shared, &file).await;
@@ -32,6 +35,7 @@ pub(super) async fn finalize(shared: Arc<FetchContext>, file: Arc<File>, archive
     }
 
     let Ok(hashed) = shared.hashers.hash_archive(Arc::clone(&archive), members.clone()).await else { return };
+    // Only the members that are still waiting are finalized here. The other members have been finalized already.
     let members: Vec<_> =
         waiting.with(|waiting| members.into_iter().filter(|it| waiting.remove(&it.id())).collect());
     let is_first = !members.iter().any(|member| shared.checksums.has_mismatched(member.id()));
@@ -64,7 +68,8 @@ fn find_members(shared: &FetchContext, file: &File, archive: &Archive) -> Option
     archive.parts.iter().map(|(_, key)| find(key).cloned()).collect()
 }
 
-/// Waits until the last file has hashed the archive, or finalizes `file` if another one cannot be fetched.
+/// Waits until the task of the archive's last file has hashed the archive. If another file of the archive cannot be
+/// fetched, finalizes `file` without verification instead.
 async fn wait_for_others(shared: &Arc<FetchContext>, file: &Arc<File>, members: &[Arc<File>]) {
     let checksums = &shared.checksums;
     while checksums.in_archives.with(|waiting| waiting.contains(&file.id())) {

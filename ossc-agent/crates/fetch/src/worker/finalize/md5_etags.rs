@@ -1,8 +1,9 @@
 //! Decides whether a file whose MD5 differs from its ETag is wrong.
 //!
-//! Nothing in S3 says that an ETag of 32 digits is an MD5. If a file arrives twice with the same bytes and the MD5
-//! still differs, either the path or the store's disk corrupts it each time, or the store's ETags are not MD5s. The
-//! other files of the source decide: one whose MD5 matches its ETag proves the former.
+//! S3 does not promise that an ETag of 32 digits is an MD5. Suppose that a file arrives twice with the same bytes,
+//! and its MD5 still differs from the ETag. Then either the network path or the store's disk corrupts the file each
+//! time, or the store's ETags are not MD5s. The other files of the source tell the two cases apart. If the MD5 of any
+//! of them matches its ETag, the ETags are MD5s, and the file is corrupt.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,17 +13,18 @@ use crate::progress::FileState;
 use ossc_base::Certainty;
 use ossc_modeldir::File;
 
-/// If this many of the smallest other files mismatch as well, the ETags are not MD5s.
+/// Number of other files that are sampled, the smallest first. If all of them mismatch as well, the ETags are not
+/// MD5s.
 const SAMPLE_FILES: usize = 3;
-/// Interval at which these files are checked while they load.
+/// How often the sampled files are checked while they load.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The files whose ETags were made in the same way as that of `file`, including itself.
+/// The files whose ETags were made in the same way as the ETag of `file`, including `file` itself.
 fn alike<'a>(shared: &'a FetchContext, file: &'a File) -> impl Iterator<Item = &'a Arc<File>> {
     shared.model.files().iter().filter(|other| other.object().has_etag_like(file.object()))
 }
 
-/// Whether another file waits in [`decide`]. Then `file` is not worth a second fetch yet.
+/// Whether a file with the same kind of ETag is waiting in [`decide`]. If so, `file` is not worth a second fetch yet.
 pub(super) fn is_undecided(shared: &FetchContext, file: &File) -> bool {
     shared.checksums.undecided.with(|undecided| {
         undecided
@@ -32,7 +34,8 @@ pub(super) fn is_undecided(shared: &FetchContext, file: &File) -> bool {
     })
 }
 
-/// Waits until other files show whether the ETag of `file` is an MD5. If not, no such ETag is compared again.
+/// Waits until other files show whether the ETag of `file` is an MD5, and returns the answer. If it is not an MD5, no
+/// ETag of this kind is compared again.
 pub(super) async fn decide(shared: &FetchContext, file: &File) -> bool {
     let mut others: Vec<_> =
         alike(shared, file).filter(|other| other.id() != file.id() && other.size() > 0).collect();
@@ -67,7 +70,7 @@ pub(super) async fn decide(shared: &FetchContext, file: &File) -> bool {
     is_md5
 }
 
-/// Whether a file is being loaded, and has or may yet receive an MD5 to compare with.
+/// Whether a file is being loaded, and has an expected MD5 or may still receive one.
 fn can_tell(shared: &FetchContext, file: &File, states: &[FileState]) -> bool {
     let may_have_md5 = match file.md5() {
         Some(md5) => md5.certainty() != Certainty::Guessed || !shared.checksums.has_mismatched(file.id()),

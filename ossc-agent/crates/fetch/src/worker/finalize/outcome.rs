@@ -1,6 +1,8 @@
-//! Completes a full file whose checksum matches, and fetches any other again.
+//! Completes a file whose checksum matches, or fetches the file again.
 //!
-//! A file fails permanently after its second mismatch.
+//! A file is *full* when all its blocks have arrived, and *complete* once it has also been finalized. A file fails
+//! permanently after its second mismatch. The *ready file* of a file is the record on disk of which of its blocks are
+//! downloaded.
 
 use std::sync::Arc;
 
@@ -13,8 +15,8 @@ use crate::progress::Event;
 use ossc_base::{Algorithm, Certainty, Digest};
 use ossc_modeldir::{File, FinalizeOutcome};
 
-/// Compares the checksum of a full file with that of its object. A file with wrong bytes is fetched again, or fails.
-/// False if the file must be hashed first.
+/// Compares the checksum of a full file with the checksum of its object. A file with wrong bytes is fetched again, or
+/// fails. Returns false if the caller must hash the file and call this function again.
 pub(super) async fn try_finalize(shared: &Arc<FetchContext>, file: &Arc<File>) -> bool {
     let id = file.id();
     let full_file = Arc::clone(file);
@@ -29,7 +31,8 @@ pub(super) async fn try_finalize(shared: &Arc<FetchContext>, file: &Arc<File>) -
             );
             shared.send_event(Event::Complete(id));
             shared.notify_completion(id);
-            // A virus scanner may delay the write, so a separate task does it while readers and this worker continue.
+            // A virus scanner may delay the write of the ready file. A separate task therefore writes it, while
+            // readers and this worker continue.
             tokio::task::spawn_local(write_ready_file(Arc::clone(shared), Arc::clone(file)));
         }
         Ok(Ok(FinalizeOutcome::Unhashed)) => return false,
@@ -46,8 +49,9 @@ pub(super) fn fail_to_finalize(shared: &FetchContext, file: &File, source: BoxEr
     shared.fail_file(file.id(), Cause::Finalize { key: file.object().key.clone(), source });
 }
 
-/// Fetches a file with a wrong checksum again, or fails it, unless the expected checksum may be at fault. False if it
-/// is at fault, and the file can be finalized.
+/// Handles a wrong checksum. The file is fetched again or fails, unless the expected checksum may itself be wrong.
+///
+/// Returns false if the expected checksum was discarded, so that the file can be finalized without it.
 async fn on_mismatch(shared: &Arc<FetchContext>, file: &Arc<File>, expected: Digest, found: Digest) -> bool {
     let id = file.id();
     if expected.certainty() == Certainty::Inferred && shared.checksums.doubt(file) {
@@ -77,7 +81,8 @@ async fn on_mismatch(shared: &Arc<FetchContext>, file: &Arc<File>, expected: Dig
             return false;
         }
     } else if found.algorithm() == Algorithm::Md5
-        // Azure reports the MD5 in a separate property. Its ETags are shorter than the 32 digits of an MD5.
+        // Azure reports the MD5 in a separate property, so the MD5 is certain there. This condition excludes Azure,
+        // whose ETags are shorter than the 32 digits of an MD5.
         && file.object().etag.as_str().len() > 32
         && (is_repeated || (is_first && md5_etags::is_undecided(shared, file)))
     {
@@ -97,7 +102,7 @@ async fn on_mismatch(shared: &Arc<FetchContext>, file: &Arc<File>, expected: Dig
     true
 }
 
-/// Fetches a file again after its first mismatch, and fails it after the second one.
+/// Fetches a file again after its first mismatch, and fails the file after its second mismatch.
 pub(super) fn refetch_or_fail(
     shared: &FetchContext,
     file: &File,
@@ -139,12 +144,14 @@ fn log_mismatch(file: &File, expected: &Digest, found: &Digest, blocks: Option<u
     );
 }
 
-/// Writes the ready file of a complete file, one at a time. After a failure, the next checkpoint writes it.
+/// Writes the ready file of a complete file. Only one task writes ready files at a time. If the write fails, the next
+/// periodic checkpoint writes the ready file.
 async fn write_ready_file(shared: Arc<FetchContext>, file: Arc<File>) {
     shared.unrecorded.with(|files| files.push(file));
     let Ok(_permit) = shared.ready_file_permit.acquire().await else { return };
 
-    // Write them as a batch: small objects complete faster than a busy thread can hand them over one by one.
+    // Write the ready files of all waiting files as a batch. Small objects complete faster than a busy thread can
+    // hand them over one by one.
     let files = shared.unrecorded.with(std::mem::take);
     if !files.is_empty() {
         let record_all = move || {
