@@ -127,7 +127,8 @@ impl ModelCopy {
             lock(&self.claimed).push(extent.clone());
             let copied = self.copy_block(extent.file, block, &mut buffer);
 
-            let is_claimed = lock(&self.claimed).extract_if(.., |claimed| *claimed == extent).count() > 0;
+            let removed_claims = lock(&self.claimed).extract_if(.., |claimed| *claimed == extent).count();
+            let is_claimed = removed_claims > 0;
             if !is_claimed {
                 // `share_claimed_blocks` has returned the block to the queue. The queue counts only a block that it
                 // has handed out, so this block may have to be claimed again.
@@ -151,10 +152,17 @@ impl ModelCopy {
     /// The next block in flight that the copy contains. Each block is returned once.
     fn next_hedge(&self, in_flight: &[(FileId, BlockIndex)]) -> Option<(FileId, BlockIndex)> {
         let mut begun = lock(&self.begun);
-        in_flight
-            .iter()
-            .copied()
-            .find(|&(file, block)| self.file_with_block(file, block).is_some() && begun.insert((file, block)))
+        for &(file, block) in in_flight {
+            if self.file_with_block(file, block).is_none() {
+                continue;
+            }
+
+            let is_new = begun.insert((file, block));
+            if is_new {
+                return Some((file, block));
+            }
+        }
+        None
     }
 }
 

@@ -303,7 +303,8 @@ impl Fetcher {
 
     /// Like [`Self::drain`], but does not wait for the blocks in flight.
     pub fn abort(&self) {
-        self.threads.drain(true, Duration::MAX);
+        let abort_at_once = true;
+        self.threads.drain(abort_at_once, Duration::MAX);
         self.shared.hashers.stop();
     }
 }

@@ -181,7 +181,8 @@ impl Parts {
         split.is_last = true;
         split.claim();
 
-        let part = split.take(false, part_bytes);
+        let is_awaited = false;
+        let part = split.take(is_awaited, part_bytes);
         self.blocks.push(split);
         Some(part)
     }
@@ -238,7 +239,8 @@ impl Parts {
     /// Hands out the next part that a reader waits for.
     pub(super) fn next_awaited(&mut self) -> Option<Part> {
         let split = self.blocks.iter_mut().find(|split| split.awaited != 0)?;
-        Some(split.take(true, split.part_bytes))
+        let is_awaited = true;
+        Some(split.take(is_awaited, split.part_bytes))
     }
 
     /// Hands out the next part of any kind. A part that no reader waits for has about `request_bytes` bytes.
@@ -250,7 +252,8 @@ impl Parts {
     pub(super) fn next_rest(&mut self, request_bytes: u64) -> Option<Part> {
         let split = self.blocks.iter_mut().find(|split| split.rest != 0)?;
         let bytes = if split.is_last { split.part_bytes } else { request_bytes.max(2 * split.part_bytes) };
-        Some(split.take(false, bytes))
+        let is_awaited = false;
+        Some(split.take(is_awaited, bytes))
     }
 
     /// Queues a failed part again. Must be called before [`Self::end`] for that part. Returns false if the part may
@@ -286,7 +289,12 @@ impl Parts {
             split.rest = 0;
         }
 
-        let is_missing = split.is_idle() && self.blocks.remove(at).is_claimed;
+        if !split.is_idle() {
+            return false;
+        }
+
+        // A block that has become ready is no longer in the list, so a claimed block is still missing here.
+        let is_missing = self.blocks.remove(at).is_claimed;
         self.failures = self.failures.saturating_add(u32::from(is_missing));
         is_missing
     }

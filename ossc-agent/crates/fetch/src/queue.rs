@@ -305,7 +305,9 @@ impl Queue {
             if state.closing {
                 return Ok(Work::Shutdown);
             }
-            if mode.is_some_and(|(_, mode)| (mode == PeerMode::NoPeers) != had_no_peers) {
+            let peers_came_or_left =
+                mode.is_some_and(|(_, mode)| (mode == PeerMode::NoPeers) != had_no_peers);
+            if peers_came_or_left {
                 return Ok(Work::Recheck);
             }
 

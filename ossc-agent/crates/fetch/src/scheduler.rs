@@ -261,7 +261,8 @@ impl BlockScheduler {
         if requests.clone().take(watched).all(|it| has_room(&it)) {
             return Vec::new();
         }
-        if thread.is_some() && self.ranges.iter().any(|range| self.is_available(range, now, Demand)) {
+        let has_demanded_range = || self.ranges.iter().any(|range| self.is_available(range, now, Demand));
+        if thread.is_some() && has_demanded_range() {
             return Vec::new();
         }
 

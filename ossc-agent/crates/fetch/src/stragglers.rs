@@ -50,10 +50,13 @@ pub(super) const TRICKLE: Thresholds =
 ///
 /// A caller can pass `u64::MAX` as `others` to learn whether it is worth measuring the other connections at all.
 pub(super) fn is_straggler(pace: Pace, others: u64, thresholds: &Thresholds) -> bool {
-    pace.time >= thresholds.min_time
-        && pace.received < others / thresholds.min_speedup
-        && u128::from(pace.left).saturating_mul(pace.time.as_nanos())
-            > u128::from(pace.received) * thresholds.min_time_left.as_nanos()
+    let has_lasted = pace.time >= thresholds.min_time;
+    let is_much_slower = pace.received < others / thresholds.min_speedup;
+    // The time left is `left * time / received`. Both sides are multiplied by `received`, which may be 0.
+    let has_much_left = u128::from(pace.left).saturating_mul(pace.time.as_nanos())
+        > u128::from(pace.received) * thresholds.min_time_left.as_nanos();
+
+    has_lasted && is_much_slower && has_much_left
 }
 
 #[cfg(test)]

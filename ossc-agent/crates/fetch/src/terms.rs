@@ -279,6 +279,7 @@ impl TermRequest {
         !self.is_last
             && shared.queue.has_no_peers()
             && useful_terms(shared, file).is_some_and(|terms| shared.term_limiter.running() <= terms)
+            // No demanded and no planned blocks are queued.
             && matches!(shared.queue.with_scheduler(|scheduler| scheduler.queued()), [0, 0, _])
     }
 

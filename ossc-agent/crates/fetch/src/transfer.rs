@@ -261,7 +261,8 @@ impl<'a> Transfer<'a> {
                 if !silent && let Some(dials) = &dials {
                     self.check_dial(dials.overdue(), sent_at.elapsed())?;
                 }
-                if wait.is_stalled(false, silent) {
+                let has_progress = false;
+                if wait.is_stalled(has_progress, silent) {
                     return Err(RequestError::Stalled { silent });
                 }
             }
@@ -298,7 +299,8 @@ impl<'a> Transfer<'a> {
         let FetchContext { stall_detector, connections, .. } = self.shared;
         self.position = part.range.start();
         self.end = part.range.end();
-        self.choose_chunk_size(false);
+        let is_fast = false;
+        self.choose_chunk_size(is_fast);
 
         // These arguments select the plain stall timeout: no earlier stalls, and no speculative timeout.
         let limit = stall_detector.timeout(0, true).duration.saturating_mul(PART_TIMEOUTS);
@@ -348,7 +350,9 @@ impl<'a> Transfer<'a> {
             if self.is_failing {
                 self.set_failing(false);
             }
-            if self.position == self.block_end() && self.commit(&sender) == AfterBlock::Break {
+            let is_block_written = self.position == self.block_end();
+            let after_block = if is_block_written { self.commit(&sender) } else { AfterBlock::Continue };
+            if after_block == AfterBlock::Break {
                 return Ok(AfterBlock::Break);
             }
 
@@ -462,7 +466,8 @@ impl<'a> Transfer<'a> {
         self.allowed = self.allowed.saturating_sub(count);
         self.count_bytes(sender, count);
 
-        if !self.file.add_to_checksum(self.position, count, &mut self.crc64) {
+        let is_added = self.file.add_to_checksum(self.position, count, &mut self.crc64);
+        if !is_added {
             self.restart_block();
             return Err(RequestError::LostBytes);
         }
@@ -539,7 +544,9 @@ impl<'a> Transfer<'a> {
         let shared = self.shared;
         let count = bytes.len() as u64;
 
-        if self.file.write_part(self.generation, request.part.range.start(), self.position, bytes)? {
+        let completes_block =
+            self.file.write_part(self.generation, request.part.range.start(), self.position, bytes)?;
+        if completes_block {
             shared.block_ready(self.file, self.block(), BlockState::Origin);
         }
         self.position += count;
@@ -654,7 +661,8 @@ impl<'a> Transfer<'a> {
     /// Commits the first remaining block, which is fully written, so that readers can read it.
     fn commit(&mut self, sender: &Sender<'_>) -> AfterBlock {
         let block = self.block();
-        if !self.file.commit_if_current(self.generation, block, self.crc64.value()) {
+        let is_committed = self.file.commit_if_current(self.generation, block, self.crc64.value());
+        if !is_committed {
             // The file was evicted, or its bytes were lost, since the transfer began.
             self.give_back();
             return AfterBlock::Break;
@@ -691,7 +699,9 @@ impl<'a> Transfer<'a> {
         let cause = failure.error_chain();
         // Each new demand retries the block. Only the first failure is logged as an error, so that the retries do not
         // repeat the message.
-        if shared.queue.fail_extent(&self.remaining, &failure, shared.retry_policy.retry_pause) {
+        let is_first_failure =
+            shared.queue.fail_extent(&self.remaining, &failure, shared.retry_policy.retry_pause);
+        if is_first_failure {
             tracing::error!(
                 target: FAILURE_TARGET,
                 event = "block_failed",

@@ -128,7 +128,8 @@ impl<C: Connection + 'static> Worker<C> {
                     self.take_idle_connection();
                     // A HEAD request takes its connection from the dialer's pool. If connections are scarce, release
                     // this connection first.
-                    self.is_new_connection |= self.source.release_if_scarce(true);
+                    let is_sharing = true;
+                    self.is_new_connection |= self.source.release_if_scarce(is_sharing);
                     Box::pin(self.finalize(file)).await;
                 }
                 Ok(Work::Recheck) => {}
@@ -226,17 +227,16 @@ impl<C: Connection + 'static> Worker<C> {
         let remaining = self.shared.missing_origin_bytes();
         self.shared.connections.with(|path| path.on_request(bytes, remaining));
 
-        if !self.shared.has_begun.swap(true, Ordering::Relaxed) {
+        let had_begun = self.shared.has_begun.swap(true, Ordering::Relaxed);
+        if !had_begun {
             spawn_local(watchers::first_response(
                 Arc::clone(&self.shared),
                 self.source.dial_stats(file.object()),
             ));
         }
 
-        if bytes < file.size()
-            && self.source.needs_digest_request(file.object())
-            && self.shared.checksums.is_first_request(file)
-        {
+        let lacks_checksum = bytes < file.size() && self.source.needs_digest_request(file.object());
+        if lacks_checksum && self.shared.checksums.is_first_request(file) {
             let shared = Arc::clone(&self.shared);
             let file = Arc::clone(file);
             let source = (self.connector)(self.nic);
@@ -258,7 +258,10 @@ impl<C: Connection + 'static> Worker<C> {
         let transfer = Transfer::new(shared, file, part.extent(), None);
         let result = transfer.fetch_part(&mut self.source, &part, self.is_new_connection).await;
         self.is_new_connection = result.is_err();
-        let Err(error) = result else { return shared.queue.end_part(&part, true) };
+        let Err(error) = result else {
+            let is_complete = true;
+            return shared.queue.end_part(&part, is_complete);
+        };
 
         tracing::debug!(
             event = "part_failed",
@@ -361,7 +364,9 @@ impl<C: Connection + 'static> Worker<C> {
         }
 
         if lease.is_some_and(OriginLease::is_trial) {
-            match self.request(transfer, priority, 1, false).await {
+            let tries = 1;
+            let accepts_whole_object = false;
+            match self.request(transfer, priority, tries, accepts_whole_object).await {
                 Ok(()) => return OriginFetch::Done,
                 Err(error @ RequestError::Origin(_)) => {
                     if error.action() == RetryAction::SlowDown {
@@ -480,7 +485,8 @@ impl<C: Connection + 'static> Worker<C> {
             "moving the request to a NIC that is faster, or that is being retried"
         );
         self.connect(nic);
-        self.shared.queue.count_retry(false);
+        let is_throttled = false;
+        self.shared.queue.count_retry(is_throttled);
     }
 
     /// Replaces the connection of a request that has stalled or is a straggler.
@@ -502,7 +508,8 @@ impl<C: Connection + 'static> Worker<C> {
         };
         self.reconnect(failure, error);
         transfer.on_retryable_failure(error);
-        self.shared.queue.count_retry(false);
+        let is_throttled = false;
+        self.shared.queue.count_retry(is_throttled);
     }
 
     /// Replaces the blocks of a transfer with the rest of its file, because the server does not support ranges.
@@ -576,7 +583,11 @@ impl<C: Connection + 'static> Worker<C> {
     /// Replaces a connection that failed or stalled. The new connection uses another NIC if there is one.
     fn reconnect(&mut self, failure: Option<NicFailure>, error: &RequestError) {
         let nics = &self.shared.nics;
-        if failure.is_some_and(|failure| nics.on_failure(self.nic, failure, Instant::now())) {
+        let has_nic_gone_down = match failure {
+            Some(failure) => nics.on_failure(self.nic, failure, Instant::now()),
+            None => false,
+        };
+        if has_nic_gone_down {
             tracing::warn!(
                 event = "nic_failed",
                 nic = self.nic,

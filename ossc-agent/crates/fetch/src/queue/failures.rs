@@ -144,7 +144,8 @@ impl Queue {
     pub(crate) fn resume_file(&self, file: FileId, is_ready: impl Fn(BlockIndex) -> bool) {
         let done = self.change(|state| {
             state.scheduler.set_state(file, FileState::Loading);
-            if !state.add_missing(file, is_ready) {
+            let has_missing_blocks = state.add_missing(file, is_ready);
+            if !has_missing_blocks {
                 // No block was invalidated, so all waiters can succeed. `fail_file` only removes them, and their
                 // callbacks run below.
                 return state.waiters.fail_file(file);

@@ -71,7 +71,8 @@ impl Drop for Idle<'_> {
     /// take the parts that readers wait for.
     fn drop(&mut self) {
         let Self { queue, count } = self;
-        if count.fetch_sub(1, Ordering::SeqCst) == 1 && queue.state.with(|state| state.parts.has_awaited()) {
+        let was_last = count.fetch_sub(1, Ordering::SeqCst) == 1;
+        if was_last && queue.state.with(|state| state.parts.has_awaited()) {
             queue.wake();
             queue.part_signal.notify_all();
         }
@@ -219,7 +220,8 @@ impl Queue {
     /// Records the end of a part. If the parts did not complete their block, the block goes back to the queue as a
     /// whole.
     pub(crate) fn end_part(&self, part: &Part, is_complete: bool) {
-        if self.state.with(|state| state.parts.end(part, is_complete)) {
+        let is_block_missing = self.state.with(|state| state.parts.end(part, is_complete));
+        if is_block_missing {
             self.give_back(&part.extent());
         }
     }

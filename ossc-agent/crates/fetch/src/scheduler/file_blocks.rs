@@ -293,7 +293,9 @@ impl FileBlocks {
     /// Marks blocks that were handed out but not fetched as missing again. While one request streams the file, only
     /// that request can give blocks back, and it gives back all of them.
     pub(super) fn give_back(&mut self, blocks: Range<u32>) {
-        if self.has_stream && self.in_flight().any(|block| !blocks.contains(&block.0)) {
+        let is_from_other_request =
+            self.has_stream && self.in_flight().any(|block| !blocks.contains(&block.0));
+        if is_from_other_request {
             return;
         }
 
@@ -347,7 +349,9 @@ impl FileBlocks {
             self.demand_retry_at = None;
         }
 
-        if self.bytes(&blocks) <= SINGLE_RANGE && self.pending(self.read_up_to..blocks.start) == 0 {
+        let is_sequential =
+            self.bytes(&blocks) <= SINGLE_RANGE && self.pending(self.read_up_to..blocks.start) == 0;
+        if is_sequential {
             self.read_up_to = self.read_up_to.max(blocks.end);
             self.read_since.get_or_insert(now);
         }

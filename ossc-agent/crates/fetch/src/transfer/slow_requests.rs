@@ -124,7 +124,9 @@ impl Transfer<'_> {
         let connections = &self.shared.connections;
         connections.on_unanswered_dials(pending, self.consecutive_stalls > 0 || waited >= SYN_RETRIED);
 
-        if pending == 0 || !self.connection.is_some_and(|number| self.shared.is_surplus(number)) {
+        let must_give_up =
+            pending > 0 && self.connection.is_some_and(|number| self.shared.is_surplus(number));
+        if !must_give_up {
             return Ok(());
         }
         self.give_back();
@@ -141,7 +143,8 @@ impl Transfer<'_> {
         if self.position == self.layout.range_of(block).start() {
             self.give_back();
         } else {
-            if file.keep_slices(self.generation, self.position)? {
+            let completes_block = file.keep_slices(self.generation, self.position)?;
+            if completes_block {
                 shared.block_ready(file, block, BlockState::Origin);
             }
             shared.queue.give_back_from(&self.remaining, self.position, part_bytes);

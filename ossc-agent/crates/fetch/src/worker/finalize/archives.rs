@@ -36,11 +36,20 @@ pub(super) async fn finalize(shared: Arc<FetchContext>, file: Arc<File>, archive
 
     let Ok(hashed) = shared.hashers.hash_archive(Arc::clone(&archive), members.clone()).await else { return };
     // Only the members that are still waiting are finalized here. The other members have been finalized already.
-    let members: Vec<_> =
-        waiting.with(|waiting| members.into_iter().filter(|it| waiting.remove(&it.id())).collect());
-    let is_first = !members.iter().any(|member| shared.checksums.has_mismatched(member.id()));
+    let mut waiting_members = Vec::new();
+    waiting.with(|waiting| {
+        for member in members {
+            let was_waiting = waiting.remove(&member.id());
+            if was_waiting {
+                waiting_members.push(member);
+            }
+        }
+    });
 
-    for member in &members {
+    let is_first_mismatch =
+        !waiting_members.iter().any(|member| shared.checksums.has_mismatched(member.id()));
+
+    for member in &waiting_members {
         match &hashed {
             Ok(found) if *found == archive.digest => {
                 member.set_verified();
@@ -48,7 +57,7 @@ pub(super) async fn finalize(shared: Arc<FetchContext>, file: Arc<File>, archive
             }
             Ok(found) => {
                 shared.checksums.record_mismatch(member.id(), found);
-                refetch_or_fail(&shared, member, archive.digest.clone(), found.clone(), is_first);
+                refetch_or_fail(&shared, member, archive.digest.clone(), found.clone(), is_first_mismatch);
             }
             Err(error) => fail_to_finalize(&shared, member, ossc_base::error_chain(error).into()),
         }
@@ -75,15 +84,22 @@ async fn wait_for_others(shared: &Arc<FetchContext>, file: &Arc<File>, members: 
     while checksums.in_archives.with(|waiting| waiting.contains(&file.id())) {
         let states = shared.queue.file_states();
         let is_lost = |member: &Arc<File>| {
-            matches!(states.get(member.id().index()), Some(FileState::Failed(_)))
-                || (checksums.unavailable.with(|files| files.contains(&member.id()))
-                    && !member.ready().is_full())
+            let has_failed = matches!(states.get(member.id().index()), Some(FileState::Failed(_)));
+            let has_unavailable_block = || checksums.unavailable.with(|files| files.contains(&member.id()));
+            has_failed || (has_unavailable_block() && !member.ready().is_full())
         };
-        if members.iter().any(is_lost) && checksums.in_archives.with(|waiting| waiting.remove(&file.id())) {
-            try_finalize(shared, file).await;
+        if members.iter().any(is_lost) {
+            // Removing the file also ends the loop. If the file is already gone, another task finalizes it.
+            let was_waiting = checksums.in_archives.with(|waiting| waiting.remove(&file.id()));
+            if was_waiting {
+                try_finalize(shared, file).await;
+            }
         }
 
-        if tokio::time::timeout(POLL_INTERVAL, shared.reached(ShutdownPhase::Draining)).await.is_ok() {
+        // Sleep until the next check, unless the load shuts down first.
+        let shutdown = shared.reached(ShutdownPhase::Draining);
+        let is_shutting_down = tokio::time::timeout(POLL_INTERVAL, shutdown).await.is_ok();
+        if is_shutting_down {
             return;
         }
     }
