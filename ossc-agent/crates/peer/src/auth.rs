@@ -1,5 +1,7 @@
-//! Authentication between two agents. All connections and messages go through [`Auth`]: mutual TLS with the cluster's
-//! own certificate authority (`tls`), a shared key (`psk`), or, if the user insists, none.
+//! Authentication between two agents.
+//!
+//! All connections and messages go through [`Auth`]. It uses mutual TLS with the cluster's own certificate authority
+//! (`tls`), or a shared key (`psk`). If the user insists, it uses no authentication.
 
 pub(super) mod psk;
 mod tls;
@@ -33,7 +35,7 @@ pub(super) enum Auth {
     Psk(PreSharedKey),
 }
 
-/// Reads the key that the nodes share, if they have one.
+/// Reads the key that the nodes share, if they are configured to use a shared key.
 pub(super) fn shared_key(security: &Security) -> Result<Option<PreSharedKey>, Error> {
     match security {
         Security::Insecure | Security::Tls(_) => Ok(None),

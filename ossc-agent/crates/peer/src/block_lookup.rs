@@ -1,9 +1,14 @@
-//! Decides which node to ask for a block, and which one after a failure. Pure; part of [`PeerScheduler`].
+//! Decides which node to ask for a block, and which node to ask after a failure.
+//!
+//! This module does no I/O, and is part of [`PeerScheduler`]. The *origin* is the store that the model comes from.
+//! Each block has an *owner*, the node that is responsible for reading the block from the origin, and *backups*,
+//! which step in for the owner. A *holder* is any node that has the block. Nodes list their blocks in
+//! *announcements*. The *fallback* (`origin_fallback`) reads blocks from the origin when the peers are too slow.
 //!
 //! A node asks a holder of the block, or else the owner. It follows at most two redirects, and then asks the owner's
-//! backups. It reads the origin only if it is a backup itself, or after a long wait if its budget allows. The owner
-//! reads the block from the origin, but first asks any backups whose announcements are stale whether they already hold
-//! it.
+//! backups. The node reads the origin only if it is a backup itself, or after a long wait if its budget allows that.
+//! The owner reads the block from the origin. Before it does, it asks each backup whose announcement is stale whether
+//! that backup already holds the block.
 
 use std::time::{Duration, Instant};
 
@@ -19,22 +24,25 @@ use ossc_base::Backoff;
 const MAX_PAUSE: Duration = Duration::from_millis(500);
 /// Pause before a new round of requests, by the number of earlier rounds.
 const PAUSE: Backoff = Backoff::new(Duration::from_millis(50), MAX_PAUSE);
-/// A round ends after this many busy peers: if all are busy, further requests only add to the load.
+/// Number of busy peers after which a round ends. If all peers are busy, further requests only add to their load.
 const MAX_BUSY_PEERS: u32 = 2;
 /// Age from which an announcement no longer proves that a node lacks a block.
 const AVAILABILITY_TTL: Duration = Duration::from_secs(1);
-/// An owner's timeout for a block, in origin reads: the owner may need to finish another read first.
+/// How long to wait for a block from its owner, as a multiple of the time of one origin read. The owner may need to
+/// finish another read first.
 const OWNER_READS: u32 = 4;
-/// Upper bound on the read time from which timeouts are computed, because the origin may have stalled.
+/// Upper bound for the read time from which timeouts are computed. The measured time can be much longer if the origin
+/// has stalled.
 const MAX_READ_TIME: Duration = Duration::from_secs(30);
-/// Minimum timeout for a block from a peer during the fallback, unless the origin has nothing else to read.
+/// Minimum timeout for a block from a peer during the fallback. It does not apply while this node uses at most half
+/// of its allowed origin reads.
 const MIN_PEER_TIME: Duration = Duration::from_secs(1);
 
 /// State of the lookup of one block.
 #[derive(Debug)]
 pub struct BlockLookup {
     at: BlockId,
-    /// A reader waits for the block.
+    /// Whether a reader (a process that reads the model) is blocked until this block arrives.
     urgent: bool,
     began: Instant,
     /// Nodes that were asked in this round.
@@ -43,7 +51,8 @@ pub struct BlockLookup {
     redirect: Option<(NodeIndex, u8)>,
     hops: u8,
     rounds: u32,
-    /// A node asked in this round holds the block or is fetching it, so a second read would only burden the origin.
+    /// Whether a node that was asked in this round holds the block or is fetching it. A second read of the block
+    /// would then only burden the origin.
     is_available_soon: bool,
     /// The delay that the last busy peer asked for.
     retry_after: Option<Duration>,
@@ -152,7 +161,8 @@ impl PeerScheduler {
             self.files.set_available(at, node, false);
         }
 
-        // A peer that backs off reads nothing, and its backups would only add to the load of the origin.
+        // A peer that backs off from a throttling origin reads nothing. It must not count as a straggler then,
+        // because its backups would only add to the load on the origin.
         let is_backing_off = self.origin_limit.was_throttled_within(FALLBACK_TIMEOUT, now);
         if *outcome == RequestOutcome::NotYet
             && !is_backing_off
@@ -169,8 +179,10 @@ impl PeerScheduler {
         self.nodes[node].on_answer(outcome, bytes, now)
     }
 
-    /// Decides the next step of a lookup. After `Ask`, the caller reports the result to [`Self::outcome`]. After
-    /// `Origin`, the block counts as being read until [`Self::finish_fetch`].
+    /// Decides the next step of a lookup.
+    ///
+    /// After `Ask`, the caller must report the result to [`Self::outcome`]. After `Origin`, the block counts as being
+    /// read until [`Self::finish_fetch`] is called.
     pub fn next_step(&mut self, lookup: &mut BlockLookup, now: Instant) -> NextStep {
         let at = lookup.at;
         if self.origin_only.contains(&at) {
@@ -224,8 +236,8 @@ impl PeerScheduler {
         lookup.pause()
     }
 
-    /// Assigns a block to the fallback if the origin would have delivered it by now. Returns whether the block belongs
-    /// to the fallback.
+    /// Assigns a block to the fallback if the origin would have delivered the block by now. Returns whether the block
+    /// belongs to the fallback.
     pub(super) fn fall_back_if_overdue(&mut self, lookup: &BlockLookup, now: Instant) -> bool {
         let at = lookup.at;
         let bytes = self.files.len(at);
@@ -255,8 +267,9 @@ impl PeerScheduler {
     ) -> NextStep {
         let ranks = self.ranks(lookup.at);
 
-        // A node may have fetched the block since its last announcement. Right after the owners change, peers do not
-        // yet know what the previous owners were reading.
+        // A node may have fetched the block since its last announcement, so ask the backups whose announcements are
+        // stale. Right after the owners change, every announcement counts as stale, because peers do not yet know
+        // what the previous owners were reading.
         let is_stable = self.ownership.is_stable_for(AVAILABILITY_TTL * 2, now);
         let ttl = if is_stable { AVAILABILITY_TTL } else { Duration::ZERO };
         let may_hold = |node: &NodeIndex| {
@@ -305,7 +318,7 @@ impl PeerScheduler {
         node != NodeIndex::ME && !lookup.tried.contains(&node) && self.nodes.is_usable(node, now)
     }
 
-    /// Whether a reader waits for the block, including one that arrived after the lookup began.
+    /// Whether a reader waits for the block. That includes a reader that arrived after the lookup began.
     fn is_urgent(&self, lookup: &BlockLookup) -> bool {
         lookup.urgent || self.in_flight.is_urgent(lookup.at)
     }
@@ -317,7 +330,8 @@ impl PeerScheduler {
         now.saturating_duration_since(lookup.began) >= timeout
     }
 
-    /// Picks a second node to ask, if a reader waits and another node holds the block. The node counts as asked.
+    /// Picks a second node to ask, if a reader waits and another node holds the block. From then on, the picked node
+    /// counts as asked.
     pub(super) fn hedge(&mut self, lookup: &mut BlockLookup, now: Instant) -> Option<NodeIndex> {
         if !self.is_urgent(lookup) {
             return None;

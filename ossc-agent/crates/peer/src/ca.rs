@@ -1,6 +1,8 @@
-//! Certificate authority of the cluster, for `ossc-agent peers`. It creates the authority and issues a certificate
-//! for each node. There is no service to run: the authority is a directory of three files that stays with the
-//! operator. Only their owner can read the private keys, and existing files are never overwritten.
+//! Certificate authority of the cluster, for `ossc-agent peers`.
+//!
+//! This module creates the authority and issues a certificate for each node. There is no service to run: the
+//! authority is a directory of three files that stays with the operator. A private key can be read only by the owner
+//! of its file, and existing files are never overwritten.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write as _;
@@ -24,7 +26,8 @@ pub const AUTHORITY_CERTIFICATE: &str = "ca.pem";
 pub const AUTHORITY_KEY: &str = "ca-key.pem";
 /// File with the name of the cluster.
 const CLUSTER: &str = "cluster";
-/// Lifetime of an authority, 20 years. It can be replaced, but then every node needs the new one.
+/// Lifetime of an authority, 20 years. An authority can be replaced, but then every node needs the new authority's
+/// certificate.
 const AUTHORITY_DAYS: u32 = 20 * 365;
 
 /// Creates an authority for `cluster` in `directory`, and the directory if necessary. Called by `cli`.
@@ -112,12 +115,12 @@ fn authority(cluster: &Name) -> Result<CertificateParams, rcgen::Error> {
 
 fn set_lifetime(params: &mut CertificateParams, days: u32) {
     let now = SystemTime::now();
-    // Backdate the certificate by an hour, for clocks that are behind.
+    // Backdate the certificate by an hour, so that nodes whose clocks are behind accept it.
     params.not_before = (now - Duration::from_hours(1)).into();
     params.not_after = (now + Duration::from_hours(24) * days).into();
 }
 
-/// Creates a file; an existing one is not overwritten.
+/// Creates a file. An existing file is not overwritten.
 pub(super) fn create_file(path: &Path, content: &[u8], mode: u32) -> Result<(), Error> {
     let write = || {
         let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;

@@ -1,20 +1,25 @@
 //! A circuit breaker for each peer, and a budget for extra origin reads.
 //!
-//! The breaker decides whether a peer is worth asking. The budget limits how much a node reads from the origin in place
-//! of another node. Pure: the caller passes the time.
+//! The breaker decides whether a peer is worth asking. The budget limits how much a node reads from the origin (the
+//! store that the model comes from) in place of another node. This module reads no clock: the caller passes the time.
 
 use std::time::{Duration, Instant};
 
 use ossc_base::Backoff;
 use ossc_flow::{CircuitBreaker, TokenBucket, transfer_time};
 
-/// The initial state of a peer's breaker. A failure pauses requests for 1 s, and each further one for twice as long, up
-/// to 30 s. After 5 consecutive failures, about 15 s without any success, the peer no longer owns blocks.
+/// The initial state of a peer's breaker.
+///
+/// A failure pauses requests to the peer for 1 s. Each further failure doubles the pause, up to 30 s. After 5
+/// consecutive failures, which is about 15 s without any success, the peer is no longer made responsible for any
+/// blocks.
 pub(super) const CLOSED_BREAKER: CircuitBreaker =
     CircuitBreaker::new(Backoff::new(Duration::from_secs(1), Duration::from_secs(30)), 5);
 
-/// Budget of bytes that a node may read from the origin in place of another node: 1 % of the load, so that failures
-/// among N nodes cost N % of the model and not N models. It refills slowly, so that a load always ends.
+/// Budget of bytes that a node may read from the origin in place of another node.
+///
+/// The budget is 1 % of the load. Failures among N nodes therefore cost N % of the model in extra reads, and not N
+/// whole models. The budget refills slowly, so that a load always ends.
 #[derive(Debug)]
 pub struct OriginFallbackBudget {
     capacity: u64,
@@ -25,7 +30,7 @@ pub struct OriginFallbackBudget {
 const REFILL: Duration = Duration::from_secs(60);
 
 impl OriginFallbackBudget {
-    /// Budget for a load of this size, enough for one block at least.
+    /// Creates the budget for a load of `load` bytes. It is enough for at least one block of `block` bytes.
     #[must_use]
     pub fn new(load: u64, block: u64, now: Instant) -> Self {
         Self { capacity: (load / 100).max(block), bucket: TokenBucket::new(REFILL, now) }
@@ -33,6 +38,7 @@ impl OriginFallbackBudget {
 
     /// Takes `bytes` from the budget, if it has that many.
     pub fn try_acquire(&mut self, bytes: u64, now: Instant) -> bool {
+        // The bucket counts time. At `capacity` bytes per `REFILL`, this is the time that `bytes` are worth.
         self.bucket.try_acquire(transfer_time(bytes * REFILL.as_secs(), self.capacity), now)
     }
 }

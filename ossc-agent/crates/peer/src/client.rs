@@ -1,5 +1,8 @@
-//! Client that fetches one block from peers, as decided by [`PeerScheduler`]. Driven by a worker of `fetch`, which
-//! writes the bytes and verifies their checksum before the block becomes ready.
+//! Client that fetches one block from peers, as decided by [`PeerScheduler`].
+//!
+//! A worker of the crate `fetch` drives the client. The worker writes the bytes, and verifies their checksum before
+//! the block becomes ready. The *origin* is the store that the model comes from. A *reader* is a process that is
+//! blocked until its bytes of a model file arrive.
 //!
 //! [`PeerScheduler`]: super::scheduler::PeerScheduler
 
@@ -24,11 +27,12 @@ use ossc_http::{PeerRequest, Sink};
 /// How often to check whether to ask a second peer. A peer that holds the block answers within a few milliseconds.
 const HEDGE_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Transfer rate that is always too low, bytes per second: with all slots in use, 2 Mbit/s of a network.
+/// Transfer rate that is always too low, in bytes per second. With all slots for peers in use, it corresponds to a
+/// network of 2 Mbit/s.
 const MIN_RATE: u64 = 16 << 10;
 
-/// Age at which a transfer may be abandoned for a better source, and the interval of these checks. A younger transfer
-/// ends soon enough.
+/// Age from which a transfer may be abandoned for a better source, and the interval at which that is checked. A
+/// younger transfer ends soon enough.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Fetch of one block from peers.
@@ -39,7 +43,7 @@ pub struct BlockFetch {
     sender: Option<BodySender>,
     /// Number of requests for the block so far.
     asked: u32,
-    /// Ends the fetch when this is dropped, unless the caller has taken the lease to read the origin.
+    /// Dropping this lease ends the fetch. It is `None` once the caller has taken the lease to read the origin.
     origin_lease: Option<OriginLease>,
 }
 
@@ -54,11 +58,11 @@ struct BodySender {
 pub enum FetchSource {
     /// A peer sends the block.
     Body(Box<BlockBody>),
-    /// The block is to be read from the origin. Peers may wait for it until the lease is dropped.
+    /// The block is to be read from the origin. Peers may wait for that read until the lease is dropped.
     Origin(OriginLease),
 }
 
-/// Blocks that count as in flight to this node until the lease is dropped.
+/// A guard for blocks that count as in flight to this node until the guard is dropped.
 pub struct OriginLease {
     inner: Arc<PeerContext>,
     file: FileId,
@@ -76,15 +80,16 @@ pub struct BlockBody {
 
 /// Enforces a minimum transfer rate for a body.
 ///
-/// Without it, a peer that trickles bytes would block a reader forever. The limit is a timeout for the whole block,
-/// learned from earlier blocks, whereas `ossc-origin` checks the rate in windows of waiting time.
+/// Without this check, a peer that trickles bytes would block a reader forever. The limit is a timeout for the whole
+/// block, which is learned from earlier blocks. In contrast, `ossc-origin` checks the rate in windows of waiting
+/// time.
 struct MinRateCheck {
     inner: Arc<PeerContext>,
     sender: NodeIndex,
     began: Instant,
     /// Bytes that were passed on to the caller.
     lent: u64,
-    /// Bytes that were added to `arrived`, the count of the sender.
+    /// Bytes that were already added to `arrived`, which is the sender's total.
     counted: AtomicU64,
     arrived: Arc<AtomicU64>,
     /// Result of `PeerScheduler::max_transfer_time`.
@@ -93,7 +98,7 @@ struct MinRateCheck {
 
 impl MinRateCheck {
     /// Updates the sender's byte count for the detection of slow senders, and returns the bytes received so far.
-    /// `buffered` bytes were received but not yet passed on.
+    /// `buffered` is the number of bytes that were received but not yet passed on.
     fn count(&self, buffered: usize) -> u64 {
         let bytes = self.lent + buffered as u64;
         let already_counted = self.counted.fetch_max(bytes, Ordering::Relaxed);
@@ -162,7 +167,7 @@ struct BlockAttempt {
     node: NodeIndex,
     role: Role,
     hop: u8,
-    /// A reader waits for the block.
+    /// Whether a reader waits for the block.
     urgent: bool,
     /// Number of the request, from 1.
     number: u32,
@@ -251,7 +256,8 @@ impl Peers {
 }
 
 impl BlockFetch {
-    /// Next body to try, or the lease to read the origin. After a body, [`Self::received`] must be called first.
+    /// Returns the next body to try, or the lease to read the origin. After a body, [`Self::received`] must be called
+    /// before this method is called again.
     pub async fn next(&mut self) -> FetchSource {
         loop {
             let step = self.inner.scheduler().next_step(&mut self.lookup, Instant::now());
@@ -284,8 +290,8 @@ impl BlockFetch {
         }
     }
 
-    /// Asks a peer, and a second one if a reader waits and the first one is slow. Returns the first body that
-    /// arrives.
+    /// Asks a peer for the block. If a reader waits and that peer is slow, also asks a second peer (hedging). Returns
+    /// the first body that arrives.
     async fn request_with_hedge(&mut self, first: BlockAttempt) -> Option<BlockBody> {
         let mut requests = JoinSet::new();
         requests.spawn(first.send(Arc::clone(&self.inner)));
@@ -315,7 +321,8 @@ impl BlockFetch {
                         continue;
                     }
 
-                    // None if no reader waits, or no other node has the block. Both may change.
+                    // There is no second node if no reader waits, or if no other node has the block. Both may change,
+                    // so this is checked again at the next interval.
                     let second = self.inner.scheduler().hedge(&mut self.lookup, Instant::now());
                     if let Some(node) = second {
                         let attempt = self.hedged_attempt(first, node);
@@ -345,8 +352,8 @@ impl BlockFetch {
         self.inner.scheduler().fall_back_if_overdue(&self.lookup, Instant::now())
     }
 
-    /// Waits until the current body should be abandoned for the origin. If this returns, it replaces the call of
-    /// [`Self::received`].
+    /// Waits until the current body should be abandoned in favour of the origin. If this method returns, the caller
+    /// must not call [`Self::received`] for that body.
     pub async fn overdue(&mut self) {
         loop {
             tokio::time::sleep(MEASURE_INTERVAL).await;
@@ -359,7 +366,7 @@ impl BlockFetch {
         }
     }
 
-    /// Handles a peer's response. Returns its body if it has the block.
+    /// Handles a peer's response. Returns the response's body if it contains the block.
     async fn on_response(&mut self, node: NodeIndex, response: BlockResponse) -> Option<BlockBody> {
         let (reply, body, mut audited) = match response {
             Ok(response) => response,
@@ -401,7 +408,8 @@ impl BlockFetch {
                 Some(BlockBody { body, crc64, expected_hash, min_rate_check, audited })
             }
             Err(outcome) => {
-                // Drain the small body, so that the connection can be reused. An error only costs the connection.
+                // Read the small body to its end, so that the connection can be reused. An error can be ignored,
+                // because it only costs the connection.
                 body.whole().await.ok();
                 if let Some(audited) = &mut audited {
                     audited.finish(None);
@@ -412,7 +420,8 @@ impl BlockFetch {
         }
     }
 
-    /// Whether a request timed out only because the peer is busy: other data arrived from it recently.
+    /// Whether a request timed out only because the peer is busy. That is assumed if other data arrived from the peer
+    /// recently.
     fn is_timeout_of_busy_peer(&self, node: NodeIndex, error: &io::Error) -> bool {
         let name = self.inner.scheduler().name(node).clone();
         let address = lock(&self.inner.addresses).get(&name).copied();
@@ -477,14 +486,15 @@ impl Drop for BlockFetch {
 }
 
 impl OriginLease {
-    /// Whether the read is only a trial of the origin. If it fails, the block is left to the peers, which hold it.
+    /// Whether the read is only a trial that measures the origin. If the read fails, the block is left to the peers,
+    /// which hold it.
     #[must_use]
     pub fn is_trial(&self) -> bool {
         let fallback = &self.inner.scheduler().fallback;
         fallback.contains((self.file, BlockIndex(self.blocks.start))) && !fallback.is_active()
     }
 
-    /// Waits until the read is a while old, and a peer holds the next block that it would fetch.
+    /// Waits until the read has lasted a while, and a peer holds the next block that the read would fetch.
     pub async fn overtaken(&self) {
         loop {
             tokio::time::sleep(RECHECK_INTERVAL).await;
@@ -542,7 +552,8 @@ impl BlockBody {
         self.body.received()
     }
 
-    /// Whether [`Self::receive_into`] is possible: no hash needs the bytes, and they are not encrypted.
+    /// Whether [`Self::receive_into`] is possible. It is possible if the bytes are not encrypted and need not be
+    /// hashed.
     #[must_use]
     pub fn is_plain(&self) -> bool {
         self.expected_hash.is_none() && self.body.is_plain()
@@ -565,7 +576,7 @@ impl BlockBody {
         }
     }
 
-    /// Next bytes, at least one and at most `max`; None after the last one.
+    /// Returns the next bytes, at least one and at most `max`. Returns `None` after the last byte.
     ///
     /// # Errors
     /// If the connection breaks or nothing arrives for a while. The error is final.

@@ -1,8 +1,10 @@
 //! This node's view of the cluster, on which the scheduler bases its decisions.
 //!
-//! It consists of `PeerTable` (the nodes), `SharedFiles` (who holds which block), `Ownership` (who reads which block
-//! from the origin) and `InFlight` (what this node is fetching). Pure. [`super::scheduler::PeerScheduler`] owns and
-//! updates it.
+//! The view consists of four tables. `PeerTable` lists the nodes. `SharedFiles` records which node holds which block.
+//! `Ownership` determines which node reads which block from the origin (the store that the model comes from).
+//! `InFlight` records what this node is fetching.
+//!
+//! This module does no I/O. [`super::scheduler::PeerScheduler`] owns and updates the tables.
 
 mod in_flight;
 mod ownership;
@@ -20,29 +22,32 @@ pub use super::id::{BlockId, NodeIndex};
 /// [`Settings::per_peer`] on a machine with up to 48 CPUs.
 pub(super) const PER_PEER: u32 = 4;
 
-/// [`Settings::per_peer`] on this machine: 40 with 192 CPUs, so that a single peer fills half of its link. The limits
-/// on uploads and on idle connections are multiples of it.
+/// [`Settings::per_peer`] on this machine. It is 40 with 192 CPUs, so that a single peer fills half of the link. The
+/// limits on uploads and on idle connections are multiples of this number.
 pub(super) fn per_peer() -> u32 {
     ossc_sys::processors::scaled(3 * PER_PEER) - 2 * PER_PEER
 }
 
-/// Limits of this node, and its zone. Other limits are constants beside the code that they limit. All of them come from
-/// simulations.
+/// Limits of this node, and its zone.
+///
+/// Other limits are constants next to the code that they apply to. The values of all limits come from simulations.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// Maximum number of concurrent origin reads: the limit of the connection controller.
+    /// Maximum number of concurrent origin reads. It follows the limit of the connection controller.
     pub origin_slots: u32,
     /// Maximum number of blocks requested from peers at a time.
     pub peer_slots: u32,
-    /// Maximum number of requests for blocks that no peer is known to hold yet. Such a request waits for the owner's
-    /// read and occupies a slot that an available block could use.
+    /// Maximum number of requests for blocks that no peer is known to hold yet. Such a request waits until the
+    /// responsible node has read the block from the origin. Meanwhile, it occupies a slot that an available block
+    /// could use.
     pub max_speculative: u32,
     /// Maximum number of blocks requested from one peer at a time.
     pub per_peer: u32,
-    /// Zone of this node. Blocks are shared only with nodes of the same zone; nodes without a zone form one of their
-    /// own.
+    /// Zone of this node. Blocks are shared only with nodes of the same zone. All nodes without a zone count as one
+    /// zone.
     pub zone: Option<Name>,
-    /// Blocks are requested from any holder. If false, only from owners, to measure how much worse that is.
+    /// Whether blocks are requested from any node that holds them. If false, a block is requested only from the node
+    /// that is responsible for it, in order to measure how much worse that is.
     pub any_holder: bool,
 }
 

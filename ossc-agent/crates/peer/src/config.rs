@@ -1,4 +1,7 @@
-//! Settings of the peer exchange. `config` fills them in from flags, environment and file.
+//! Settings of the peer exchange.
+//!
+//! The crate `config` fills them in from flags, environment variables and the configuration file. A *seed* is a node
+//! that this node contacts first, in order to find its peers.
 
 use std::net::SocketAddr;
 use std::num::NonZeroU32;
@@ -17,13 +20,14 @@ pub const DEFAULT_PORT: u16 = 7600;
 pub struct Config {
     /// Address on which this node serves its peers.
     pub listen: SocketAddr,
-    /// The node detects its own address. Only the port of `listen` is used, and only if it is free.
+    /// Whether the node detects its own address. In that case, only the port of `listen` is used, and only if that
+    /// port is free.
     pub is_automatic: bool,
     /// Seeds: addresses or host names, with ports, of the first peers. This node may be among them.
     pub seeds: Vec<String>,
-    /// Whether peers are discovered by gossip; otherwise the seeds are all members.
+    /// Whether peers are discovered by gossip. If not, the seeds are the only members of the cluster.
     pub gossip: bool,
-    /// Address at which other nodes reach this one, if it is not `listen`. Port 0 means the listener's port.
+    /// Address at which other nodes reach this node, if it differs from `listen`. Port 0 means the listener's port.
     pub advertise: Option<SocketAddr>,
     /// Name of the cluster; nodes of other clusters are refused.
     pub cluster: Name,
@@ -31,13 +35,15 @@ pub struct Config {
     pub node: Option<Name>,
     /// Zone of this node; it shares blocks only with nodes of the same zone.
     pub zone: Option<Name>,
-    /// Network speed in Gbit/s, as a weight: the node reads a proportional share of the model from the origin.
+    /// Network speed in Gbit/s. It serves as a weight: the node reads a proportional share of the model from the
+    /// store.
     pub weight: f64,
     /// Rate limit for uploads to peers, bytes per second.
     pub serve_rate: Option<u64>,
-    /// Maximum number of concurrent uploads. A few more slots are reserved for blocks that readers wait for.
+    /// Maximum number of concurrent uploads. A few additional slots are reserved for blocks that a blocked reader
+    /// waits for.
     pub serve_slots: NonZeroU32,
-    /// How long a node that exits after its load keeps serving its peers first.
+    /// How long a node keeps serving its peers before it exits at the end of its load.
     pub linger: Duration,
     /// NICs that send and receive blocks.
     pub sources: Vec<Nic>,
@@ -50,7 +56,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// The address at which other nodes reach this one, which listens at `own`.
+    /// The address at which other nodes reach this node, given that it listens at `own`.
     #[must_use]
     pub fn advertised(&self, own: SocketAddr) -> SocketAddr {
         match self.advertise {
@@ -59,8 +65,10 @@ impl Config {
         }
     }
 
-    /// Name of this node, which listens at `address`. The default is derived from the advertised address. If that is
-    /// unknown, because the node listens on every address, the default is derived from the host name.
+    /// Name of this node, which listens at `address`.
+    ///
+    /// The default name is derived from the advertised address. If that address is unknown because the node listens
+    /// on every address, the default name is derived from the host name.
     pub(super) fn node_name(&self, address: SocketAddr) -> Name {
         if let Some(name) = &self.node {
             return name.clone();
@@ -75,21 +83,21 @@ impl Config {
     }
 }
 
-/// Settings for tests only; a release build has no way to set them.
+/// Settings for tests only. A release build has no way to set them.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct TestHooks {
     /// When to start the load, chosen so that all nodes know each other by then.
     pub start: Option<SystemTime>,
-    /// Blocks are requested only from their owners.
+    /// If set, a block is requested only from the node that is responsible for reading it from the store.
     pub owners_only: bool,
-    /// Blocks are sent with wrong checksums.
+    /// If set, blocks are sent with wrong checksums.
     pub corrupt_checksums: bool,
 }
 
 /// How peers authenticate each other.
 #[derive(Debug, Clone)]
 pub enum Security {
-    /// Not at all: every host that reaches the port can read the model.
+    /// No authentication: every host that reaches the port can read the model.
     Insecure,
     /// Mutual TLS with a private certificate authority.
     Tls(TlsFiles),

@@ -1,6 +1,8 @@
-//! Connection pool for requests to other agents. It keeps connections to each peer alive, and sends one request at a
-//! time on each of them. Bodies are received as those of the origin are (`ossc_http::PieceBuffer`). Timeouts are
-//! short: a node on the same network answers at once, or another node is asked.
+//! Connection pool for requests to other agents.
+//!
+//! The pool keeps connections to each peer alive, and sends one request at a time on each connection. Bodies are
+//! received in the same way as bodies from the store (`ossc_http::PieceBuffer`). Timeouts are short, because a node
+//! on the same network answers at once, and another node can be asked if it does not.
 
 use std::collections::HashMap;
 use std::io;
@@ -24,19 +26,20 @@ mod paths;
 #[cfg(test)]
 mod tests;
 
-/// Timeout of a TCP connect. It detects dead nodes, so it decides how much time a dead node costs.
+/// Timeout of a TCP connect. This timeout detects dead nodes, so it determines how much time a dead node costs.
 const CONNECT: Duration = Duration::from_millis(300);
-/// Connect timeout for a peer that sent data recently. On a saturated link the first packet may be lost, and is
-/// retransmitted after a second (RFC 6298 section 2.1).
+/// Connect timeout for a peer that sent data recently. It is longer because on a saturated link the first packet may
+/// be lost, and is retransmitted only after a second (RFC 6298 section 2.1).
 const CONNECT_ALIVE: Duration = Duration::from_millis(1500);
-/// How long a peer's data counts as recent: twelve polls of its blocks.
+/// How long a peer's data counts as recent. This is the time of twelve polls for the peer's blocks.
 const ALIVE_WINDOW: Duration = Duration::from_secs(3);
-/// Timeout of a TLS handshake, which may queue behind others on a busy node.
+/// Timeout of a TLS handshake, which may queue behind other handshakes on a busy node.
 const HANDSHAKE: Duration = Duration::from_secs(2);
-/// Timeout for the head of a reply, added to the time for which the peer may hold the request. All data from the peer
-/// restarts it, because a reply may queue behind many others on a full link.
+/// Timeout for the head of a reply. It is added to the time for which the peer may delay its answer.
+///
+/// Any data from the peer restarts the timeout, because on a full link a reply may queue behind many other replies.
 const RESPONSE_HEAD_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Timeout for the next byte of a body. All data from the peer restarts it.
+/// Timeout for the next byte of a body. Any data from the peer restarts the timeout.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest wait for a head or for the next byte of a body while other data arrives from the peer.
 const MAX_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -65,10 +68,10 @@ pub(super) struct OutgoingRequest<'a> {
     pub(super) to: SocketAddr,
     /// Method and target.
     pub(super) line: &'a str,
-    /// Headers besides those of every request.
+    /// Headers in addition to the headers that every request has.
     pub(super) headers: &'a [(&'static str, String)],
     pub(super) body: &'a [u8],
-    /// How long the peer may hold the request.
+    /// How long the peer may delay its answer.
     pub(super) wait: Duration,
 }
 
@@ -140,7 +143,8 @@ impl ConnectionPool {
                     }
                     return Ok((reply, body));
                 }
-                // The peer closed this idle connection, and maybe the others, too. Retry with the next one.
+                // The peer has closed this idle connection, and may have closed the others too. Retry with the next
+                // connection.
                 Err(error) if was_idle && error.kind() != io::ErrorKind::TimedOut => {}
                 Err(error) => {
                     lease.on_failure();
@@ -211,7 +215,8 @@ impl ConnectionPool {
 
     async fn connect(&self, member: SocketAddr, lease: &PathLease) -> io::Result<PeerConnection> {
         let last_heard = Arc::clone(lock(&self.last_heard).entry(member).or_default());
-        // A firewall may drop the packets to the member's other addresses.
+        // Use the longer timeout only for the address by which the member is known. A firewall may drop the packets
+        // to its other addresses.
         let is_alive = lease.path.to == member && last_heard.is_within(ALIVE_WINDOW);
         let timeout = if is_alive { CONNECT_ALIVE } else { CONNECT };
 
@@ -228,7 +233,7 @@ impl ConnectionPool {
     async fn take_idle(&self, path: Path) -> Option<PeerConnection> {
         loop {
             let mut connection = lock(&self.idle).get_mut(&path)?.pop()?;
-            // Reattach the stream, because another thread may have opened it.
+            // Reattach the stream to the current thread's runtime, because another thread may have opened it.
             if connection.stream.is_reusable().await
                 && let Ok(stream) = connection.stream.io.reattach()
             {
@@ -343,7 +348,7 @@ impl ResponseBody {
 
     /// Whether [`Self::receive_into`] is possible.
     pub(super) fn is_plain(&self) -> bool {
-        // The hash needs the bytes.
+        // If the body must be hashed, its bytes have to pass through this process.
         self.hash.is_none() && self.connection.as_ref().is_some_and(|connection| connection.stream.is_plain())
     }
 
@@ -403,7 +408,7 @@ impl ResponseBody {
         self.pieces.received()
     }
 
-    /// Received bytes, at most `max`. None if there are none.
+    /// Returns at most `max` of the received bytes, or `None` if there are no such bytes.
     pub(super) fn lend(&mut self, max: usize) -> Option<&[u8]> {
         self.pieces.lend(max)
     }

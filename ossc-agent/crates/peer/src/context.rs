@@ -1,7 +1,10 @@
 //! State that all threads of the peer exchange share.
 //!
-//! It provides the answers to peers' requests, the list of this node's blocks, and the bytes and checksums of a block.
-//! The scheduler makes the decisions, and nothing here does network I/O.
+//! The context provides the answers to peers' requests, the list of this node's blocks, and the bytes and checksums
+//! of a block. The scheduler makes the decisions, and nothing here does network I/O.
+//!
+//! The *origin* is the store that the model comes from. A *seed* is a configured address at which this node looks for
+//! its first peers.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
@@ -32,13 +35,13 @@ use ossc_http::AuditLog;
 
 pub(super) struct PeerContext {
     pub(super) me: Name,
-    /// Distinguishes this process from another one with the same name.
+    /// A random number that distinguishes this process from another process with the same node name.
     pub(super) instance: u64,
-    /// Addresses at which other nodes answer under the name of this one.
+    /// Addresses at which other nodes answer under this node's name.
     pub(super) name_conflicts: Mutex<BTreeSet<SocketAddr>>,
-    /// Addresses of the nodes that polled this one, or that a peer named, since the last round of polls.
+    /// Addresses of the nodes that polled this node, or that a peer named, since the last round of polls.
     pub(super) callers: Mutex<BTreeSet<SocketAddr>>,
-    /// The advertised addresses of the members in that round.
+    /// The advertised addresses of the members in the last round of polls.
     pub(super) members: Mutex<BTreeSet<SocketAddr>>,
     /// Why the latest poll or DNS lookup of another node failed.
     pub(super) discovery_failure: Mutex<Option<String>>,
@@ -52,11 +55,11 @@ pub(super) struct PeerContext {
     pub(super) addresses: Mutex<HashMap<Name, SocketAddr>>,
     /// Provenance of each block that came from a peer.
     pub(super) provenance: Mutex<HashMap<BlockId, BlockProvenance>>,
-    /// Suspect blocks of each file with a wrong checksum. They are chosen only once for each file.
+    /// For each file with a wrong checksum, the blocks that may be wrong. They are chosen only once for each file.
     pub(super) suspects: Mutex<HashMap<FileId, Vec<SuspectBlock>>>,
     /// Keyed hashes of blocks that were sent, if peers share a key.
     pub(super) hashes: Mutex<HashMap<BlockId, String>>,
-    /// Set once each seed, and each alternate port that replaces one, was polled.
+    /// Set once each seed has been polled, including each alternate port that replaces a seed's port.
     pub(super) seeds_polled: OnceLock<()>,
     /// Set once all members answered, or discovery timed out.
     pub(super) discovered: OnceLock<()>,
@@ -112,7 +115,8 @@ impl PeerContext {
 
                 if scheduler.fallback.is_active() && !has_fallen_back {
                     has_fallen_back = true;
-                    // A warning, because `run` hides lower levels, and the store's traffic may cost money.
+                    // This is a warning because `ossc-agent run` hides lower levels, and traffic from the store may
+                    // cost money.
                     tracing::warn!(
                         event = "store_faster_than_peers",
                         "the store is faster than the peers, so this node also reads the store; \
@@ -134,7 +138,8 @@ impl PeerContext {
     pub(super) fn why_nothing_was_shared(&self) -> Option<String> {
         let scheduler = self.scheduler();
         let PeerStats { bytes, requests } = scheduler.stats;
-        // A small file, such as config.json, passes even a path that loses full packets.
+        // Require a whole block as evidence. A small file such as config.json arrives even over a network path that
+        // loses full-size packets.
         let min_received = BlockSize::MIN_ALLOWED.bytes().min(self.origin_bytes.load(Ordering::Relaxed));
 
         if bytes.received >= min_received || self.refusals.was_refused() {
@@ -174,7 +179,7 @@ impl PeerContext {
             file,
             block,
             Box::new(move |is_ready| {
-                // This fails only if the peer disconnected in the meantime.
+                // The result can be ignored, because sending fails only if the peer has disconnected in the meantime.
                 sender.send(is_ready).ok();
             }),
         );
@@ -195,6 +200,7 @@ impl PeerContext {
     /// File and checksum of a ready block, and the node that read the block from the origin.
     pub(super) fn block(&self, file: FileId, block: BlockIndex) -> Option<(&StoredFile, u64, Name)> {
         let stored = self.store.file(file)?;
+        // The test hook flips the lowest bit of the checksum.
         let crc64 = stored.block_crc64(block)? ^ u64::from(self.test_hooks.corrupt_checksums);
         let fetched_by = match lock(&self.provenance).get(&(file, block)) {
             Some(provenance) => provenance.fetched_by.clone(),
@@ -281,7 +287,8 @@ impl PeerContext {
         (headers, body)
     }
 
-    /// Body of a `digests` reply: checksum of each block, and the node that read it from the origin.
+    /// Body of a `digests` reply. It lists the checksum of each block, and the node that read the block from the
+    /// origin.
     pub(super) fn checksums_reply(&self, object: ObjectId) -> Option<Vec<u8>> {
         let id = self.scheduler().files.find(object)?;
         let file = self.store.file(id)?;
@@ -312,7 +319,8 @@ pub trait BlockProvider: Send + Sync {
     fn wake(&self);
 }
 
-/// Access to the learned orders. Implemented by the agent. The methods may block on the disk.
+/// Access to the learned orders, which record in what order programs read a model. Implemented by the agent. The
+/// methods may block on the disk.
 pub trait OrderExchange: Send + Sync {
     /// The learned orders of this node, if it has any.
     fn order(&self) -> Option<Vec<u8>>;

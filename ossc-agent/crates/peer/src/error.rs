@@ -14,7 +14,7 @@ pub enum Error {
     /// The agent cannot listen on the address.
     #[error("cannot listen for peers on {0}; hint: set another address with --peers-listen")]
     Listen(SocketAddr, #[source] io::Error),
-    /// The agent listens on every address, so it does not know the one at which other nodes reach it.
+    /// The agent listens on every address, so it does not know at which address other nodes reach it.
     #[error(
         "other nodes cannot connect to {0}; \
          hint: set an address of this machine that they can reach with --peers-advertise"

@@ -1,5 +1,7 @@
-//! Names of nodes and ids of objects, the same on all nodes. Pure. Data from the network is checked when it is
-//! converted to one of these types, so that no later code sees an invalid name.
+//! Names of nodes and ids of objects, which are the same on all nodes.
+//!
+//! Data from the network is checked when it is converted to one of these types, so that no later code sees an invalid
+//! name. This module does no I/O.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,7 +10,8 @@ use sha2::{Digest as _, Sha256};
 
 use ossc_base::{BlockIndex, FileId, Layout, Object};
 
-/// Longest node or cluster name: a DNS label (RFC 1035 2.3.4), because certificates carry both as one.
+/// Maximum length of a node or cluster name. It is the length of a DNS label (RFC 1035 2.3.4), because certificates
+/// carry each of these names as one label.
 const MAX_NAME: usize = 63;
 
 /// Name of a node or cluster: 1 to 63 lower-case letters, digits and hyphens.
@@ -28,7 +31,7 @@ impl Name {
         let host: String = host.chars().map(sanitize).collect();
         let host = host.trim_matches('-').replace("--", "-x-");
 
-        // The end of a long host name says more about the node than its beginning.
+        // Keep the end of a long host name, because it says more about the node than the beginning does.
         let host = host.get(host.len().saturating_sub(MAX_NAME - port.len())..).unwrap_or_default();
         let host = host.trim_start_matches('-');
 
@@ -60,8 +63,10 @@ impl fmt::Display for Name {
     }
 }
 
-/// Id of one version of an object with one block size. Two nodes have the same id only if their block numbers mean
-/// the same bytes. 128 bits of SHA-256 over bucket, key, size, ETag and block size.
+/// Id of one version of an object with one block size.
+///
+/// Two nodes compute the same id only if their block numbers mean the same bytes. The id consists of 128 bits of the
+/// SHA-256 over bucket, key, size, ETag and block size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ObjectId(u128);
 
@@ -76,6 +81,7 @@ impl ObjectId {
         }
         hash.update(object.size.to_le_bytes());
         hash.update(layout.block_size().bytes().to_le_bytes());
+        // A SHA-256 has 32 bytes, so the first 16 always exist.
         Self(hash.finalize().first_chunk().map_or(0, |id| u128::from_be_bytes(*id)))
     }
 
@@ -108,7 +114,7 @@ impl FromStr for ObjectId {
     }
 }
 
-/// Index of a node in the table; 0 is this node.
+/// Index of a node in the table of known nodes. Index 0 is this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NodeIndex(pub(super) u16);
 

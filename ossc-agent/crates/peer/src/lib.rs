@@ -1,10 +1,16 @@
-//! Peer-to-peer exchange of blocks between nodes that load the same model. Together, the nodes read the origin about
-//! once.
+//! Peer-to-peer exchange of blocks between nodes that load the same model.
 //!
-//! `fetch` asks this crate which block to fetch next, and then receives either the block from a peer or permission to
-//! read it from the origin. The agent starts and stops the exchange. `scheduler`, `piece_picker`, `block_lookup` and
-//! `request_policy` make all decisions, and do no I/O. Around them are the connections (`connection_pool`), the server
-//! (`server`), cluster membership (`membership`) and authentication (`auth`).
+//! The *origin* is the store that the model comes from. Together, the nodes read each block from the origin about
+//! once. The node that is responsible for that read is the block's *owner*. A *reader* is a process that is blocked
+//! until its bytes of a model file arrive. A *seeder* is a process that only serves a complete model, whereas a
+//! *seed* is a configured address at which a node looks for its first peers.
+//!
+//! The crate `fetch` asks this crate which block to fetch next. It then receives either the block from a peer, or
+//! permission to read the block from the origin. The agent starts and stops the exchange.
+//!
+//! `scheduler`, `piece_picker`, `block_lookup` and `request_policy` make all decisions, and do no I/O. The I/O is
+//! done by the connections (`connection_pool`), the server (`server`), cluster membership (`membership`) and
+//! authentication (`auth`).
 //!
 //! Peers affect speed, never correctness. Wrong, stale or missing blocks cost only time, because a block's checksum is
 //! verified before the block becomes ready, and the whole file is compared with the origin's checksum at the end.
@@ -81,7 +87,7 @@ use scheduler::PeerScheduler;
 use store::{Store, StoredFile};
 use upload_slots::UploadSlots;
 
-/// Maximum number of runtime threads, before scaling by the CPU count. With TLS, each sends about 10 Gbit/s.
+/// Maximum number of runtime threads, before scaling by the CPU count. With TLS, each thread sends about 10 Gbit/s.
 const MAX_THREADS: u32 = 4;
 
 /// How long shutdown waits for running uploads.
@@ -89,12 +95,13 @@ const UPLOAD_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a complete download waits for its peers to finish.
 const LAST_BLOCKS_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often it checks whether they are finished.
+/// How often a complete download checks whether its peers have finished.
 const LAST_BLOCKS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long a seeder waits for the preceding load to release the port.
 const PORT_WAIT: Duration = Duration::from_secs(1);
-/// A seeder uses its link's speed divided by this number, and leaves the rest to its program.
+/// A seeder uploads at its link's speed divided by this number. The rest of the link is left to the program that uses
+/// the model.
 const SEEDER_LINK_DIVISOR: u64 = 2;
 const BYTES_PER_MEGABIT: u64 = 125_000;
 
@@ -111,7 +118,7 @@ pub enum PeerMode {
     Sharing,
 }
 
-/// Handle to the exchange; clones share it.
+/// Handle to the exchange. All clones refer to the same exchange.
 #[derive(Clone)]
 pub struct Peers {
     inner: Arc<PeerContext>,
@@ -119,8 +126,8 @@ pub struct Peers {
     runtime: Arc<Mutex<PeerRuntime>>,
 }
 
-/// The runtime, or `None` after shutdown. Shutdown does not join its threads, because the agent's event loop must not
-/// block.
+/// The runtime, or `None` after shutdown. The shutdown does not join the runtime's threads, because the agent's event
+/// loop must not block.
 struct PeerRuntime(Option<Runtime>);
 
 impl std::fmt::Debug for Peers {
@@ -130,7 +137,7 @@ impl std::fmt::Debug for Peers {
 }
 
 impl Peers {
-    /// Starts the server and peer discovery. Called by the agent after it lays out the store.
+    /// Starts the server and peer discovery. Called by the agent after it has created the model's files.
     ///
     /// `buckets` are the sources' buckets, which are part of the object ids. `peer_slots` limits the number of blocks
     /// requested from peers at a time. Each request to a peer is logged to `audit`.
@@ -271,7 +278,7 @@ impl Peers {
         *lock(&self.inner.block_provider) = Some(provider);
     }
 
-    /// Registers the calling thread as one that receives blocks.
+    /// Registers the calling thread as a thread that receives blocks, so that its waits for a CPU are measured.
     pub fn register_thread(&self) {
         lock(&self.inner.run_delay).add_this_thread();
     }
@@ -292,16 +299,18 @@ impl Peers {
         }
     }
 
-    /// Claims the first block that can be fetched immediately, among blocks that readers wait for. Returns `None` if no
-    /// slot is free for any of them; they then stay queued.
+    /// Claims the first of the `wanted` blocks that can be fetched immediately. Readers wait for these blocks.
+    ///
+    /// Returns `None` if no slot is free for any of the blocks, which then stay queued.
     pub fn claim_first(&self, wanted: &mut dyn Iterator<Item = BlockId>) -> Option<BlockId> {
         let mut scheduler = self.inner.scheduler();
         let now = Instant::now();
         Iterator::find(&mut &mut *wanted, |at| scheduler.claim(*at, now))
     }
 
-    /// Picks and claims one of the wanted blocks, which are given in order of priority. Returns `None` until discovery
-    /// ends; until then, peers exchange only blocks that readers wait for.
+    /// Picks and claims one of the wanted blocks, which are given in order of priority.
+    ///
+    /// Returns `None` until discovery ends. Before that, peers exchange only the blocks that readers wait for.
     pub fn pick_block(&self, wanted: &mut dyn Iterator<Item = BlockId>) -> Option<BlockId> {
         self.inner.discovered.get()?;
         self.inner.scheduler().pick_block(wanted, Instant::now())
@@ -331,7 +340,7 @@ impl Peers {
         self.inner.origin_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Makes all nodes back off, because the origin throttled this one.
+    /// Makes all nodes back off, because the origin has throttled this node.
     pub fn on_throttled(&self) {
         self.inner.scheduler().on_throttled(Instant::now());
     }
@@ -344,13 +353,14 @@ impl Peers {
         origin_reads > scheduler.max_demanded_reads()
     }
 
-    /// Records that this node's own bandwidth limit delayed a transfer for a long time, so that no sender is blamed.
+    /// Records that this node's own bandwidth limit delayed a transfer for a long time, so that no peer is blamed for
+    /// the delay.
     pub fn on_bandwidth_limited(&self) {
         self.inner.scheduler().slow_senders.restart();
     }
 
-    /// Whether `bytes` of a block may be read from the origin for a waiting reader, in addition to the whole block. If
-    /// so, they are charged to the hedging budget.
+    /// Whether `bytes` of a block may be read from the origin for a waiting reader, in addition to the fetch of the
+    /// whole block (hedging). If so, the bytes are charged to the budget for hedging.
     #[must_use]
     pub fn try_hedge(&self, at: BlockId, bytes: u64) -> bool {
         self.inner.scheduler().try_hedge(at, bytes, Instant::now())
@@ -370,13 +380,13 @@ impl Peers {
         self.inner.scheduler().nodes.counts()
     }
 
-    /// Addresses at which other nodes answer under the name of this one. No blocks are shared with them.
+    /// Addresses at which other nodes answer under this node's name. No blocks are shared with these nodes.
     #[must_use]
     pub fn name_conflicts(&self) -> Vec<SocketAddr> {
         lock(&self.inner.name_conflicts).iter().copied().collect()
     }
 
-    /// A summary of each peer, including those that left.
+    /// A summary of each peer, including the peers that have left.
     #[must_use]
     pub fn peer_summaries(&self) -> Vec<PeerSummary> {
         self.inner.scheduler().nodes.peers().map(Node::summary).collect()
@@ -388,13 +398,13 @@ impl Peers {
         PeerReport { stats: self.stats(), why_nothing: self.inner.why_nothing_was_shared() }
     }
 
-    /// Gives up the ownership of all blocks; the node still serves its peers. Called by the agent before it stops.
+    /// Gives up the ownership of all blocks. The node still serves its peers. Called by the agent before it stops.
     pub fn drain(&self) {
         self.inner.scheduler().drain();
     }
 
-    /// Serves the peers for a moment longer, unless they are complete. Nodes that started together would otherwise read
-    /// this node's last blocks from the origin again.
+    /// Serves the peers for a moment longer, unless they have all blocks. Nodes that started together with this node
+    /// would otherwise read its last blocks from the origin again.
     pub async fn serve_last_blocks(&self) {
         let deadline = Instant::now() + LAST_BLOCKS_TIMEOUT;
         while Instant::now() < deadline && self.inner.scheduler().nodes.has_incomplete_peer(Instant::now()) {
@@ -402,13 +412,14 @@ impl Peers {
         }
     }
 
-    /// Accepts no new uploads and waits for the running ones, for at most `UPLOAD_DRAIN_TIMEOUT`. Called by the agent
+    /// Stops accepting uploads, and waits up to `UPLOAD_DRAIN_TIMEOUT` for the running uploads. Called by the agent
     /// before it stops.
     pub async fn finish_uploads(&self) {
         self.inner.upload_slots.drain(UPLOAD_DRAIN_TIMEOUT).await;
     }
 
-    /// Stops the exchange and closes all connections, even those in use. Called by the agent before it exits.
+    /// Stops the exchange and closes all connections, even connections that are in use. Called by the agent before it
+    /// exits.
     pub fn shutdown(&self) {
         *lock(&self.inner.block_provider) = None;
         *lock(&self.inner.order_exchange) = None;
@@ -422,7 +433,8 @@ impl PeerRuntime {
         let runtime = Builder::new_multi_thread()
             .worker_threads(processors::threads(MAX_THREADS) as usize)
             .thread_name("ossc-peer")
-            // The threads reload changed keys and certificates; all other files are open already.
+            // The threads need these capabilities to reload changed keys and certificates. All other files are open
+            // already.
             .on_thread_start(|| privileges::retain_capabilities(privileges::FETCH))
             .enable_all()
             .build()
@@ -445,7 +457,7 @@ impl PeerRuntime {
 
 impl Drop for PeerRuntime {
     fn drop(&mut self) {
-        // Dropping a runtime would block, which is not allowed within another one.
+        // Simply dropping a runtime would block, which is not allowed within another runtime.
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
         }

@@ -1,13 +1,14 @@
 //! Opens the ports on which a node serves its peers.
 //!
-//! If the settings name an address, the node listens only there, and only at that port. The NICs for the store may
-//! include a public one, so they are no reason to listen anywhere else.
+//! If the settings name an address, the node listens only at that address and port. The NICs that are configured for
+//! the store do not make the node listen anywhere else, because they may include a public NIC.
 //!
-//! Without a configured address, the node listens on the source address of the route to its first seed. If the seed is
-//! this machine, or does not resolve yet, other nodes may know this one by any address, so it listens on all of them.
+//! Without a configured address, the node listens on the source address of the route to its first seed (the first
+//! configured peer). If the seed is this machine, or its name does not resolve yet, other nodes may know this node by
+//! any of its addresses. The node then listens on all addresses.
 //!
-//! If another job occupies the port, such a node falls back to one of a few alternate ports that are derived from its
-//! key. Its peers poll those ports, too.
+//! If another job occupies the port, a node without a configured address falls back to one of a few alternate ports.
+//! These ports are derived from the job's shared key, so the node's peers can poll them too.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs, UdpSocket};
@@ -30,22 +31,23 @@ const BIND_INTERVAL: Duration = Duration::from_millis(10);
 const ALTERNATE_PORT_COUNT: u16 = 4;
 /// How far an alternate port can be above the job's port.
 const MAX_PORT_OFFSET: u16 = 64;
-/// Addresses that only a default route covers (RFC 5737, RFC 3849). No packet is sent there.
+/// Addresses that only a default route covers, because they are reserved for documentation (RFC 5737, RFC 3849). They
+/// are used only to look up a route, and no packet is sent to them.
 const DISTANT: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
 
 /// The sockets on which a node serves its peers.
 pub(super) struct Listeners {
     pub(super) sockets: Vec<TcpListener>,
-    /// The address at which other nodes reach this one.
+    /// The address at which other nodes reach this node.
     pub(super) address: SocketAddr,
-    /// Addresses of the configured NICs on which it listens at the same port.
+    /// Addresses of the configured NICs on which this node also listens, at the same port.
     pub(super) nic_addresses: Vec<IpAddr>,
     pub(super) alternate_ports: Vec<u16>,
 }
 
-/// The ports that this job's nodes fall back to if another process occupies theirs. Empty for a node with a configured
-/// address.
+/// The ports that this job's nodes fall back to if another process occupies their usual port. The list is empty for a
+/// node with a configured address.
 pub(super) fn alternate_ports(config: &Config) -> Result<Vec<u16>, Error> {
     let key = match shared_key(&config.security)? {
         Some(key) if config.is_automatic => key,
@@ -65,7 +67,8 @@ pub(super) fn open(config: &Config, patience: Duration) -> Result<Listeners, Err
     let open = || {
         let listener = match bind(address, patience) {
             Err(error) if config.is_automatic && error.kind() == ErrorKind::AddrInUse => {
-                // Port 0 comes last. A node on a random port is discovered through the nodes on the other ports.
+                // The last fallback is port 0, for which the kernel picks a free port. A node on such a port is
+                // discovered through the nodes on the other ports.
                 let fallbacks: Vec<_> = alternate_ports
                     .iter()
                     .chain(&[0])
@@ -89,7 +92,7 @@ pub(super) fn open(config: &Config, patience: Duration) -> Result<Listeners, Err
 struct Addresses {
     /// The address to bind, which may be the wildcard address.
     listen: SocketAddr,
-    /// The address at which other nodes reach this one, unless the settings advertise another.
+    /// The address at which other nodes reach this node, unless the settings advertise another address.
     reachable: IpAddr,
 }
 
@@ -100,7 +103,8 @@ fn choose_addresses(config: &Config) -> Addresses {
     }
 
     let route = config.seeds.first().and_then(|seed| route_to(seed));
-    // Debian's /etc/hosts maps a machine's own name to a loopback address.
+    // Ignore a loopback source. It appears when the seed is this machine, because Debian's /etc/hosts maps a
+    // machine's own name to a loopback address.
     let source = route.map(|(source, _)| source).filter(|source| !source.is_loopback());
     let reachable = source.or_else(default_address).unwrap_or(Ipv4Addr::LOCALHOST.into());
 
@@ -136,7 +140,8 @@ fn open_on_nics(
     };
     let nics: Vec<_> = config.sources.iter().filter_map(|nic| Some((nic, address_of(nic)?))).collect();
 
-    // A user who advertises an address on another network, or behind a NAT, wants the peers there.
+    // A user who advertises an address on another network, or behind a NAT, wants the peers to connect to that
+    // address and not to the NICs.
     let is_on_nic = nics.iter().any(|(_, address)| *address == advertised.ip());
     let is_elsewhere = config.advertise.is_some() && !is_on_nic;
     if nics.len() < 2 || is_elsewhere || local.port() != advertised.port() {
@@ -150,7 +155,7 @@ fn open_on_nics(
     let mut addresses = Vec::new();
     for (nic, address) in nics {
         if address != advertised.ip() {
-            // `fetch` warns about a NIC that cannot be used.
+            // Skip a NIC that cannot be used. The crate `fetch` already warns about such a NIC.
             let Ok(socket) = bind_to_nic(nic, SocketAddr::new(address, local.port())) else { continue };
             sockets.push(socket);
         }
@@ -159,7 +164,8 @@ fn open_on_nics(
     Ok((sockets, addresses))
 }
 
-/// A NIC that is given by name may have no routing rule, so its socket is bound to the device (socket(7)).
+/// Listens at `address` on this NIC. If the NIC is given by name, it may have no routing rule, so the socket is also
+/// bound to the device (socket(7)).
 fn bind_to_nic(nic: &Nic, address: SocketAddr) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), None)?;
     socket.set_reuse_address(true)?;
@@ -189,7 +195,8 @@ fn bind(address: SocketAddr, patience: Duration) -> io::Result<TcpListener> {
 fn route_to(seed: &str) -> Option<(IpAddr, IpAddr)> {
     let (sender, receiver) = mpsc::channel();
     let seed = seed.to_owned();
-    // The lookup runs on a thread so that it can time out. In that case, nobody receives its result.
+    // The lookup runs on its own thread so that it can time out. After a timeout nobody receives the result, so a
+    // failure to send it is ignored.
     thread::Builder::new().spawn(move || sender.send(seed.to_socket_addrs()).ok()).ok()?;
 
     let mut addresses = receiver.recv_timeout(LOOKUP_TIMEOUT).ok()?.ok()?;
@@ -201,7 +208,8 @@ fn wildcard_for(address: IpAddr) -> IpAddr {
     if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }
 }
 
-/// connect(2) on a UDP socket only chooses the route (udp(7)).
+/// The source address of packets to `destination`. No packet is sent, because connect(2) on a UDP socket only chooses
+/// the route (udp(7)).
 fn source_towards(destination: IpAddr) -> Option<IpAddr> {
     let socket = UdpSocket::bind((wildcard_for(destination), 0)).ok()?;
     socket.connect((destination, super::DEFAULT_PORT)).ok()?;

@@ -1,12 +1,13 @@
 //! Signed manifest of a model, with the BLAKE3 hash of each block.
 //!
-//! The publisher of the model signs it with Ed25519 (RFC 8032). A checksum detects damage in transit, and the manifest
-//! detects blocks that a peer forged. With a manifest, a block from a peer is accepted only if it matches the listed
-//! hash, so an authenticated but malicious node is caught at its first block. Bytes from the origin need no such check.
-//! Created and verified by `agent::manifest`, used by `client`.
+//! The publisher of the model signs the manifest with Ed25519 (RFC 8032). A checksum only detects damage in transit,
+//! whereas the manifest also detects blocks that a peer has forged. With a manifest, a block from a peer is accepted
+//! only if it matches the listed hash. An authenticated but malicious node is therefore caught at its first forged
+//! block. Bytes from the store need no such check. `agent::manifest` creates and verifies manifests, and `client`
+//! uses them.
 //!
-//! The file has one line with the format's version and the signature in base64, followed by the JSON, exactly as it
-//! was signed.
+//! The file begins with one line that contains the format's version and the signature in base64. The JSON follows,
+//! exactly as it was signed.
 
 use std::fs;
 use std::path::Path;
@@ -33,13 +34,14 @@ pub const PUBLIC_KEY: &str = "manifest-public.pem";
 
 /// Start of the first line.
 const MAGIC: &str = "ossc-manifest-1 ";
-/// Signed before the JSON, so that no signature for another purpose is valid here.
+/// A prefix that is signed together with the JSON, so that a signature made for another purpose is not valid here.
 const CONTEXT: &[u8] = b"ossc manifest 1\n";
 /// Bytes before the 32 bytes of an Ed25519 key in a SubjectPublicKeyInfo (RFC 8410 section 4).
 const SPKI: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
-/// Largest key file, bytes.
+/// Maximum size of a key file, in bytes.
 const MAX_KEY_BYTES: u64 = 64 << 10;
-/// Largest manifest, bytes: 664 GB in blocks of 128 KiB are 340 MB.
+/// Maximum size of a manifest, in bytes. For comparison, a model of 664 GB in blocks of 128 KiB has a manifest of 340
+/// MB.
 const MAX_MANIFEST_BYTES: u64 = 1 << 30;
 
 /// Hashes of all blocks of a model.
@@ -90,8 +92,8 @@ impl TryFrom<String> for Hash {
 }
 
 impl Manifest {
-    /// Hashes of the blocks of an object. None if the manifest does not list this bucket, version, size and block
-    /// size.
+    /// Hashes of the blocks of an object. Returns `None` if the manifest does not list this bucket, version, size and
+    /// block size.
     #[must_use]
     pub fn blocks(&self, bucket: &str, object: &Object, layout: Layout) -> Option<Vec<blake3::Hash>> {
         if self.bucket != bucket {
@@ -157,7 +159,8 @@ pub(super) fn split(text: &[u8]) -> Result<(Vec<u8>, &[u8]), &'static str> {
 
     let signature =
         BASE64.decode(first_line.trim_ascii_end()).map_err(|_| "the signature is not valid base64")?;
-    // The JSON is a single line, to which editors append a newline.
+    // Trim the JSON. It is a single line, and an editor may have appended a newline that the signature does not
+    // cover.
     Ok((signature, json.trim_ascii_end()))
 }
 

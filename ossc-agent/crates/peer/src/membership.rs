@@ -1,8 +1,11 @@
 //! Polls the members of the cluster for their blocks, and detects dead members.
 //!
-//! A node learns of members from the settings, from gossip, from their own polls, and from each member's first answer.
-//! Only failed polls end a membership, because gossip lags on a saturated link. New members are polled at once. Each
-//! round polls all members of a small cluster, and a rotating subset of a large one.
+//! A node learns of members in four ways: from the settings, from gossip, from the polls that other members send to
+//! it, and from each member's first answer. The addresses in the settings are called *seeds*.
+//!
+//! A member is dropped only when polls of it fail, and not when gossip says so, because gossip lags on a saturated
+//! link. New members are polled at once. Each round polls all members of a small cluster, and a rotating subset of a
+//! large cluster.
 
 pub(super) mod gossip;
 
@@ -22,26 +25,29 @@ use super::request::{MAX_POLLS_PER_ROUND, POLL_INTERVAL};
 use super::{PeerContext, protocol};
 use ossc_base::{error_chain, lock};
 
-/// Time without an answer after which a member is gone, provided that [`MAX_FAILURES`] is reached, too.
+/// Time without an answer after which a member counts as gone, provided that [`MAX_FAILURES`] is reached too.
 const GONE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Consecutive failed polls after which a member may be gone. A single answer may be late on a busy node.
+/// Number of consecutive failed polls after which a member may count as gone. One failure is not enough, because a
+/// busy node may answer late.
 const MAX_FAILURES: u32 = 3;
 /// How long to wait at startup for the seeds' first answers.
 pub(super) const DISCOVERY_TIMEOUT: Duration = Duration::from_millis(750);
-/// How long to wait at startup while a member's first polls are unanswered, as with busy CPUs or a saturated link.
+/// How long to wait at startup while a member has not answered its first polls. That happens with busy CPUs or a
+/// saturated link.
 const BUSY_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
-/// Poll interval during discovery and while draining. Nodes that start together are a few milliseconds apart.
+/// Poll interval during discovery, and while this node is about to stop. It is short because nodes that start
+/// together are only a few milliseconds apart.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Minimum wait at startup if members are found by gossip, for nodes that start at the same time. A seed list that
-/// names this node among others is usually complete, and needs no such wait.
+/// Minimum wait at startup if members are found by gossip, so that nodes that start at the same time find each other.
+/// A list of seeds that names this node among others is usually complete, and needs no such wait.
 const MIN_GOSSIP_DISCOVERY: Duration = Duration::from_millis(500);
-/// Once a poll is unanswered for this long, the member receives no block requests, because they would all stall, too.
+/// Time after which an unanswered poll stops block requests to the member, because these requests would stall too.
 /// This does not apply while other data arrives from the member.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a member may take to send its bitmaps.
 const POLL_TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum number of seeds whose alternate ports are polled. Finding one node of the job is enough, because it names
-/// the others.
+/// Maximum number of seeds whose alternate ports are polled (see `listener`). Finding one node of the job is enough,
+/// because that node names the others.
 const MAX_SEEDS_WITH_ALTERNATES: usize = 2;
 
 /// The state of the polls of one member.
@@ -51,22 +57,24 @@ struct MemberState {
     heard: Option<Instant>,
     name: Option<super::Name>,
     is_me: bool,
-    /// A poll is in flight.
+    /// Whether a poll is in flight.
     is_polling: bool,
     /// Failed polls in a row.
     failures: u32,
-    /// It is polled even if it does not answer, because it is a seed, or alive according to gossip.
+    /// Whether the member is polled even if it does not answer. That applies to a seed, and to a node that is alive
+    /// according to gossip.
     is_expected: bool,
-    /// The node advertises this address. A seed's address, in contrast, may be valid only on this machine.
+    /// Whether the node itself advertises this address. A seed's address, in contrast, may be valid only on this
+    /// machine.
     is_advertised: bool,
-    /// The last poll reached the host, but no node of this job listens on the port.
+    /// Whether the last poll reached the host, but no node of this job listens on the port.
     is_vacant: bool,
 }
 
 /// Polls the members until the runtime shuts down.
 ///
-/// Given `gossip_address`, at which other nodes reach this one, further members are discovered by gossip with the
-/// seeds. Otherwise the seeds are the only members.
+/// `gossip_address` is the address at which other nodes reach this node. If it is given, further members are
+/// discovered by gossip with the seeds. Otherwise the seeds are the only members.
 pub(super) async fn run(
     inner: Arc<PeerContext>,
     seeds: Vec<String>,
@@ -121,7 +129,7 @@ struct Membership {
 
 /// The addresses that one round considers.
 struct Round {
-    /// The seeds, and the alternate ports of vacant seeds.
+    /// The seeds, and the alternate ports of the seeds whose own port is vacant.
     listed: BTreeSet<SocketAddr>,
     /// The members that are polled even if they do not answer.
     expected: BTreeSet<SocketAddr>,
@@ -169,7 +177,7 @@ impl Membership {
         }
     }
 
-    /// Adds the members that the seeds and gossip name, and drops the others.
+    /// Adds the members that the seeds and gossip name, and drops all other members.
     async fn update_members(&mut self) {
         if Instant::now() >= self.next_lookup {
             (self.seed_addresses, self.next_lookup) = look_up(&self.inner, &self.seeds).await;
@@ -190,7 +198,8 @@ impl Membership {
 
     /// A round that consists of the seeds and their alternate ports.
     fn seed_round(&self) -> Round {
-        // Earlier nodes of this job on the only seed's host may have found the port taken.
+        // If this node is the only seed, also poll its alternate ports. Nodes of this job that started earlier on
+        // this host may have found the usual port taken.
         let earlier_nodes =
             if self.seed_addresses.len() == 1 { self.alternates(|state| state.is_me) } else { Vec::new() };
         let alternates = self.alternates(|state| state.is_vacant);
@@ -212,12 +221,14 @@ impl Membership {
             .collect()
     }
 
-    /// Extends a round by the nodes that gossip knows, and those that answer polls. Does nothing without gossip.
+    /// Extends a round by the nodes that gossip knows, and by the nodes that answer polls. Does nothing without
+    /// gossip.
     async fn add_gossip_members(&mut self, round: &mut Round) {
         let Some(gossip) = &self.gossip else { return };
         let gossip::Members { known, live } = gossip::members(gossip).await;
 
-        // chitchat resolves the seeds only once a minute, and the first node may start last.
+        // Greet a seed that gossip does not know yet. The crate chitchat resolves the seeds only once a minute, and
+        // the seed may have started after the other nodes.
         if let Some(seed) = self.pick_unknown_seed(&round.listed, &known)
             && Instant::now() >= self.next_greeting
         {
@@ -249,7 +260,7 @@ impl Membership {
         fastrand::choice(unknown).copied()
     }
 
-    /// Admits the nodes that polled this one or that a peer named, and publishes the advertised addresses.
+    /// Admits the nodes that polled this node or that a peer named, and publishes the advertised addresses.
     fn admit_callers(&mut self) {
         let callers = std::mem::take(&mut *lock(&self.inner.callers));
         for caller in callers {
@@ -331,7 +342,7 @@ pub(super) fn at_ports(seed: SocketAddr, ports: &[u16]) -> impl Iterator<Item = 
     ports.iter().map(move |port| SocketAddr::new(seed.ip(), *port))
 }
 
-/// Time until `start`.
+/// Time until `start`. It is zero if `start` is `None` or has passed.
 fn until(start: Option<SystemTime>) -> Duration {
     start.and_then(|start| start.duration_since(SystemTime::now()).ok()).unwrap_or_default()
 }
@@ -363,7 +374,8 @@ impl MemberState {
 type Answer = (PeerAnnouncement, protocol::ResponseHead);
 type PollResult = (SocketAddr, std::io::Result<Answer>);
 
-/// Polls the members that were polled least recently. A slow member does not delay the others.
+/// Polls the members that were polled least recently. Each poll is a separate task, so a slow member does not delay
+/// the others.
 fn poll_members(
     inner: &Arc<PeerContext>,
     states: &mut HashMap<SocketAddr, MemberState>,
@@ -411,7 +423,8 @@ fn on_reply(
     }
 }
 
-/// Handles an answer under this node's name. It comes from this process, or from a node with a conflicting name.
+/// Handles an answer that carries this node's own name. The answer comes from this process, or from another node with
+/// the same name.
 fn on_own_name(
     inner: &PeerContext,
     member: SocketAddr,
@@ -471,13 +484,13 @@ fn on_failure(inner: &PeerContext, member: SocketAddr, state: &mut MemberState, 
     }
 
     if state.failures >= MAX_FAILURES && state.heard.is_some_and(|heard| heard.elapsed() > GONE_TIMEOUT) {
-        // Keep `asked`, so that the member is not polled at once like a new one.
+        // Keep `asked`, so that the member is not polled at once like a new member.
         let failed = MemberState { asked: state.asked, failures: state.failures, ..MemberState::default() };
         std::mem::replace(state, failed).on_gone(inner);
     }
 }
 
-/// Asks a member for its blocks. With `own_address`, the member learns of this node.
+/// Asks a member for its blocks. If `own_address` is given, the member also learns of this node.
 pub(super) async fn poll_member(
     pool: &Arc<ConnectionPool>,
     member: SocketAddr,
@@ -503,8 +516,8 @@ const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
 /// How often to retry while a seed does not resolve.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Resolves the seeds. Returns their addresses, and when to resolve them again: one name may stand for all nodes (a
-/// headless service).
+/// Resolves the seeds. Returns their addresses, and when to resolve them again. One name may stand for all nodes, as
+/// the name of a headless service in Kubernetes does.
 async fn look_up(inner: &PeerContext, seeds: &[String]) -> (BTreeSet<SocketAddr>, Instant) {
     let now = Instant::now();
     let mut found = BTreeSet::new();

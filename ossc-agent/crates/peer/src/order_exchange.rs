@@ -1,7 +1,8 @@
 //! Exchange of learned read orders among nodes.
 //!
-//! A node without a learned order asks its peers in turn, until one of them supplies some. The agent parses and
-//! validates the orders; here they are opaque bytes.
+//! A learned order records in what order programs read a model, so that the next load can fetch the bytes in that
+//! order. A node without a learned order asks its peers in turn, until one peer supplies its orders. The agent parses
+//! and validates the orders. In this module they are opaque bytes.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -19,13 +20,14 @@ use ossc_base::lock;
 const LINE: &str = "GET /v1/order";
 /// How often to check for peers that were not asked yet.
 const INTERVAL: Duration = Duration::from_millis(250);
-/// Rounds after which this node stops asking: by then, an order would help little.
+/// Number of rounds after which this node stops asking. By then, an order would help little.
 const ROUNDS: u32 = 40;
 /// How long a peer may take to read its orders from the disk.
 const WAIT: Duration = Duration::from_secs(1);
 
 impl Peers {
-    /// Serves this node's learned orders to peers, and asks them for theirs if this node has none. Called once.
+    /// Serves this node's learned orders to peers. If this node has no order, also asks the peers for their orders.
+    /// Called once.
     pub fn exchange_orders(&self, exchange: Arc<dyn OrderExchange>) {
         *lock(&self.inner.order_exchange) = Some(Arc::clone(&exchange));
         if exchange.needs_order() {
@@ -58,7 +60,7 @@ async fn ask_peers(inner: Arc<PeerContext>, exchange: Arc<dyn OrderExchange>) {
                         return;
                     }
                 }
-                // The peer knows no order either, or runs an earlier version.
+                // The peer knows no order either, or it runs an earlier release.
                 Ok(_) => {}
                 Err(error) => {
                     tracing::debug!(event = "peer_order_failed", %error, address = %peer, "cannot get a peer's order");

@@ -1,10 +1,13 @@
-//! Decides whether a node also reads from the store what its peers already have.
+//! Decides whether a node also reads blocks from the store that its peers already have.
 //!
-//! A node that waits for peers cannot see whether they are the limit, or its own link or disk. So it tries the store
-//! beside them, with a small part of the model. It keeps the store while that raises the throughput and delivers more
-//! than the peers. Both sources together are never slower than the store alone.
+//! A node that waits for peers cannot see whether the peers are the bottleneck, or its own link or disk is. The node
+//! therefore runs a *trial*: it reads a small part of the model from the store while it also reads from the peers. It
+//! keeps using the store for as long as that raises the throughput and the store delivers more than the peers. Both
+//! sources together are never slower than the store alone.
 //!
-//! Pure; part of [`PeerScheduler`](super::scheduler::PeerScheduler).
+//! A *late* node is a node that starts after its peers have loaded the model.
+//!
+//! This module does no I/O, and is part of [`PeerScheduler`](super::scheduler::PeerScheduler).
 
 #[cfg(test)]
 mod tests;
@@ -14,28 +17,29 @@ use std::time::{Duration, Instant};
 
 use super::cluster_state::BlockId;
 
-/// Shortest measurement. A late node loses this time beside peers that send nothing.
+/// Duration of the shortest measurement. A late node loses this much time if its peers send nothing.
 const SHORT_WINDOW: Duration = Duration::from_millis(300);
-/// Measurement that shows a slowdown of peers, and not only a busy moment.
+/// Duration of a measurement that is long enough to show a slowdown of the peers, and not only a busy moment.
 const LONG_WINDOW: Duration = Duration::from_secs(2);
-/// Longest trial. Connections to a distant store ramp up within this time. No trial starts if the peers would complete
-/// the load sooner.
+/// Maximum duration of a trial. Connections to a distant store reach their speed within this time. No trial starts if
+/// the peers would complete the load sooner than this.
 const TRIAL_TIME: Duration = Duration::from_secs(3);
-/// Time from a failed trial to the next one, unless the peers slow down.
+/// Time from a failed trial to the next trial. The next trial comes sooner if the peers slow down.
 const TRIAL_INTERVAL: Duration = Duration::from_secs(120);
 /// Replaces [`TRIAL_INTERVAL`] if the store sent nothing during the trial.
 const TRIAL_INTERVAL_AFTER_SILENCE: Duration = Duration::from_secs(15);
-/// The trials of all loading nodes together read the missing bytes divided by this number.
+/// The trials of all loading nodes together read one in this many of the missing bytes.
 const TRIAL_RATIO: u64 = 40;
-/// A smaller ratio of two throughputs is noise.
+/// Smallest ratio of two throughputs that counts as a gain. A ratio below this value is noise.
 const MIN_GAIN: f64 = 1.1;
-/// A node that waits for a CPU for this share of the time is its own bottleneck.
+/// Share of the time that a node may wait for a CPU. From this share on, the node is its own bottleneck.
 const MAX_RUN_DELAY: f64 = 0.5;
-/// Noise in a ratio of two throughputs at that delay. It grows with the square of the delay.
+/// Noise in a ratio of two throughputs when the wait for a CPU reaches [`MAX_RUN_DELAY`]. The noise grows with the
+/// square of the wait.
 const MAX_NOISE: f64 = 8.0;
-/// Peers count as slowed down below this share of an earlier throughput.
+/// Peers count as slowed down when their throughput falls below this share of its earlier value.
 const SLOWDOWN: f64 = 0.75;
-/// Factor by which the time between two measurements of the peers alone grows.
+/// Factor by which the time between two rechecks grows. A recheck measures the peers without the store.
 const RECHECK_BACKOFF: f64 = 8.0;
 
 /// State of the node at one moment.
@@ -49,11 +53,12 @@ pub(super) struct Sample {
     pub(super) missing_bytes: u64,
     /// Total time spent waiting for a CPU.
     pub(super) run_delay: Duration,
-    /// The node waits for a block that the asked peer has.
+    /// Whether the node is waiting for a block from a peer that has the block.
     pub(super) waits_for_holder: bool,
-    /// Number of nodes that lack blocks, including this one.
+    /// Number of nodes that lack blocks, including this node.
     pub(super) loading_nodes: u64,
-    /// Peak throughput from the store, in bytes per second. `None` for a late node, which had no reason to read it.
+    /// Peak throughput from the store, in bytes per second. It is `None` for a late node, which had no reason to read
+    /// the store.
     pub(super) origin_peak: Option<f64>,
 }
 
@@ -85,24 +90,26 @@ impl Rates {
         MIN_GAIN + MAX_NOISE * (self.run_delay / MAX_RUN_DELAY).min(1.0).powi(2)
     }
 
-    /// The store's rate, divided by the one that the peers allow. Among loading nodes, an owner adds its share to
-    /// theirs.
+    /// The ratio of the store's rate to the rate at which the peers would let this node load.
+    ///
+    /// That rate is higher than `peers` while several nodes are loading, because this node then also reads its own
+    /// share of the blocks from the store.
     fn lead(self, loading_nodes: u64) -> f64 {
         self.origin / self.peers * loading_nodes.saturating_sub(1).max(1) as f64 / loading_nodes as f64
     }
 }
 
-/// Each `baseline` is the throughput before the trial, in bytes per second.
+/// The phases of the fallback. Each `baseline` is the throughput before the trial, in bytes per second.
 #[derive(Debug, Clone, Copy)]
 enum Phase {
     /// The store was not tried recently.
     Untried,
-    /// The store may send `budget` more bytes, and must prove `gain` times as fast.
+    /// The store may send `budget` more bytes. To pass the trial, it must raise the throughput by the factor `gain`.
     Trial { began: Sample, baseline: f64, budget: u64, gain: f64 },
     /// The store takes as many blocks as it can.
     Active { began: Sample, baseline: f64 },
-    /// The peers alone are measured against the `rate` of both sources, because the store displaces them on a full
-    /// link.
+    /// The peers are measured without the store, and compared with the `rate` of both sources together. This is
+    /// necessary because on a full link, the store takes bandwidth away from the peers.
     Recheck { at: Instant, rate: f64 },
     /// The store did not help.
     Rejected { until: Instant, baseline: f64 },
@@ -113,10 +120,10 @@ pub(super) struct OriginFallback {
     phase: Phase,
     /// The latest samples of this phase, the newest first.
     samples: VecDeque<Sample>,
-    /// Blocks that are read from the store in place of their holders.
+    /// Blocks that are read from the store, although peers hold them.
     blocks: HashSet<BlockId>,
     block_bytes: u64,
-    /// Seconds that the peers' bytes must save before a recheck, which itself costs time.
+    /// Number of seconds that the peers' bytes must have saved before a recheck is done. A recheck itself costs time.
     recheck_price: f64,
 }
 
@@ -210,15 +217,17 @@ impl OriginFallback {
         match self.phase {
             Phase::Untried => match now.origin_peak {
                 Some(peak) => self.trial_below(peak * SLOWDOWN, LONG_WINDOW, now),
-                // Even one block is a large part of a small load.
+                // Measure longer before a trial in a small load, because even one block is a large part of such a
+                // load.
                 None if now.missing_bytes < TRIAL_RATIO * self.block_bytes => {
                     self.trial_below(f64::INFINITY, LONG_WINDOW, now)
                 }
                 None => self.trial_below(f64::INFINITY, SHORT_WINDOW, now),
             },
             Phase::Trial { began, baseline, budget, gain } => {
-                // A fast store spends the budget within the window. The few blocks of one among many nodes prove
-                // nothing.
+                // A fast store uses up the budget before a window is complete, so the trial is then judged as a
+                // whole. That is done only if no other node is loading. With many nodes, each budget is just a few
+                // blocks, which prove nothing.
                 let whole_trial = match self.samples.back() {
                     Some(first) if budget == 0 && now.loading_nodes == 1 => Some(Rates::between(first, &now)),
                     _ => None,
@@ -237,7 +246,8 @@ impl OriginFallback {
 
                 let store_was_silent = now.origin_bytes == began.origin_bytes;
                 let pause = if store_was_silent { TRIAL_INTERVAL_AFTER_SILENCE } else { TRIAL_INTERVAL };
-                // The baseline may include the time before a slowdown, which would then count twice.
+                // The baseline may include the time before a slowdown. Lower it, because the same slowdown would
+                // otherwise start another trial.
                 let baseline = baseline.min(Rates::between(&began, &now).total());
                 Some(Phase::Rejected { until: now.at + pause, baseline })
             }
@@ -281,7 +291,7 @@ impl OriginFallback {
         }
     }
 
-    /// The rates over all samples, if they cover `window`. Noisy samples must cover more.
+    /// The rates over all samples, if the samples cover `window`. Noisy samples must cover a longer time.
     fn baseline(&self, window: Duration) -> Option<Rates> {
         let rates = Rates::between(self.samples.back()?, self.samples.front()?);
         let required_window = window.mul_f64(rates.min_gain().floor()).min(LONG_WINDOW);

@@ -1,13 +1,22 @@
-//! Limits the reads from the origin that a whole cluster has in flight. Pure; part of [`PeerScheduler`].
+//! Limits the reads from the origin that a whole cluster has in flight.
 //!
-//! Each node's connection controller decides how many blocks the node reads at a time, and sees only that node's
-//! throughput. On a shared path, each new connection raises it at the expense of the other nodes, so all of them would
-//! keep opening more. Instead, the nodes announce their reads and their throughput, and together allow only a few more
-//! reads than their total throughput needed. If each node has its own path, the total grows with the reads, and the
-//! limit stays ahead of the controllers.
+//! The *origin* is the store that the model comes from. This module does no I/O, and is part of [`PeerScheduler`].
 //!
-//! Any node may change the limit, and announces it with a higher serial number. All nodes adopt the latest limit, so
-//! they probe and back off together.
+//! Each node's connection controller decides how many blocks the node reads at a time. The controller sees only the
+//! throughput of its own node. If the nodes share a network path, each new connection raises that node's throughput
+//! at the expense of the other nodes, so all nodes would keep opening more connections.
+//!
+//! To prevent that, each node announces its number of reads and its throughput. The nodes work out how many reads it
+//! took to reach their total throughput, and together allow only a few reads more. If each node has its own path, the
+//! total throughput grows with the number of reads. The limit then grows faster than the controllers add reads, and
+//! does not restrict them.
+//!
+//! The limit rises in *trials*. A trial allows more reads for a short time, and is taken back unless the throughput
+//! grows. A trial follows each gain in throughput. A *probe* is a trial that starts without a gain, to find out
+//! whether the path has changed.
+//!
+//! Any node may change the limit, and announces the new limit with a higher serial number. All nodes adopt the latest
+//! limit, so they probe and back off together.
 //!
 //! [`PeerScheduler`]: super::scheduler::PeerScheduler
 
@@ -24,34 +33,40 @@ use super::request::{MAX_POLLS_PER_ROUND, POLL_INTERVAL};
 /// Interval at which a node measures its load and checks the limit.
 pub const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A smaller ratio of two throughputs is noise.
+/// Smallest factor by which the throughput must grow to count as a gain. Less growth is noise.
 const MIN_GAIN: f64 = 1.2;
-/// A smaller ratio counts only if it lasts. The nodes measure at different times, so their sum is briefly too high when
-/// some take throughput from others.
+/// Factor from which a gain in throughput counts at once. A smaller gain counts only if it lasts.
+///
+/// The reason is that the nodes measure at different times. When some nodes take throughput from others, the sum of
+/// their reports is briefly too high.
 const SURE_GAIN: f64 = 1.6;
 /// How the limit grows with the throughput.
 const STEP: Step = Step { trial: 2.5, headroom: 1.75 };
 /// How the limit grows once the origin throttled a node.
 const SMALL_STEP: Step = Step { trial: 1.5, headroom: 1.1 };
-/// Share of the reads that remains after throttling, as in the connection controller.
+/// Share of the reads that remains after the origin has throttled a node. The connection controller uses the same
+/// share.
 const BACKOFF: f64 = 0.75;
-/// Minimum time between two such reductions, so that the nodes learn of the first one and their requests finish.
+/// Minimum time between two reductions of the limit because of throttling. It lets all nodes learn of the first
+/// reduction, and lets their requests finish.
 const BACKOFF_INTERVAL: Duration = Duration::from_secs(1);
-/// Time in which new connections are opened and measured.
+/// Time that a trial needs to open new connections and measure them.
 const TRIAL_TIME: Duration = Duration::from_millis(1500);
-/// Time from the end of a trial to the next probe, in trials.
+/// Time from the end of a trial to the next probe, as a multiple of the duration of a trial.
 const TRIALS_PER_PROBE: u32 = 3;
-/// The nodes are at the limit if they use this share of it. With more, reads of an earlier limit are still in flight.
+/// Range of the ratio of reads in flight to allowed reads within which the nodes count as being at the limit. A
+/// higher ratio means that reads that began under an earlier, higher limit are still in flight.
 const AT_LIMIT: Range<f64> = 0.75..1.5;
-/// Reads that each node is always allowed, so that one block arrives while the next is requested. After throttling,
-/// only one is allowed.
+/// Number of reads that each node is always allowed, so that one block arrives while the next block is requested.
+/// After throttling, each node is guaranteed only one read.
 const MIN_READS: u32 = 2;
 
-/// An increase of the limit, as multiples of the reads that the throughput needed.
+/// The factors by which the limit rises after a gain. Both multiply the number of reads that it took to reach the new
+/// throughput.
 struct Step {
-    /// The reads to try.
+    /// The factor for the limit during the trial.
     trial: f64,
-    /// The reads to keep if the trial gains nothing.
+    /// The factor for the limit that remains if the trial gains nothing.
     headroom: f64,
 }
 
@@ -73,7 +88,8 @@ pub struct ClusterLimit {
     pub reads: u32,
     /// Value to which `reads` returns unless the throughput grows.
     pub fallback: u32,
-    /// The throughput to exceed, and the reads that it needs.
+    /// The throughput that the nodes must exceed to raise the limit, and the number of reads that it took to reach
+    /// this throughput.
     pub base: OriginLoad,
     /// Whether the origin throttled a node.
     pub was_throttled: bool,
@@ -82,9 +98,9 @@ pub struct ClusterLimit {
 /// What a node announces about the origin.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct OriginReport {
-    /// Its own load.
+    /// The node's own load.
     pub load: OriginLoad,
-    /// The latest limit that it knows; `None` before the first measurement.
+    /// The latest limit that the node knows. It is `None` before the first measurement.
     pub limit: Option<ClusterLimit>,
 }
 
@@ -97,13 +113,13 @@ pub(super) struct OriginLimit {
     backed_off: Option<Instant>,
     /// Highest throughput since the limit took effect.
     peak_rate: f64,
-    /// When the throughput rose above the limit's base, if it is still above.
+    /// When the throughput rose above the limit's base. It is `None` unless the throughput is still above the base.
     gaining: Option<Instant>,
     /// Number of peers that share the limit.
     peer_count: u32,
-    /// Their total load.
+    /// The total load of the peers that share the limit.
     peer_load: OriginLoad,
-    /// This node's part of the limit.
+    /// This node's fraction of the limit.
     share: f64,
 }
 
@@ -132,7 +148,7 @@ impl OriginLimit {
         peers: impl Iterator<Item = (f64, OriginReport)>,
         now: Instant,
     ) {
-        // A newer limit wins, and of two equally new ones the lower.
+        // The newer limit wins. Of two limits with the same serial number, the lower limit wins.
         let precedence = |limit: ClusterLimit| (limit.serial, Reverse(limit.reads));
 
         let mut peer_count = 0;
@@ -160,8 +176,8 @@ impl OriginLimit {
 
     /// Maximum number of reads of all nodes, or `None` if no peer shares the limit.
     ///
-    /// `wanted` is the number of reads that this node's controller allows. The cluster starts with that many, as a
-    /// single node would.
+    /// `wanted` is the number of reads that this node's controller allows. The whole cluster starts with that many
+    /// reads, as a single node would.
     pub(super) fn cluster_reads(&self, wanted: u32) -> Option<u32> {
         if self.peer_count == 0 {
             return None;
@@ -176,7 +192,7 @@ impl OriginLimit {
         round_up(f64::from(reads) * self.share).max(min_reads).min(wanted)
     }
 
-    /// Time that one read takes for `bytes`; `None` while nothing arrives.
+    /// Time that one read takes for `bytes`. Returns `None` while nothing arrives.
     pub(super) fn read_time(&self, bytes: u64) -> Option<Duration> {
         let total = self.total();
         Duration::try_from_secs_f64(bytes as f64 * total.reads / total.rate).ok()
@@ -206,13 +222,19 @@ impl OriginLimit {
             self.gaining = None;
         }
 
+        // Each node may always run its minimum of reads, so the nodes together may be allowed more than
+        // `limit.reads`.
         let allowed = f64::from(limit.reads.max(limit.min_reads() * (self.peer_count + 1)));
         if let Some(since) = self.gaining {
             if gain < SURE_GAIN && now < since + trial / 2 {
                 return;
             }
 
-            // Reads that only slow the others down do not count. `min` skips the NaN of an empty base.
+            // If the throughput grew by the factor `gain`, at most `gain` times the earlier reads were useful. Any
+            // further reads only slowed the others down, and do not count.
+            //
+            // Before the first gain the base is zero, so that the product is 0 * infinity, which is NaN. `min`
+            // ignores a NaN, and all reads count.
             let needed = total.reads.min(limit.base.reads * gain);
             let reads = round_up(needed * step.trial).max(limit.reads);
             let fallback = round_up(needed * step.headroom).max(limit.fallback);
@@ -222,7 +244,8 @@ impl OriginLimit {
             // The trial gained nothing.
             self.change(ClusterLimit { reads: limit.fallback, ..limit }, now);
         } else if age >= trial * TRIALS_PER_PROBE && AT_LIMIT.contains(&(total.reads / allowed)) {
-            // Probe again, because the path may have changed.
+            // Probe again, because the path may have changed. A probe raises the limit by the step's headroom, but by
+            // no less than the smallest trial does.
             let reads = round_up(allowed * step.headroom.max(SMALL_STEP.trial));
             let base = OriginLoad { reads: total.reads, rate: self.peak_rate };
             self.change(ClusterLimit { reads, base, ..limit }, now);
@@ -237,7 +260,8 @@ impl OriginLimit {
 
         let limit = self.limit_or(wanted);
         let total = self.total();
-        // Some nodes may not have measured their reads yet.
+        // Some nodes may not have measured their reads yet, so the reported total may be too low. Assume at least the
+        // number of reads from which one trial would have led to the current limit, and at most the limit.
         let used = total.reads.max(f64::from(limit.reads) / STEP.trial).min(limit.reads.into());
         let reads = round_up((used * BACKOFF).floor());
         let base = OriginLoad { reads: used, rate: total.rate.max(limit.base.rate) };
@@ -270,6 +294,7 @@ impl OriginLimit {
     /// The time that all nodes need to learn of a limit, measure its effect, and report back.
     fn trial_time(&self) -> Duration {
         let rounds = self.peer_count.div_ceil(u32::try_from(MAX_POLLS_PER_ROUND).unwrap_or(u32::MAX));
+        // The meter's window must cover `MIN_BYTES` for each read, so slow reads make a measurement take longer.
         let window = self.read_time(MIN_BYTES).unwrap_or_default().min(MAX_WINDOW);
         TRIAL_TIME + POLL_INTERVAL * (rounds + 1) + window
     }
@@ -279,7 +304,8 @@ impl OriginLimit {
     }
 
     fn adopt(&mut self, limit: ClusterLimit, now: Instant) {
-        // Returning to the fallback value at the end of a trial does not count as a cut.
+        // A lower limit means that a node was throttled, unless the limit only returns to its fallback value at the
+        // end of a trial. If this node knew no limit before, it cannot compare, and assumes a cut.
         let is_cut = |before: ClusterLimit| limit.reads < before.reads && limit.reads != before.fallback;
         if limit.was_throttled && self.own.limit.is_none_or(is_cut) {
             self.backed_off = Some(now);
@@ -317,8 +343,8 @@ impl OriginReport {
         format!("{} {serial} {reads} {fallback} {} {was_throttled}", load(self.load), load(base))
     }
 
-    /// Parses the header `x-ossc-origin`, or returns `None` if it is malformed. Extra words are ignored, so that later
-    /// versions can add some.
+    /// Parses the header `x-ossc-origin`, or returns `None` if it is malformed. Extra words are ignored, so that
+    /// later releases can add words.
     pub(super) fn from_header(text: &str) -> Option<Self> {
         let number =
             |text: &str| text.parse().ok().filter(|number: &f64| number.is_finite() && *number >= 0.0);
@@ -351,7 +377,8 @@ fn round_up(reads: f64) -> u32 {
 const MIN_WINDOW: Duration = Duration::from_millis(250);
 /// Longest measurement window.
 const MAX_WINDOW: Duration = Duration::from_secs(3);
-/// Bytes for each read that a window must cover, because `fetch` counts them in steps of up to this size.
+/// Number of bytes per read in flight that must arrive within a measurement window. The crate `fetch` reports
+/// received bytes in steps of up to this size, so a window with fewer bytes would be inaccurate.
 const MIN_BYTES: u64 = 256 << 10;
 
 /// State of the node at one moment.
@@ -372,7 +399,8 @@ impl OriginMeter {
     /// Records the total `bytes` received and the `reads` in flight. Returns the load, which is zero until a window is
     /// full.
     pub(crate) fn measure(&mut self, bytes: u64, reads: u32, now: Instant) -> OriginLoad {
-        // The time in which the first connections are opened says nothing about the path.
+        // Ignore the time before the first byte. The first connections are opened in that time, which says nothing
+        // about the path.
         if bytes > 0 {
             self.0.push_front(Point { at: now, bytes, reads });
         }
@@ -381,6 +409,8 @@ impl OriginMeter {
         }
 
         let mut read_seconds = 0.0;
+        // Walk from the newest point to the oldest. Each step extends the window back to the point `earlier`, until
+        // the window is long enough.
         for (later, start) in self.0.iter().zip(self.0.iter().skip(1)) {
             let mean_reads = (f64::from(later.reads) + f64::from(start.reads)) / 2.0;
             read_seconds += mean_reads * (later.at - start.at).as_secs_f64();

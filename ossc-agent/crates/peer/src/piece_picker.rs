@@ -1,55 +1,69 @@
-//! Chooses the next block for a free connection, and its source. Pure; part of [`PeerScheduler`].
+//! Chooses the next block for a free connection, and the source of that block.
 //!
-//! Blocks that readers wait for are handed out as they come. For all other blocks, the node's own share comes first,
-//! in order, up to a limit ahead of the most advanced peer. Then come the blocks of other nodes, in order, within a
-//! window ahead of this node's first missing block. Each group has as many blocks as there are nodes, and every node
-//! begins it at another block, so that not all of them ask the same peer for the same block.
+//! This module does no I/O, and is part of [`PeerScheduler`]. The *origin* is the store that the model comes from. A
+//! node's *own* blocks are the blocks that it is responsible for reading from the origin. A *reader* is a process
+//! that is blocked until its bytes arrive. The *fallback* (`origin_fallback`) also reads other blocks from the origin
+//! when the peers are too slow.
+//!
+//! Blocks that readers wait for are handed out as they come. Among all other blocks, the node's own blocks come
+//! first, in order. The node reads them up to a distance ahead of the most advanced peer, which is called the
+//! *look-ahead*. The blocks of other nodes come next, in order. The node requests them up to a distance ahead of its
+//! own first missing block, which is called the *window*.
+//!
+//! The blocks of other nodes are taken in groups of as many blocks as there are nodes. Every node begins a group at a
+//! different block, so that the nodes do not all ask the same peer for the same block.
 
 use std::time::Instant;
 
 use super::cluster_state::{BlockId, BlockSource, NodeIndex};
 use super::scheduler::PeerScheduler;
 
-/// Maximum number of wanted blocks scanned for one choice, not counting those that other nodes are reading. It is twice
-/// a window of 4 GiB in blocks of 2 MiB.
+/// Maximum number of wanted blocks that are scanned for one choice, in addition to the blocks that other nodes are
+/// reading. This is twice the number of 2 MiB blocks in a window of 4 GiB.
 const MAX_SCANNED_BLOCKS: u64 = 4096;
 
-/// How far this node reads its own blocks ahead of the most advanced peer, bytes. Slow nodes read further ahead.
+/// How far this node reads its own blocks ahead of the most advanced peer, in bytes. Slow nodes read further ahead.
 const LOOK_AHEAD: u64 = 8 << 30;
-/// How far ahead of its own first missing block this node requests blocks from peers, bytes.
+/// How far ahead of its own first missing block this node requests blocks from peers, in bytes.
 const WINDOW: u64 = 4 << 30;
-/// The look-ahead and the window are at most 1/32 of the load, because blocks far ahead delay a sequential reader.
+/// The look-ahead and the window are at most 1/32 of the load, because fetching blocks far ahead delays a sequential
+/// reader.
 const MAX_WINDOW_DIVISOR: u64 = 32;
-/// Lower bound of this limit, in blocks.
+/// Lower bound, in blocks, of the limit that [`MAX_WINDOW_DIVISOR`] sets.
 const MIN_WINDOW_BLOCKS: u64 = 32;
 /// The look-ahead and the window cover at least this many blocks for each node.
 const MIN_BLOCKS_PER_NODE: u64 = 4;
-/// The look-ahead and the window are at least this many times what all nodes read from the origin at a time. Earlier
-/// blocks are still on their way to the peers, and the nodes own unequal parts of a window.
+/// The look-ahead and the window are at least this many times the bytes that all nodes read from the origin at a
+/// time. The margin is needed because earlier blocks are still on their way to the peers, and because the nodes own
+/// unequal parts of a window.
 const WINDOWS_PER_FLIGHT: u64 = 4;
 /// The look-ahead and the window start at 1/800 of the load.
 ///
 /// All nodes start at once, and the blocks that they read together arrive together. With a larger distance, the first
-/// blocks, which readers wait for, arrive late; with a smaller one, a fast path to the origin is idle. Both distances
-/// always cover the reads that the nodes may have in flight.
+/// blocks would arrive late, although readers wait for them. With a smaller distance, a fast path to the origin would
+/// be idle. The look-ahead and the window always cover the reads that the nodes may have in flight.
 const INITIAL_WINDOW_DIVISOR: u64 = 800;
 /// Upper bound of the initial distance, in bytes.
 const MAX_INITIAL_WINDOW: u64 = 1 << 30;
 /// Lower bound of the initial distance, in blocks.
 const MIN_INITIAL_WINDOW_BLOCKS: u64 = 5;
-/// With up to this many nodes, the initial look-ahead covers a few blocks of each node, and twice the blocks in flight.
-/// A node that owns few blocks in it would leave its path to the origin idle. With more nodes, that many blocks would
-/// delay the first ones.
+/// Largest cluster that starts with a wide look-ahead, which covers a few blocks of each node and twice the blocks in
+/// flight.
+///
+/// Without the wide start, a node that owns few blocks within the look-ahead would leave its path to the origin idle.
+/// In a larger cluster, that many blocks would delay the first blocks.
 const MAX_NODES_FOR_WIDE_START: u64 = 16;
 /// Number of blocks by which the initial distance grows with each completed block.
 const WINDOW_GROWTH_PER_BLOCK: u64 = 2;
 
-/// For each step of `slowdown_factor`, a node reads its own share further ahead by this many times the look-ahead:
-/// all other nodes wait for these blocks, which share its link with the blocks from peers.
+/// For each step of `slowdown_factor`, a node extends its look-ahead by this many times the normal look-ahead.
+///
+/// A slow node must start early, because all other nodes wait for its own blocks, and these blocks share its link
+/// with the blocks that it receives from peers.
 const SLOW_NODE_LOOK_AHEAD: u64 = 2;
 
-/// Origin reads for each request to a peer during the fallback. On a saturated link, the origin needs most of the
-/// connections to show that it is faster.
+/// Number of origin reads for each request to a peer during the fallback. On a saturated link, the origin needs most
+/// of the connections in order to show that it is faster.
 const FALLBACK_READS_PER_REQUEST: u32 = 4;
 /// Requests to peers that the fallback always allows.
 const MIN_FALLBACK_REQUESTS: u32 = 2;
@@ -57,9 +71,9 @@ const MIN_FALLBACK_REQUESTS: u32 = 2;
 /// The positions up to which this node fetches blocks.
 #[derive(Clone, Copy)]
 struct Limits {
-    /// For reading its own blocks from the origin.
+    /// The last position at which this node reads its own blocks from the origin.
     own: u64,
-    /// For requesting other blocks from peers.
+    /// The last position at which this node requests other blocks from peers.
     peer: u64,
 }
 
@@ -75,7 +89,7 @@ const FROM_HOLDER: BlockSource = BlockSource::Peer { is_speculative: false };
 const SPECULATIVE: BlockSource = BlockSource::Peer { is_speculative: true };
 
 impl PeerScheduler {
-    /// Claims a block that a reader waits for. False if no slot is free for its source.
+    /// Claims a block that a reader waits for. Returns false if no slot is free for the block's source.
     pub fn claim(&mut self, at: BlockId, now: Instant) -> bool {
         self.refresh(now);
 
@@ -130,7 +144,8 @@ impl PeerScheduler {
             // The first block sets the position of the window.
             let limits = *cached_limits.get_or_insert_with(|| self.limits(at));
             if position > limits.own.max(limits.peer) {
-                // Planned blocks come before the others and may be anywhere in the model.
+                // Skip this block but keep scanning, because planned blocks come first in `wanted` and may lie
+                // anywhere in the model.
                 continue;
             }
 
@@ -150,14 +165,16 @@ impl PeerScheduler {
 
             let number = position / self.files.block_bytes(at.0);
             let group = number / nodes;
+            // `turn` is the block's place in its group, counted from the place at which this node begins.
             let turn = (number % nodes + nodes - own_turn) % nodes;
             match &best {
-                // Only blocks of the same group could be better.
+                // Only a block of the same group could be better, so stop looking for blocks from peers.
                 Some(best) if group != best.group => peer_free = false,
                 Some(best) if turn >= best.turn => {}
                 _ => {
                     if let Some(source) = self.free_peer_source(at, may_speculate, now) {
                         best = Some(BestBlock { group, turn, at, source });
+                        // No block can be better than the block at turn 0.
                         peer_free = turn > 0;
                     }
                 }
@@ -229,13 +246,14 @@ impl PeerScheduler {
         Limits { own: self.nodes.frontier().max(position) + look_ahead, peer: position + window }
     }
 
-    /// Whether this node must read the block from the origin, because of its rank or because the block was assigned to
-    /// it.
+    /// Whether this node must read the block from the origin. That is the case if its rank makes it responsible, or
+    /// if the block was specifically assigned to it.
     fn should_read_origin(&mut self, at: BlockId, now: Instant) -> bool {
         self.taken_over.contains(&at) || self.origin_only.contains(&at) || self.is_assigned_to_me(at, now)
     }
 
-    /// The source of a block that peers may send. None if none of them has a free slot for the request.
+    /// The source of a block that peers may send. Returns `None` if none of these peers has a free slot for the
+    /// request.
     fn free_peer_source(&mut self, at: BlockId, may_speculate: bool, now: Instant) -> Option<BlockSource> {
         let ranks = self.ranks(at);
         let is_free = |node: NodeIndex| self.nodes[node].has_free_slot(self.settings.per_peer);

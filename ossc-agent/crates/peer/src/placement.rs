@@ -1,14 +1,17 @@
-//! Placement of blocks on nodes by weighted rendezvous hashing. Pure. Every node computes the same ranks from the
-//! same members, with nothing to agree on. When a node comes or goes, only its own blocks move. The first rank is the
-//! owner, which reads the block from the origin; the next ranks are the backups.
+//! Placement of blocks on nodes by weighted rendezvous hashing.
 //!
-//! A node's score for a block is `-weight / ln(u)`, `u` being a hash of both in (0, 1]: the highest of exponentially
-//! distributed values, so that a node of twice the weight wins twice as many blocks (Schindelhauer and Schomaker,
-//! "Weighted distributed hash tables", SPAA 2005).
+//! For each block, the nodes are ranked. The first node is the *owner*, which reads the block from the origin (the
+//! store that the model comes from). The next nodes are its *backups*. Every node computes the same ranks from the
+//! same members, so the nodes need not negotiate. When a node joins or leaves, only its own blocks move. This module
+//! does no I/O.
 //!
-//! With a small model, one node would own far more blocks than the others, and all would wait for it. In that case, a
-//! node that reaches its share passes further blocks on (Mirrokni, Thorup and Zadimoghaddam, "Consistent hashing with
-//! bounded loads", SODA 2018).
+//! A node's score for a block is `-weight / ln(u)`, where `u` is a hash of the node and the block, mapped to (0, 1].
+//! The highest score wins. The scores derive from exponentially distributed values, so a node of twice the weight
+//! wins twice as many blocks (Schindelhauer and Schomaker, "Weighted distributed hash tables", SPAA 2005).
+//!
+//! With a small model, one node would by chance own far more blocks than the others, and all nodes would wait for it.
+//! For a small model, each node's load is therefore *bounded*: a node that has reached its share passes further
+//! blocks on (Mirrokni, Thorup and Zadimoghaddam, "Consistent hashing with bounded loads", SODA 2018).
 
 use std::collections::BTreeMap;
 
@@ -20,10 +23,13 @@ use ossc_base::BlockIndex;
 /// Number of ranks for each block: the owner and two backups.
 pub(super) const RANKS: usize = 3;
 
-/// Loads are bounded up to this many blocks for each node. With more, a node rarely exceeds its share by an eighth.
+/// Largest number of blocks per node for which the loads are bounded. With more blocks, a node rarely exceeds its
+/// share by an eighth.
 const MAX_BOUNDED_SHARE: usize = 256;
-/// Loads are bounded up to this many nodes. A node that joins or leaves then also moves other nodes' blocks, which are
-/// read twice until all nodes know of the change. That takes longer in a larger cluster.
+/// Largest number of nodes for which the loads are bounded.
+///
+/// With bounded loads, a node that joins or leaves also moves the blocks of other nodes. These blocks are read twice
+/// until all nodes know of the change, which takes longer in a larger cluster.
 const MAX_BOUNDED_NODES: usize = 16;
 
 /// The nodes responsible for reading a block from the origin, the owner first. With fewer nodes, the last ranks are
@@ -35,7 +41,7 @@ pub(super) type Ranks = [Option<NodeIndex>; RANKS];
 pub(super) struct Candidate {
     /// Hash of the node's name, the same on every node.
     pub(super) key: u64,
-    /// Network speed in any unit that all nodes share; a node with 0 owns nothing.
+    /// Network speed, in any unit that all nodes share. A node with weight 0 owns nothing.
     pub(super) weight: f64,
     pub(super) node: NodeIndex,
 }
@@ -47,7 +53,8 @@ impl Candidate {
 
     fn score(&self, block: &[u8]) -> f64 {
         let hash = xxh3_64_with_seed(block, self.key);
-        // 53 bits, the precision of an f64; never 0.
+        // Map the hash to (0, 1]. This keeps 53 bits, which is the precision of an f64, and adds 1 so that the result
+        // is never 0.
         #[expect(clippy::cast_precision_loss, reason = "a number below 2^53 is exact")]
         let uniform = ((hash >> 11) + 1) as f64 / (1u64 << 53) as f64;
         -self.weight / uniform.ln()
@@ -62,6 +69,7 @@ pub(super) fn ranks(candidates: &[Candidate], object: ObjectId, block: BlockInde
     for candidate in candidates.iter().filter(|candidate| candidate.weight > 0.0) {
         // Equal scores are all but impossible. The key breaks a tie in the same way on every node.
         let mut next = Some((candidate.score(&id), candidate.key, candidate.node));
+        // Insert the candidate into the sorted array. Each entry that it displaces moves down by one rank.
         for slot in &mut best {
             if next > *slot {
                 std::mem::swap(&mut next, slot);
@@ -86,6 +94,7 @@ pub(super) fn bounded_ranks(candidates: &[Candidate], files: &[(ObjectId, u32)])
     let mut room: BTreeMap<NodeIndex, f64> =
         open.iter().map(|candidate| (candidate.node, blocks as f64 * candidate.weight / weights)).collect();
 
+    // `open` holds the nodes that still have room, and `room` how many more blocks each node may own.
     let mut place = |object, block| {
         let mut best = ranks(candidates, object, block);
         let has_room = |node: &NodeIndex| room.get(node).is_some_and(|room| *room > 0.0);

@@ -1,7 +1,10 @@
-//! Connectivity check of the configured seed peers, for `doctor`. It detects before a load whether the seeds are
-//! reachable and accept this node.
+//! Connectivity check of the configured peers, for `ossc-agent doctor`.
 //!
-//! It polls each seed as `membership` does, over a connection of its own, and receives the beginning of a block.
+//! The configured peers are called *seeds*. The check detects before a load whether the seeds are reachable and
+//! accept this node.
+//!
+//! The check polls each seed as `membership` does, over a connection of its own, and receives the beginning of a
+//! block.
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,7 +18,7 @@ use super::request::{HOLD_TIMEOUT, Role};
 use super::{Config, Error, Name, listener, membership, protocol};
 use ossc_base::BlockIndex;
 
-/// Bytes of a block that must arrive: several packets of any MTU.
+/// Number of bytes of a block that must arrive. They fill several packets at any MTU.
 const BLOCK_BYTES: usize = 64 << 10;
 
 /// Result for one seed.
@@ -23,7 +26,7 @@ const BLOCK_BYTES: usize = 64 << 10;
 pub struct SeedProbe {
     /// The seed as configured.
     pub seed: String,
-    /// Result for each of its addresses, or the error of the DNS lookup.
+    /// Result for each of the seed's addresses, or the error of the DNS lookup.
     pub addresses: io::Result<Vec<(SocketAddr, ProbeOutcome)>>,
 }
 
@@ -87,8 +90,10 @@ async fn probe_host(
     (seed, outcome)
 }
 
-/// Receives the beginning of a block from the fullest word of the peer's bitmaps. A poll alone does not test the MTU,
-/// because it fits into one small packet.
+/// Receives the beginning of a block from the peer. A poll alone does not test the MTU, because a poll fits into one
+/// small packet.
+///
+/// The block is chosen from the word of the peer's bitmaps that has the most bits set.
 async fn receive_block(
     pool: &Arc<ConnectionPool>,
     to: SocketAddr,

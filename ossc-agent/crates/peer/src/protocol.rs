@@ -1,5 +1,7 @@
-//! Message format of the peer protocol: HTTP/1.1 heads and `have` replies. It checks the form and size of all input,
-//! and refuses malformed input with a reason instead of guessing. Pure.
+//! Message format of the peer protocol: HTTP/1.1 heads and `have` replies.
+//!
+//! A `have` reply lists the blocks that a node has. This module checks the form and size of all input. It refuses
+//! malformed input with a reason instead of guessing what was meant. It does no I/O.
 
 use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
@@ -12,23 +14,25 @@ use super::origin_limit::OriginReport;
 use super::request::{BlockRequest, HOLD_TIMEOUT, MAX_HOPS, Role};
 use ossc_base::BlockIndex;
 
-/// Maximum size of a head, in bytes. The agent's own heads take less than 600, apart from lists of addresses.
+/// Maximum size of a head, in bytes. The agent's own heads take less than 600 bytes, apart from lists of addresses.
 const MAX_HEAD: usize = 8 << 10;
 /// Maximum number of headers. The agent's own heads have a dozen.
 const MAX_HEADERS: usize = 32;
 /// Maximum number of a peer's NICs that are used. Machines with eight GPUs have up to 32.
 const MAX_NICS: usize = 32;
-/// Maximum number of members in a reply, so that IPv6 addresses fit into its head. Each member names others.
+/// Maximum number of members in a reply, so that even IPv6 addresses fit into the head. A partial list is enough,
+/// because each member names further members.
 pub(super) const MAX_MEMBERS: usize = 100;
-/// Longest body that is kept in memory: the bitmaps of 100 million blocks, or a gossip message.
+/// Maximum size of a body that is kept in memory. It is enough for the bitmaps of 100 million blocks, or for a gossip
+/// message.
 pub(super) const MAX_BODY: u64 = 16 << 20;
-/// Longest time for which a peer may ask to hold a request.
+/// Longest time for which a peer may ask this node to wait for a block before it answers.
 pub(super) const MAX_WAIT: Duration = Duration::from_secs(10);
 
 /// Resource that a peer asks for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum RequestKind {
-    /// A block, and how long the request may be held.
+    /// A block, and how long this node may wait for the block before it answers.
     Block(BlockRequest, Duration),
     /// The blocks that this node has. A sender that takes part in gossip gives its address.
     Have(Option<SocketAddr>),
@@ -65,7 +69,7 @@ pub(super) struct ResponseHead {
     pub(super) holder: Option<Name>,
     pub(super) retry: Option<Duration>,
     pub(super) node: Option<Name>,
-    /// Random number of the sender's process.
+    /// A random number that identifies the sender's process.
     pub(super) instance: Option<u64>,
     pub(super) weight: Option<f64>,
     pub(super) age: Option<Duration>,
@@ -75,7 +79,7 @@ pub(super) struct ResponseHead {
     pub(super) origin: Option<OriginReport>,
     /// Addresses at which the peer sends blocks, all with the same port.
     pub(super) nics: Vec<IpAddr>,
-    /// Other members, for a node that the peer does not know yet.
+    /// Other members of the cluster. The peer sends them to a node that it does not know yet.
     pub(super) members: Vec<SocketAddr>,
     /// Why the peer refuses this node. Sent with status 403.
     pub(super) refused: Option<String>,
@@ -371,7 +375,8 @@ pub(super) fn encode_announcement<'a>(haves: impl Iterator<Item = (ObjectId, u32
         }
     }
 
-    // An object without blocks ends the list. Earlier versions send a second list after it.
+    // An entry with zero blocks ends the list: 16 bytes of id and 4 bytes of count. Earlier releases send a second
+    // list after it.
     body.extend([0; 20]);
     body
 }

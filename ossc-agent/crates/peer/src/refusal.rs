@@ -1,6 +1,7 @@
-//! Reasons why two nodes do not accept each other, and their log lines. A node that refuses a request sends
-//! the reason along (`x-ossc-refused`), so that the log of either node names it. Any host can send such a header, so it
-//! is used for the log only.
+//! Reasons why two nodes do not accept each other, and their log lines.
+//!
+//! A node that refuses a request sends the reason in the header `x-ossc-refused`, so that the logs of both nodes name
+//! the reason. Any host can send such a header, so its value is used only for the log.
 
 use std::collections::HashSet;
 use std::io;
@@ -15,7 +16,7 @@ use ossc_base::lock;
 /// Minimum time between two warnings about refused requests. A peer sends several requests a second.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Why a node refuses another one.
+/// Why a node refuses another node.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub(super) enum Refusal {
     #[error("the nodes belong to different clusters; hint: set the same --peers-cluster on both")]
@@ -25,7 +26,7 @@ pub(super) enum Refusal {
          or --peers-psk-file; separate jobs need no change"
     )]
     Key,
-    /// Difference in seconds.
+    /// The clocks differ by this number of seconds.
     #[error("the clocks of the nodes are {0} s apart; hint: synchronize them")]
     Clocks(u64),
     #[error(
@@ -88,7 +89,7 @@ impl From<Refusal> for io::Error {
     }
 }
 
-/// What was logged already.
+/// A record of the refusals that were already logged.
 #[derive(Debug, Default)]
 pub(super) struct RefusalLog {
     /// Reasons for which peers refuse this node.
@@ -100,7 +101,7 @@ pub(super) struct RefusalLog {
 #[derive(Debug, Default)]
 struct RefusedRequests {
     last_warning: Option<Instant>,
-    /// Number of requests refused since that warning.
+    /// Number of requests that were refused since the last warning.
     count: u64,
 }
 

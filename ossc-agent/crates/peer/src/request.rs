@@ -8,8 +8,8 @@ use ossc_base::BlockIndex;
 /// Maximum number of consecutive redirects.
 pub const MAX_HOPS: u8 = 2;
 
-/// How long a peer may hold a request for a block that it is reading from the origin. In all other cases, it answers at
-/// once.
+/// How long a peer may delay its answer while it reads the requested block from the origin (the store that the model
+/// comes from). In all other cases, the peer answers at once.
 pub const HOLD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What a request asks the peer to do.
@@ -34,14 +34,14 @@ pub struct BlockRequest {
     pub role: Role,
     /// Number of redirects so far.
     pub hop: u8,
-    /// A reader waits for the block.
+    /// Whether a process on the requesting node is blocked until this block arrives.
     pub urgent: bool,
 }
 
 /// Result of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RequestOutcome {
-    /// The block, with the right checksum.
+    /// The block arrived with the right checksum.
     Got,
     /// The peer neither has the block nor is reading it.
     NotHere,
@@ -51,9 +51,9 @@ pub enum RequestOutcome {
     Redirected(Name),
     /// The peer is overloaded, and asks for a retry after this delay.
     Busy(Duration),
-    /// No connection, no reply in time, or a broken reply.
+    /// The connection failed, no reply arrived in time, or the reply was broken.
     Failed,
-    /// The block was far slower than others.
+    /// The block arrived far more slowly than other blocks.
     TooSlow,
     /// The bytes did not match their checksum.
     Corrupt,
@@ -62,13 +62,14 @@ pub enum RequestOutcome {
 /// Interval between two rounds of polls.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Maximum number of members polled in a round, unless more than that are new.
+/// Maximum number of members that are polled in a round. If more members than this are new, all new members are
+/// polled.
 pub const MAX_POLLS_PER_ROUND: usize = 8;
 
-/// How long a peer whose replies time out counts as busy, and keeps owning its blocks. A killed peer refuses
-/// connections at once.
+/// How long a peer whose replies time out counts as merely busy, and stays responsible for its blocks. A killed peer
+/// does not cause timeouts, because its host refuses connections at once.
 pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Time after which a block that no peer delivers may be read from the origin, within the budget. Eight times the
-/// average duration of a block applies instead if that is longer.
+/// Time after which a block that no peer delivers may be read from the origin, as far as the budget for such reads
+/// allows. If eight times the average duration of a block is longer, that time applies instead.
 pub(super) const FALLBACK_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,8 +1,13 @@
-//! Decides how to answer a peer that asks for a block. Pure; part of [`PeerScheduler`].
+//! Decides how to answer a peer that asks for a block.
 //!
-//! A node that has the block sends it, or names another holder if its upload queue is long. A node that is reading
-//! the block from the origin lets the peer wait. A node that is itself asking others for the block answers "later" at
-//! once: two nodes that wait for each other would wait for ever. The owner and its backups begin to read the block.
+//! This module does no I/O, and is part of [`PeerScheduler`]. The *origin* is the store that the model comes from. A
+//! block's *owner* is the node that is responsible for reading it from the origin, and its *backups* step in for the
+//! owner.
+//!
+//! A node that has the block sends it. If its upload queue is long, it names another node that has the block instead.
+//! A node that is reading the block from the origin lets the peer wait. A node that is itself asking other nodes for
+//! the block answers "later" at once, because two nodes that wait for each other would wait forever. If nobody is
+//! fetching the block here, the owner or a backup begins to read it.
 
 use std::time::Instant;
 
@@ -12,11 +17,12 @@ use super::request::{BlockRequest, MAX_HOPS, Role};
 use super::scheduler::PeerScheduler;
 use ossc_base::FileId;
 
-/// A block is refused once the upload queue holds this many peers' worth of requests, unless a reader waits for it.
+/// Length of the upload queue from which requests are refused, as a multiple of the requests that one peer sends at a
+/// time. A request for which a blocked reader waits is not refused.
 ///
-/// The nodes that already hold the block then pass it on. Otherwise, a block that all nodes want would leave this node
-/// one copy at a time, while the others have nothing to send. The limit is higher than one peer's share in
-/// `upload_slots`, so that a peer that reads nothing cannot lock out the others.
+/// After a refusal, the nodes that already hold the block pass it on. Without refusals, a block that all nodes want
+/// would leave this node one copy at a time, while the other nodes have nothing to send. The limit is higher than one
+/// peer's share in `upload_slots`, so that a peer that reads nothing cannot lock out the other peers.
 pub(super) const REJECT_QUEUE_PEERS: u32 = 3;
 
 /// Decision about a request.
@@ -28,19 +34,19 @@ pub enum Decision {
     WaitForOrigin(FileId),
     /// Begin to read the block from the origin, and let the peer wait.
     StartOrigin(FileId),
-    /// The block is on its way from another peer. The requester should retry here, and not at another node.
+    /// The block is on its way from another peer. The requester should retry at this node, and not at another node.
     RetryLater,
     /// Name another node to ask.
     Redirect(Name),
     /// There are too many uploads. The requester should retry, because other nodes will soon hold the block.
     Busy,
-    /// This node does not have the block, or it does not exist.
+    /// This node does not have the block, or the block does not exist.
     NotHere,
 }
 
 impl PeerScheduler {
-    /// Decides how to answer a request. `is_ready` tells whether the block is in the file, `queue` is the upload
-    /// queue length.
+    /// Decides how to answer a request. `is_ready` tells whether the block is in the file. `queue` is the length of
+    /// the upload queue.
     pub fn decide(
         &mut self,
         request: &BlockRequest,
@@ -73,7 +79,8 @@ impl PeerScheduler {
 
         let waits_for_asker = asker.is_some_and(|asker| self.in_flight.waits_for(at, asker));
         match self.in_flight.source(at) {
-            // Two nodes that both consider themselves the owner ask each other before they read the block.
+            // Two nodes that both consider themselves the owner ask each other before they read the block. The guard
+            // keeps them from waiting for each other.
             Some(BlockSource::Origin) if !waits_for_asker || request.role == Role::Owner => {
                 return Decision::WaitForOrigin(file);
             }
@@ -94,8 +101,8 @@ impl PeerScheduler {
         Decision::StartOrigin(file)
     }
 
-    /// Records that a block was sent to a peer: others can be redirected there from now on, long before it announces
-    /// the block.
+    /// Records that a block was sent to a peer. From now on, other nodes can be redirected to that peer, long before
+    /// it announces the block.
     pub fn on_block_sent(&mut self, to: &Name, at: BlockId) {
         if let Some(node) = self.find(to).filter(|node| *node != NodeIndex::ME) {
             self.nodes[node].served += self.files.len(at);

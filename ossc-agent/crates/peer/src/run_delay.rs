@@ -1,12 +1,12 @@
 //! Measures how long the threads that receive blocks wait for a CPU.
 //!
-//! Peers seem slow to a node that is short of CPU time, as it may be while its engine starts.
+//! Peers seem slow to a node that is short of CPU time. That can happen while the node's inference engine starts.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::time::Duration;
 
-/// The scheduler's statistics of each thread (Documentation/scheduler/sched-stats.rst).
+/// For each thread, the open file with the kernel scheduler's statistics (Documentation/scheduler/sched-stats.rst).
 #[derive(Default)]
 pub(super) struct RunDelay(Vec<File>);
 

@@ -1,9 +1,14 @@
 //! Scheduler of the peer exchange, which decides where each block comes from.
 //!
-//! It combines the parts of a node's state: `PeerTable` (the nodes), `SharedFiles` (who holds which block), `Ownership`
-//! (who reads which block from the origin) and `InFlight` (what this node is fetching). `piece_picker` chooses the next
-//! block, `block_lookup` the node to ask for it, and `request_policy` the answer to a peer. Pure, so that the same code
-//! runs against simulated links.
+//! The *origin* is the store that the model comes from. A block's *owner* is the node that is responsible for reading
+//! it from the origin, and a *holder* is any node that has the block. A *reader* is a process that is blocked until
+//! its bytes arrive. To *hedge* is to read a reader's bytes from the origin in addition to the fetch of their whole
+//! block.
+//!
+//! The scheduler combines the parts of a node's state: `PeerTable` (the nodes), `SharedFiles` (who holds which
+//! block), `Ownership` (who reads which block from the origin) and `InFlight` (what this node is fetching).
+//! `piece_picker` chooses the next block, `block_lookup` chooses the node to ask for it, and `request_policy` chooses
+//! the answer to a peer. The scheduler does no I/O, so that the same code runs against simulated links.
 //!
 //! Each of these rules comes from simulations of 50 and 500 nodes:
 //! - Read the node's own share of the blocks first, and get everything else from peers.
@@ -30,15 +35,17 @@ use super::stats::PeerStats;
 use super::straggler::{MIN_SPEEDUP, StragglerDetector};
 use ossc_base::Layout;
 
-/// Extra reads beyond a node's share of the cluster's limit, so that a reader need not wait for a read to end. That
-/// share may be small.
+/// Number of origin reads that are allowed for readers beyond a node's share of the cluster's limit. The share may be
+/// small, and a reader should not have to wait for another read to end.
 const READS_FOR_READERS: u32 = 2;
 /// All nodes together hedge at most one in this many bytes of the load for their readers.
 const HEDGE_RATIO: u64 = 25;
-/// Bytes that each node may hedge, even of a small model.
+/// Number of bytes that each node may hedge, even if the model is small.
 const MIN_HEDGED_BYTES: u64 = 1 << 20;
-/// For this long after its start, a node abandons its first reads to the blocks' owners. Nodes that started without
-/// knowing each other all read the same blocks. Later, too much of those blocks would already have arrived.
+/// How long after its start a node abandons its first reads in favour of the blocks' owners.
+///
+/// Nodes that start without knowing each other all read the same blocks. After this time, too much of these blocks
+/// has already arrived to abandon them.
 const EARLY_READ_TIME: Duration = Duration::from_secs(5);
 
 /// Scheduler state of this node. Other modules of the exchange read and update its parts directly.
@@ -59,7 +66,7 @@ pub struct PeerScheduler {
     origin_meter: OriginMeter,
     pub(super) stragglers: StragglerDetector,
     pub(super) slow_senders: SlowSenderDetector,
-    /// Blocks whose origin read is not abandoned for a peer, because the peers already had their chance.
+    /// Blocks whose origin read is not abandoned in favour of a peer, because the peers already had their chance.
     not_to_overtake: HashSet<BlockId>,
     /// Blocks in flight that this node requested at startup, before it knew any peer.
     early_reads: HashSet<BlockId>,
@@ -109,14 +116,15 @@ impl PeerScheduler {
 
     // Nodes.
 
-    /// This node's share of the cluster-wide rate limit for the origin: by weight, among the live nodes that still
-    /// lack blocks, even of other models.
+    /// This node's share of the cluster-wide rate limit for the origin. The limit is divided by weight among the live
+    /// nodes that still lack blocks, including nodes that load other models.
     #[must_use]
     pub fn origin_share(&self) -> f64 {
         self.nodes.origin_share(|node| self.stragglers.is_straggler(node))
     }
 
-    /// Updates a peer from its announcement. None if the announcement is from this node itself, or the table is full.
+    /// Updates a peer from its announcement. Returns `None` if the announcement is from this node itself, or if the
+    /// table is full.
     pub fn on_announcement(&mut self, announcement: PeerAnnouncement, now: Instant) -> Option<NodeIndex> {
         self.ownership.expire();
         let load = announcement.origin.map(|report| report.load);
@@ -148,7 +156,7 @@ impl PeerScheduler {
         self.nodes.on_gone(name);
     }
 
-    /// Pauses requests for blocks to a peer that did not answer a poll, until it answers one.
+    /// Pauses block requests to a peer that did not answer a poll, until the peer answers a later poll.
     pub fn on_poll_failure(&mut self, name: &Name) {
         if let Some(node) = self.find(name) {
             self.nodes[node].is_silent = true;
@@ -209,8 +217,8 @@ impl PeerScheduler {
         self.settings.origin_slots = slots;
     }
 
-    /// Maximum number of concurrent origin reads: what this node's controller allows, within its share of the cluster's
-    /// limit.
+    /// Maximum number of concurrent origin reads. It is the number that this node's controller allows, but at most
+    /// the node's share of the cluster's limit.
     #[must_use]
     pub fn max_origin_reads(&self) -> u32 {
         self.origin_limit.own_reads(self.settings.origin_slots)
@@ -277,13 +285,14 @@ impl PeerScheduler {
         sources
     }
 
-    /// Avoids peers that send too slowly, so that one node reads their blocks for all that are loading.
+    /// Avoids peers that send too slowly. Another node then reads their blocks from the origin for all nodes that are
+    /// loading.
     fn avoid_slow_senders(&mut self, sources: &[Inflow], now: Instant) {
         let origin_rate = self.origin_report().load.rate;
         match self.slow_senders.measure(sources, origin_rate, self.ownership.owner_count(), now) {
             Some(Verdict::Slow(nodes)) => {
-                // Each block needs a usable node among its ranks. Many slow senders indicate a slow network rather than
-                // faulty peers.
+                // Never avoid as many nodes as a block has ranks, because each block needs a usable node among its
+                // ranks. Besides, many slow senders indicate a slow network rather than faulty peers.
                 let already_avoided = self.nodes.peers().filter(|node| node.is_avoided(now)).count();
                 if nodes.len() + already_avoided >= RANKS {
                     return;
@@ -315,8 +324,8 @@ impl PeerScheduler {
         now < self.nodes[NodeIndex::ME].started + EARLY_READ_TIME
     }
 
-    /// Whether to abandon the origin read of a block, because a peer received the block in the meantime, or turned out
-    /// to own it.
+    /// Whether to abandon the origin read of a block. That is the case if a peer has received the block in the
+    /// meantime, or has turned out to own it.
     pub(super) fn is_overtaken(&mut self, at: BlockId, now: Instant) -> bool {
         let is_held = self.nodes.is_sharing() && self.holders(at, now).next().is_some();
         if self.fallback.is_reading() || self.fallback.contains(at) {
@@ -342,8 +351,9 @@ impl PeerScheduler {
         self.origin_limit.report()
     }
 
-    /// Whether `bytes` of a block may be read from the origin for a waiting reader, in addition to the whole block. If
-    /// so, they are charged to the budget. A block that a peer holds is not hedged, because the peer sends it sooner.
+    /// Whether `bytes` of a block may be read from the origin for a waiting reader, in addition to the whole block.
+    /// If so, the bytes are charged to the budget. A block that a peer holds is not hedged, because the peer sends it
+    /// sooner.
     pub(super) fn try_hedge(&mut self, at: BlockId, bytes: u64, now: Instant) -> bool {
         self.refresh(now);
 
@@ -360,7 +370,8 @@ impl PeerScheduler {
 
     // Nodes that can send a block.
 
-    /// Recomputes the owners of blocks if they may have changed, and what they read from the origin.
+    /// Recomputes the owners of blocks if they may have changed, and passes their reports about the origin to the
+    /// cluster's limit.
     pub(super) fn refresh(&mut self, now: Instant) {
         if self.ownership.refresh(&self.nodes, now) {
             let reports = self.ownership.owners().filter_map(|node| self.nodes[node].origin_report());
@@ -373,7 +384,7 @@ impl PeerScheduler {
         self.ownership.ranks(&self.files, at)
     }
 
-    /// Usable or busy node with the best rank. Stragglers come last.
+    /// The usable or busy node with the best rank. Stragglers (nodes that read the origin very slowly) come last.
     pub(super) fn owner(&self, ranks: Ranks, now: Instant) -> Option<NodeIndex> {
         let may_own = |node: &NodeIndex| self.nodes.is_usable(*node, now) || self.nodes[*node].is_busy(now);
         let usable = || ranks.into_iter().flatten().filter(may_own);
@@ -396,7 +407,8 @@ impl PeerScheduler {
             && self.holders(at, now).next().is_none()
     }
 
-    /// The less loaded of two random usable holders, without the excluded ones.
+    /// Picks two usable holders at random, and returns the holder with the lower load. Excluded nodes are not
+    /// considered.
     pub(super) fn pick_holder(
         &mut self,
         at: BlockId,
@@ -418,7 +430,8 @@ impl PeerScheduler {
 
     /// Records that the read of a block from the origin begins.
     pub fn start_origin_read(&mut self, at: BlockId, now: Instant) {
-        // The known holders did not deliver the block, so do not abandon this read for them.
+        // If peers are known to hold the block, they have failed to deliver it. So this read must not be abandoned in
+        // their favour.
         if self.files.holders(at).next().is_some() {
             self.not_to_overtake.insert(at);
         }
@@ -432,8 +445,8 @@ impl PeerScheduler {
         self.in_flight.finish(at, now);
     }
 
-    /// Longest time that a block from a peer may take, and whether it was measured. Before the first complete block,
-    /// only a transfer below the minimum rate is too slow.
+    /// Returns the longest time that a block from a peer may take, and whether that time is based on measurements.
+    /// Before the first block is complete, a transfer counts as too slow only if it is also below the minimum rate.
     pub(super) fn max_transfer_time(&self) -> (Duration, bool) {
         (self.in_flight.scale_timeout(FALLBACK_TIMEOUT), self.in_flight.completed > 0)
     }

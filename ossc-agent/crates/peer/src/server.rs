@@ -1,6 +1,8 @@
-//! Server for requests from other agents. Each connection has a task, which answers one request after the other.
-//! Blocks go from the page cache of the files that readers use straight into the socket, without a second copy.
-//! `PeerScheduler::decide` decides on the answers, and `upload_slots` limits number and speed of the uploads.
+//! Server for requests from other agents.
+//!
+//! Each connection has a task, which answers one request after the other. Blocks go straight from the page cache of
+//! the model's files into the socket, without a second copy. `PeerScheduler::decide` determines the answers, and
+//! `upload_slots` limits the number and the speed of the uploads.
 
 use std::io;
 use std::net::SocketAddr;
@@ -25,19 +27,20 @@ use ossc_base::{BlockIndex, ByteRange, FileId};
 use ossc_http::{MaybeTlsStream as Stream, with_timeout};
 use ossc_sys::file::AlignedBuffer;
 
-/// Time without a request after which a connection is closed; peers keep theirs in use while they load.
+/// Time without a request after which a connection is closed. Peers keep their connections in use while they load.
 const IDLE: Duration = Duration::from_secs(60);
 /// Timeout for the rest of a request whose first byte has arrived, and for each chunk of a reply.
 const PROGRESS: Duration = Duration::from_secs(10);
 /// Timeout of a TLS handshake.
 const HANDSHAKE: Duration = Duration::from_secs(5);
-/// Size of a chunk, bytes.
+/// Size of a chunk, in bytes.
 const CHUNK: usize = 256 << 10;
 /// The retry delay that a busy or refusing node asks for.
 const RETRY: Duration = Duration::from_millis(100);
 /// Delay after a failed accept, for example if the process is out of descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// Maximum number of connections, before scaling by the CPU count: 4 each for a cluster of 500 nodes.
+/// Maximum number of connections, before scaling by the CPU count. It allows 4 connections for each node of a cluster
+/// of 500 nodes.
 const MAX_CONNECTIONS: u32 = 2048;
 
 /// Accepts connections until the runtime shuts down.
@@ -144,7 +147,7 @@ impl Responder<'_> {
 
         let mut decision = inner.decide(&request);
         if let Decision::WaitForOrigin(file) | Decision::StartOrigin(file) = decision {
-            // Local readers come first: the block is fetched after all blocks that they wait for.
+            // Processes on this node come first: the block is fetched after all blocks that they wait for.
             let ready = inner.await_block(file, request.block);
             decision = match tokio::time::timeout_at(deadline.into(), ready).await {
                 Ok(true) => inner.decide(&request),

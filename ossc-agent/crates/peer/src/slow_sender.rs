@@ -1,8 +1,10 @@
 //! Detects peers that send blocks far more slowly than the store would.
 //!
-//! Pure; part of [`PeerScheduler`], which avoids such a peer for a while. The speed of one block proves nothing,
-//! because this node's own link or disk may be the bottleneck. So the detector compares a sender with the other sources
-//! over the same period, and the node's total throughput with its peak throughput from the store.
+//! The speed of one block proves nothing, because this node's own link or disk may be the bottleneck. The detector
+//! therefore makes two comparisons. It compares a sender with the other sources over the same period, and it compares
+//! the node's total throughput with its peak throughput from the store.
+//!
+//! This module does no I/O. It is part of [`PeerScheduler`], which avoids a slow sender for a while.
 //!
 //! [`PeerScheduler`]: super::scheduler::PeerScheduler
 
@@ -13,17 +15,18 @@ use super::cluster_state::NodeIndex;
 use super::request::FALLBACK_TIMEOUT;
 use super::straggler::{MIN_SPEEDUP, RECOVERY_RATIO};
 
-/// How long a slow sender is avoided. Trying it again costs [`FALLBACK_TIMEOUT`].
+/// How long a slow sender is avoided. The time is long because trying the sender again costs [`FALLBACK_TIMEOUT`].
 pub(super) const AVOID_TIME: Duration = Duration::from_secs(120);
 
-/// A longer silence means that this node stalled, or that a sender did, which its timeouts handle.
+/// Longest time without any bytes that a measurement tolerates. A longer silence means that this node or a sender has
+/// stalled, and the timeouts of the requests handle a stalled sender.
 const MAX_SILENCE: Duration = Duration::from_secs(3);
 
 /// What a node receives from one source.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Inflow {
     pub(super) bytes: u64,
-    /// Requests in flight. For a peer, only requests for blocks that it holds count.
+    /// Number of requests in flight. For a peer, only requests for blocks that the peer holds are counted.
     pub(super) requests: u64,
 }
 
@@ -48,11 +51,11 @@ struct Window {
 #[derive(Default)]
 pub(super) struct SlowSenderDetector {
     window: Option<Window>,
-    /// The bytes so far, and when they last grew.
+    /// The bytes received so far, and when that number last grew.
     progress: Option<(u64, Instant)>,
-    /// Best bytes per second from the store, since it last proved slow.
+    /// Highest throughput from the store since the store last proved slow, in bytes per second.
     peak_rate: f64,
-    /// Bytes per second while the node waited for the last slow senders.
+    /// Throughput while the node waited for the most recent slow senders, in bytes per second.
     slow_rate: Option<f64>,
 }
 
@@ -68,8 +71,8 @@ impl SlowSenderDetector {
 
     /// Records a sample.
     ///
-    /// `sources` holds each node's total bytes and current requests; this node's entry stands for the store.
-    /// `origin_rate` is the current throughput from the store in bytes per second, and `owners` the number of nodes
+    /// `sources` holds each node's total bytes and current requests. This node's own entry stands for the store.
+    /// `origin_rate` is the current throughput from the store in bytes per second. `owners` is the number of nodes
     /// that read the store.
     pub(super) fn measure(
         &mut self,
@@ -88,6 +91,8 @@ impl SlowSenderDetector {
             self.progress = Some((total, now));
         }
 
+        // The store stays of interest only if there is a rate of slow senders to compare it with. A peer stays of
+        // interest only while bytes arrive.
         window.awaited.retain(|node| {
             if *node == NodeIndex::ME { self.slow_rate.is_some() } else { now < last_progress + MAX_SILENCE }
         });
@@ -116,7 +121,8 @@ impl SlowSenderDetector {
         let mut senders = window.awaited;
         let mut rate = sum(received.iter()).bytes as f64 / seconds;
 
-        // Unless the total throughput is low, only the senders that lag behind the other sources are slow.
+        // If the total throughput is low, all awaited senders count as slow. Otherwise only the senders that lag
+        // behind the other sources do.
         if rate * MIN_SPEEDUP >= self.peak_rate {
             senders.retain(|node| lags(*node, &received, owners));
             if !senders.is_empty() {
@@ -168,8 +174,11 @@ impl Window {
     }
 }
 
-/// Whether a sender delivers far less than an owner's share, and serves each request far more slowly than another
-/// source. If this node's own link or disk is the bottleneck, all requests are about equally fast.
+/// Whether a sender delivers far less than one node's share of the blocks, and also serves each request far more
+/// slowly than another source does.
+///
+/// The second condition rules out that this node's own link or disk is the bottleneck. In that case, all requests
+/// would be about equally fast.
 fn lags(node: NodeIndex, received: &[Inflow], owners: u64) -> bool {
     let (Some(origin), Some(sender)) = (received.first(), received.get(node.get())) else { return false };
     let others = (0..).map(NodeIndex).zip(received).skip(1).filter(|(other, _)| *other != node);

@@ -1,12 +1,13 @@
 //! Smart ban: finds the peers that sent wrong blocks with matching checksums.
 //!
-//! The checksum of each block is verified when it arrives, so the network cannot change a block. But a node may have
-//! read, stored or forged wrong bytes, and computed their checksum. The checksum of the whole file then shows that some
-//! block is wrong.
+//! The checksum of each block is verified when the block arrives, so the network cannot change a block unnoticed.
+//! However, a node may have read, stored or forged wrong bytes, and computed the checksum from these bytes. The
+//! checksum of the whole file then shows that some block is wrong.
 //!
-//! To find it, this node asks peers for their checksums of all blocks. Blocks that differ are suspects; if none
-//! differs, all blocks from peers are. Suspects are read again from the origin. If such a block turns out different,
-//! the nodes that read and sent it are quarantined.
+//! To find the wrong block, this node asks peers for their checksums of all blocks. Blocks whose checksums differ are
+//! suspects. If no checksum differs, all blocks from peers are suspects. The suspects are read again from the origin
+//! (the store that the model comes from). If a block then turns out different, the nodes that read and sent it are
+//! quarantined, which means that no more blocks are taken from them.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -21,13 +22,14 @@ use ossc_base::{BlockIndex, FileId, lock};
 
 /// Maximum number of peers that are asked for their checksums.
 const MAX_PEERS_ASKED: usize = 3;
-/// Timeout for an answer: 42 000 lines of 40 bytes.
+/// Timeout for an answer, which may have 42 000 lines of 40 bytes.
 const CHECKSUMS_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Peers {
-    /// Chooses the blocks to read again from the origin after a file's checksum turned out wrong. Returns no blocks if
-    /// none came from a peer, or suspects were chosen for the file before. Called by `fetch`, which invalidates and
-    /// refetches these blocks.
+    /// Chooses the blocks to read again from the origin, after a file's checksum has turned out wrong. Called by
+    /// `fetch`, which invalidates and refetches these blocks.
+    ///
+    /// Returns no blocks if no block came from a peer, or if suspects were chosen for the file before.
     pub async fn suspect_blocks(&self, file: FileId) -> Vec<BlockIndex> {
         let inner = &self.inner;
         let received: Vec<_> = {
@@ -40,7 +42,7 @@ impl Peers {
         };
 
         let is_first_time = !lock(&inner.suspects).contains_key(&file);
-        // The second time, the whole file is fetched, and only from the origin.
+        // If there are no new suspects, the whole file is fetched again, and only from the origin.
         if !is_first_time || received.is_empty() {
             let blocks = inner.store.file(file).map_or(0, |file| file.layout().block_count());
             inner.scheduler().origin_only.extend((0..blocks).map(|block| (file, BlockIndex(block))));
@@ -92,7 +94,8 @@ impl PeerContext {
         disputed
     }
 
-    /// Quarantines the nodes that read or sent a suspect block, if the origin just delivered different bytes for it.
+    /// Quarantines the nodes that read or sent a suspect block, if the origin has just delivered different bytes for
+    /// that block.
     pub(super) fn quarantine_senders(&self, file: FileId, blocks: std::ops::Range<u32>) {
         let senders: Vec<BlockProvenance> = {
             let mut suspects_by_file = lock(&self.suspects);
@@ -132,7 +135,8 @@ impl PeerContext {
     }
 }
 
-/// Parses a line of a `digests` reply: block, checksum, and the node that read the block.
+/// Parses a line of a `digests` reply, and returns its block and checksum. The third word, which names the node that
+/// read the block, is ignored.
 pub(super) fn digest(line: &str) -> Option<(BlockIndex, u64)> {
     let mut words = line.split(' ');
     let block = words.next()?.parse().ok()?;

@@ -1,8 +1,10 @@
 //! Statistics of the peer exchange during one load.
 //!
-//! They show how much a node read from the origin and why, how much came from peers, and how often peers gave each kind
-//! of answer. [`super::scheduler::PeerScheduler`] updates them with each decision, and the agent logs them once, at the
-//! end of a load. The status uses the same field names.
+//! The statistics show how much a node read from the origin (the store that the model comes from) and why. They also
+//! show how much came from peers, and how often peers gave each kind of answer.
+//!
+//! [`super::scheduler::PeerScheduler`] updates the statistics with each decision, and the agent logs them once, at
+//! the end of a load. The agent's status uses the same field names.
 
 use serde::{Deserialize, Serialize};
 
@@ -20,15 +22,15 @@ pub struct PeerStats {
 /// Bytes of blocks. The first five fields count blocks that this node read from the origin, by reason.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerBytes {
-    /// This node owns the blocks.
+    /// Read because this node owns the blocks, which means that it is responsible for them.
     pub owner: u64,
-    /// The owner cannot be asked, or a peer asked this node instead.
+    /// Read because the owner could not be asked, or because a peer asked this node in place of the owner.
     pub backup: u64,
-    /// Peers did not deliver the blocks in time, or the origin was tried beside them.
+    /// Read because peers did not deliver the blocks in time, or because the origin was tried alongside the peers.
     pub fallback: u64,
-    /// There were no peers.
+    /// Read because there were no peers.
     pub no_peers: u64,
-    /// Peers sent wrong blocks.
+    /// Read again because peers had sent wrong blocks.
     pub refetch: u64,
     /// Received from peers.
     pub received: u64,
@@ -36,14 +38,14 @@ pub struct PeerBytes {
     pub served: u64,
 }
 
-/// Requests to peers, and their answers other than the block.
+/// Numbers of the requests to peers, and of the answers that did not deliver a block.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerRequests {
     /// Requests to the owners of blocks.
     pub owner: u64,
     /// Requests to other nodes that have the blocks.
     pub holder: u64,
-    /// Of these, second requests for a block that a reader waits for.
+    /// The requests in `holder` that were second requests, for a block that a blocked reader waited for.
     pub hedged: u64,
     /// Answer: another node has the block.
     pub redirected: u64,
@@ -62,15 +64,15 @@ pub struct PeerRequests {
 /// Another node, and the exchange with it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerSummary {
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Whether it shares blocks now.
+    /// Whether the node shares blocks now.
     pub state: PeerState,
-    /// Bytes of blocks received from it.
+    /// Bytes of blocks received from the node.
     pub received_bytes: u64,
-    /// Bytes of blocks sent to it.
+    /// Bytes of blocks sent to the node.
     pub served_bytes: u64,
-    /// Requests to it.
+    /// Number of requests to the node.
     pub requests: u64,
 }
 
@@ -78,11 +80,11 @@ pub struct PeerSummary {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PeerState {
-    /// It is alive and loads the same model.
+    /// The node is alive and loads the same model.
     There,
-    /// It left, or loads another model.
+    /// The node has left, or loads another model.
     Gone,
-    /// No blocks are taken from it, because it sent wrong bytes.
+    /// No blocks are taken from the node, because it sent wrong bytes.
     Quarantined,
 }
 

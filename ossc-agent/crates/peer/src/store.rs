@@ -1,7 +1,7 @@
-//! The files whose blocks a node serves: those of its load, or complete ones.
+//! The files whose blocks a node serves, which are either being loaded or already complete.
 //!
-//! A complete file stays open without a lock on its directory. Its program may need all memory, so blocks that were
-//! read into the page cache for peers are evicted again.
+//! A complete file stays open without a lock on its directory. The program that uses the model may need all memory,
+//! so blocks that were read into the page cache only for peers are evicted again.
 
 use std::collections::VecDeque;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -18,7 +18,7 @@ use ossc_sys::crc64::Crc64;
 use ossc_sys::page_cache;
 
 /// Maximum number of blocks that stay in the page cache only for peers. It exceeds the number of concurrent uploads,
-/// whose pages the kernel cannot evict.
+/// because the kernel cannot evict the pages of a running upload.
 const MAX_CACHED_BLOCKS: usize = 32;
 /// Size of one read, small enough to stay in the CPU cache.
 const READ_SIZE: u64 = 256 << 10;
@@ -33,7 +33,7 @@ pub struct CompleteFile {
 }
 
 impl CompleteFile {
-    /// `crcs` are the CRC-64 of the blocks. Without them, each is computed when a peer asks for its block.
+    /// `crcs` holds the CRC-64 of each block. If it is empty, each CRC is computed when a peer asks for the block.
     #[must_use]
     pub fn new(object: Object, layout: Layout, file: fs::File, crcs: &[u64]) -> Self {
         // Readahead would cache blocks that no peer asked for. This is only advice, so a failure is harmless.
@@ -46,7 +46,8 @@ impl CompleteFile {
         Self { crcs: layout.blocks().map(crc_cell).collect(), object, layout, file }
     }
 
-    /// Unlike [`page_cache::populate`], this marks no page at which a later read would start readahead.
+    /// Reads a range into the page cache. Unlike [`page_cache::populate`], this marks no page at which a later read
+    /// would start readahead.
     fn read_into_page_cache(&self, range: ByteRange) -> io::Result<()> {
         let request_size = page_cache::readahead_size(&self.file);
         let step = usize::try_from(request_size).map_err(io::Error::other)?;
@@ -57,6 +58,8 @@ impl CompleteFile {
             posix_fadvise(&self.file, at.cast_signed(), length.cast_signed(), advice).ok();
         }
 
+        // The advice only starts the reads. Reading the last byte waits until the end of the range is in the page
+        // cache.
         self.file.read_exact_at(&mut [0], range.end().saturating_sub(1))
     }
 }
@@ -96,8 +99,9 @@ impl StoredFile {
         }
     }
 
-    /// A bit for each ready block; block 0 is the lowest bit of the first word.
+    /// A bitmap with one bit set for each ready block. Block 0 is the lowest bit of the first word.
     pub(crate) fn ready_words(&self) -> Vec<u64> {
+        // In a complete file all blocks are ready, so a word has one low bit set for each block of its chunk.
         let word = |blocks: &[_]| u64::MAX >> (u64::BITS as usize - blocks.len());
         match self {
             Self::Loading(file) => file.ready().snapshot(),
@@ -177,7 +181,8 @@ impl Store {
         (0..).map(FileId).zip(&self.files)
     }
 
-    /// Reads a block of a complete file into the page cache, and computes its checksum if needed. Blocks on the disk.
+    /// Reads a block of a complete file into the page cache, and computes its checksum if needed. The call may block
+    /// while it reads the disk.
     pub(crate) fn prepare(&self, (id, block): BlockId) -> io::Result<()> {
         let Some(stored @ StoredFile::Complete(complete)) = self.file(id) else { return Ok(()) };
 
@@ -186,7 +191,8 @@ impl Store {
         if cached != Some(range.len()) {
             complete.read_into_page_cache(range)?;
         }
-        // A block that was mostly cached already belongs to the program, and is not evicted.
+        // If most of the block was already cached, the program that uses the model needs it. Such a block is not
+        // evicted.
         if cached.is_some_and(|bytes| bytes <= range.len() / 2) {
             self.evict_oldest_for((id, block));
         }
@@ -201,8 +207,8 @@ impl Store {
         Ok(())
     }
 
-    /// Records a newly cached block, and evicts the oldest one if there are too many. The kernel keeps the pages that a
-    /// program mapped (posix_fadvise(2)).
+    /// Records a newly cached block, and evicts the oldest block if there are too many. The kernel keeps the pages
+    /// that a program has mapped (posix_fadvise(2)).
     fn evict_oldest_for(&self, new: BlockId) {
         let mut cached = lock(&self.cached);
         cached.push_back(new);

@@ -1,8 +1,8 @@
-//! Detects owners that read the store far more slowly than this node.
+//! Detects nodes that read the store far more slowly than this node.
 //!
-//! Pure; part of [`PeerScheduler`], which assigns such a straggler's blocks to their backups (speculative execution).
-//! The straggler is not told. It continues with the blocks that no peer holds yet, so its reports show when it
-//! recovers.
+//! Such a node is called a *straggler*. [`PeerScheduler`] assigns the blocks that a straggler is responsible for to
+//! their backup nodes (speculative execution). The straggler is not told. It continues with the blocks that no peer
+//! holds yet, so its reports show when it recovers. This module does no I/O.
 //!
 //! [`PeerScheduler`]: super::scheduler::PeerScheduler
 
@@ -13,11 +13,11 @@ use super::cluster_state::NodeIndex;
 use super::origin_limit::OriginLoad;
 use super::request::FALLBACK_TIMEOUT;
 
-/// A peer is a straggler if this node is at least this many times as fast. Equal nodes can differ by up to half of that
-/// for a while.
+/// A peer is a straggler if this node is at least this many times as fast. Equally fast nodes can differ by up to
+/// half of this factor for a while.
 pub(super) const MIN_SPEEDUP: f64 = 3.0;
-/// A peer remains a straggler while this node's latest throughput is this many times the peer's. A straggler's reads
-/// speed up as their number falls.
+/// A peer remains a straggler while this node's latest throughput is this many times the peer's throughput. The speed
+/// of the straggler's single reads cannot show a recovery, because they speed up as their number falls.
 pub(super) const RECOVERY_RATIO: f64 = 2.0;
 
 /// Compares the reports of peers with this node's own measurements.
@@ -26,7 +26,8 @@ pub(super) struct StragglerDetector {
     peak_rate: f64,
     /// This node's latest throughput with a read in flight, in bytes per second.
     latest_rate: f64,
-    /// Bytes per second of a single recent read of this node. Infinite if the reads ended before they were measured.
+    /// Bytes per second of a single recent read of this node. It is infinite if the reads ended before they were
+    /// measured.
     speed: f64,
     /// When each peer's current run of slow reports began. An idle peer's reports count as slow, too.
     slow_since: BTreeMap<NodeIndex, Instant>,
@@ -61,8 +62,8 @@ impl StragglerDetector {
 
     /// Records the load of a peer whose weight is `weight` times this node's.
     ///
-    /// A slow peer shows both a low throughput and slow reads. A low throughput alone may be a small share of a shared
-    /// path, and slow reads alone may be many reads that saturate the peer's own path.
+    /// A slow peer shows both a low throughput and slow reads. A low throughput alone may only mean that the peer has
+    /// a small share of a shared path. Slow reads alone may only mean that many reads saturate the peer's own path.
     pub(super) fn on_report(&mut self, node: NodeIndex, load: Option<OriginLoad>, weight: f64, now: Instant) {
         let is_slow = |load: OriginLoad| {
             let scaled_rate = load.rate * MIN_SPEEDUP;
@@ -83,7 +84,8 @@ impl StragglerDetector {
 
     /// Records that a peer still lacks a block of `bytes` that this node first wanted at `began`.
     ///
-    /// Returns true if the peer becomes a straggler: it stayed slow for as long as this node would need for the block.
+    /// Returns true if the peer becomes a straggler. That happens once the peer has stayed slow for as long as this
+    /// node would need to read the block.
     pub(super) fn on_not_yet(&mut self, node: NodeIndex, bytes: u64, began: Instant, now: Instant) -> bool {
         let Some(&slow_since) = self.slow_since.get(&node) else { return false };
 

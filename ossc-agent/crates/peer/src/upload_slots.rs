@@ -1,7 +1,9 @@
-//! Upload slots and rate limiter for blocks that are sent to peers. They limit how many blocks are sent at a time, to
-//! each peer and altogether, and how fast. Slots are given in the order of the requests. A few are reserved for
-//! blocks that readers wait for, so that those never queue behind blocks that are only prefetched. A peer that asks
-//! for more than its share is told to try again later.
+//! Upload slots and rate limiter for blocks that are sent to peers.
+//!
+//! They limit how many blocks are sent at a time, both to each peer and altogether, and how fast the blocks are sent.
+//! Slots are given out in the order of the requests. A few slots are reserved for blocks that a blocked reader on the
+//! peer waits for, so that these blocks never queue behind blocks that are only prefetched. A peer that asks for more
+//! than its share is told to try again later.
 
 use std::collections::HashMap;
 use std::num::NonZeroU32;
@@ -33,13 +35,13 @@ pub(super) struct UploadSlots {
     by_peer: Mutex<HashMap<Name, u32>>,
     /// The rate limit in bytes per second, and the token bucket that enforces it.
     rate: Option<(u64, Mutex<TokenBucket>)>,
-    /// No new uploads are accepted.
+    /// If set, no new uploads are accepted.
     closed: AtomicBool,
     /// Notified when an upload ends.
     ended: Notify,
 }
 
-/// Permit for one upload: a place in the queue and then a slot, until dropped.
+/// Permit for one upload. It first holds a place in the queue and then a slot, until it is dropped.
 #[derive(Debug)]
 pub(super) struct UploadPermit {
     slots: Arc<UploadSlots>,
@@ -78,7 +80,8 @@ impl UploadSlots {
         self.sent_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Permit for an upload to this peer. None if the peer, or all peers together, have too many.
+    /// Returns a permit for an upload to this peer. Returns `None` if this peer, or all peers together, already have
+    /// too many uploads.
     pub(super) fn try_acquire(self: &Arc<Self>, peer: &Name, urgent: bool) -> Option<UploadPermit> {
         if self.closed.load(Ordering::Acquire) {
             return None;
@@ -96,7 +99,7 @@ impl UploadSlots {
         Some(UploadPermit { slots: Arc::clone(self), peer: peer.clone(), urgent, permit: None })
     }
 
-    /// Stops accepting uploads, and waits up to `timeout` for the running ones to end.
+    /// Stops accepting uploads, and waits up to `timeout` for the running uploads to end.
     pub(super) async fn drain(&self, timeout: Duration) {
         self.closed.store(true, Ordering::Release);
 
@@ -140,7 +143,7 @@ impl UploadPermit {
         } else {
             prefetch.await
         };
-        // The semaphores are never closed.
+        // The semaphores are never closed, so acquiring a permit cannot fail.
         self.permit = permit.ok();
     }
 }

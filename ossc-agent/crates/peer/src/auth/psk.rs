@@ -1,11 +1,11 @@
 //! Authentication by a key that all nodes of a cluster share.
 //!
-//! A request carries an HMAC-SHA256 over all its fields, a timestamp and a nonce. It is accepted once, and only for
-//! half a minute. A reply carries an HMAC over its fields and over the signature of the request, so that it matches no
-//! other request. Bodies are covered by their keyed BLAKE3 hash, which costs a quarter of an HMAC and is computed once
-//! for each block.
+//! A request carries an HMAC-SHA256 over all its fields, a timestamp and a nonce. The receiver accepts a request only
+//! once, and only for half a minute. A reply carries an HMAC over its fields and over the signature of the request,
+//! so that the reply is valid for no other request. A body is covered by its keyed BLAKE3 hash, which costs a quarter
+//! of an HMAC and is computed once for each block.
 //!
-//! Nothing is encrypted: this is for networks on which no other party can listen.
+//! Nothing is encrypted, so this method is only for networks on which no other party can listen.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -23,11 +23,11 @@ use crate::refusal::Refusal;
 use ossc_base::{lock, text};
 use ossc_sys::small_file;
 
-/// Largest difference between the clocks of two nodes, seconds.
+/// Largest accepted difference between the clocks of two nodes, in seconds.
 const SKEW: u64 = 30;
-/// Shortest key, bytes.
+/// Minimum length of a key, in bytes.
 const MIN_KEY: usize = 16;
-/// Longest key file, bytes.
+/// Maximum size of a key file, in bytes.
 const MAX_KEY: u64 = 4 << 10;
 /// Maximum number of remembered nonces. Beyond this many requests within a minute, further requests are refused until
 /// some nonces expire.
@@ -36,14 +36,16 @@ const MAX_SEEN: usize = 1 << 20;
 /// Shared key, and the nonces of recent requests.
 pub(crate) struct PreSharedKey {
     secret: Zeroizing<Vec<u8>>,
-    /// Key for bodies; derived, so that no key has two uses.
+    /// Key for the hashes of bodies. It is derived from `secret`, so that no key is used for two purposes.
     body_key: Zeroizing<[u8; 32]>,
     seen: Mutex<HashMap<u128, u64>>,
 }
 
 impl PreSharedKey {
-    /// Reads the key: the content of the file without leading and trailing white space. Only the file's owner and group
-    /// may read it; Kubernetes makes each secret readable by the pod's `fsGroup`.
+    /// Reads the key, which is the content of the file without leading and trailing white space.
+    ///
+    /// Only the file's owner and group may be able to read the file. The group is allowed because Kubernetes makes
+    /// each secret readable by the pod's `fsGroup`.
     pub(crate) fn load(path: &Path) -> Result<Self, Error> {
         Self::read(path).map_err(Error::file("use the shared key in", path))
     }
@@ -57,7 +59,8 @@ impl PreSharedKey {
         }
 
         let bytes = small_file::read(path, MAX_KEY)?;
-        // A text yields the same key whichever encoding an editor saved it in. Other bytes are used unchanged.
+        // Decode a text, so that it yields the same key in whichever encoding an editor saved it. Other content is
+        // used unchanged.
         let content = Zeroizing::new(match text::decode(&bytes) {
             Ok(text) if text.is_ascii() => text.into_owned().into_bytes(),
             _ => bytes.to_vec(),
@@ -65,7 +68,7 @@ impl PreSharedKey {
         Self::new(&content)
     }
 
-    /// The key from an environment variable. It equals the key from a file with the same text.
+    /// Creates the key from the text of an environment variable. A file with the same text yields the same key.
     pub(crate) fn from_text(text: &str) -> Result<Self, Cause> {
         if text.starts_with('/') && Path::new(text).is_file() {
             return Err("it is the path of a file; hint: set OSSC_PEERS_PSK_FILE instead".into());
@@ -97,7 +100,7 @@ impl PreSharedKey {
     }
 
     fn hmac(&self) -> Hmac<Sha256> {
-        // HMAC accepts keys of any length.
+        // HMAC accepts keys of any length, so the fallback is never used.
         Hmac::new_from_slice(&self.secret).unwrap_or_else(|_| Hmac::new(&Default::default()))
     }
 
@@ -169,7 +172,7 @@ impl PreSharedKey {
     }
 }
 
-/// Adds texts with their lengths, so that no two lists give the same bytes.
+/// Adds texts to an HMAC together with their lengths, so that no two different lists produce the same bytes.
 fn update_with_texts(hmac: &mut Hmac<Sha256>, texts: &[impl AsRef<str>]) {
     hmac.update(&(texts.len() as u64).to_le_bytes());
     for text in texts {

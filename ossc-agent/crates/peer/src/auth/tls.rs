@@ -1,8 +1,10 @@
 //! Mutual TLS 1.3 with a private certificate authority, one for each cluster.
 //!
-//! A certificate carries two names. Both ends require `CLUSTER.peers.ossc` of each other, and `NODE.CLUSTER.peers.ossc`
-//! must match the node that a request claims to come from. Changed files are reloaded without a restart. If they are
-//! inconsistent, a warning is logged and the old ones stay in use.
+//! A certificate carries two names. Both ends of a connection require the name `CLUSTER.peers.ossc` of each other.
+//! The name `NODE.CLUSTER.peers.ossc` must match the node that a request claims to come from.
+//!
+//! Changed certificate files are reloaded without a restart. If the new files are inconsistent, a warning is logged
+//! and the old certificates stay in use.
 
 use std::io;
 use std::path::Path;
@@ -25,8 +27,8 @@ use ossc_base::{error_chain, lock, text};
 use ossc_http::{MaybeTlsStream as Stream, TlsStream};
 use ossc_sys::small_file;
 
-/// Parent domain of all names in certificates. It does not exist, so no certificate of a public authority can have
-/// such a name.
+/// Parent domain of all names in certificates. The domain does not exist, so no certificate of a public authority can
+/// contain such a name.
 const DOMAIN: &str = "peers.ossc";
 
 /// Maximum file size. Certificates and keys take a few KiB.
@@ -37,7 +39,8 @@ pub(crate) struct Certificates {
     files: TlsFiles,
     cluster: Name,
     node: Name,
-    /// The last valid configuration, and the modification times at the last attempt to load one, successful or not.
+    /// The last valid configuration, and the files' modification times at the last attempt to load them. That attempt
+    /// may have failed.
     current: Mutex<(Configs, Stamp)>,
 }
 

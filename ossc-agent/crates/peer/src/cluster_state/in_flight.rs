@@ -1,7 +1,8 @@
 //! Table of the blocks in flight to this node.
 //!
-//! For each block, it records the source, when the block was picked, and whether a reader waits for it. It also
-//! measures how long blocks take. Pure; part of [`crate::scheduler::PeerScheduler`].
+//! For each block, the table records the source, when the block was picked, and whether a blocked reader waits for
+//! it. The table also measures how long blocks take. This module does no I/O, and is part of
+//! [`crate::scheduler::PeerScheduler`].
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -23,19 +24,19 @@ struct InFlightBlock {
     source: BlockSource,
     /// When the block was picked.
     since: Instant,
-    /// A reader waits for the block.
+    /// Whether a reader waits for the block.
     urgent: bool,
     /// Peer that was asked last.
     asked: Option<NodeIndex>,
-    /// The block is part of the preceding block's request.
+    /// Whether the block is part of the preceding block's request.
     is_continuation: bool,
 }
 
-/// Blocks in flight, and how long earlier ones took.
+/// Blocks in flight, and how long earlier blocks took.
 #[derive(Default)]
 pub(crate) struct InFlight {
     blocks: HashMap<BlockId, InFlightBlock>,
-    /// Number of these blocks by source, without continuations.
+    /// Numbers of the blocks in flight, by source. Continuations are not counted.
     origin_reads: u32,
     from_holders: u32,
     speculative: u32,
@@ -143,8 +144,8 @@ impl InFlight {
         self.completed += 1;
     }
 
-    /// `timeout`, or eight times the average duration of a block if that is longer: on a busy network, all blocks
-    /// take long.
+    /// Returns `timeout`, or eight times the average duration of a block if that is longer. The timeout must grow
+    /// because all blocks take long on a busy network.
     pub(crate) fn scale_timeout(&self, timeout: Duration) -> Duration {
         timeout.max(self.ewma_latency * 8)
     }

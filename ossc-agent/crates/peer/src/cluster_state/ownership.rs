@@ -1,6 +1,10 @@
 //! Tracks which nodes can own blocks, and how they rank for each block.
 //!
-//! The ranks are cached until the owners change. Pure; part of [`crate::scheduler::PeerScheduler`].
+//! The *owner* of a block is the node that is responsible for reading the block from the origin (the store that the
+//! model comes from). The *ranks* of a block list its owner, followed by the backups that step in for the owner.
+//!
+//! The ranks are cached until the set of possible owners changes. This module does no I/O, and is part of
+//! [`crate::scheduler::PeerScheduler`].
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,7 +15,7 @@ use crate::id::ObjectId;
 use crate::placement::{self, Candidate, Ranks};
 use ossc_base::FileId;
 
-/// Interval between checks whether elapsed time alone has changed the owners of blocks.
+/// How often to check whether the passing of time alone has changed the owners of blocks.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// Upper bound of [`Ownership::slowdown_factor`].
 const MAX_SLOWDOWN_FACTOR: u32 = 16;
@@ -21,18 +25,18 @@ pub(crate) struct Ownership {
     me: Candidate,
     /// Nodes that can own blocks.
     owners: Vec<Candidate>,
-    /// When the owners were computed last; None if they may have changed since.
+    /// When the owners were last computed. It is `None` if they may have changed since.
     checked: Option<Instant>,
     /// When the owners changed last.
     changed: Instant,
-    /// Ranks of each block of each file; None until they are needed.
+    /// Ranks of each block of each file. An entry is `None` until it is needed.
     ranks: Vec<Vec<Option<Ranks>>>,
     /// The generation of the files for which `ranks` is valid; `None` after the owners change.
     generation: Option<u64>,
 }
 
 impl Ownership {
-    /// Blocks without owners, until the first [`Self::refresh`].
+    /// Creates the table. The blocks have no owners until the first [`Self::refresh`].
     pub(crate) fn new(files: &SharedFiles, me: &Node, now: Instant) -> Self {
         Self {
             me: Candidate::new(&me.name, me.weight, NodeIndex::ME),
@@ -56,11 +60,13 @@ impl Ownership {
         }
         self.checked = Some(now);
 
-        // A draining node skips its own entry, which is the first in the table.
+        // A draining node, which is about to stop or sends too slowly, must not own blocks. It skips its own entry,
+        // which is the first in the table.
         let skipped = if nodes.is_draining(now) { 1 } else { 0 };
         let eligible = || nodes.iter().skip(skipped).filter(|(_, node)| node.is_eligible_owner());
         let oldest = eligible().map(|(_, node)| node.started).min();
-        // Nodes that start together own blocks at once. A node that joins later owns none until all nodes know it.
+        // Nodes that start together own blocks at once. A node that joins later owns no blocks until all nodes know
+        // it.
         let may_own = |node: &Node| {
             oldest.is_none_or(|oldest| node.started < oldest + JOIN_DELAY) || now >= node.started + JOIN_DELAY
         };
@@ -92,7 +98,8 @@ impl Ownership {
         self.owners.iter().filter(|other| other.key < self.me.key).count() as u64
     }
 
-    /// Slowdown of this node against the fastest owner: 0 at the same speed, 1 at half of it, 2 at a third.
+    /// How much slower this node is than the fastest owner. The result is 0 at the same speed, 1 at half the speed,
+    /// and 2 at a third of the speed.
     pub(crate) fn slowdown_factor(&self) -> u64 {
         let fastest = self.owners.iter().map(|node| node.weight).fold(self.me.weight, f64::max);
         let is_slower = |times: &u32| self.me.weight * f64::from(*times) < fastest;
@@ -115,8 +122,8 @@ impl Ownership {
         *ranks.get_or_insert_with(|| placement::ranks(&owners_of(&self.owners, files, file), object, block))
     }
 
-    /// Clears the cached ranks, and precomputes those with bounded loads. Files with the same owners are placed
-    /// together.
+    /// Clears the cached ranks, and precomputes the ranks that `placement::bounded_ranks` can provide. Files with the
+    /// same owners are placed together.
     fn reset_ranks(&mut self, files: &SharedFiles) {
         for blocks in &mut self.ranks {
             blocks.fill(None);
@@ -144,7 +151,8 @@ impl Ownership {
     }
 }
 
-/// The owners that share this version of a file. During a rollout, the other owners load another version.
+/// The owners that share this version of a file. During the rollout of a new version, the other owners load a
+/// different version.
 fn owners_of(owners: &[Candidate], files: &SharedFiles, file: FileId) -> Vec<Candidate> {
     owners.iter().filter(|owner| files.is_shared_with(file, owner.node)).copied().collect()
 }

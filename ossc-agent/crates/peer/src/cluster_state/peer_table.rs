@@ -1,7 +1,10 @@
-//! The table of known nodes, including this one.
+//! The table of known nodes, including this node.
 //!
-//! It tracks which nodes can be asked for blocks, and the progress of their loads. Pure; part of
-//! [`crate::scheduler::PeerScheduler`].
+//! The table tracks which nodes can be asked for blocks, and the progress of their loads. This module does no I/O,
+//! and is part of [`crate::scheduler::PeerScheduler`].
+//!
+//! A node *owns* a block if it is responsible for reading the block from the origin (the store that the model comes
+//! from). A *draining* node still serves blocks, but owns none.
 
 use std::collections::HashMap;
 use std::ops::{Index, IndexMut};
@@ -21,7 +24,8 @@ use ossc_flow::CircuitBreaker;
 pub(super) const JOIN_DELAY: Duration = Duration::from_millis(1500);
 /// Maximum size of the table, far more than gossip can carry.
 const MAX_NODES: u16 = 1 << 15;
-/// Corrupt blocks after which a peer is quarantined. A single one may come from a broken network.
+/// Number of corrupt blocks after which a peer is quarantined, which means that no more blocks are taken from it. A
+/// single corrupt block may be caused by a broken network.
 const MAX_CORRUPT_BLOCKS: u32 = 3;
 
 /// Announcement of a node: its properties and its blocks.
@@ -33,30 +37,30 @@ pub struct PeerAnnouncement {
     pub weight: f64,
     /// Time since the start of its load.
     pub age: Duration,
-    /// The node stops soon, or is a slow sender: it still serves blocks, but must not own any.
+    /// Whether the node is about to stop, or is a slow sender. It still serves blocks, but must not own any.
     pub draining: bool,
-    /// The node avoids the receiver of this announcement as a slow sender.
+    /// Whether the node avoids the receiver of this announcement, because it considers the receiver a slow sender.
     pub avoids_receiver: bool,
     /// Length of its upload queue, in blocks.
     pub queue: u32,
-    /// The blocks that it holds: a bitmap for each object, whose lowest bit is the first block.
+    /// The blocks that the node holds, as one bitmap for each object. The lowest bit stands for the first block.
     pub haves: Vec<(ObjectId, Vec<u64>)>,
     /// Zone of the node, if it has one.
     pub zone: Option<Name>,
-    /// What it reads from the origin. Nodes of earlier versions do not report it.
+    /// What the node reads from the origin. Nodes that run earlier releases do not report this.
     pub origin: Option<OriginReport>,
 }
 
 /// The known nodes. Entries are never removed.
 pub(crate) struct PeerTable {
-    /// The first one is this node.
+    /// The first entry is this node.
     nodes: Vec<Node>,
     by_name: HashMap<Name, NodeIndex>,
     /// See [`Self::check_origin_rate`].
     keep_up_until: Option<Instant>,
 }
 
-/// A node as others see it. This node's own record holds only the properties that it announces.
+/// A node as other nodes see it. This node's own record holds only the properties that it announces.
 pub(crate) struct Node {
     pub(crate) name: Name,
     /// Network speed.
@@ -68,30 +72,30 @@ pub(crate) struct Node {
     is_quarantined: bool,
     corrupt_blocks: u32,
     breaker: CircuitBreaker,
-    /// When its last announcement arrived; None for this node.
+    /// When the node's last announcement arrived. It is `None` for this node.
     heard: Option<Instant>,
-    /// It did not answer the last poll.
+    /// Whether the node did not answer the last poll.
     pub(crate) is_silent: bool,
     /// Until this time, the silence is attributed to busy CPUs.
     pub(crate) busy_until: Option<Instant>,
     /// Until this time, the node receives no requests, because it sent blocks too slowly.
     pub(crate) avoided_until: Option<Instant>,
-    /// It avoids this node as a slow sender.
+    /// Whether the node avoids this node, because it considers this node a slow sender.
     avoids_me: bool,
-    /// Bytes received from it, including those of incomplete blocks. Updated by the transfers.
+    /// Bytes received from the node, including the bytes of incomplete blocks. The transfers update this counter.
     pub(crate) arrived: Arc<AtomicU64>,
     progress: LoadProgress,
-    /// Its latest report about the origin.
+    /// The node's latest report about the origin.
     origin: Option<OriginReport>,
-    /// Requests to it that are not completely answered.
+    /// Number of requests to the node that are not completely answered.
     outstanding_requests: u32,
-    /// Length of its upload queue, as last reported.
+    /// Length of the node's upload queue, as last reported.
     pub(crate) queue: u32,
-    /// Number of requests sent to it.
+    /// Number of requests sent to the node.
     asked: u64,
-    /// Bytes received from it.
+    /// Bytes of complete blocks received from the node.
     received: u64,
-    /// Bytes sent to it.
+    /// Bytes sent to the node.
     pub(crate) served: u64,
 }
 
@@ -190,7 +194,7 @@ impl PeerTable {
         progress.has_shared_files &= announcement.zone.as_ref() == zone;
 
         let node = &mut self[index];
-        // A later start time means that the node restarted; small differences come from network delay.
+        // A much later start time means that the node has restarted. Small differences come from network delay.
         if !node.is_alive || node.started + JOIN_DELAY < started {
             node.started = started;
         }
@@ -224,8 +228,9 @@ impl PeerTable {
 
     /// Whether this node must not own blocks.
     ///
-    /// That is the case if it stops soon, or if most owners that still lack blocks avoid it and would read its blocks
-    /// again. It relies on those owners only while they keep up.
+    /// That is the case if this node is about to stop. It is also the case if most owners that still lack blocks
+    /// avoid this node, because they would read its blocks from the origin again anyway. This node leaves its blocks
+    /// to those owners only while they keep up (see [`Self::check_origin_rate`]).
     pub(crate) fn is_draining(&self, now: Instant) -> bool {
         if self[NodeIndex::ME].is_draining {
             return true;
@@ -236,7 +241,8 @@ impl PeerTable {
         is_avoided_by_most && self.keep_up_until.is_some_and(|until| now < until)
     }
 
-    /// Records that the peers keep up for `time` if they read more than `min_rate` bytes per second from the origin.
+    /// Checks whether the peers together read more than `min_rate` bytes per second from the origin. If so, they
+    /// count as keeping up for the next `time`.
     pub(crate) fn check_origin_rate(&mut self, min_rate: f64, time: Duration, now: Instant) {
         let reports = self.loading_owners(now).filter_map(|node| node.origin);
         let total_rate: f64 = reports.map(|report| report.load.rate).sum();
@@ -245,7 +251,7 @@ impl PeerTable {
         }
     }
 
-    /// Usable peers that own blocks and still lack some.
+    /// Usable peers that can own blocks, and whose own load is not complete.
     fn loading_owners(&self, now: Instant) -> impl Iterator<Item = &Node> {
         self.peers()
             .filter(move |node| node.is_usable(now) && node.is_eligible_owner() && !node.progress.is_complete)
@@ -261,7 +267,7 @@ impl PeerTable {
         self.peers().any(|node| node.is_usable(now) && !node.progress.is_complete)
     }
 
-    /// Whether a node is known, and is old enough to know the others.
+    /// Whether a node is known, and has run long enough to know the other nodes.
     pub(crate) fn is_settled(&self, name: &Name, now: Instant) -> bool {
         self.find(name).is_some_and(|node| self[node].is_alive && now >= self[node].started + JOIN_DELAY)
     }
@@ -281,7 +287,7 @@ impl PeerTable {
         self.peers().any(|node| node.progress.has_shared_files)
     }
 
-    /// Whether a node can be asked now; this node always can.
+    /// Whether a node can be asked for a block now. This node always counts as usable.
     pub(crate) fn is_usable(&self, node: NodeIndex, now: Instant) -> bool {
         node == NodeIndex::ME || self[node].is_usable(now)
     }
@@ -292,8 +298,10 @@ impl PeerTable {
         (count(Node::is_sharing), count(|node| node.is_quarantined))
     }
 
-    /// This node's share of the total weight of the live nodes that still lack blocks, even of other models. A peer
-    /// whose blocks are left to others does not count while it receives nothing from the origin.
+    /// This node's share of the total weight of all live nodes that still lack blocks.
+    ///
+    /// Nodes that load other models count too. A peer whose blocks are left to other nodes does not count while it
+    /// receives nothing from the origin.
     pub(crate) fn origin_share(&self, is_straggler: impl Fn(NodeIndex) -> bool) -> f64 {
         let own_weight = self[NodeIndex::ME].weight;
         let is_idle = |index, node: &Node| {
@@ -343,7 +351,8 @@ impl Node {
         self.avoided_until.is_some_and(|until| now < until)
     }
 
-    /// Whether the node can own blocks. This node's own blocks are not in its record.
+    /// Whether the node can own blocks. This node's own record lists no blocks, so this node is exempt from the check
+    /// whether it can send any.
     pub(crate) fn is_eligible_owner(&self) -> bool {
         let is_me = self.heard.is_none() && self.is_alive;
         !self.is_draining && (is_me || self.is_reliable())
@@ -396,7 +405,8 @@ impl Node {
         false
     }
 
-    /// Number of blocks that the node still has to send: its upload queue, plus this node's requests.
+    /// Number of blocks that the node still has to send: the length of its upload queue, plus this node's outstanding
+    /// requests to it.
     pub(crate) fn load(&self) -> u32 {
         self.outstanding_requests + self.queue
     }

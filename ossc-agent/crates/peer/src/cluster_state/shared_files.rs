@@ -1,7 +1,7 @@
 //! The files shared with peers: where each block is, and which peers hold it.
 //!
-//! A position is a byte offset across all files in load order, so that the progress of two nodes can be compared. Pure;
-//! part of [`crate::scheduler::PeerScheduler`].
+//! A *position* is a byte offset across all files in the order in which they are loaded. Positions let the progress
+//! of two nodes be compared. This module does no I/O, and is part of [`crate::scheduler::PeerScheduler`].
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -13,7 +13,7 @@ use ossc_base::{BlockIndex, FileId, Layout};
 pub(crate) struct SharedFiles {
     files: Vec<SharedFile>,
     by_object: HashMap<ObjectId, FileId>,
-    /// Changes whenever the sharers of a file do.
+    /// A counter that changes whenever the `sharers` of any file change.
     pub(crate) generation: u64,
 }
 
@@ -21,9 +21,10 @@ pub(crate) struct SharedFiles {
 struct SharedFile {
     object: ObjectId,
     layout: Layout,
-    /// Bytes of all files before it.
+    /// Total size of all files before this file.
     start: u64,
-    /// Peers that have each block: a row of bits for each, so that choosing a peer reads one place in memory.
+    /// The peers that have each block. Each block has one row of bits, so that choosing a peer for a block reads only
+    /// one place in memory.
     holders: Vec<u64>,
     /// Number of words in a row.
     width: usize,
@@ -34,11 +35,11 @@ struct SharedFile {
 /// The progress of a node's load.
 #[derive(Default)]
 pub(crate) struct LoadProgress {
-    /// Whether it loads any of this node's files.
+    /// Whether the node loads any of this node's files.
     pub(crate) has_shared_files: bool,
-    /// Whether it has all blocks, even of files that this node does not load.
+    /// Whether the node has all its blocks, even in files that this node does not load.
     pub(crate) is_complete: bool,
-    /// Position of the first block that it lacks.
+    /// Position of the first block that the node lacks.
     pub(crate) frontier: u64,
 }
 
@@ -67,7 +68,7 @@ impl SharedFiles {
         self.files.last().map_or(0, |file| file.start + file.layout.size())
     }
 
-    /// Largest block size of a file, bytes.
+    /// Largest block size of any file, in bytes.
     pub(crate) fn max_block_bytes(&self) -> u64 {
         self.files.iter().map(|file| file.layout.block_size().bytes()).max().unwrap_or(0)
     }
@@ -82,17 +83,17 @@ impl SharedFiles {
         self.files.get(file.index()).map(|file| file.object)
     }
 
-    /// Position of a block: bytes before it, over all files.
+    /// Position of a block, which is the number of bytes before the block in all files.
     pub(crate) fn position(&self, (file, block): BlockId) -> u64 {
         self.files.get(file.index()).map_or(0, |file| file.position(block))
     }
 
-    /// Block size of a file, bytes.
+    /// Block size of a file, in bytes.
     pub(crate) fn block_bytes(&self, file: FileId) -> u64 {
         self.files.get(file.index()).map_or(1, |file| file.layout.block_size().bytes())
     }
 
-    /// Length of a block, bytes; 0 if it does not exist.
+    /// Length of a block in bytes, or 0 if the block does not exist.
     pub(crate) fn len(&self, (file, block): BlockId) -> u64 {
         self.files.get(file.index()).map_or(0, |file| file.layout.range_of(block).len())
     }
@@ -105,7 +106,8 @@ impl SharedFiles {
         words.flat_map(|(first, word)| ones(*word).map(move |bit| NodeIndex(first + bit)))
     }
 
-    /// Whether a node loads or has this version of a file. Only such a node can read its blocks for others.
+    /// Whether a node loads or has this version of a file. Only such a node can read the file's blocks from the store
+    /// for other nodes.
     pub(crate) fn is_shared_with(&self, file: FileId, node: NodeIndex) -> bool {
         node == NodeIndex::ME || self.files.get(file.index()).is_some_and(|file| file.sharers.contains(&node))
     }
@@ -117,7 +119,7 @@ impl SharedFiles {
         }
     }
 
-    /// Replaces the blocks of a node by those that it announces, as bitmaps.
+    /// Replaces the recorded blocks of a node with the blocks that the node announces as bitmaps.
     pub(crate) fn replace_blocks(
         &mut self,
         node: NodeIndex,
@@ -182,6 +184,7 @@ impl SharedFile {
         let word = usize::from(node / 64);
         let bit = 1 << (node % 64);
 
+        // Widen all rows if they have no word for this node yet.
         if word >= self.width {
             let padding = vec![0; word + 1 - self.width];
             self.holders = self.holders.chunks(self.width).flat_map(|row| [row, &padding].concat()).collect();
@@ -201,6 +204,7 @@ fn ones(mut word: u64) -> impl Iterator<Item = u16> {
             return None;
         }
         let bit = u16::try_from(word.trailing_zeros()).ok()?;
+        // This clears the lowest set bit.
         word &= word - 1;
         Some(bit)
     })

@@ -1,8 +1,10 @@
 //! Chooses the NIC of this node and the address of a peer for each request.
 //!
-//! The first NIC is paired with the peer's first address, and so on, which also suits a separate network for each pair.
-//! A request takes the path with the fewest requests, so a faster path carries more. If no pair works, requests fall
-//! back to the peer's membership address.
+//! A *path* is a pair of a local NIC and an address of the peer. The first NIC is paired with the peer's first
+//! address, and so on. This also suits clusters with a separate network for each pair.
+//!
+//! A request takes the path with the fewest requests in flight, so a faster path carries more requests. If no pair
+//! works, requests fall back to the address under which the peer is a member of the cluster.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -16,7 +18,7 @@ use ossc_flow::CircuitBreaker;
 /// The two ends of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Path {
-    /// Number of the NIC; `None` leaves it to the routing table.
+    /// Number of the NIC. With `None`, the routing table chooses the NIC.
     nic: Option<usize>,
     pub(super) to: SocketAddr,
 }
@@ -37,7 +39,7 @@ struct State {
     requests: Vec<Path>,
 }
 
-/// Counts a request for its path until it is dropped.
+/// A guard that counts a request for its path until the guard is dropped.
 pub(super) struct PathLease {
     paths: Arc<Paths>,
     pub(super) path: Path,
@@ -52,7 +54,7 @@ impl Paths {
         lock(&self.state).addresses.insert(member, addresses);
     }
 
-    /// The best path to a member that was not `tried`.
+    /// Chooses the best path to a member among the paths that are not in `tried`.
     pub(super) fn choose(self: &Arc<Self>, member: SocketAddr, tried: &[Path]) -> Option<PathLease> {
         let mut state = lock(&self.state);
         let now = Instant::now();
@@ -61,6 +63,7 @@ impl Paths {
         let pairs = self.pairs(member, announced);
         let mut candidates = [&pairs[..], &self.pairs(member, &[member.ip()])].concat();
         candidates.retain(|path| !tried.contains(path));
+        // Shuffle the candidates, so that ties are broken at random.
         fastrand::shuffle(&mut candidates);
 
         let path = candidates.into_iter().min_by_key(|path| {

@@ -1,8 +1,8 @@
 //! Cluster membership by gossip, with the chitchat protocol.
 //!
-//! A node that knows one other node learns of all the others from the first reply. The messages travel as `POST
-//! /v1/gossip` on the port that serves blocks, so they are authenticated like blocks, and may be longer than a
-//! datagram.
+//! A node that knows one other node learns of all nodes from the first reply. The messages travel as
+//! `POST /v1/gossip` on the port that serves blocks. They are therefore authenticated like blocks, and may be longer
+//! than a datagram.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -20,17 +20,19 @@ use crate::PeerContext;
 use crate::connection_pool::OutgoingRequest;
 use ossc_base::lock;
 
-/// Interval between two rounds. Each message lists all nodes, so that a round costs each of 50 nodes about 40 KB.
-/// Polls spread the news of a member sooner.
+/// Interval between two rounds of gossip.
+///
+/// It is long because each message lists all nodes, so that a round costs each of 50 nodes about 40 KB. The polls for
+/// blocks spread the news of a member sooner.
 const ROUND: Duration = Duration::from_secs(10);
 /// How long dead nodes and deleted keys are remembered.
 const GRACE: Duration = Duration::from_secs(600);
-/// Maximum number of outgoing messages in flight. Further ones are dropped, as datagrams would be.
+/// Maximum number of outgoing messages in flight. Further messages are dropped, as datagrams would be.
 const MAX_IN_FLIGHT: usize = 32;
-/// Maximum number of queued incoming messages. Further ones are dropped.
+/// Maximum number of queued incoming messages. Further messages are dropped.
 const MAX_RECEIVED: usize = 256;
 
-/// Starts to gossip with the seeds. `address` is where other nodes reach this one.
+/// Starts to gossip with the seeds (the configured peers). `address` is where other nodes reach this node.
 pub(super) async fn start(
     inner: &Arc<PeerContext>,
     seeds: Vec<String>,
@@ -59,7 +61,7 @@ pub(super) async fn start(
     spawn_chitchat(config, Vec::new(), &transport).await
 }
 
-/// Addresses of the nodes that gossip knows, including this one.
+/// Addresses of the nodes that gossip knows, including this node.
 pub(super) struct Members {
     /// Includes nodes that died recently. A new node counts as dead until two of its heartbeats arrive.
     pub(super) known: BTreeSet<SocketAddr>,
@@ -140,7 +142,7 @@ impl Socket for HttpSocket {
 }
 
 impl PeerContext {
-    /// Tells the membership about nodes that polled this one, or that a peer named. Does nothing without gossip,
+    /// Tells the membership about nodes that polled this node, or that a peer named. Does nothing without gossip,
     /// because the seeds are then the only members.
     pub(crate) fn add_members(&self, addresses: impl IntoIterator<Item = SocketAddr>) {
         if lock(&self.gossip).is_some() {
@@ -148,7 +150,7 @@ impl PeerContext {
         }
     }
 
-    /// Passes a gossip message on to the membership. False if it is malformed or cannot be queued.
+    /// Passes a gossip message on to the membership. Returns false if the message is malformed or cannot be queued.
     pub(crate) fn on_gossip_message(&self, from: SocketAddr, message: &[u8]) -> bool {
         let Some(message) = parse(message) else { return false };
         let gossip = lock(&self.gossip).clone();
