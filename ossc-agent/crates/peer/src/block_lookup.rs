@@ -164,10 +164,9 @@ impl PeerScheduler {
         // A peer that backs off from a throttling origin reads nothing. It must not count as a straggler then,
         // because its backups would only add to the load on the origin.
         let is_backing_off = self.origin_limit.was_throttled_within(FALLBACK_TIMEOUT, now);
-        if *outcome == RequestOutcome::NotYet
-            && !is_backing_off
-            && self.stragglers.on_not_yet(node, bytes, lookup.began, now)
-        {
+        let may_be_slow = *outcome == RequestOutcome::NotYet && !is_backing_off;
+        let is_new_straggler = may_be_slow && self.stragglers.on_not_yet(node, bytes, lookup.began, now);
+        if is_new_straggler {
             tracing::info!(
                 event = "peer_straggles",
                 node = %self.name(node),
@@ -230,7 +229,9 @@ impl PeerScheduler {
             }
         }
 
-        if self.has_timed_out(lookup, now) && self.budget.try_acquire(self.files.len(at), now) {
+        let has_timed_out = self.has_timed_out(lookup, now);
+        let is_charged_to_budget = has_timed_out && self.budget.try_acquire(self.files.len(at), now);
+        if is_charged_to_budget {
             return self.read_origin(at, |bytes| &mut bytes.fallback, now);
         }
         lookup.pause()

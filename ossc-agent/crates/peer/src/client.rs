@@ -466,7 +466,8 @@ impl BlockFetch {
 
     fn report_outcome(&mut self, node: NodeIndex, outcome: &RequestOutcome) {
         let mut scheduler = self.inner.scheduler();
-        if scheduler.outcome(&mut self.lookup, node, outcome, Instant::now()) {
+        let is_quarantined = scheduler.outcome(&mut self.lookup, node, outcome, Instant::now());
+        if is_quarantined {
             tracing::error!(
                 event = "peer_quarantined",
                 node = %scheduler.name(node),

@@ -185,7 +185,9 @@ impl ConnectionPool {
         if reply.status == 403 {
             return Err(Refusal::from_header(reply.refused.as_deref()).into());
         }
-        if reply.node.as_ref().is_some_and(|node| !self.auth.is_node(&connection.stream.io, node)) {
+        let claims_other_name =
+            reply.node.as_ref().is_some_and(|node| !self.auth.is_node(&connection.stream.io, node));
+        if claims_other_name {
             return Err(Refusal::Certificate.into());
         }
 

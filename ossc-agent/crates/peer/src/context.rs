@@ -109,7 +109,8 @@ impl PeerContext {
                 let now = Instant::now();
                 scheduler.measure_origin(bytes, now);
 
-                let is_loading = scheduler.fetches() != (0, 0);
+                let (origin_reads, peer_fetches) = scheduler.fetches();
+                let is_loading = origin_reads != 0 || peer_fetches != 0;
                 let missing = if is_loading { self.store.missing_bytes() } else { 0 };
                 scheduler.measure_senders(bytes, missing, lock(&self.run_delay).mean(), now);
 

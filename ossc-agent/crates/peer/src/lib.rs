@@ -170,7 +170,9 @@ impl Peers {
         let config =
             Config { serve_rate: config.serve_rate.or(default_rate), manifest: None, ..config.clone() };
 
-        Self::serve(&config, listeners, buckets, Store::from_complete_files(files), 0, None)
+        let peer_slots = 0;
+        let audit = None;
+        Self::serve(&config, listeners, buckets, Store::from_complete_files(files), peer_slots, audit)
     }
 
     fn serve(
@@ -305,7 +307,13 @@ impl Peers {
     pub fn claim_first(&self, wanted: &mut dyn Iterator<Item = BlockId>) -> Option<BlockId> {
         let mut scheduler = self.inner.scheduler();
         let now = Instant::now();
-        Iterator::find(&mut &mut *wanted, |at| scheduler.claim(*at, now))
+        for at in wanted {
+            let is_claimed = scheduler.claim(at, now);
+            if is_claimed {
+                return Some(at);
+            }
+        }
+        None
     }
 
     /// Picks and claims one of the wanted blocks, which are given in order of priority.

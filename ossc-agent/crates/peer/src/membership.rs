@@ -180,7 +180,9 @@ impl Membership {
     /// Adds the members that the seeds and gossip name, and drops all other members.
     async fn update_members(&mut self) {
         if Instant::now() >= self.next_lookup {
-            (self.seed_addresses, self.next_lookup) = look_up(&self.inner, &self.seeds).await;
+            let (addresses, next_lookup) = look_up(&self.inner, &self.seeds).await;
+            self.seed_addresses = addresses;
+            self.next_lookup = next_lookup;
         }
 
         let mut round = self.seed_round();
@@ -281,7 +283,12 @@ impl Membership {
         poll_members(&self.inner, &mut self.states, &mut self.polls, own_address);
 
         let all_polled = self.states.values().all(|state| state.heard.is_some() || state.failures > 0);
-        if all_polled && self.inner.seeds_polled.set(()).is_ok() {
+        if !all_polled {
+            return;
+        }
+
+        let is_first_time = self.inner.seeds_polled.set(()).is_ok();
+        if is_first_time {
             self.inner.wake();
         }
     }
@@ -323,7 +330,8 @@ impl Membership {
         let is_listed = self.seed_addresses.len() > 1 && self.states.values().any(|state| state.is_me);
         let knows_all = self.gossip.is_none() || is_listed || waited >= MIN_GOSSIP_DISCOVERY;
 
-        if !until(self.inner.test_hooks.start).is_zero() {
+        let waits_for_test_start = !until(self.inner.test_hooks.start).is_zero();
+        if waits_for_test_start {
             return false;
         }
 
@@ -435,7 +443,12 @@ fn on_own_name(
     state.heard = Some(Instant::now());
     state.failures = 0;
 
-    if !state.is_me && lock(&inner.name_conflicts).insert(member) {
+    if state.is_me {
+        return;
+    }
+
+    let is_new_conflict = lock(&inner.name_conflicts).insert(member);
+    if is_new_conflict {
         tracing::warn!(
             event = "node_name_taken",
             node = %inner.me,

@@ -49,14 +49,16 @@ async fn ask_peers(inner: Arc<PeerContext>, exchange: Arc<dyn OrderExchange>) {
     for _ in 0..ROUNDS {
         let peers: Vec<_> = lock(&inner.addresses).values().copied().collect();
         for peer in peers {
-            if !asked.insert(peer) {
+            let is_new = asked.insert(peer);
+            if !is_new {
                 continue;
             }
 
             match inner.pool.exchange(OutgoingRequest::get(peer, LINE, WAIT)).await {
                 Ok((ResponseHead { status: 200, .. }, text)) => {
                     let exchange = Arc::clone(&exchange);
-                    if spawn_blocking(move || exchange.add_order(&text)).await.unwrap_or(false) {
+                    let is_useful = spawn_blocking(move || exchange.add_order(&text)).await.unwrap_or(false);
+                    if is_useful {
                         return;
                     }
                 }

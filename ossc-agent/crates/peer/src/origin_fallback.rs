@@ -181,7 +181,7 @@ impl OriginFallback {
 
     /// Records a sample. Must be called every [`super::origin_limit::MEASURE_INTERVAL`].
     pub(super) fn measure(&mut self, sample: Sample) {
-        let is_void = match self.phase {
+        let is_unusable = match self.phase {
             Phase::Untried | Phase::Rejected { .. } => !sample.waits_for_holder,
             // The wait for the first response says nothing about the throughput.
             Phase::Trial { began, .. } => sample.origin_bytes == began.origin_bytes,
@@ -189,10 +189,10 @@ impl OriginFallback {
             Phase::Active { .. } => false,
         };
 
-        if is_void {
+        if is_unusable {
             self.samples.clear();
         }
-        if !is_void || self.is_reading() {
+        if !is_unusable || self.is_reading() {
             self.samples.push_front(sample);
         }
         if let Some(oldest) = self.samples.iter().position(|old| sample.at >= old.at + LONG_WINDOW) {

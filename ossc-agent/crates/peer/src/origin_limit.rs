@@ -209,12 +209,12 @@ impl OriginLimit {
         let limit = self.limit_or(wanted);
         let step = if limit.was_throttled { SMALL_STEP } else { STEP };
         let age = now.saturating_duration_since(self.changed);
-        let trial = self.trial_time();
-        if age >= trial {
+        let trial_time = self.trial_time();
+        if age >= trial_time {
             self.peak_rate = self.peak_rate.max(total.rate);
         }
 
-        let is_backing_off = self.backed_off.is_some_and(|at| now < at + trial);
+        let is_backing_off = self.backed_off.is_some_and(|at| now < at + trial_time);
         let gain = total.rate / limit.base.rate;
         if gain >= MIN_GAIN && !is_backing_off {
             self.gaining.get_or_insert(now);
@@ -224,9 +224,10 @@ impl OriginLimit {
 
         // Each node may always run its minimum of reads, so the nodes together may be allowed more than
         // `limit.reads`.
-        let allowed = f64::from(limit.reads.max(limit.min_reads() * (self.peer_count + 1)));
+        let guaranteed_reads = limit.min_reads() * (self.peer_count + 1);
+        let allowed = f64::from(limit.reads.max(guaranteed_reads));
         if let Some(since) = self.gaining {
-            if gain < SURE_GAIN && now < since + trial / 2 {
+            if gain < SURE_GAIN && now < since + trial_time / 2 {
                 return;
             }
 
@@ -235,18 +236,20 @@ impl OriginLimit {
             //
             // Before the first gain the base is zero, so that the product is 0 * infinity, which is NaN. `min`
             // ignores a NaN, and all reads count.
-            let needed = total.reads.min(limit.base.reads * gain);
+            let max_useful_reads = limit.base.reads * gain;
+            let needed = total.reads.min(max_useful_reads);
             let reads = round_up(needed * step.trial).max(limit.reads);
             let fallback = round_up(needed * step.headroom).max(limit.fallback);
             let base = OriginLoad { reads: needed, rate: total.rate };
             self.change(ClusterLimit { reads, fallback, base, ..limit }, now);
-        } else if limit.reads > limit.fallback && age >= trial {
+        } else if limit.reads > limit.fallback && age >= trial_time {
             // The trial gained nothing.
             self.change(ClusterLimit { reads: limit.fallback, ..limit }, now);
-        } else if age >= trial * TRIALS_PER_PROBE && AT_LIMIT.contains(&(total.reads / allowed)) {
+        } else if age >= trial_time * TRIALS_PER_PROBE && AT_LIMIT.contains(&(total.reads / allowed)) {
             // Probe again, because the path may have changed. A probe raises the limit by the step's headroom, but by
             // no less than the smallest trial does.
-            let reads = round_up(allowed * step.headroom.max(SMALL_STEP.trial));
+            let probe_factor = step.headroom.max(SMALL_STEP.trial);
+            let reads = round_up(allowed * probe_factor);
             let base = OriginLoad { reads: total.reads, rate: self.peak_rate };
             self.change(ClusterLimit { reads, base, ..limit }, now);
         }
@@ -262,7 +265,10 @@ impl OriginLimit {
         let total = self.total();
         // Some nodes may not have measured their reads yet, so the reported total may be too low. Assume at least the
         // number of reads from which one trial would have led to the current limit, and at most the limit.
-        let used = total.reads.max(f64::from(limit.reads) / STEP.trial).min(limit.reads.into());
+        let max_reads = f64::from(limit.reads);
+        let reads_before_trial = max_reads / STEP.trial;
+        let used = total.reads.max(reads_before_trial).min(max_reads);
+        // The result is rounded down. `round_up` then only converts it, and keeps at least one read.
         let reads = round_up((used * BACKOFF).floor());
         let base = OriginLoad { reads: used, rate: total.rate.max(limit.base.rate) };
 
@@ -295,8 +301,8 @@ impl OriginLimit {
     fn trial_time(&self) -> Duration {
         let rounds = self.peer_count.div_ceil(u32::try_from(MAX_POLLS_PER_ROUND).unwrap_or(u32::MAX));
         // The meter's window must cover `MIN_BYTES` for each read, so slow reads make a measurement take longer.
-        let window = self.read_time(MIN_BYTES).unwrap_or_default().min(MAX_WINDOW);
-        TRIAL_TIME + POLL_INTERVAL * (rounds + 1) + window
+        let measurement_time = self.read_time(MIN_BYTES).unwrap_or_default().min(MAX_WINDOW);
+        TRIAL_TIME + POLL_INTERVAL * (rounds + 1) + measurement_time
     }
 
     fn change(&mut self, limit: ClusterLimit, now: Instant) {
@@ -306,8 +312,11 @@ impl OriginLimit {
     fn adopt(&mut self, limit: ClusterLimit, now: Instant) {
         // A lower limit means that a node was throttled, unless the limit only returns to its fallback value at the
         // end of a trial. If this node knew no limit before, it cannot compare, and assumes a cut.
-        let is_cut = |before: ClusterLimit| limit.reads < before.reads && limit.reads != before.fallback;
-        if limit.was_throttled && self.own.limit.is_none_or(is_cut) {
+        let is_cut = match self.own.limit {
+            Some(previous) => limit.reads < previous.reads && limit.reads != previous.fallback,
+            None => true,
+        };
+        if limit.was_throttled && is_cut {
             self.backed_off = Some(now);
         }
 
@@ -411,12 +420,12 @@ impl OriginMeter {
         let mut read_seconds = 0.0;
         // Walk from the newest point to the oldest. Each step extends the window back to the point `earlier`, until
         // the window is long enough.
-        for (later, start) in self.0.iter().zip(self.0.iter().skip(1)) {
-            let mean_reads = (f64::from(later.reads) + f64::from(start.reads)) / 2.0;
-            read_seconds += mean_reads * (later.at - start.at).as_secs_f64();
+        for (later, earlier) in self.0.iter().zip(self.0.iter().skip(1)) {
+            let mean_reads = (f64::from(later.reads) + f64::from(earlier.reads)) / 2.0;
+            read_seconds += mean_reads * (later.at - earlier.at).as_secs_f64();
 
-            let window = now - start.at;
-            let arrived = bytes.saturating_sub(start.bytes) as f64;
+            let window = now - earlier.at;
+            let arrived = bytes.saturating_sub(earlier.bytes) as f64;
             let load = OriginLoad {
                 reads: read_seconds / window.as_secs_f64(),
                 rate: arrived / window.as_secs_f64(),

@@ -109,7 +109,9 @@ async fn receive_block(
     let block = BlockIndex(index * u64::BITS + word.trailing_zeros());
 
     let line = protocol::block_line(object, block);
-    let headers = protocol::block_headers(Role::Holder, 0, true);
+    let hop = 0;
+    let urgent = true;
+    let headers = protocol::block_headers(Role::Holder, hop, urgent);
     let request = OutgoingRequest { headers: &headers, ..OutgoingRequest::get(to, &line, HOLD_TIMEOUT) };
     let (_, mut body) = pool.send(request).await?;
     body.fill(BLOCK_BYTES, |_| true).await

@@ -108,7 +108,8 @@ struct RefusedRequests {
 impl RefusalLog {
     /// Logs that a peer refused this node. Each reason is logged once, however many peers and requests it affects.
     pub(super) fn on_refused_by(&self, peer: SocketAddr, refusal: &Refusal) {
-        if lock(&self.reported).insert(discriminant(refusal)) {
+        let is_new_reason = lock(&self.reported).insert(discriminant(refusal));
+        if is_new_reason {
             tracing::warn!(
                 event = "refused_by_peer",
                 %peer,

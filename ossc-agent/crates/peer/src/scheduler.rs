@@ -336,7 +336,13 @@ impl PeerScheduler {
             && self.early_reads.contains(&at)
             && self.is_sharing(now)
             && !self.is_assigned_to_me(at, now);
-        (is_held || is_duplicate) && !self.origin_only.contains(&at) && self.not_to_overtake.insert(at)
+        let may_abandon = (is_held || is_duplicate) && !self.origin_only.contains(&at);
+        if !may_abandon {
+            return false;
+        }
+
+        // The read of a block is abandoned at most once: `insert` returns false if the block is already listed.
+        self.not_to_overtake.insert(at)
     }
 
     /// Records that the origin throttled this node.

@@ -305,7 +305,8 @@ pub(super) async fn receive_body(
     body.put(received.take(length));
 
     let missing = length - body.len();
-    if stream.take(missing as u64).read_to_end(&mut body).await? < missing {
+    let read = stream.take(missing as u64).read_to_end(&mut body).await?;
+    if read < missing {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
     Ok(body)

@@ -121,10 +121,13 @@ impl PeerContext {
 
     fn quarantine(&self, name: &Name) {
         let mut scheduler = self.scheduler();
-        if let Some(node) = scheduler.find(name)
-            && *name != self.me
-            && scheduler.quarantine(node)
-        {
+        let Some(node) = scheduler.find(name) else { return };
+        if *name == self.me {
+            return;
+        }
+
+        let is_newly_quarantined = scheduler.quarantine(node);
+        if is_newly_quarantined {
             tracing::error!(
                 event = "peer_quarantined",
                 node = %name,

@@ -91,7 +91,12 @@ impl StragglerDetector {
 
         let own_time = Duration::try_from_secs_f64(bytes as f64 / self.speed).unwrap_or(Duration::MAX);
         let waited = now.saturating_duration_since(began.max(slow_since));
-        waited >= own_time.max(FALLBACK_TIMEOUT) && self.stragglers.insert(node)
+        if waited < own_time.max(FALLBACK_TIMEOUT) {
+            return false;
+        }
+
+        // `insert` returns false if the peer was a straggler already.
+        self.stragglers.insert(node)
     }
 }
 

@@ -112,7 +112,8 @@ impl UploadSlots {
                 ended.await;
             }
         };
-        if tokio::time::timeout(timeout, idle).await.is_err() {
+        let has_timed_out = tokio::time::timeout(timeout, idle).await.is_err();
+        if has_timed_out {
             tracing::debug!(
                 event = "peer_uploads_aborted",
                 queue = self.queue(),

@@ -54,7 +54,9 @@ impl PreSharedKey {
         use std::os::unix::fs::PermissionsExt as _;
 
         let metadata = std::fs::metadata(path)?;
-        if metadata.permissions().mode() & 0o027 != 0 {
+        // The mask selects write access for the group, and any access for others.
+        let is_too_open = metadata.permissions().mode() & 0o027 != 0;
+        if is_too_open {
             return Err("other users have access to the file; hint: set its mode to 0600 or 0440".into());
         }
 

@@ -164,7 +164,8 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error>
 fn configs(files: &TlsFiles, cluster: &Name, node: &Name) -> Result<Configs, Error> {
     let chain = read_certificates(&files.certificate)?;
     let names = [cluster_name(cluster), node_name(cluster, node)];
-    if !chain.first().is_some_and(|own| names.iter().all(|name| has_name(own, name))) {
+    let is_for_this_node = chain.first().is_some_and(|own| names.iter().all(|name| has_name(own, name)));
+    if !is_for_this_node {
         return Err(Error::CertificateMismatch(files.certificate.clone(), node.clone(), cluster.clone()));
     }
 

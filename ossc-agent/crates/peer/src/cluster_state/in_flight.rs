@@ -77,12 +77,14 @@ impl InFlight {
 
     /// Records that the fetch of a block begins, or continues from another source.
     pub(crate) fn start(&mut self, at: BlockId, source: BlockSource, now: Instant) {
-        self.insert(at, source, false, now);
+        let is_continuation = false;
+        self.insert(at, source, is_continuation, now);
     }
 
     /// Records a block that is read from the origin as part of the preceding block's request.
     pub(crate) fn start_continuation(&mut self, at: BlockId, now: Instant) {
-        self.insert(at, BlockSource::Origin, true, now);
+        let is_continuation = true;
+        self.insert(at, BlockSource::Origin, is_continuation, now);
     }
 
     fn insert(&mut self, at: BlockId, source: BlockSource, is_continuation: bool, now: Instant) {

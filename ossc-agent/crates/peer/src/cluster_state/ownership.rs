@@ -113,7 +113,8 @@ impl Ownership {
 
     /// The nodes responsible for reading a block from the origin, the owner first.
     pub(crate) fn ranks(&mut self, files: &SharedFiles, (file, block): BlockId) -> Ranks {
-        if self.generation.replace(files.generation) != Some(files.generation) {
+        let cached_generation = self.generation.replace(files.generation);
+        if cached_generation != Some(files.generation) {
             self.reset_ranks(files);
         }
 
