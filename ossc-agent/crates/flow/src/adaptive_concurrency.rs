@@ -1,23 +1,27 @@
 //! Adapts the number of concurrent reads from a disk to the measured throughput.
 //!
-//! `warm` begins with few reads and doubles them while that increases the throughput. A slow disk needs many, but on a
-//! saturated disk more reads only increase the latency. Every few seconds, the controller tries a few more. It reduces
-//! the number when the latency rises without more throughput.
+//! The crate `warm`, which reads files into the page cache, begins with few reads. It doubles their number for as
+//! long as that increases the throughput. A slow disk needs many reads, but on a saturated disk more reads only
+//! increase the latency.
+//!
+//! Every few seconds, the controller *probes*: it tries a few more reads. It reduces the number of reads when the
+//! latency rises and the throughput does not.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use ossc_base::lock;
 
-/// Initial limit, unless there are more threads or fewer reads. High latency does not reduce the limit below it.
+/// Initial limit on the number of reads. It is raised to the number of threads, and lowered to the maximum. High
+/// latency never reduces the limit below its initial value.
 const INITIAL_LIMIT: u32 = 8;
-/// How long the throughput is measured: several reads of each thread.
+/// How long the throughput is measured. The period covers several reads of each thread.
 const PERIOD: Duration = Duration::from_millis(300);
 /// After this time without a gain, the controller tries a few more reads.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// Minimum gain in throughput, in percent, for which more reads are kept.
+/// Minimum gain in throughput, in percent, for which additional reads are kept.
 const MIN_GAIN_PERCENT: u64 = 10;
-/// A latency of this many times the shortest one means that requests are queued.
+/// A latency of more than this many times the shortest latency means that requests are queued.
 const QUEUEING_FACTOR: u32 = 4;
 
 /// Limit for the number of active reads.
@@ -31,7 +35,7 @@ pub struct ConcurrencyLimit {
 #[derive(Debug, Default)]
 struct State {
     limit: u32,
-    /// Start of the current period; `None` until the first request has finished.
+    /// Start of the current period. It is `None` until the first request has finished.
     began: Option<Instant>,
     /// Bytes received in the current period.
     bytes: u64,
@@ -54,7 +58,7 @@ impl State {
 }
 
 impl ConcurrencyLimit {
-    /// Limit for up to `max` reads on `threads` threads.
+    /// Creates a limit for up to `max` reads on `threads` threads.
     #[must_use]
     pub fn new(max: u32, threads: u32) -> Self {
         let initial = INITIAL_LIMIT.max(threads).min(max);
@@ -67,7 +71,7 @@ impl ConcurrencyLimit {
         lock(&self.state).limit
     }
 
-    /// Whether the thread with this number, from 0, is active.
+    /// Whether the thread with this number is active. Threads are numbered from 0.
     pub fn is_active(&self, number: u32) -> bool {
         number < self.limit()
     }
@@ -116,7 +120,8 @@ impl ConcurrencyLimit {
             let was_raised = limit > state.best_limit || state.best_throughput == 0;
             state.set_best(throughput);
 
-            // A gain without more reads means that the path has changed. The next probe tries more reads.
+            // Double only if the gain came from more reads. A gain without more reads means that the disk or its load
+            // has changed, and is left to the next probe.
             let should_double = was_raised && state.next_probe_at.is_none();
             return if should_double { (limit * 2).min(self.max) } else { limit };
         }
@@ -135,7 +140,7 @@ impl ConcurrencyLimit {
 
         if state.next_probe_at.is_none_or(|at| at <= now) {
             state.next_probe_at = Some(now + PROBE_INTERVAL);
-            // Compare the probe with the current throughput, not with the best one of the past.
+            // Compare the probe with the current throughput, and not with the best throughput of the past.
             state.set_best(throughput);
             return (limit + limit.div_ceil(4)).min(self.max);
         }

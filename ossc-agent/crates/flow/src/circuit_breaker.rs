@@ -1,23 +1,28 @@
-//! Circuit breaker, which pauses requests to a target that fails. `peer` keeps one per peer, `fetch` one per NIC.
+//! Circuit breaker, which pauses requests to a target that fails.
+//!
+//! The crate `peer` keeps one breaker for each peer, and the crate `fetch` keeps one for each NIC.
 
 use std::time::Instant;
 
 use ossc_base::Backoff;
 
-/// Circuit breaker of one target: opened by a failure, closed by any success.
+/// Circuit breaker of one target. A failure opens the breaker, which pauses requests. A success closes it.
 #[derive(Debug, Clone)]
 pub struct CircuitBreaker {
     cooldown: Backoff,
     max_failures: u32,
     failures: u32,
     open_until: Option<Instant>,
-    /// The target answers, but far too slowly: only a complete request closes the breaker.
+    /// Whether the target answers, but far too slowly. A mere reply then does not close the breaker. Only a complete
+    /// request does.
     is_slow: bool,
 }
 
 impl CircuitBreaker {
-    /// A closed breaker. `cooldown` is the time without requests after each failure in a row, and `max_failures` the
-    /// number of these after which the target is down.
+    /// Creates a closed breaker.
+    ///
+    /// `cooldown` determines the time without requests after each consecutive failure. `max_failures` is the number
+    /// of consecutive failures after which the target counts as down.
     #[must_use]
     pub const fn new(cooldown: Backoff, max_failures: u32) -> Self {
         Self { cooldown, max_failures, failures: 0, open_until: None, is_slow: false }
@@ -25,7 +30,7 @@ impl CircuitBreaker {
 
     /// Records a failed request.
     pub fn on_failure(&mut self, now: Instant) {
-        // Failures of concurrent requests count once.
+        // Ignore a failure while the breaker is open, so that the failures of concurrent requests count only once.
         if self.is_closed(now) {
             self.open_until = Some(now + self.cooldown.max_delay(self.failures));
             self.failures += 1;
@@ -50,13 +55,13 @@ impl CircuitBreaker {
         *self = Self::new(self.cooldown, self.max_failures);
     }
 
-    /// Whether requests may be sent. After a cooldown, they show whether the target works again.
+    /// Whether requests may be sent. The first requests after a cooldown show whether the target works again.
     #[must_use]
     pub fn is_closed(&self, now: Instant) -> bool {
         self.open_until.is_none_or(|until| now >= until)
     }
 
-    /// Whether the target is down, also after a cooldown, until a request succeeds.
+    /// Whether the target counts as down. It stays down, even after a cooldown, until a request succeeds.
     #[must_use]
     pub fn has_reached_max_failures(&self) -> bool {
         self.failures >= self.max_failures

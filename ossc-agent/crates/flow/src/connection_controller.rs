@@ -1,16 +1,22 @@
 //! Chooses the number of connections to a store, and the duration of their requests.
 //!
-//! Latency and body speed are measured separately, so that a measurement takes 100 ms however long the requests are.
+//! The controller measures latency and the speed of response bodies separately. A measurement therefore takes only
+//! 100 ms, however long the requests are.
 //!
-//! The controller adds connections while the throughput grows with them. When it stops growing, the link is full. The
-//! controller then keeps a few more connections than fill the link: they use it while others wait for a response. Later
-//! probes, with more and with fewer connections in turn, follow a path that changes. Throttling reduces the number.
+//! The controller adds connections for as long as the throughput grows with them. When the throughput stops growing,
+//! the link is full. The controller then keeps a few more connections than it takes to fill the link. These
+//! connections use the link while others wait for a response.
 //!
-//! Where a round trip takes milliseconds, `congestion` detects a full link or a lossy path sooner, and takes
-//! precedence.
+//! Later, the controller *probes*: it tries more connections and fewer connections in turn, in order to follow a
+//! network path that changes. When the store throttles requests, the controller reduces the number of connections.
 //!
-//! The controller does no I/O and reads no clock. `fetch` reports the requests, and its `simulation` runs the
-//! controller over many paths.
+//! On a *far* path, where a round trip takes milliseconds, `congestion` detects a full link or a lossy path sooner
+//! than the probes do. Its advice takes precedence. It measures in *rounds* of a few round trips. On a full link it
+//! *sheds* connections, which means that it lowers the limit. A shed connection may be *preempted*, which means that
+//! it aborts its request at once.
+//!
+//! The controller does no I/O and reads no clock. The crate `fetch` reports the requests, and its test module
+//! `simulation` runs the controller over many paths.
 
 mod congestion;
 mod measurement;
@@ -27,74 +33,88 @@ use self::congestion::{Advice, CongestionDetector};
 use self::measurement::{Latency, Sample, Window, count};
 use ossc_base::TcpSample;
 
-/// Connections at the start, unless there are more threads. A near store needs no more.
+/// Number of connections at the start, unless there are more threads. A near store needs no more connections than
+/// this.
 const INITIAL_LIMIT: u32 = 8;
-/// Connections after a late first response. Each step of growth would cost such a path four latencies.
+/// Number of connections after a late first response, which suggests a distant store. Growing to this number step by
+/// step would cost four latencies for each step.
 const DISTANT_LIMIT: u32 = 32;
-/// With small objects, a late first response raises the limit until this many bytes are requested at once, up to four
-/// times `DISTANT_LIMIT`.
+/// Number of bytes that should be requested at once from a distant store. With small objects, a late first response
+/// raises the limit until it reaches this number, but at most to four times `DISTANT_LIMIT`.
 const DISTANT_BYTES: u64 = 32 << 20;
 
 /// Duration of a measurement that may add connections.
 const WINDOW: Duration = Duration::from_millis(100);
-/// Shortest duration of a measurement that ends the growth. It lasts at least four latencies, for TCP's slow start.
+/// Shortest duration of a measurement that ends the growth. Such a measurement also lasts at least four latencies, so
+/// that TCP's slow start is over.
 const LONG_WINDOW: Duration = Duration::from_millis(300);
 /// Shortest time between two probes, and from throttling to the next probe.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// Shortest time between two probes in latencies, because a probe lasts about ten of them.
+/// Shortest time between two probes, as a multiple of the latency. A probe itself lasts about ten latencies.
 const PROBE_INTERVAL_LATENCIES: u32 = 100;
 
-/// A step of growth loses up to four latencies. At this latency a step triples the connections, and at five times this
-/// latency it may go from `DISTANT_LIMIT` to nearly 1000. Chosen in the simulation.
+/// Latency at which one step of growth triples the connections. Chosen in the simulation.
+///
+/// Each step loses up to four latencies, so steps are larger on paths with a higher latency. At five times this
+/// latency, one step may go from `DISTANT_LIMIT` to nearly 1000 connections.
 const STEP_LATENCY: Duration = Duration::from_millis(35);
-/// A large step adds no more connections than would load the rest in this time.
+/// Limit for a large step of growth. The step adds no more connections than it would take to finish the load in this
+/// time.
 const STEP_LOAD_TIME: Duration = Duration::from_secs(30);
-/// Fewer connections are tried only if the load lasts this much longer.
+/// Time that the load must still last for a probe with fewer connections to be tried.
 const MIN_LOAD_TIME_TO_SHRINK: Duration = Duration::from_secs(60);
-/// How long a probe has an effect, in requests of one connection.
+/// How long a probe has an effect, as a number of requests of one connection.
 const PROBE_REQUESTS: f64 = 4.0;
-/// Growth continues if the throughput has gained this share of what the new connections could add.
+/// Share of their possible gain in throughput that new connections must bring for the growth to continue.
 const LINEAR_GAIN: f64 = 0.6;
-/// A smaller ratio of two throughputs is noise.
+/// Smallest ratio of two throughputs that counts as a gain. A ratio below this value is noise.
 const MIN_GAIN: f64 = 1.1;
-/// Connections that are kept for each one that the link needs. Also the step of a later probe.
+/// Number of connections that are kept for each connection that it takes to fill the link. It is also the factor by
+/// which a later probe raises the limit.
 const HEADROOM: f64 = 1.75;
-/// Replaces `HEADROOM` if the link may need fewer connections. Also the step of growth after throttling.
+/// Factor that replaces `HEADROOM` if fewer connections may be enough to fill the link. It is also the factor of each
+/// step of growth after throttling.
 const SMALL_STEP: f64 = 1.25;
-/// Bytes per second of a connection below which more connections are never tried. It is less than the lowest limit that
-/// OSS lets a user set for a request (`x-oss-traffic-limit`, 100 KiB/s).
+/// Speed of a connection below which more connections are never tried, in bytes per second. It is less than the
+/// lowest limit that Alibaba Cloud OSS lets a user set for a request (`x-oss-traffic-limit`, 100 KiB/s).
 const MIN_SPEED: f64 = 65_536.0;
 
-/// Bytes of bodies from which their speed counts. The time of a tiny body measures this machine, not the path.
+/// Number of bytes of bodies that must have arrived before their speed counts. The time that a tiny body takes
+/// depends on this machine, and not on the path.
 const MIN_SAMPLE_BYTES: f64 = 65_536.0;
-/// Seconds of bodies from which their speed counts, even with fewer than `MIN_SAMPLE_BYTES`.
+/// Number of seconds that bodies must have taken for their speed to count even with fewer than `MIN_SAMPLE_BYTES`.
 const MIN_SAMPLE_SECONDS: f64 = 0.5;
-/// Factor by which each report of bytes reduces the weight of the earlier ones.
+/// Factor by which each report of bytes reduces the weight of the earlier reports.
 const RECENT_DECAY: f64 = 0.95;
 
-/// Shortest duration of a request. At 100 Gbit/s with 32 MiB each, some 400 requests per second are sent, far below the
-/// limit of OSS: 10 000 for an account (2 000 for sequential keys).
+/// Shortest duration of a request.
+///
+/// At 100 Gbit/s and 32 MiB per request, some 400 requests are sent per second. That is far below the limit of OSS,
+/// which is 10 000 for an account (2 000 for sequential keys).
 const MIN_REQUEST_TIME: Duration = Duration::from_millis(100);
 /// Default duration of a request. Longer requests would blur the order in which blocks arrive.
 const REQUEST_TIME: RequestTime = RequestTime { latencies: 6, max: Duration::from_secs(2) };
-/// Duration of a request on a lossy path, where a connection is also idle while the last segments of a response are
-/// retransmitted.
+/// Duration of a request on a lossy path. Requests are longer there, because a connection is also idle while the last
+/// segments of a response are retransmitted.
 const LOSSY_REQUEST_TIME: RequestTime = RequestTime { latencies: 16, max: Duration::from_secs(2) };
-/// Duration of a request if all connections together do not fill the link, so that each latency is lost time.
+/// Duration of a request if all connections together do not fill the link. Requests are long in that case, because
+/// each wait for a response is lost time.
 const LONG_REQUEST_TIME: RequestTime = RequestTime { latencies: 100, max: Duration::from_secs(20) };
-/// With a lower maximum of connections, `LONG_REQUEST_TIME` never applies, because readers wait for requests to finish.
+/// Lowest maximum of connections with which `LONG_REQUEST_TIME` can apply. With fewer connections, readers of the
+/// model would have to wait for the long requests to finish.
 const MIN_LIMIT_FOR_LONG_REQUESTS: u32 = 256;
 
-/// Fewest connections that a full link keeps. The others use the link while one waits for a response or recovers from a
-/// loss.
+/// Fewest connections that are kept on a full link. While one connection waits for a response or recovers from a
+/// loss, the other connections use the link.
 const MIN_CONGESTED_LIMIT: u32 = 4;
-/// One in this many connections may be preempted after each round with a queue.
+/// After each round in which packets queued, one in this many connections may be preempted.
 const PREEMPTION_RATIO: u32 = 10;
-/// One in this many connections may be preempted after each round of overload.
+/// After each round of overload (a queue with heavy loss), one in this many connections may be preempted.
 const OVERLOAD_PREEMPTION_RATIO: u32 = 4;
-/// A NAT or firewall limits the connections if one in this many of the limit stays unanswered. Loss hits far fewer.
+/// If more than one in this many of the allowed connections cannot connect, a NAT or firewall is assumed to limit the
+/// connections. Packet loss affects far fewer attempts to connect.
 const UNANSWERED_RATIO: u32 = 8;
-/// Time from hitting the limit of a NAT or firewall to the next probe, which hits it again.
+/// Time from hitting the limit of a NAT or firewall to the next probe, which will hit that limit again.
 const CONNECTION_LIMIT_HOLD: Duration = Duration::from_secs(10);
 
 /// How long the body of a request should take.
@@ -114,7 +134,7 @@ pub struct ConnectionController {
     window: Option<Window>,
     latency: Latency,
     congestion: CongestionDetector,
-    /// Bytes of recent bodies; older bodies count less.
+    /// Bytes of recent bodies. Older bodies count less.
     recent_bytes: f64,
     /// Seconds that `recent_bytes` took, weighted in the same way.
     recent_seconds: f64,
@@ -122,17 +142,19 @@ pub struct ConnectionController {
     request_bytes: f64,
     /// Bytes of the load that are not requested yet.
     remaining: u64,
-    /// The limit was raised for a late first response, and no quick one has followed.
+    /// Whether the limit was raised because of a late first response, and no quick response has followed.
     is_presumed_distant: bool,
-    /// The limit for a distant store, while the first rounds of a far path show whether its link has room for it.
+    /// The limit for a distant store, while it is not applied yet. The first rounds on a far path must show that the
+    /// link has room for that many connections.
     deferred_limit: Option<u32>,
-    /// The last probe showed that more connections bring no more throughput.
+    /// Whether the last probe showed that more connections bring no more throughput.
     is_link_full: bool,
-    /// Fewest connections that a full link keeps.
+    /// Fewest connections that are kept on a full link.
     min_congested_limit: u32,
     was_throttled: bool,
     last_reduced: Option<Instant>,
-    /// End of the pause in growth after the store or the network has refused connections or requests.
+    /// Time before which no connections are added, because the store or the network has refused connections or
+    /// requests.
     no_growth_until: Option<Instant>,
     /// See [`Self::take_preemption`].
     preemptions: u32,
@@ -140,11 +162,12 @@ pub struct ConnectionController {
 
 #[derive(Debug, Clone, Copy)]
 enum Phase {
-    /// Measures the throughput, from this time on, before a probe.
+    /// Keeps the limit up to the time `until`. Then measures the throughput, and starts the probe `next`.
     Steady { until: Option<Instant>, next: Probe },
-    /// Compares more connections with `base`, and returns to `fallback` if they bring nothing.
+    /// Compares the throughput of more connections with `base`, and returns to the limit `fallback` if they bring no
+    /// gain.
     Growing { base: Sample, fallback: u32, is_confirming: bool },
-    /// Compares fewer connections with `base`, which was measured with the limit `before`.
+    /// Compares the throughput of fewer connections with `base`, which was measured with the limit `before`.
     Shrinking { base: Sample, before: u32 },
 }
 
@@ -159,7 +182,7 @@ impl ConnectionController {
     /// How long the first response may take before [`Self::on_late_first_response`] is due.
     pub const FIRST_RESPONSE_TIMEOUT: Duration = measurement::FIRST_RESPONSE_TIMEOUT;
 
-    /// Controller for up to `max` connections on `threads` threads.
+    /// Creates a controller for up to `max` connections on `threads` threads.
     #[must_use]
     pub fn new(max: u32, threads: u32) -> Self {
         let initial = INITIAL_LIMIT.max(threads).min(max);
@@ -192,7 +215,7 @@ impl ConnectionController {
         self.limit
     }
 
-    /// Average time from a request to its response; zero before the first one.
+    /// Average time from a request to its response. It is zero before the first response.
     #[must_use]
     pub fn latency(&self) -> Duration {
         self.latency.average()
@@ -204,7 +227,7 @@ impl ConnectionController {
         self.latency.is_distant()
     }
 
-    /// Whether the first response was late, and no quick one has followed. This is known sooner than
+    /// Whether the first response was late, and no quick response has followed. This is known sooner than
     /// [`Self::is_distant`].
     #[must_use]
     pub fn is_presumed_distant(&self) -> bool {
@@ -217,7 +240,8 @@ impl ConnectionController {
         self.latency.may_be_distant()
     }
 
-    /// The round trip of TCP, if it is long enough for [`Self::on_tcp_sample`] to tell anything.
+    /// The round-trip time of TCP. It is `None` if it is too short for the samples of [`Self::on_tcp_sample`] to be
+    /// meaningful.
     #[must_use]
     pub fn rtt(&self) -> Option<Duration> {
         self.congestion.rtt()
@@ -229,25 +253,27 @@ impl ConnectionController {
         self.rtt().unwrap_or_default() + self.congestion.queue()
     }
 
-    /// Bytes per second of a link in front of which the connections keep a queue. `None` if they do not.
+    /// Bytes per second of the link, if the connections keep a queue of packets in front of it. Otherwise `None`.
     #[must_use]
     pub fn congested_rate(&self) -> Option<f64> {
         self.congestion.congested_rate()
     }
 
-    /// Largest receive window in bytes for each of the `busy` connections; `None` leaves it to the kernel.
+    /// Largest receive window in bytes for each of the `busy` connections. `None` leaves the window to the kernel.
     #[must_use]
     pub fn receive_window(&self, busy: u32) -> Option<u32> {
         self.congestion.window.per_connection(busy)
     }
 
-    /// Whether more connections have brought no more throughput, or have kept a queue.
+    /// Whether the link is full: additional connections have brought no more throughput, or have only kept packets
+    /// queued.
     #[must_use]
     pub fn is_link_full(&self) -> bool {
         self.is_link_full
     }
 
-    /// Bytes per second of a far path that has a queue. That is the first sign of a full link, and no proof.
+    /// Bytes per second of a far path on which packets queue. A queue is the first sign of a full link, but it does
+    /// not prove one.
     #[must_use]
     pub fn queued_rate(&self) -> Option<f64> {
         self.congestion.queued_rate()
@@ -265,7 +291,7 @@ impl ConnectionController {
         self.congestion.is_lossy()
     }
 
-    /// Bytes per second of one body; `None` until enough bytes have arrived.
+    /// Bytes per second of one body. It is `None` until enough bytes have arrived.
     #[must_use]
     pub fn speed(&self) -> Option<f64> {
         let has_enough_data =
@@ -307,7 +333,8 @@ impl ConnectionController {
         self.last_reduced.is_some_and(|at| now < at + PROBE_INTERVAL)
     }
 
-    /// Keeps at least `connections` on a full link, because each pauses for several round trips between its requests.
+    /// Keeps at least `connections` on a full link. The caller needs that many if each connection pauses for several
+    /// round trips between its requests.
     pub fn keep_at_least(&mut self, connections: u32) {
         self.min_congested_limit = connections.max(MIN_CONGESTED_LIMIT);
     }
@@ -319,11 +346,11 @@ impl ConnectionController {
         self.remaining = remaining;
     }
 
-    /// Raises the limit, unless the first response has arrived in the meantime.
+    /// Raises the limit for a distant store, unless the first response has arrived in the meantime.
     ///
-    /// `object_bytes` is the average size of an object, and `rtt` the duration of a handshake. With large objects, the
-    /// initial connections may already fill the link of a far path, so the raise is deferred until the first rounds
-    /// decide.
+    /// `object_bytes` is the average size of an object, and `rtt` is the duration of a handshake. With large objects,
+    /// the initial connections may already fill the link of a far path. In that case, the limit is raised only after
+    /// the first rounds have shown that the link has room.
     pub fn on_late_first_response(&mut self, object_bytes: u64, rtt: Option<Duration>) {
         if !self.latency.is_unknown() || self.last_reduced.is_some() {
             return;
@@ -352,7 +379,7 @@ impl ConnectionController {
         }
 
         if self.is_presumed_distant && (is_quick || self.latency.is_near()) {
-            // Only the first responses were late.
+            // Only the first responses were late, so the store is not distant. Return to the initial limit.
             self.is_presumed_distant = false;
             self.enter(self.initial.min(self.limit), Phase::Steady { until: None, next: Probe::First });
         }
@@ -370,7 +397,8 @@ impl ConnectionController {
             _ => LONG_WINDOW.max(self.latency().saturating_mul(4)),
         };
 
-        // Connections are still being opened or closed, or there is not enough work for all.
+        // Discard the measurement if the number of busy connections is far from the limit. Connections are then still
+        // being opened or closed, or there is not enough work for all of them.
         if busy.abs_diff(self.limit) > self.limit / 4 {
             self.window = None;
             return;
@@ -383,7 +411,7 @@ impl ConnectionController {
         }
     }
 
-    /// Records what TCP has received on one connection. `busy` is as for [`Self::on_bytes`].
+    /// Records what TCP has received on one connection. `busy` is the number of open connections that have a request.
     pub fn on_tcp_sample(&mut self, sample: TcpSample, busy: u32, now: Instant) {
         let advice = self.congestion.record(sample, busy, self.limit, now);
 
@@ -409,7 +437,8 @@ impl ConnectionController {
 
     /// Raises the limit as `congestion` advises, unless the load is about to finish or may not grow.
     fn raise_on_advice(&mut self, limit: u32, busy: u32, now: Instant) {
-        // The requests in flight are half done on average, and idle connections may take over their rest.
+        // The requests in flight are half done on average. Their other halves count too, because idle connections may
+        // take them over.
         let bytes_left = self.remaining as f64 + self.request_bytes * f64::from(busy) / 2.0;
         if self.congestion.is_ending(bytes_left) {
             return;
@@ -434,8 +463,10 @@ impl ConnectionController {
         self.settle(limit.max(self.min_congested_limit).min(self.limit), Probe::More, now);
     }
 
-    /// Whether a shed connection may abort its request at once. Only a few may do so in each round, so that the others
-    /// can take over their share of the link.
+    /// Whether a connection that is above the limit may abort its request at once.
+    ///
+    /// Only a few connections may do so in each round, so that the remaining connections can take over their share of
+    /// the link. Each call that returns true uses up one of these permissions.
     pub fn take_preemption(&mut self) -> bool {
         let is_allowed = self.preemptions > 0;
         self.preemptions = self.preemptions.saturating_sub(1);
@@ -446,13 +477,16 @@ impl ConnectionController {
         self.limit < self.max && self.no_growth_until.is_none_or(|until| now >= until)
     }
 
-    /// Records that `count` dials timed out without an answer. `is_repeated` says that one of them was retried.
+    /// Records that `count` attempts to connect timed out without an answer. `is_repeated` means that one of these
+    /// attempts was retried.
     ///
-    /// That indicates a NAT or firewall which accepts no more connections than the `busy` ones. Some of these are left
-    /// to readers and other requests.
+    /// Such timeouts indicate a NAT or firewall that accepts no more connections than the `busy` connections. The new
+    /// limit is a little lower than `busy`, which leaves some connections for readers of the model and for other
+    /// requests.
     pub fn on_unanswered_dials(&mut self, count: u32, is_repeated: bool, busy: u32, now: Instant) {
         let is_limited = (count > 0 && is_repeated) || count > self.limit / UNANSWERED_RATIO;
-        // After a reduction, the shed connections keep their places until their requests end.
+        // Do not reduce the limit again during the pause. After a reduction, the shed connections keep their places
+        // in the NAT or firewall until their requests end.
         let is_known = self.no_growth_until.is_some_and(|until| now < until);
 
         if is_limited && !is_known && (self.initial..self.limit).contains(&busy) {
@@ -461,13 +495,13 @@ impl ConnectionController {
         }
     }
 
-    /// Reduces the limit, because the store throttles requests. It grows in small steps from then on.
+    /// Reduces the limit, because the store throttles requests. From then on, the limit grows only in small steps.
     pub fn on_throttled(&mut self, now: Instant) {
         self.was_throttled = true;
         self.reduce(1, now);
     }
 
-    /// Reduces the limit towards the initial one, because new connections fail repeatedly.
+    /// Reduces the limit towards the initial limit, because new connections fail repeatedly.
     pub fn on_refused(&mut self, now: Instant) {
         if self.limit > self.initial {
             self.reduce(self.initial, now);
@@ -475,7 +509,7 @@ impl ConnectionController {
     }
 
     fn reduce(&mut self, min: u32, now: Instant) {
-        // Many connections fail at the same time, which reduces the limit only once.
+        // Many connections fail at the same time. Their failures must reduce the limit only once.
         if self.last_reduced.is_none_or(|last| last + LONG_WINDOW <= now) {
             self.back_off((self.limit * 3 / 4).max(min), PROBE_INTERVAL, now);
         }
@@ -514,8 +548,8 @@ impl ConnectionController {
         }
     }
 
-    /// Keeps growing if the added connections raised the throughput. If they did not, and a second measurement confirms
-    /// that, the link is full.
+    /// Keeps growing if the added connections raised the throughput. If they did not, and a second measurement
+    /// confirms that result, the link counts as full.
     fn judge_growth(
         &mut self,
         sample: Sample,
@@ -553,8 +587,8 @@ impl ConnectionController {
         self.settle(kept, next, now);
     }
 
-    /// Whether enough of the load is left for a probe. A probe with fewer connections loses some latencies, and gains
-    /// no time.
+    /// Whether enough of the load is left for a probe. A probe with fewer connections needs a longer load, because it
+    /// loses some latencies and cannot make the load faster.
     fn is_worth_probing(&self, probe: Probe, sample: Sample) -> bool {
         let min_load_time = match probe {
             Probe::Fewer => MIN_LOAD_TIME_TO_SHRINK,
@@ -568,8 +602,9 @@ impl ConnectionController {
 
     /// Factor by which the connections grow in one step.
     ///
-    /// It is 2, unless steps take long, much is left to load, and connections are so fast that a reader can afford to
-    /// share the link with more of them. It is also 2 after loss, which may come from a full link.
+    /// The factor is normally 2. It is larger only if three conditions hold: steps take long, much is left to load,
+    /// and the connections are so fast that a waiting reader can afford to share the link with more of them. After
+    /// packet loss the factor is always 2, because the loss may come from a full link.
     fn growth_factor(&self, sample: Sample) -> f64 {
         let by_latency = 2.0 + self.latency().div_duration_f64(STEP_LATENCY).powi(2);
         let by_load = self.seconds_left(sample) / STEP_LOAD_TIME.as_secs_f64();
@@ -583,14 +618,14 @@ impl ConnectionController {
         self.remaining as f64 / sample.throughput(self.request_bytes, self.latency())
     }
 
-    /// Tries `step` times as many connections. Without a gain, `kept` times as many remain.
+    /// Tries `step` times as many connections as now. If they bring no gain, `kept` times as many as now remain.
     fn grow(&mut self, base: Sample, step: f64, kept: f64, now: Instant) {
         if base.speed < MIN_SPEED && !self.is_lossy() {
             self.settle((self.limit / 2).max(self.initial).min(self.limit), Probe::More, now);
             return;
         }
 
-        // The load would be over before new connections are open.
+        // Do not grow if the load would be over before the new connections are open.
         let is_too_late = self.seconds_left(base) < 3.0 * self.latency().as_secs_f64();
         if self.limit == self.max || is_too_late {
             self.settle(self.limit, Probe::Fewer, now);

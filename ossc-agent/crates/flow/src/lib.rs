@@ -1,4 +1,6 @@
-//! Flow control without I/O, which `fetch`, `peer` and `warm` share. Callers pass in the current time.
+//! Flow control that the crates `fetch`, `peer` and `warm` share.
+//!
+//! This crate does no I/O and reads no clock. Callers pass in the current time.
 
 mod adaptive_concurrency;
 mod circuit_breaker;

@@ -1,17 +1,19 @@
-//! Token bucket whose tokens are time. A request takes as much time as its bytes need at the limited rate.
+//! Token bucket whose tokens are time.
+//!
+//! A request takes as much time from the bucket as its bytes need at the limited rate.
 
 use std::time::{Duration, Instant};
 
 /// Token bucket.
 #[derive(Debug)]
 pub struct TokenBucket {
-    /// How much unused time it holds.
+    /// How much unused time the bucket can hold.
     capacity: Duration,
     full_at: Instant,
 }
 
 impl TokenBucket {
-    /// A bucket for up to `capacity` of unused time, which is full at `full_at`.
+    /// Creates a bucket that holds up to `capacity` of unused time, and that is full at `full_at`.
     #[must_use]
     pub fn new(capacity: Duration, full_at: Instant) -> Self {
         Self { capacity, full_at }
@@ -24,7 +26,7 @@ impl TokenBucket {
         (full_at - now).saturating_sub(self.capacity)
     }
 
-    /// Takes `time` if the bucket holds that much.
+    /// Takes `time` from the bucket if the bucket holds that much. Returns whether it did.
     pub fn try_acquire(&mut self, time: Duration, now: Instant) -> bool {
         let full_at = self.full_at.max(now) + time;
         let is_enough = full_at <= now + self.capacity;

@@ -1,5 +1,10 @@
 //! Tells a full link from a lossy path by queueing delay and packet loss.
 //!
+//! The detector adds up TCP's signals over *rounds* of a few round trips. A *queue* is a queue of packets on the
+//! network path, which shows as a delay. A queue is *standing* if it delays most bytes of a round. Loss is measured
+//! as the share of bytes that arrive out of order. To *shed* connections is to lower the limit on their number. BBR
+//! is one of the congestion controls that a sender may use.
+//!
 //! The signals of each round give one of three results:
 //!
 //! - **The link is full**: there is a queue, and either loss or a queue longer than the round trip. The advice is to
@@ -7,8 +12,9 @@
 //! - **Loss limits each connection**: there is loss, but no queue. The advice is to add connections.
 //! - **The store limits each connection**: there is neither. There is no advice, and the controller's probes decide.
 //!
-//! Pauses of a sender, jitter and other traffic look like a queue, and a policer looks like loss. So each change is
-//! checked against the throughput: shed connections return if it falls, and added ones remain only if it rises.
+//! The signals can mislead. Pauses of a sender, jitter and other traffic look like a queue, and a traffic policer
+//! looks like loss. Each change is therefore checked against the throughput. Shed connections are added again if the
+//! throughput falls, and added connections remain only if it rises.
 
 use std::time::{Duration, Instant};
 
@@ -21,74 +27,84 @@ use ossc_base::TcpSample;
 const ROUND_RTTS: u32 = 2;
 /// Shortest duration of a round.
 const MIN_ROUND: Duration = Duration::from_millis(150);
-/// Rounds of which the median counts. BBR pauses for one or two of them every 10 s (`bbr_min_rtt_win_sec`).
+/// Number of rounds over which the median is taken. The median hides the pause that BBR makes for one or two rounds
+/// every 10 s (`bbr_min_rtt_win_sec`).
 const MEDIAN_ROUNDS: usize = 5;
-/// For this many rounds, the detector waits for a queue that comes and goes, as it does after the losses of slow start.
+/// Number of rounds at the start for which the detector waits while a queue comes and goes. A queue does that after
+/// the losses of TCP's slow start.
 const START_ROUNDS: u32 = 10;
-/// Rounds in which the initial connections fill a slow link.
+/// Number of rounds that the initial connections need to fill a slow link.
 const DEFERRED_ROUNDS: u32 = 2;
-/// Replaces `DEFERRED_ROUNDS` if there is a queue, which may only be the time that the store takes for a response.
+/// Replaces `DEFERRED_ROUNDS` if there is a queue. What looks like a queue may only be the time that the store takes
+/// for a response.
 const DEFERRED_ROUNDS_WITH_QUEUE: u32 = 3;
-/// With fewer connections, a few random losses look like a round of heavy loss.
+/// Number of connections below which a few random losses can look like a round of heavy loss.
 const FEW_CONNECTIONS: u32 = 16;
-/// Rounds of heavy loss that neither a slow start nor a pause of the senders explains.
+/// Number of rounds of heavy loss that neither a slow start nor a pause of the senders can explain.
 const OVERLOAD_ROUNDS: usize = 3;
-/// Round trips in which a new connection on a full link receives its first blocks.
+/// Number of round trips that a new connection on a full link needs to receive its first blocks.
 const SLOW_START_RTTS: u32 = 20;
-/// How long the result of a check holds, in rounds.
+/// How long the result of a check against the throughput stays valid, in rounds.
 const HOLD_ROUNDS: u32 = 40;
-/// Share of the limit that must have a request for a round to measure the throughput of that limit.
+/// Share of the allowed connections that must have a request. With fewer busy connections, a round does not measure
+/// the throughput of the current limit.
 const BUSY: f64 = 0.8;
 
-/// Share of the bytes that a standing queue delays.
+/// Share of the bytes that must be delayed for a queue to count as standing.
 const STANDING_QUEUE: f64 = 0.8;
-/// Under heavy loss this share is enough for a standing queue, because the queue empties whenever the senders recover.
+/// Replaces `STANDING_QUEUE` under heavy loss. It is lower because the queue then empties whenever the senders
+/// recover from a loss.
 const STANDING_QUEUE_UNDER_HEAVY_LOSS: f64 = 0.6;
-/// With a smaller share of delayed bytes, the link has room.
+/// Share of delayed bytes below which the queue counts as empty, so that the link has room.
 const EMPTY_QUEUE: f64 = 0.25;
-/// A queue that is longer than this and than the round trip counts even without loss (bufferbloat).
+/// Delay from which a queue counts even without loss (bufferbloat), provided that the delay also exceeds the round
+/// trip.
 const LONG_QUEUE: Duration = Duration::from_millis(50);
 
-/// Share of the bytes that arrive out of order on a path with loss.
+/// Share of out-of-order bytes from which a path counts as having loss.
 const LOSS: f64 = 0.04;
-/// Share of out-of-order bytes if loss limits a connection. Reno's window is 1.22/√p segments (Mathis et al., 1997), so
-/// this is p = 0.4 %.
+/// Share of out-of-order bytes from which loss limits the speed of a connection. Reno's window is 1.22/√p segments at
+/// a loss rate of p (Mathis et al., 1997), so this share corresponds to p = 0.4 %.
 const STEADY_LOSS: f64 = 0.08;
-/// Share of out-of-order bytes if most responses lose a segment in their last round trips.
+/// Share of out-of-order bytes from which most responses lose a segment in their last round trips.
 const SLOW_TAILS: f64 = 0.15;
 /// Share of out-of-order bytes under overload, where each connection loses a segment in each round trip. BBR does not
-/// yield to such loss, so the queue understates the excess.
+/// slow down for such loss, so the length of the queue understates how many connections are too many.
 const HEAVY_LOSS: f64 = 0.6;
 
 /// Largest share of the connections that remains after a round with a queue.
 const MAX_KEPT: f64 = 0.8;
 /// Largest share of the connections that remains after a round with a queue and heavy loss.
 const MAX_KEPT_UNDER_OVERLOAD: f64 = 0.5;
-/// Bytes in flight for which one connection is kept.
+/// Number of bytes in flight for which one connection is kept.
 ///
-/// A sender buffers two round trips while it retransmits a lost segment, and Linux allows it about 2.5 MB by default
-/// (`tcp_wmem`, 4 MiB with its overhead). So it could not take over the share of a connection that pauses.
+/// A sender buffers the bytes of two round trips while it retransmits a lost segment. By default, Linux allows it
+/// about 2.5 MB (`tcp_wmem`, 4 MiB including overhead). With more bytes in flight, a sender could therefore not take
+/// over the share of a connection that pauses.
 const BYTES_IN_FLIGHT: f64 = 1e6;
-/// Most connections that are kept for `BYTES_IN_FLIGHT`. More add loss and hardly any throughput (`bench --tcp`).
+/// Maximum number of connections that are kept because of `BYTES_IN_FLIGHT`. More connections add loss and hardly any
+/// throughput (`bench --tcp`).
 const MAX_FOR_BYTES_IN_FLIGHT: u32 = 12;
-/// Connections that are kept for each one that the link is known to need.
+/// Number of connections that are kept for each connection that it is known to take to fill the link.
 const HEADROOM: f64 = 1.1;
-/// An earlier throughput left room on the link if the link is at least this many times as fast.
+/// Factor by which the link must be faster than an earlier throughput for that throughput to count as having left
+/// room on the link.
 const MIN_ROOM: f64 = 1.12;
 
-/// Ratio of the throughputs of two rounds while connections are in slow start.
+/// Smallest ratio of the throughputs of two consecutive rounds that shows that connections are still in slow start.
 const SLOW_START_GAIN: f64 = 1.2;
-/// Below this share of the best throughput, a queue is not caused by the load's own connections.
+/// Share of the best throughput below which a queue is attributed to other traffic, and not to the load's own
+/// connections.
 const MIN_UTILIZATION: f64 = 0.85;
-/// Below this share of the best throughput, connections are added if there is no queue.
+/// Share of the best throughput below which connections are added, provided that there is no queue.
 const TARGET_UTILIZATION: f64 = 0.95;
-/// Smallest step of growth. The gain of a smaller step is lost in noise.
+/// Smallest factor by which connections are added. The gain of a smaller step would be lost in noise.
 const MIN_STEP: f64 = 1.5;
-/// Largest step of growth.
+/// Largest factor by which connections are added.
 const MAX_STEP: f64 = 3.0;
-/// Share of their possible gain that added connections must bring to remain.
+/// Share of their possible gain in throughput that added connections must bring in order to remain.
 const GAIN_TO_KEEP: f64 = 0.1;
-/// Share of their possible gain that added connections must bring to be followed by more.
+/// Share of their possible gain in throughput that added connections must bring for more connections to be added.
 const GAIN_TO_CONTINUE: f64 = 0.55;
 
 /// What the controller should do.
@@ -98,7 +114,7 @@ pub(super) enum Advice {
     Shed(u32),
     /// Use this many connections.
     Use(u32),
-    /// A measurement of the throughput would be invalid.
+    /// Do not measure the throughput now, because the measurement would be invalid.
     Wait,
 }
 
@@ -110,9 +126,10 @@ struct Baseline {
     rate: f64,
     /// Bytes per second of one connection.
     connection_rate: f64,
-    /// Hardly any segment was lost, so the store limited each connection, and none can take over another's share.
+    /// Whether hardly any segment was lost. In that case the store limited each connection, so no connection can take
+    /// over the share of another.
     is_store_limited: bool,
-    /// The round up to which the baseline holds.
+    /// The round up to which the baseline is valid.
     until: u32,
 }
 
@@ -120,7 +137,7 @@ struct Baseline {
 #[derive(Debug, Default)]
 struct LimitStreak {
     limit: u32,
-    /// For how many rounds in a row the connections of this limit have been busy.
+    /// Number of consecutive rounds in which the connections of this limit have been busy.
     busy_rounds: usize,
 }
 
@@ -134,22 +151,24 @@ pub(super) struct CongestionDetector {
     round: Option<Round>,
     /// The most recent rounds, oldest first.
     history: Vec<Signals>,
-    /// Number of all rounds, by which the holds are timed.
+    /// Number of all rounds so far. It is the clock for the fields that name a round.
     rounds: u32,
     streak: LimitStreak,
     /// Best throughput, in bytes per second.
     capacity: f64,
     pub(super) window: ReceiveWindow,
     baseline: Option<Baseline>,
-    /// Added connections are not judged yet.
+    /// Whether connections were added whose effect on the throughput is not judged yet.
     is_on_trial: bool,
-    /// The last round found the link full.
+    /// Whether the last round found the link full.
     is_full: bool,
-    /// The bottleneck has shown its queue. So later queues count without loss, and the link has room without one.
+    /// Whether the link was found full earlier, so that the bottleneck is known to have a queue. From then on, a
+    /// queue counts even without loss, and the absence of a queue means that the link has room.
     was_full: bool,
-    /// Added connections gained little without a standing queue, as with a policer or a small buffer.
+    /// Whether added connections gained little although there was no standing queue. That happens with a traffic
+    /// policer or a small buffer.
     has_plateau: bool,
-    /// There was loss without a queue.
+    /// Whether there has been loss without a queue.
     is_lossy: bool,
     /// The round up to which queues are ignored.
     ignores_queue_until: u32,
@@ -158,7 +177,7 @@ pub(super) struct CongestionDetector {
 }
 
 impl CongestionDetector {
-    /// The round trip, if it is long enough for the signals to be read. `None` for a near store or proxy.
+    /// The round trip, if it is long enough for the signals to be meaningful. It is `None` for a near store or proxy.
     pub(super) fn rtt(&self) -> Option<Duration> {
         self.min_rtt.filter(|rtt| *rtt >= NEAR)
     }
@@ -168,7 +187,7 @@ impl CongestionDetector {
         self.history.last().and_then(|last| Duration::try_from_secs_f64(last.queue).ok()).unwrap_or_default()
     }
 
-    /// Bytes per second, if the last round had a standing queue of the load's connections.
+    /// Bytes per second of the last round, if the load's own connections kept a standing queue in that round.
     pub(super) fn congested_rate(&self) -> Option<f64> {
         if self.is_full { self.last_rate() } else { None }
     }
@@ -183,7 +202,8 @@ impl CongestionDetector {
         self.history.last().map(|last| last.rate)
     }
 
-    /// Whether the last round had no queue, or only a delay that has never come with loss.
+    /// Whether the link has room. That is the case if the last round had no queue, or only a harmless delay. A delay
+    /// is harmless if it comes without loss on a link that was never full.
     pub(super) fn has_room(&self) -> bool {
         let Some(last) = self.history.last() else { return false };
 
@@ -191,15 +211,17 @@ impl CongestionDetector {
         last.queued < EMPTY_QUEUE || is_harmless
     }
 
-    /// Whether a link that was full carries the `remaining` bytes at its current rate before a new connection is up to
-    /// speed. The load would then wait for the new connection.
+    /// Whether the load would end before a new connection reaches its speed, so that the load would wait for that
+    /// connection. This is only assumed of a link that was full, and is judged by its current rate and the
+    /// `remaining` bytes.
     pub(super) fn is_ending(&self, remaining: f64) -> bool {
         let slow_start = self.rtt().unwrap_or_default() * SLOW_START_RTTS;
         let bytes_during_slow_start = self.last_rate().unwrap_or(0.0) * slow_start.as_secs_f64();
         self.was_full && remaining < bytes_during_slow_start
     }
 
-    /// Whether the path is near, or the first rounds are over in which a slow link would be saturated.
+    /// Whether the link has room for more connections at the start of a load. That is the case if the path is near,
+    /// or once the first rounds, in which a slow link would have been saturated, are over.
     pub(super) fn has_room_at_start(&self) -> bool {
         if self.rtt().is_none() {
             return true;
@@ -213,8 +235,8 @@ impl CongestionDetector {
         }
     }
 
-    /// Whether the last round had a queue that jitter cannot explain: a long one, a deep one with loss, or one with
-    /// heavy loss.
+    /// Whether the last round had a queue that jitter cannot explain. That is a long queue, a deep queue with loss,
+    /// or a queue with heavy loss.
     pub(super) fn is_saturated(&self) -> bool {
         self.window.per_connection(1).is_some()
             || self.is_overloaded(1)
@@ -230,7 +252,7 @@ impl CongestionDetector {
         self.history.iter().any(|round| round.out_of_order >= LOSS)
     }
 
-    /// Whether responses take further round trips for their last segments.
+    /// Whether loss makes responses take additional round trips for their last segments.
     pub(super) fn has_slow_tails(&self) -> bool {
         self.history.last().is_some_and(|last| last.out_of_order >= SLOW_TAILS)
     }
@@ -247,7 +269,8 @@ impl CongestionDetector {
         let rtt = self.rtt()?;
         let duration = (rtt * ROUND_RTTS + self.queue()).max(MIN_ROUND);
 
-        // A connection that is opened while the queue stands never sees the round trip without it.
+        // A connection that is opened during a standing queue never sees the round trip without that queue, so its
+        // minimum round trip is too long. Count the excess as queueing delay.
         let min_rtt = sample.min_rtt.saturating_sub(self.longest_queue).max(rtt);
         let queueing_delay = sample.queueing_delay + sample.min_rtt.saturating_sub(min_rtt);
         let sample = TcpSample { min_rtt, queueing_delay, ..sample };
@@ -266,7 +289,8 @@ impl CongestionDetector {
         advice
     }
 
-    /// Forgets the best throughput and any trial, because the connections that they need are not available.
+    /// Forgets the best throughput and any trial of added connections, because the connections that they depend on
+    /// are not available.
     pub(super) fn on_limited(&mut self) {
         self.capacity = 0.0;
         self.baseline = None;
@@ -318,12 +342,14 @@ impl CongestionDetector {
 
     /// Decides whether the link is full and whether the path is lossy, after `signals` was added to the history.
     fn classify_path(&mut self, signals: Signals) {
-        // Overload at the best throughput is the load's own: a pause of BBR was mistaken for a queue of other traffic.
+        // Overload at the best throughput is caused by the load's own connections. If queues are being ignored, a
+        // pause of BBR was mistaken for a queue of other traffic, so stop ignoring them.
         if self.has_heavy_loss(OVERLOAD_ROUNDS) && signals.rate >= self.capacity * TARGET_UTILIZATION {
             self.ignores_queue_until = 0;
         }
 
-        // This takes two rounds of heavy loss, because one such round also ends the slow start on a lossy path.
+        // Require two rounds of heavy loss, because a single such round also occurs at the end of the slow start on a
+        // lossy path.
         let standing = if self.has_heavy_loss(2) { STANDING_QUEUE_UNDER_HEAVY_LOSS } else { STANDING_QUEUE };
         let has_loss = signals.out_of_order >= LOSS;
         self.is_full = signals.queued >= standing
@@ -339,14 +365,14 @@ impl CongestionDetector {
         }
     }
 
-    /// Whether each of the last three rounds had loss, and not only the one in which slow start ended.
+    /// Whether each of the last three rounds had loss, and not only the round in which slow start ended.
     fn has_steady_loss(&self) -> bool {
         self.history
             .last_chunk::<3>()
             .is_some_and(|rounds| rounds.iter().all(|round| round.out_of_order >= STEADY_LOSS))
     }
 
-    /// Whether the last round had a queue, or the last three on average.
+    /// Whether the last round had a queue, or the last three rounds had one on average.
     fn has_queue(&self) -> bool {
         let last = self.history.last().map_or(0.0, |round| round.queued);
         let average = self.history.iter().rev().take(3).map(|round| round.queued).sum::<f64>() / 3.0;
@@ -367,7 +393,7 @@ impl CongestionDetector {
         if is_slow_start_over { Some(rounds) } else { None }
     }
 
-    /// Whether the queue stands and this many rounds had heavy loss.
+    /// Whether there is a standing queue, and the last `rounds` rounds had heavy loss.
     pub(super) fn is_overloaded(&self, rounds: usize) -> bool {
         self.is_full && self.has_heavy_loss(rounds)
     }
@@ -378,7 +404,7 @@ impl CongestionDetector {
 
     /// Updates the capacity and the receive window after the round `last`, and advises the controller.
     fn advise(&mut self, last: Signals, limit: u32) -> Option<Advice> {
-        // After lasting overload the best throughput is forgotten, because the link may have become slower.
+        // After lasting overload, forget the best throughput, because the link may have become slower.
         let best = if self.is_overloaded(MEDIAN_ROUNDS) { 0.0 } else { self.capacity };
         self.capacity = median_rate(&self.history).max(best);
 
@@ -428,11 +454,12 @@ impl CongestionDetector {
             return None;
         };
 
-        // Shed connections may still be busy, and a step below their number would add none.
+        // Start from the busy connections if they exceed the limit. Shed connections may still be busy, and a new
+        // limit below their number would add no connection.
         Some(Advice::Use(count(f64::from(limit).max(last.connections) * step)))
     }
 
-    /// Ends the trial of added connections. Returns the earlier limit if they gained too little.
+    /// Ends the trial of added connections. Returns the earlier limit if these connections gained too little.
     fn judge_trial(&mut self, rate: f64, limit: u32) -> Option<u32> {
         let before = self.baseline?;
         let was_on_trial = std::mem::take(&mut self.is_on_trial);
@@ -456,17 +483,22 @@ impl CongestionDetector {
         Some(before.limit)
     }
 
-    /// Keeps the share of the connections whose bytes are on the wire, and not in the queue. If fewer connections left
-    /// room earlier, it keeps as many as fill the link at their speed.
+    /// Advises to shed connections from a full link.
+    ///
+    /// The share of the connections that is kept equals the share of the bytes that are on the wire and not in the
+    /// queue. If a smaller number of connections left room on the link earlier, at least as many are kept as would
+    /// fill the link at the speed that each had then.
     fn shed(&mut self, last: Signals, limit: u32) -> Option<Advice> {
         let has_loss = last.out_of_order >= LOSS;
         if self.streak.busy_rounds == 0 && !has_loss && !has_long_queue(last) {
-            // Added connections may still raise the throughput, if the queue is only the pauses of a sender.
+            // Wait, because the apparent queue may only be the pauses of a sender. Added connections may then still
+            // raise the throughput.
             return Some(Advice::Wait);
         }
         self.is_on_trial = false;
 
-        // On a lossy path, the slow start of added connections is enough for one round of heavy loss.
+        // One round of heavy loss proves little with few connections. It also proves little on a lossy path, where
+        // the slow start of added connections is enough to cause it.
         let is_doubtful = self.is_lossy || limit < FEW_CONNECTIONS;
         let is_overloaded = self.is_overloaded(if is_doubtful { OVERLOAD_ROUNDS } else { 1 });
 
@@ -476,7 +508,8 @@ impl CongestionDetector {
 
         let max_kept = if is_overloaded { MAX_KEPT_UNDER_OVERLOAD } else { MAX_KEPT };
         let kept_share = (last.rtt / (last.rtt + last.queue)).min(max_kept);
-        // The share applies to the busy connections, because those above the limit still finish their requests.
+        // The share applies to the busy connections and not to the limit, because the connections above the limit are
+        // still finishing their requests.
         let needed = count(last.connections * kept_share).max(floor).max(for_buffers);
 
         if floor < limit || has_loss { Some(Advice::Shed(needed.min(limit))) } else { None }

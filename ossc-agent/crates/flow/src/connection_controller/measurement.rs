@@ -1,24 +1,26 @@
-//! Measurements of a path: its latency, and the speed of bodies. `connection_controller` acts on them.
+//! Measurements of a network path: its latency, and the speed of response bodies.
 //!
-//! This file defines for all crates when a store is near or distant.
+//! `connection_controller` acts on the measurements. This file also defines, for all crates, when a store is near or
+//! distant.
 
 use std::time::{Duration, Instant};
 
-/// A store is near if a response is faster than this. A store on the same machine or switch answers within a
+/// A store is near if any response arrives faster than this. A store on the same machine or switch answers within a
 /// millisecond.
 pub(super) const NEAR: Duration = Duration::from_millis(5);
-/// A store is distant if no response is faster than this. From this latency on, requests are longer than those to a
-/// near store.
+/// A store is distant if no response arrives faster than this. From this latency on, requests are longer than
+/// requests to a near store.
 const DISTANT: Duration = Duration::from_millis(20);
-/// A store is presumed distant if the first response or the listing takes longer than this: three latencies, for TCP,
-/// TLS and the request, of a store in the same data center.
+/// A store is presumed distant if the first response or the listing takes longer than this. The value covers three
+/// latencies of a store in the same data center, one each for TCP, TLS and the request.
 pub(super) const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_millis(25);
-/// Responses on open connections that show whether the store is distant, or what the latency of a window is.
+/// Number of responses on open connections that it takes to tell whether the store is distant, or to measure the
+/// latency within a [`Window`].
 const MIN_RESPONSES: u32 = 8;
-/// Round trips of the first request of a connection: TCP, TLS 1.3 and the request itself.
+/// Number of round trips that the first request of a connection takes: TCP, TLS 1.3 and the request itself.
 const FIRST_ROUND_TRIPS: u32 = 3;
-/// Bytes that a window needs per connection, unless there was a response for each. It is the smallest amount that is
-/// reported.
+/// Number of bytes per connection that a [`Window`] must contain, unless it contains a response for each connection.
+/// This is the smallest amount that a connection reports.
 const MIN_BYTES: u64 = 128 << 10;
 
 /// Time from a request to its response.
@@ -26,13 +28,13 @@ const MIN_BYTES: u64 = 128 << 10;
 pub(super) struct Latency {
     average: Option<Duration>,
     min: Option<Duration>,
-    /// Responses on open connections.
+    /// Number of responses on open connections.
     responses: u32,
 }
 
 impl Latency {
-    /// Records a response, and returns the latency that is counted for it. That value is capped, because the slow tail
-    /// says nothing about the path.
+    /// Records a response, and returns the latency that is counted for it. The counted latency is capped, because a
+    /// rare slow response says nothing about the path.
     pub(super) fn record(&mut self, latency: Duration, is_new_connection: bool) -> Duration {
         self.min = Some(self.min.map_or(latency, |min| min.min(latency)));
         if is_new_connection {
@@ -65,7 +67,10 @@ impl Latency {
         self.min.is_none_or(|min| min >= DISTANT)
     }
 
-    /// False until enough responses have arrived, and if they scatter as they do when only this machine is busy.
+    /// Whether the store is known to be distant.
+    ///
+    /// The result is false until enough responses have arrived. It is also false if the latencies scatter widely, as
+    /// they do when the cause is only that this machine is busy.
     pub(super) fn is_distant(&self) -> bool {
         self.responses >= MIN_RESPONSES && self.min.is_some_and(|min| min >= DISTANT.max(self.average() / 4))
     }
@@ -93,7 +98,7 @@ impl Window {
         self.response_time = self.response_time.saturating_add(latency);
     }
 
-    /// Adds bytes, unless some of them arrived before the window.
+    /// Adds bytes that arrived since `began`. They are ignored if `began` lies before the start of the window.
     pub(super) fn add_bytes(&mut self, bytes: u64, time: Duration, began: Instant) {
         if began >= self.began {
             self.bytes = self.bytes.saturating_add(bytes);
@@ -123,7 +128,7 @@ pub(super) struct Sample {
     pub(super) connections: f64,
     /// Bytes per second of one body.
     pub(super) speed: f64,
-    /// `None` if too few responses arrived.
+    /// Average latency of the responses. It is `None` if too few responses arrived.
     latency: Option<Duration>,
 }
 
@@ -133,7 +138,8 @@ impl Sample {
         self.connections / (1.0 / self.speed + latency.as_secs_f64() / request_bytes.max(1.0))
     }
 
-    /// Ratio of the throughputs for requests of one size. `latency` applies to both, unless each has its own.
+    /// Ratio of this sample's throughput to the throughput of `other`, for requests of the same size. If both samples
+    /// have measured a latency, each uses its own. Otherwise both use `latency`.
     pub(super) fn gain_over(self, other: Self, request_bytes: f64, latency: Duration) -> f64 {
         let (own_latency, other_latency) = self.latency.zip(other.latency).unwrap_or((latency, latency));
         self.throughput(request_bytes, own_latency) / other.throughput(request_bytes, other_latency)

@@ -1,37 +1,40 @@
 //! Limits the receive windows while the senders overflow a deep queue.
 //!
-//! BBR does not yield to loss. Each pause between two requests makes the other connections overestimate their share, so
-//! even four connections keep the queue full. The receiver's window bounds their bytes in flight, as in rLEDBAT
-//! (RFC 9840).
+//! The congestion control BBR does not slow down for packet loss. Each pause between two requests of one connection
+//! makes the other connections overestimate their share of the link. Even four connections therefore keep the queue
+//! in front of the link full. The receiver's window bounds their bytes in flight, as in rLEDBAT (RFC 9840).
 
 use super::measurement::count;
 use super::round::Signals;
 
-/// Bytes in flight of all connections, in bandwidth-delay products. The surplus fills the link while one connection
-/// waits for a response.
+/// Bytes in flight that all connections may have together, as a multiple of the bandwidth-delay product. The surplus
+/// fills the link while one connection waits for a response.
 const GAIN: f64 = 1.5;
-/// Shortest queue that is limited, in round trips. The surplus must fit into it.
+/// Shortest queue for which the windows are limited, in round trips. The surplus that `GAIN` allows must fit into the
+/// queue.
 const MIN_QUEUE: f64 = 0.75;
-/// Longest queue that is limited, in round trips. BBR keeps about two bandwidth-delay products in flight, so a deeper
-/// queue overflows only under a sender that yields to loss. A limit would gain little there, and its short segments
-/// cost 0.7 % of a slow link.
+/// Longest queue for which the windows are limited, in round trips.
+///
+/// BBR keeps about two bandwidth-delay products in flight, so a deeper queue overflows only under a sender that does
+/// slow down for loss. A limit would gain little with such a sender, and the short segments that a limit causes cost
+/// 0.7 % of a slow link.
 const MAX_QUEUE: f64 = 4.0;
-/// Smallest window of a connection in bytes: some segments of the largest size.
+/// Smallest window of a connection, in bytes. It holds a few segments of the largest size.
 const MIN_WINDOW: f64 = 32_768.0;
-/// Rounds without a limit after other traffic has taken the link.
+/// Number of rounds without a limit after other traffic has taken over the link.
 const PAUSE_ROUNDS: u32 = 200;
 
 #[derive(Debug, Default)]
 pub(super) struct ReceiveWindow {
     /// Bytes in flight that the connections of a load may have together.
     total: Option<f64>,
-    /// Rounds for which no limit is set.
+    /// Number of remaining rounds in which no limit is set.
     pause: u32,
 }
 
 impl ReceiveWindow {
-    /// Updates the limit after a round. `overflows` says that the link is full and loses packets. `capacity` is in
-    /// bytes per second.
+    /// Updates the limit after a round. `overflows` means that the link is full and loses packets. `capacity` is the
+    /// link's best throughput, in bytes per second.
     pub(super) fn on_round(&mut self, last: Signals, overflows: bool, capacity: f64) {
         self.pause = self.pause.saturating_sub(1);
 
@@ -42,8 +45,10 @@ impl ReceiveWindow {
         }
     }
 
-    /// Lifts the limit, because the load does not fill the link. If there is a queue nevertheless (`has_queue`), other
-    /// traffic causes it, and a limit would yield to that traffic.
+    /// Lifts the limit, because the load does not fill the link.
+    ///
+    /// If there is a queue nevertheless (`has_queue`), other traffic causes the queue. No limit is set for a while in
+    /// that case, because a limit would only give way to that traffic.
     pub(super) fn lift(&mut self, has_queue: bool) {
         if self.total.take().is_some() && has_queue {
             self.pause = PAUSE_ROUNDS;

@@ -1,13 +1,15 @@
-//! Adds up the TCP samples of all connections over some round trips, for `congestion`.
+//! Adds up the TCP samples of all connections over a round of some round trips.
+//!
+//! `congestion` acts on the result. A *queue* is a queue of packets on the network path, which shows as a delay.
 
 use std::time::{Duration, Instant};
 
 use ossc_base::TcpSample;
 
-/// Smallest delay that counts as a queue. A receiver measures with TCP timestamps, whose resolution is 1 ms
-/// (`TCP_TS_HZ`).
+/// Smallest delay that counts as a queue. Smaller delays cannot be measured reliably, because a receiver uses TCP
+/// timestamps, whose resolution is 1 ms (`TCP_TS_HZ`).
 const MIN_QUEUE: Duration = Duration::from_millis(4);
-/// A delay must also reach the round trip divided by this number to count as a queue.
+/// To count as a queue, a delay must also be at least the round trip divided by this number.
 const MIN_QUEUE_DIVISOR: u32 = 25;
 
 /// A round in progress.
@@ -15,7 +17,7 @@ const MIN_QUEUE_DIVISOR: u32 = 25;
 pub(super) struct Round {
     began: Instant,
     bytes: f64,
-    /// Sums that are weighted by bytes.
+    /// Sums of the signals, in which each sample is weighted by its bytes.
     sums: Signals,
 }
 
@@ -32,7 +34,7 @@ pub(super) struct Signals {
     pub(super) queued: f64,
     /// Share of the bytes that arrived out of order.
     pub(super) out_of_order: f64,
-    /// Connections with a request.
+    /// Number of connections with a request.
     pub(super) connections: f64,
 }
 
