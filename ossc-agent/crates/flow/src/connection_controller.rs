@@ -456,8 +456,9 @@ impl ConnectionController {
         self.is_link_full = true;
         self.is_presumed_distant = false;
 
+        let rounds = 2;
         let ratio =
-            if self.congestion.is_overloaded(2) { OVERLOAD_PREEMPTION_RATIO } else { PREEMPTION_RATIO };
+            if self.congestion.is_overloaded(rounds) { OVERLOAD_PREEMPTION_RATIO } else { PREEMPTION_RATIO };
         self.preemptions = busy.div_ceil(ratio);
 
         self.settle(limit.max(self.min_congested_limit).min(self.limit), Probe::More, now);
@@ -498,7 +499,8 @@ impl ConnectionController {
     /// Reduces the limit, because the store throttles requests. From then on, the limit grows only in small steps.
     pub fn on_throttled(&mut self, now: Instant) {
         self.was_throttled = true;
-        self.reduce(1, now);
+        let min_limit = 1;
+        self.reduce(min_limit, now);
     }
 
     /// Reduces the limit towards the initial limit, because new connections fail repeatedly.

@@ -238,9 +238,11 @@ impl CongestionDetector {
     /// Whether the last round had a queue that jitter cannot explain. That is a long queue, a deep queue with loss,
     /// or a queue with heavy loss.
     pub(super) fn is_saturated(&self) -> bool {
-        self.window.per_connection(1).is_some()
-            || self.is_overloaded(1)
-            || (self.is_full && self.history.last().is_some_and(|last| has_long_queue(*last)))
+        // The receive window is limited only after a deep queue has overflowed.
+        let is_window_limited = self.window.per_connection(1).is_some();
+        let is_queue_long = self.is_full && self.history.last().is_some_and(|last| has_long_queue(*last));
+
+        is_window_limited || self.is_overloaded(1) || is_queue_long
     }
 
     pub(super) fn is_lossy(&self) -> bool {

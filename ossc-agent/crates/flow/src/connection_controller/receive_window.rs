@@ -50,7 +50,8 @@ impl ReceiveWindow {
     /// If there is a queue nevertheless (`has_queue`), other traffic causes the queue. No limit is set for a while in
     /// that case, because a limit would only give way to that traffic.
     pub(super) fn lift(&mut self, has_queue: bool) {
-        if self.total.take().is_some() && has_queue {
+        let was_limited = self.total.take().is_some();
+        if was_limited && has_queue {
             self.pause = PAUSE_ROUNDS;
         }
     }
