@@ -3,8 +3,9 @@
 //! A *reader* is a process that waits for bytes of a model file. A *peer* is another node that loads the same model.
 //! An *extent* is a run of adjacent blocks that one request fetches.
 //!
-//! It tracks which blocks are missing or in flight, and keeps queues for three priorities. `ModelFiles` knows which
-//! blocks are ready. The scheduler does no I/O and reads no clock: `queue` calls it under its lock and passes the time.
+//! The scheduler tracks which blocks are missing or in flight, whereas `ModelFiles` knows which blocks are ready. The
+//! scheduler does no I/O and reads no clock: `queue` calls it under its lock and passes the time. It keeps queues for
+//! three priorities:
 //!
 //! - Demand: ranges that blocked readers wait for. There are two queues. Single ranges, such as a header or a tensor,
 //!   go first, in order of arrival. Whole files follow one after the other. A reader asks for a whole file by mapping

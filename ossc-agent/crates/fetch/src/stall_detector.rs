@@ -6,7 +6,7 @@
 //! connection.
 //!
 //! A *wait* is the time in which a request waits for its response or for its next chunk. Each wait uses one of two
-//! timeouts:
+//! timeouts.
 //!
 //! The *speculative timeout* is a few times the recent latency. It limits the cost of the one response in a hundred
 //! that takes a hundred times as long as the others. This timeout may fire for a healthy request, so a retry budget

@@ -1,4 +1,4 @@
-//! Decides which node to ask for a block, and which node to ask after a failure.
+//! Decides which node to ask for a block, at first and after a failure.
 //!
 //! This module does no I/O, and is part of [`PeerScheduler`]. The *origin* is the store that the model comes from.
 //! Each block has an *owner*, the node that is responsible for reading the block from the origin, and *backups*,
