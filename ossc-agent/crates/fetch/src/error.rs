@@ -46,7 +46,7 @@ pub(super) enum RequestError {
     #[error("the request continues through NIC {nic}")]
     Moved { nic: usize },
     /// The rest of the request is back in the queue.
-    #[error("other connections continue the request")]
+    #[error("the request was ended early, so that other connections can fetch its remaining bytes")]
     Preempted,
     #[cfg(test)]
     #[error("scripted fault")]
