@@ -1,12 +1,17 @@
 //! Reads the system call and the pending signals of a waiting thread from /proc.
 //!
-//! A pre-content event does not say whether mmap(2) or a read caused it, and the kernel rounds the range of both to
-//! pages. The difference matters because a mapping can grow with mremap(2), for which the kernel sends no event. So
-//! mmap(2) of an incomplete file waits for the whole file, whatever part it maps, and a read waits for its own bytes
-//! only. If the system call is not visible, the event counts as a mapping. That happens when a program passes its
-//! descriptor to another program, which `opener` would not let pass.
+//! The gate (the fanotify listener that blocks readers until their bytes have arrived) receives one event for each
+//! access. A pre-content event does not say whether mmap(2) or a read caused it, and the kernel rounds the range of
+//! both calls to pages. The difference matters because a mapping can grow with mremap(2), for which the kernel sends no
+//! event. So mmap(2) of an incomplete file waits for the whole file, whatever part it maps, and a read waits for its
+//! own bytes only.
 //!
-//! `FAN_ACCESS_PERM` events have no range at all, so it is taken from the system call.
+//! If the agent cannot see the system call, it treats the event as a mapping. `opener` makes such a program wait in
+//! open(2), so this case arises only when the program has received its descriptor from another program.
+//!
+//! The kernel lock, which some comments mention, is a set of eBPF programs that can fail accesses to incomplete files.
+//!
+//! `FAN_ACCESS_PERM` events contain no range at all, so this module takes the range from the system call's arguments.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -25,16 +30,18 @@ use ossc_sys::fanotify::{Mark, PermissionEvent, Silencer};
 use ossc_sys::mounts;
 use ossc_sys::procfs::{self, SignalMasks, ThreadState, WaitingCall};
 
-/// mmap(2); for 32-bit programs also mmap2(2) of x86 and ARM (192) and the old call of x86 (90). In 64-bit programs, 90
-/// and 192 are calls that send no events.
+/// The numbers of the system calls that map a file. Besides the native mmap(2), these are two calls of 32-bit programs:
+/// the old mmap of x86 (90), and mmap2(2) of x86 and ARM (192). In 64-bit programs, the numbers 90 and 192 belong to
+/// calls that send no events, so the two meanings cannot be confused.
 const MMAP_SYSCALLS: [i64; 3] = [libc::SYS_mmap, 90, 192];
-/// How long to wait for a thread to go to sleep, which it does a few microseconds after its event. A thread that still
-/// runs after this time is most likely exiting.
+/// How long to wait for a thread to go to sleep. A thread normally sleeps a few microseconds after it has sent its
+/// event. A thread that still runs after this time is most likely exiting.
 const SLEEP_TIMEOUT: Duration = Duration::from_millis(100);
 /// Maximum number of threads whose process ids are cached.
 const MAX_CACHED_THREADS: usize = 4096;
 
-/// Process ids by thread id. Only for metrics and the learned order, because a thread id may be reused.
+/// A cache that maps thread ids to process ids. A thread id may be reused, so an entry can be wrong. The cache is
+/// therefore meant only for metrics and for recording the order of reads.
 #[derive(Default)]
 pub(super) struct ProcessCache(HashMap<u32, u32>);
 
@@ -65,7 +72,8 @@ pub(super) fn widen_for_mmap(tid: Option<u32>, range: ByteRange, file: &dyn Gate
     }
 }
 
-/// The system call in which a thread waits. `None` if it is hidden, or if the thread does not wait.
+/// Returns the system call in which a thread waits. Returns `None` if the agent may not see the call, or if the thread
+/// does not wait.
 fn waiting_call(tid: u32) -> Option<WaitingCall> {
     let since = Instant::now();
     loop {
@@ -77,8 +85,10 @@ fn waiting_call(tid: u32) -> Option<WaitingCall> {
     }
 }
 
-/// Opens two descriptors of one scratch file in `dir`. Reads through the first are held, as in a gated file, and reads
-/// through the second are not. The kernel lock uses them to learn which reads it must refuse.
+/// Opens two descriptors of one scratch file in `dir`.
+///
+/// Reads through the first descriptor send fanotify events, like the reads of an incomplete model file. Reads through
+/// the second descriptor send none. The kernel lock uses both descriptors to learn which reads it must refuse.
 pub fn probe_fds(dir: &Path) -> Result<(File, File), Error> {
     let silent = scratch_file(dir)?;
     let group = new_group()?;
@@ -92,21 +102,23 @@ pub fn probe_fds(dir: &Path) -> Result<(File, File), Error> {
     open().map_err(|source| Error::Scratch { dir: dir.to_owned(), source })
 }
 
-/// Whether an open(2) continues at once. `pid` is the process of the thread that waits.
+/// Whether an open(2) of an incomplete file may continue at once. `pid` is the process of the thread that waits.
 ///
-/// In `Mode::Open`, the kernel cannot hold the mappings of a descriptor. So an open(2) passes only if the kernel lock
-/// refuses mappings (`GatedFile::holds_reads`) and the process is known to use reads (`GatedFile::lets_open`).
+/// In `Mode::Open`, the gate cannot block mmap(2) once a file is open. So an open(2) may continue only if the kernel
+/// lock refuses mappings (`GatedFile::holds_reads`), and the process is known to use reads instead
+/// (`GatedFile::lets_open`).
 pub(super) fn open_may_pass(event: &PermissionEvent, pid: u32, file: &dyn GatedFile) -> bool {
     file.holds_reads()
         && file.lets_open(pid)
-        // execve(2), swapon(2) and others open a file, too, and then use it without a read. The lock cannot end a
-        // reader that bypasses the page cache.
+        // execve(2), swapon(2) and other calls also open a file, and then use it without a read. The kernel lock also
+        // cannot stop a reader that bypasses the page cache. So only a plain, buffered open may continue.
         && waiting_call(event.pid).is_some_and(WaitingCall::is_buffered_open)
-        // An overlay opens the files below it, too, and its mappings can neither be held nor refused.
+        // An overlay file system also opens the files of its lower directories, through a private mount. Mappings
+        // through an overlay can be neither blocked nor refused.
         && mounts::is_in_mount_table(event.fd.as_fd(), pid).unwrap_or(false)
 }
 
-/// The bytes that a read needs: the whole file if its system call does not tell them.
+/// Returns the bytes that a read asks for, or the whole file if its system call does not reveal the range.
 pub(super) fn range_of_read(event: &PermissionEvent, file: &dyn GatedFile) -> ByteRange {
     let size = file.layout().size();
     let inode = file.inode();
@@ -123,10 +135,11 @@ pub(super) fn is_nowait(event: &PermissionEvent) -> bool {
     !event.is_open && waiting_call(event.pid).is_some_and(WaitingCall::is_nowait)
 }
 
-/// Signals that ask a program to exit. Others, such as SIGCHLD and SIGALRM, arrive all the time.
+/// Signals that ask a program to exit. Other signals, such as SIGCHLD and SIGALRM, arrive all the time, and must not
+/// fail a read.
 const TERMINATION_SIGNALS: [Signal; 4] = [Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM];
 
-/// Whether a termination signal is pending for a process that handles it, and at least one thread does not block it.
+/// Whether the process has a handler for a pending termination signal, and one of its threads can receive that signal.
 ///
 /// Only fatal signals interrupt a reader that waits for a permission event. A program that handles SIGINT or SIGTERM,
 /// as Python does, would not run its handler until its bytes are loaded. So the gate fails the call, and the kernel

@@ -1,6 +1,9 @@
-//! Limit on the number of readers that are held at once. Each held reader needs a descriptor, and the kernel denies a
-//! reader whose descriptor it cannot open. So the gate reads no more events at this limit. Further readers wait in the
-//! kernel's queue, which costs the agent nothing.
+//! Limits the number of readers that the gate blocks at the same time.
+//!
+//! The gate is the fanotify listener that blocks readers until their bytes have arrived. Each blocked ("held") reader
+//! costs the agent one file descriptor. If the kernel cannot open that descriptor, it fails the reader's call. So the
+//! gate stops reading events when it reaches the limit. Further readers then wait in the kernel's queue, which costs
+//! the agent nothing.
 
 use super::Error;
 use ossc_sys::fanotify::MAX_BATCH_EVENTS;
@@ -9,11 +12,13 @@ use ossc_sys::process;
 /// Descriptors reserved for the rest of the agent: connections of all workers, logs, status sockets, state files, and
 /// one batch of events beyond the limit (`Group::read`).
 const RESERVED_DESCRIPTORS: usize = 1024 + MAX_BATCH_EVENTS;
-/// Descriptors reserved in addition under a high limit: connections take an eighth of the free ones, up to 1280.
+/// Additional descriptors to reserve if the limit of open files is high. In that case the agent's connections take an
+/// eighth of the free descriptors, up to 1280.
 const EXTRA_RESERVE: usize = 768;
-/// Number of free descriptors from which `EXTRA_RESERVE` applies.
+/// `EXTRA_RESERVE` applies if at least this many descriptors are free.
 const EXTRA_RESERVE_THRESHOLD: usize = 4096;
-/// With fewer than this, a few dozen reader threads would wait for each other.
+/// The smallest capacity with which the gate starts. With a smaller capacity, a few dozen reader threads would wait for
+/// each other.
 const MIN_READERS: usize = 64;
 
 /// Maximum number of held readers, at least 1.
@@ -21,14 +26,15 @@ const MIN_READERS: usize = 64;
 pub struct Capacity(usize);
 
 impl Capacity {
-    /// `readers`, but at least 1.
+    /// Creates a capacity of `readers`. A value of 0 is raised to 1.
     #[must_use]
     pub fn new(readers: usize) -> Self {
         Self(readers.max(1))
     }
 
-    /// Raises the limit of open files, and subtracts the open descriptors and the reserve from it. Call it once the
-    /// model's files are open.
+    /// Returns the capacity that this process can afford. Call it once the model's files are open.
+    ///
+    /// It raises the limit of open files, and subtracts the open descriptors and the reserve from that limit.
     pub fn of_process() -> Result<Self, Error> {
         let limit = process::raise_nofile_limit().map_err(Error::Start)?;
         let open = process::count_open_fds().map_err(Error::Start)?;

@@ -1,5 +1,7 @@
-//! Decides whether a permission event is allowed, held or denied. These are pure functions: `event_loop` supplies the
-//! facts and sends the answer to the kernel.
+//! Decides whether a reader's call continues, waits or fails.
+//!
+//! These are pure functions: `event_loop` supplies the facts about a fanotify permission event, and sends the answer to
+//! the kernel.
 
 use nix::errno::Errno;
 
@@ -10,18 +12,18 @@ use ossc_sys::fanotify::EventRange;
 /// Decision about a reader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// All its bytes are in the file.
+    /// The call continues, because all bytes that it needs are in the file.
     Allow,
-    /// It waits until its bytes are loaded.
+    /// The reader stays blocked until its bytes are loaded.
     Hold,
-    /// Its call fails with this errno.
+    /// The call fails with this errno.
     Deny(Errno),
 }
 
 /// The bytes of the file that must be loaded before the call continues.
 ///
-/// A read beyond the end of the file needs no bytes: it returns 0, because the size never changes. A count of 0 comes
-/// from FICLONE and similar calls, and means everything from the offset on.
+/// A read beyond the end of the file needs no bytes: the read returns 0, because the file's size never changes. FICLONE
+/// and similar calls send an event with a count of 0, which means everything from the offset to the end of the file.
 pub(super) fn required_range(mode: Mode, span: Option<EventRange>, layout: Layout) -> ByteRange {
     let whole = ByteRange::new(0, layout.size());
     let (Mode::PreContent { ranges: RangeAccuracy::Exact }, Some(span)) = (mode, span) else {

@@ -1,10 +1,13 @@
-//! Errors of starting the gate. All of them occur before a file becomes visible, so they affect no reader. If a single
-//! reader fails, that is an answer to the kernel and not an `Error`.
+//! Errors that prevent the gate from starting.
+//!
+//! The gate is the fanotify listener that blocks ("holds") readers until their bytes have arrived. All of these errors
+//! occur before a file becomes visible, so they affect no reader. When the gate fails the call of a single reader, it
+//! answers the kernel with an errno, and returns no `Error`.
 
 use std::io;
 use std::path::PathBuf;
 
-/// Why readers cannot be held.
+/// Why the gate cannot block readers.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages explain the fields")]
 pub enum Error {
@@ -30,25 +33,26 @@ pub enum Error {
          hint: put the model on ext4, xfs, btrfs or tmpfs"
     )]
     UnsupportedFileSystem { dir: PathBuf, source: io::Error },
-    /// The scratch file of the probe could not be created or mapped.
+    /// The scratch file with which `mode` tests the kernel could not be created or mapped.
     #[error(
         "cannot test how to hold readers: creating or mapping a scratch file (O_TMPFILE) in {dir} failed"
     )]
     Scratch { dir: PathBuf, source: io::Error },
-    /// A model file could not be marked; it must not become visible.
+    /// A model file could not be marked with fanotify. The file must not become visible, because nothing would block
+    /// its readers.
     #[error("cannot hold readers of {path}: the kernel rejected its fanotify mark")]
     Mark { path: PathBuf, source: io::Error },
-    /// Too few free descriptors: each held reader needs one.
+    /// Too few descriptors are free. The gate needs one descriptor for each blocked reader.
     #[error(
         "the limit of {limit} open files leaves too few for held readers ({open} are open); hint: raise LimitNOFILE \
          or ulimit -n"
     )]
     TooFewDescriptors {
-        /// `RLIMIT_NOFILE`, hard.
+        /// The hard limit of `RLIMIT_NOFILE`.
         limit: u64,
         open: usize,
     },
-    /// The thread, its eventfd or the process limits failed.
+    /// Starting a thread, creating the eventfd, or accessing the limits of the process failed.
     #[error("cannot start the gate, which holds readers of incomplete files")]
     Start(#[source] io::Error),
 }

@@ -1,18 +1,23 @@
-//! Event loop of the gate's thread. It reads permission events from the kernel, decides about each, and passes readers
-//! that must wait to `held_readers`. It owns all state of the gate. The rest of the agent sends it messages through
-//! `mailbox`.
+//! The event loop of the gate, which blocks readers until their bytes have arrived.
 //!
-//! Readers that an earlier agent left are taken over first. The thread reads no events until it knows every marked
-//! file.
+//! The loop reads fanotify permission events from the kernel, and decides about each event. It passes the readers that
+//! must wait ("held" readers) to `held_readers`. The loop's thread owns all state of the gate. The rest of the agent
+//! sends messages to this thread through `mailbox`.
 //!
-//! The path of a reader whose bytes are loaded is short: its share of one read(2), an fstat(2), a check of its system
-//! call (`caller`), a lookup in the ready map, and the answer. Only then is the access passed on to the observer, which
-//! runs on its own thread.
+//! The thread reads no events until it knows every marked file. It then first takes over the readers that an earlier
+//! agent left blocked.
 //!
-//! The gate fails closed. An event of an unknown inode is denied with EIO: every mark belongs to the agent, so this can
-//! only be a file that the gate fails to recognise, and allowing the event could expose holes. An event of a released
-//! file is allowed, because it was under way when the mark was removed. If the thread can no longer read or parse
-//! events, it stops listening, logs that, and still answers the readers that it holds. Other readers wait.
+//! Little work is done for a reader whose bytes are already loaded: one read(2) for a whole batch of events, an
+//! fstat(2), a check of the reader's system call (`caller`), a lookup in the map of downloaded blocks, and the answer.
+//! Only after the answer is the access passed on to the observer, which learns the order of reads on its own thread.
+//!
+//! When in doubt, the gate does not let a reader continue:
+//! - An event of an unknown inode is denied with EIO. Every mark belongs to the agent, so the inode can only be a model
+//!   file that the gate fails to recognise. Allowing the event could expose holes.
+//! - An event of a file whose mark was removed is allowed, because the file is complete. The event was already under
+//!   way when the mark was removed.
+//! - If the thread can no longer read or parse events, it stops listening and logs an error. It still answers the
+//!   readers that it already holds. All other readers keep waiting.
 
 use std::collections::HashMap;
 use std::os::fd::AsFd;
@@ -40,17 +45,18 @@ use ossc_sys::fanotify::{EventBuffer, MAX_BATCH_EVENTS, MalformedRecord, Permiss
 use ossc_sys::process::monotonic_ns;
 use ossc_sys::procfs::is_own_thread;
 
-/// How long the thread polls for the next event before it sleeps. The wake-up is the larger part of an event's cost,
-/// and a reader of loaded bytes sends its next event within this time: 20 instead of 51 us per read, with one reader, 4
-/// KiB each, on a virtual machine with two CPUs. The thread yields between the polls, so that it takes no CPU time from
-/// threads that have work.
+/// How long the thread polls for the next event before it sleeps.
+///
+/// Waking the thread is the larger part of an event's cost, and a reader of loaded bytes sends its next event within
+/// this time. Polling reduced the time per read from 51 to 20 us (one reader, reads of 4 KiB, a virtual machine with
+/// two CPUs). The thread yields between the polls, so that it takes no CPU time from threads that have work.
 const BUSY_POLL_TIME: Duration = Duration::from_micros(20);
 
 enum FileState {
     /// Readers wait for missing bytes.
     Gated {
         file: Arc<dyn GatedFile>,
-        /// Whether the first held reader was logged.
+        /// Whether a blocked reader of this file was already logged. Only the first reader is logged at level info.
         logged: bool,
     },
     /// Readers fail with this errno.
@@ -61,9 +67,9 @@ enum FileState {
 
 /// The byte ranges of one read or mapping.
 struct ReadRanges {
-    /// What the call asks for. The observer is told this range.
+    /// The bytes that the call asks for. The observer receives this range.
     requested: ByteRange,
-    /// What must be loaded before the call continues. For a mapping, this is the whole file.
+    /// The bytes that must be loaded before the call continues. For a mapping, this is the whole file.
     required: ByteRange,
 }
 
@@ -78,15 +84,16 @@ pub(super) struct GateThread {
     held: HeldReaders,
     processes: ProcessCache,
     open_policy: OpenPolicy,
-    /// Every marked file is known, so events may be read.
+    /// Whether the thread knows every marked file, and may therefore read events.
     listening: bool,
-    /// The agent has stopped fetching.
+    /// Whether the agent has stopped fetching.
     stopping: bool,
-    /// The thread exits once the kernel's queue is empty.
+    /// Whether the thread should exit once the kernel's queue is empty.
     quitting: bool,
-    /// The thread exits at once and its readers stay held. The sender is dropped when the thread exits.
+    /// If set, the thread exits at once and leaves its readers blocked. The sender is dropped when the thread exits,
+    /// which wakes the caller of `Gate::detach`.
     detaching: Option<Sender<()>>,
-    /// The thread reads no more events, because of an error.
+    /// Whether the thread has stopped reading events because of an error.
     broken: bool,
 }
 
@@ -117,7 +124,7 @@ impl GateThread {
         }
     }
 
-    /// Runs until `Message::Quit`.
+    /// Handles messages and events until `Message::Quit` or `Message::Detach` arrives.
     pub(super) fn run(mut self) {
         let mut buffer = self.shared.record.buffer();
         let mut last_event = Instant::now();
@@ -148,7 +155,7 @@ impl GateThread {
 
     /// Sleeps until there is a message, or an event that may be read.
     fn wait(&self) -> io::Result<()> {
-        // Without room for another reader, its event stays in the kernel's queue.
+        // If the gate has no room for another reader, do not poll the group. New events stay in the kernel's queue.
         let group = if self.free_slots() > 0 { Some(self.shared.group.as_fd()) } else { None };
 
         let [has_message, _] = ossc_sys::wait::readable([Some(self.shared.mailbox.wake_fd()), group], None)?;
@@ -255,7 +262,8 @@ impl GateThread {
                 self.stop_listening();
                 false
             }
-            // The kernel denied the one event for which it could not open a descriptor.
+            // Any other error means that the kernel could not open a descriptor for one event, and has denied that
+            // event.
             Some(_) => {
                 tracing::error!(
                     event = "event_descriptor_failed",
@@ -277,11 +285,13 @@ impl GateThread {
         self.shared.metrics.on_broken();
     }
 
-    /// Takes over one reader that an earlier agent held.
+    /// Takes over one reader that an earlier agent left blocked.
     fn take_over(&mut self, inherited: InheritedEvent) {
         let InheritedEvent { number, pid, wanted, reserved_fd } = inherited;
         let Some(fd) = reserved_fd else {
-            // Another descriptor uses this number. Once it is closed, the kernel may give the number to a new event.
+            // The kernel identifies the event by its descriptor number, but this process uses that number for another
+            // descriptor. Once that descriptor is closed, the kernel may give the number to a new event, and an answer
+            // would be ambiguous. So fail the reader now.
             tracing::warn!(
                 event = "reader_takeover_failed",
                 pid,
@@ -318,7 +328,8 @@ impl GateThread {
         }
     }
 
-    /// All files that the reader of an unknown file may be reading. `None` if one of them can never be completed.
+    /// Returns the incomplete files, any of which an inherited reader of an unknown file may be reading. Returns `None`
+    /// if one of these files can never be completed.
     fn candidate_files(&self) -> Option<Vec<Arc<dyn GatedFile>>> {
         let mut candidates = Vec::new();
         for state in self.files.values() {
@@ -347,7 +358,8 @@ impl GateThread {
         };
 
         if matches!(self.files.get(&inode), None | Some(FileState::Released)) {
-            // `AddFile` is sent before a file is marked (again), but may have arrived since the mailbox was drained.
+            // `AddFile` is always sent before a file is marked or marked again. But the message may have arrived after
+            // the last `drain_messages`, so look for it now.
             self.drain_messages();
         }
 
@@ -371,7 +383,8 @@ impl GateThread {
         }
     }
 
-    /// Handles an open(2), which waits for the whole file or not at all. Where each read is held, few opens wait.
+    /// Handles an open(2), which either waits for the whole file or continues at once. If the gate can block individual
+    /// reads, only a few programs wait in open(2).
     fn on_open(&mut self, event: PermissionEvent, file: Arc<dyn GatedFile>) {
         if is_own_thread(event.pid) {
             return self.held.answer(&event, Ok(()));
@@ -411,7 +424,7 @@ impl GateThread {
             self.held.answer(&event, Ok(()));
         }
 
-        // The agent's own threads are never held or observed.
+        // The gate never blocks the agent's own threads, and does not report their accesses to the observer.
         if is_own_thread(event.pid) {
             if verdict != Verdict::Allow {
                 self.held.answer(&event, Ok(()));
@@ -443,8 +456,8 @@ impl GateThread {
         ReadRanges { requested, required: widen_for_mmap(tid, requested, file) }
     }
 
-    /// Whether a read of missing bytes fails with EAGAIN instead of waiting. It never does in `Mode::Open`, because
-    /// older kernels accept no errno in an answer.
+    /// Whether the reader asked not to wait, so that a read of missing bytes must fail with EAGAIN. This is never the
+    /// case in `Mode::Open`, because older kernels accept no errno in an answer.
     fn expects_eagain(&self, event: &PermissionEvent) -> bool {
         self.mode != Mode::Open && self.shared.reports_threads && caller::is_nowait(event)
     }

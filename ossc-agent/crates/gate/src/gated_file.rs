@@ -1,4 +1,6 @@
-//! The gate's view of a file. `ossc_modeldir::File` implements this trait, and tests have their own implementation.
+//! What the gate, which blocks readers of incomplete files, needs to know about a file.
+//!
+//! `ossc_modeldir::File` implements this trait, and tests have their own implementation.
 
 use std::os::fd::BorrowedFd;
 use std::path::Path;
@@ -6,28 +8,28 @@ use std::path::Path;
 use ossc_base::{ByteRange, FileId, Layout};
 use ossc_modeldir::Inode;
 
-/// A file whose readers are held.
+/// A file whose readers the gate blocks until their bytes have arrived.
 pub trait GatedFile: Send + Sync {
     /// Index of the file, for fetch requests and the observer.
     fn id(&self) -> FileId;
-    /// A descriptor that was opened before the file was marked.
+    /// A descriptor that was opened before the file was marked with fanotify, so its accesses send no events.
     fn fd(&self) -> BorrowedFd<'_>;
-    /// Identifies the file in events.
+    /// The inode, by which the gate recognises the file in events.
     fn inode(&self) -> Inode;
-    /// Size and blocks.
+    /// The file's size and its division into blocks.
     fn layout(&self) -> Layout;
-    /// For log lines and errors.
+    /// The file's path, for log lines and errors.
     fn path(&self) -> &Path;
-    /// Whether every byte of the range is in the file, visible to any reader.
+    /// Whether every byte of the range is written to the file and visible to any reader.
     fn covers(&self, range: ByteRange) -> bool;
 
-    /// Whether each read of the file is held in `Mode::Open` too, so that an open(2) may pass. Mappings must then fail,
-    /// because the gate cannot hold them.
+    /// Whether the gate blocks individual reads of this file even in `Mode::Open`, so that an open(2) need not wait.
+    /// Mappings of such a file must fail, because the gate cannot block them in that mode.
     fn holds_reads(&self) -> bool {
         false
     }
 
-    /// Whether an open(2) by the given process passes although the file is incomplete.
+    /// Whether an open(2) by the given process may continue although the file is incomplete.
     fn lets_open(&self, _pid: u32) -> bool {
         false
     }

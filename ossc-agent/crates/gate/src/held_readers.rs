@@ -1,11 +1,14 @@
-//! Table of the held readers, and the only sender of answers to the kernel.
+//! Tracks the blocked readers, and sends all of the gate's answers to the kernel.
 //!
-//! A ticket links each reader to the result of its fetch request, because descriptor numbers are reused too soon for
-//! that. Each reader is listed in `PendingEvents` from before its fetch request until after its answer, so that the
-//! next agent finds it if this agent is killed.
+//! A reader is "held" while its call is blocked in the kernel, waiting for the answer to a fanotify event.
 //!
-//! `event_loop` calls this module. An answer that the kernel rejects is logged, since there is no caller to report it
-//! to. A successful fetch does not suffice to release a reader: the ready map decides at the moment of the answer.
+//! A ticket number links each reader to the result of its fetch request. The event's descriptor number cannot serve
+//! that purpose, because the kernel reuses descriptor numbers too soon. Each reader is listed in `PendingEvents` from
+//! before its fetch request until after its answer, so that the next agent finds the reader if this agent is killed.
+//!
+//! `event_loop` calls this module. If the kernel rejects an answer, the error is only logged, because no caller could
+//! act on it. A successful fetch is not enough to release a reader: at the moment of the answer, the reader's blocks
+//! must also be recorded as downloaded.
 
 use std::collections::HashMap;
 use std::io;
@@ -33,18 +36,18 @@ macro_rules! log_first {
 struct HeldReader {
     event: PermissionEvent,
     file: Arc<dyn GatedFile>,
-    /// Further files in which the same range must be loaded, if it is unknown which file the reader accesses.
+    /// If it is unknown which file the reader accesses: the other possible files, in which `range` must be loaded too.
     others: Vec<Arc<dyn GatedFile>>,
-    /// The bytes it waits for.
+    /// The bytes that the reader waits for.
     range: ByteRange,
     since: Instant,
     /// Id of the reader in the metrics.
     metrics_id: u64,
-    /// Whether it is the first held reader of its file, which the log shows at level info.
+    /// Whether this is the first held reader of its file. The log shows only that reader at level info.
     is_first: bool,
-    /// Whether its range was missing after a successful fetch, and is fetched once more.
+    /// Whether the range is being fetched a second time, because it was still missing after a successful fetch.
     refetched: bool,
-    /// Whether it is an open(2) whose bytes are all loaded, and that waits until they are verified.
+    /// Whether the reader is in an open(2) whose bytes are all loaded, and only waits until the file is verified.
     awaits_completion: bool,
 }
 
@@ -69,7 +72,7 @@ impl HeldReaders {
         Self { shared, fetcher, readers: HashMap::new(), next_ticket: 0, keep_on_failure: false }
     }
 
-    /// From now on a reader stays held when its fetch fails: the next agent will fetch its range again.
+    /// From now on, a reader stays held when its fetch fails, because the next agent will fetch its range again.
     pub(super) fn keep_on_failure(&mut self) {
         self.keep_on_failure = true;
     }
@@ -94,7 +97,8 @@ impl HeldReaders {
         self.start_wait(event, file, Vec::new(), range, is_first);
     }
 
-    /// Holds a reader of an earlier agent until `range` is loaded in all `files`, one of which it is reading.
+    /// Holds a reader of an earlier agent until `range` is loaded in all `files`. The reader accesses one of these
+    /// files, but it is unknown which one.
     pub(super) fn hold_for_any(
         &mut self,
         event: PermissionEvent,
@@ -142,7 +146,8 @@ impl HeldReaders {
         });
     }
 
-    /// Requests bytes, and returns the ticket of the reply. No reader has to wait for them.
+    /// Requests bytes, and returns the ticket of the reply. It may also be called for bytes that no held reader waits
+    /// for.
     pub(super) fn fetch(&mut self, file: &dyn GatedFile, range: ByteRange) -> u64 {
         let ticket = self.next_ticket;
         self.next_ticket += 1;
@@ -151,7 +156,8 @@ impl HeldReaders {
     }
 
     fn start_fetch(&mut self, reader: HeldReader) {
-        // The reply comes through the mailbox, so it cannot be handled before the reader is in the table.
+        // This thread takes the reply from the mailbox later, so the reply cannot be handled before the reader is in
+        // the table.
         let ticket = self.fetch(&*reader.file, reader.range);
         self.readers.insert(ticket, reader);
     }
@@ -182,8 +188,8 @@ impl HeldReaders {
         self.fetcher.await_completion(file, FetchReply::new(ticket, self.shared.mailbox.clone()));
     }
 
-    /// Handles a range that is missing after a successful fetch. Its bytes may have been found corrupt and invalidated
-    /// since, so the fetch is retried once.
+    /// Handles a range that is missing after a successful fetch. The bytes may have been found corrupt and discarded
+    /// since the fetch, so the fetch is retried once.
     fn refetch_or_deny(&mut self, mut reader: HeldReader) {
         if reader.refetched {
             let path = reader.file.path().display();
@@ -221,7 +227,7 @@ impl HeldReaders {
         }
     }
 
-    /// Answers all readers: those whose bytes are loaded continue, the others fail with EIO.
+    /// Answers all readers. A reader continues if its bytes are loaded, and fails with EIO otherwise.
     pub(super) fn answer_all(&mut self) {
         for (_, reader) in std::mem::take(&mut self.readers) {
             let covered = reader.files().all(|file| file.covers(reader.range));
@@ -230,14 +236,14 @@ impl HeldReaders {
         }
     }
 
-    /// Fails all readers of one file, and those that may be reading it.
+    /// Fails all readers of one file, including the inherited readers that may be reading this file.
     pub(super) fn fail(&mut self, inode: Inode, errno: Errno) {
         self.deny_matching(errno, |reader| reader.files().any(|file| file.inode() == inode));
     }
 
-    /// Fails all readers of one process, which has a signal pending that it cannot handle while it waits.
+    /// Fails all readers of one process, so that the process can run the handler of a pending signal.
     pub(super) fn interrupt(&mut self, pid: u32) {
-        // The kernel does not accept EINTR as an answer.
+        // EINTR would fit better, but the kernel does not accept it as an answer.
         self.deny_matching(Errno::EIO, |reader| reader.event.pid == pid);
     }
 
@@ -276,14 +282,14 @@ impl HeldReaders {
         }
     }
 
-    /// Answers an event that is listed in `PendingEvents`, and removes it there before its descriptor is closed,
-    /// because the next event may get the same number.
+    /// Answers an event that is listed in `PendingEvents`, and removes the event from that list. The removal must
+    /// happen before the event's descriptor is closed, because the next event may get the same descriptor number.
     pub(super) fn answer_pending(&self, event: &PermissionEvent, outcome: Result<(), Errno>) {
         self.answer(event, outcome);
         self.shared.record.remove(event.fd.as_raw_fd());
     }
 
-    /// Fails a reader of an earlier agent, of which only the descriptor number is left.
+    /// Fails a reader of an earlier agent. Only the descriptor number of the reader's event is still known.
     pub(super) fn deny_by_number(&self, number: RawFd) {
         self.shared.metrics.on_denied();
         if let Err(error) = self.shared.group.deny_fd(number, Errno::EIO) {
@@ -309,8 +315,9 @@ impl HeldReaders {
 
         match sent {
             Ok(()) => {}
-            // The kernel accepts the answer for a killed reader, too (`finish_permission_event`), so another holder of
-            // the group has answered this one.
+            // The kernel no longer knows the event. A killed reader is not the cause, because the kernel still accepts
+            // the answer for it (`finish_permission_event`). So another process that shares the fanotify group has
+            // answered this event.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 tracing::debug!(
                     event = "reader_already_answered",
@@ -332,8 +339,9 @@ impl HeldReaders {
 #[derive(Debug)]
 pub(super) struct GateContext {
     pub(super) group: Group,
-    /// Whether events name the waiting thread, so that its system call can be found. A group created by version 0.1.0
-    /// names only the process. Another of its threads may be in mmap(2), so every access then needs the whole file.
+    /// Whether events name the waiting thread, so that its system call can be found. A fanotify group that ossc 0.1.0
+    /// created names only the process. Any thread of that process may be in mmap(2), so every access must then wait for
+    /// the whole file.
     pub(super) reports_threads: bool,
     pub(super) record: PendingEvents,
     pub(super) mailbox: Mailbox,

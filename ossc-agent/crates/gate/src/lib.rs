@@ -1,21 +1,23 @@
-//! The gate holds readers of incomplete files, with fanotify permission events. A call that needs missing bytes waits
-//! until they are loaded, or fails with an errno. A reader never sees a hole.
+//! The gate blocks readers of incomplete files until their bytes have arrived.
 //!
-//! The agent picks a `Mode` with `probe`, starts the `Gate`, calls `gate_file` for each file while the file is still
-//! hidden, and then calls `start_listening`. It calls `release` when a file is complete, and `fail` when a file can
-//! never be completed. The gate itself fetches nothing: it sends requests to its `RangeFetcher`, and passes each access
-//! on to an observer (the learned order).
+//! It uses fanotify permission events for that. A call that needs missing bytes waits until the bytes are loaded, or
+//! fails with an errno, so a reader never sees a hole. A reader is called "held" while it is blocked.
 //!
-//! The fanotify group and the list of held readers (`PendingEvents`) belong to the agent, which gives duplicates to its
-//! keeper. When this process is killed, the readers stay held. The gate of the next agent continues with the same group
-//! and with the readers in this list.
+//! The agent picks a `Mode` with `probe`, and starts the `Gate`. It calls `gate_file` for each file before the file
+//! appears in the model directory, and then calls `start_listening`. It calls `release` when a file is complete, and
+//! `fail` when a file can never be completed. The gate itself fetches nothing, but sends requests to its
+//! `RangeFetcher`. It also reports each access to an observer, which learns the order in which programs read the model.
 //!
-//! To hand over, call `keep_on_failure`, end the fetcher, call `detach`, then notify the keeper. No reader fails, and
-//! files keep their names.
+//! The fanotify group and the list of held readers (`PendingEvents`) belong to the agent. The agent gives duplicates of
+//! both to its keeper, the process that keeps readers blocked while the agent restarts. So the readers stay held if the
+//! agent is killed. The gate of the next agent continues with the same group and with the readers in this list.
 //!
-//! To stop, hide the files that are not complete, call `stop`, then notify the keeper. `stop` fails the held readers
-//! and every later one whose bytes are missing. It leaves the marks in place, because a descriptor already open on an
-//! incomplete file would read zeros without them.
+//! To hand the load over to another agent, call `keep_on_failure`, stop the fetcher, call `detach`, and then notify the
+//! keeper. No reader fails, and the files stay in the model directory.
+//!
+//! To stop for good, remove the incomplete files from the model directory, call `stop`, and then notify the keeper.
+//! `stop` fails every current and future reader whose bytes are missing. It leaves the fanotify marks in place: without
+//! the marks, a program that has already opened an incomplete file would read zeros.
 
 mod caller;
 mod capacity;
@@ -56,23 +58,25 @@ use ossc_modeldir::Inode;
 use ossc_sys::fanotify::{Group, Mark};
 use ossc_sys::privileges;
 
-/// The gate of one load. Dropping it answers all held readers (EIO where bytes are missing), ends the thread and closes
-/// this descriptor of the group. Later readers of an incomplete file wait until another holder of the group answers
-/// them.
+/// The gate of one model's download.
+///
+/// Dropping the gate answers all held readers, with EIO where bytes are missing. It then ends the gate's thread, and
+/// closes the gate's descriptor of the fanotify group. Later readers of an incomplete file wait until another process
+/// that shares the group answers them.
 #[derive(Debug)]
 pub struct Gate {
     mode: Mode,
     shared: Arc<GateContext>,
-    /// The gate's thread, then the observer's thread, which exits after it.
+    /// The gate's thread and the observer's thread, in the order in which they exit.
     threads: Vec<JoinHandle<()>>,
 }
 
 impl Gate {
     /// Starts the gate's thread, which waits for `start_listening`.
     ///
-    /// `fetcher` is called on that thread and must not block. `observer` runs on its own thread, and is called once for
-    /// each access by another process, held or not. `group` and `record` are either both new, or both inherited from
-    /// the same earlier agent.
+    /// `fetcher` is called on the gate's thread and must not block. `observer` runs on its own thread. It is called
+    /// once for each access by another process, whether or not the access has to wait. `group` and `record` are either
+    /// both new, or both inherited from the same earlier agent.
     pub fn start(
         mode: Mode,
         capacity: Capacity,
@@ -106,8 +110,8 @@ impl Gate {
         self.mode
     }
 
-    /// Holds readers of the file from now on. Call it before the file becomes visible: descriptors opened earlier are
-    /// not held.
+    /// Starts to block readers of the file. Call it before the file becomes visible, because the gate cannot block
+    /// accesses through descriptors that were opened earlier.
     pub fn gate_file(&self, file: Arc<dyn GatedFile>) -> Result<(), Error> {
         // The thread must know the file before the kernel can send its first event.
         self.shared.mailbox.send_without_wake(Message::AddFile(Arc::clone(&file)));
@@ -145,7 +149,7 @@ impl Gate {
             return;
         }
 
-        // An earlier agent may have removed the mark before it died.
+        // `NotFound` is expected if an earlier agent removed the mark before it died.
         if let Err(error) = self.shared.group.unmark(self.mode.mark(), file.fd())
             && error.kind() != io::ErrorKind::NotFound
         {
@@ -171,7 +175,8 @@ impl Gate {
     pub fn stop(&self) {
         let (answered, wait) = mpsc::channel();
         self.shared.mailbox.send(Message::Stop(answered));
-        // The thread sends nothing. It drops its end of the channel when it is done, or when it exits.
+        // The thread sends nothing, so `recv` always fails. It returns when the thread drops the sender, which the
+        // thread does when it has answered the readers or when it exits.
         wait.recv().ok();
     }
 
@@ -181,17 +186,19 @@ impl Gate {
         self.shared.mailbox.send(Message::KeepOnFailure);
     }
 
-    /// Stops the thread without answering the held readers: they stay held, and listed for the next agent. Returns
-    /// when no more answers can be sent, so that shutting down the rest of the agent cannot fail a reader.
+    /// Stops the gate's thread without answering the held readers, which stay blocked and listed for the next agent.
+    ///
+    /// Returns when the thread can send no more answers, so that shutting down the rest of the agent cannot fail a
+    /// reader.
     pub fn detach(&self) {
         let (detached, wait) = mpsc::channel();
         self.shared.mailbox.send(Message::Detach(detached));
-        // As in `stop`.
+        // The thread sends nothing, so `recv` always fails. It returns when the thread exits and drops the sender.
         wait.recv().ok();
     }
 
-    /// Fails the calls of held processes that have a termination signal pending and handle it. Call it several times a
-    /// second.
+    /// Fails the calls of each held process that has a handler for a pending termination signal, so that the handler
+    /// can run. Call it several times a second.
     pub fn interrupt_signalled(&self) {
         for pid in self.shared.metrics.pids() {
             if caller::has_pending_termination(pid) {

@@ -1,4 +1,6 @@
-//! Messages to the gate's thread, among them the replies to its requests for bytes.
+//! Messages to the gate's thread, including the replies to its fetch requests.
+//!
+//! The gate is the fanotify listener that blocks ("holds") readers until their bytes have arrived.
 //!
 //! An eventfd wakes the thread from its poll(2). Sending never blocks, and has no effect after the thread has exited.
 
@@ -17,7 +19,7 @@ use ossc_keeper::InheritedEvent;
 use ossc_modeldir::Inode;
 
 pub(super) enum Message {
-    /// The file is about to be marked.
+    /// The file is about to be marked with fanotify.
     AddFile(Arc<dyn GatedFile>),
     /// All marked files are known: take over these readers, then read events from the kernel.
     StartListening(Vec<InheritedEvent>),
@@ -28,12 +30,12 @@ pub(super) enum Message {
     /// A fetch request has finished.
     Fetched {
         ticket: u64,
-        /// `Ok` if its bytes are loaded.
+        /// `Ok` if the requested bytes are loaded.
         outcome: Result<(), Errno>,
     },
     /// Fail the calls of all held readers of this process.
     Interrupt(u32),
-    /// Hold no more readers. The sender is dropped when all held readers are answered.
+    /// Answer all held readers, and block no new readers. The thread drops the sender when it has answered them.
     Stop(Sender<()>),
     /// From now on a reader stays held when its fetch fails.
     KeepOnFailure,
@@ -43,7 +45,7 @@ pub(super) enum Message {
     Quit,
 }
 
-/// The sending side.
+/// Sends messages to the gate's thread.
 #[derive(Debug, Clone)]
 pub(super) struct Mailbox {
     messages: Sender<Message>,
@@ -60,24 +62,26 @@ impl Mailbox {
     /// Sends a message and wakes the thread.
     pub(super) fn send(&self, message: Message) {
         self.send_without_wake(message);
-        // Fails only when the counter is at its limit, and then the thread is awake already.
+        // The write fails only when the eventfd's counter is at its limit, and then the thread is awake already.
         self.wake.write(1).ok();
     }
 
-    /// Sends a message without a wake-up. The thread reads its messages before it decides about an unknown file.
+    /// Sends a message without waking the thread. That is enough for `AddFile`, because the thread reads its messages
+    /// before it decides about an unknown file.
     pub(super) fn send_without_wake(&self, message: Message) {
-        // Fails only when the thread has exited. A caller that waits for an answer then finds its channel closed.
+        // Sending fails only when the thread has exited. A caller that waits for an answer then finds its channel
+        // closed.
         self.messages.send(message).ok();
     }
 
-    /// Readable after `send`.
+    /// A descriptor that becomes readable when `send` is called.
     pub(super) fn wake_fd(&self) -> BorrowedFd<'_> {
         self.wake.as_fd()
     }
 
     /// Makes `wake_fd` unreadable again. Call it before the messages are read.
     pub(super) fn clear_wake(&self) {
-        // Fails only when it is unreadable already.
+        // The read fails only when the eventfd is unreadable already.
         self.wake.read().ok();
     }
 }
@@ -88,7 +92,8 @@ pub trait RangeFetcher: Send + Sync {
     /// gate's thread, so it must not block.
     fn fetch_range(&self, file: FileId, range: ByteRange, reply: FetchReply);
 
-    /// Answers `reply` when the file, whose bytes are all loaded, is complete. Must not block either.
+    /// Answers `reply` when the file is complete. All its bytes are already loaded, but they may not be verified yet.
+    /// This method must not block either.
     fn await_completion(&self, file: FileId, reply: FetchReply);
 }
 
@@ -102,8 +107,8 @@ impl RangeFetcher for Fetcher {
     }
 }
 
-/// Returns the result of one fetch request to the gate. If it is dropped without an answer, the reader fails with EIO,
-/// so that a lost request causes an error and not an endless wait.
+/// Returns the result of one fetch request to the gate. If a `FetchReply` is dropped without an answer, the reader
+/// fails with EIO, so that a lost request causes an error and not an endless wait.
 #[derive(Debug)]
 pub struct FetchReply {
     ticket: u64,
@@ -116,8 +121,8 @@ impl FetchReply {
         Self { ticket, mailbox, outcome: Err(Errno::EIO) }
     }
 
-    /// Reports that the range is loaded, or that it can never be loaded and its readers fail with this errno. Never
-    /// blocks.
+    /// Reports the result without blocking. `Ok` means that the range is loaded. An errno means that the range can
+    /// never be loaded, and its readers fail with that errno.
     pub fn send(mut self, outcome: Result<(), Errno>) {
         // Dropping `self` sends the message.
         self.outcome = outcome;

@@ -1,6 +1,7 @@
-//! Counters of the gate, and the list of held readers, for status and metrics.
+//! Counts and lists the blocked ("held") readers, for status and metrics.
 //!
-//! A download uses the same types for the programs that wait in the preloaded library.
+//! The gate, which blocks readers with fanotify, updates these types. A download without a gate uses the same types for
+//! the programs that wait in ossc's preloaded library.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -14,11 +15,11 @@ use ossc_telemetry::metrics::{Histogram, duration_histogram};
 pub struct GateStats {
     /// Readers that are held now.
     pub held: u64,
-    /// Readers that were ever held.
+    /// Total number of readers that had to wait.
     pub held_total: u64,
-    /// Readers whose call was ever denied.
+    /// Total number of calls that were denied.
     pub denied_total: u64,
-    /// Whether the gate stopped reading events after an error; readers then wait until the agent exits.
+    /// Whether the gate stopped reading events after an error. Readers then wait until the agent exits.
     pub broken: bool,
 }
 
@@ -27,18 +28,18 @@ pub struct GateStats {
 pub struct WaitingReader {
     /// Process id in the agent's pid namespace.
     pub pid: u32,
-    /// The file it waits for. A reader inherited from an earlier agent may be reading a different file.
+    /// The file that the reader waits for. A reader inherited from an earlier agent may be reading a different file.
     pub file: FileId,
-    /// The bytes it waits for.
+    /// The bytes that the reader waits for.
     pub range: ByteRange,
     /// Start of the wait.
     pub since: Instant,
 }
 
-/// Live metrics of the gate. They outlive it.
+/// Live metrics of the gate. They remain readable after the gate is dropped.
 #[derive(Debug, Clone)]
 pub struct GateMetrics {
-    /// Locked only when a reader is held and when it is answered.
+    /// The counters and the list. The gate locks them only when it holds or answers a reader, not for every read.
     state: Arc<Mutex<State>>,
     hold_times: Histogram,
 }

@@ -1,7 +1,11 @@
-//! Detects by trial how readers can be held on this machine. Kernel versions are never consulted.
+//! Tests which kind of fanotify event can block readers on this machine.
 //!
-//! The agent calls `probe` once at startup, and the doctor calls `probe_kernel`. Both take a directory on the file
-//! system of `MODEL_DIR`. They leave nothing behind, and their errors name what is missing.
+//! A reader is "held" while the kernel blocks its call until the agent answers the event. This module tries the
+//! features out, and never consults the kernel's version.
+//!
+//! The agent calls `probe` once at startup, and the command `ossc-agent doctor` calls `probe_kernel`. Both functions
+//! take a directory on the same file system as `MODEL_DIR`. They leave nothing behind, and their errors name what is
+//! missing.
 
 use std::fs::{File, OpenOptions};
 use std::os::fd::AsFd;
@@ -20,7 +24,7 @@ use ossc_sys::fanotify::{EventBuffer, EventRange, Group, Mark, map_and_unmap};
 use ossc_sys::procfs::fd_path;
 use ossc_sys::wait;
 
-/// How readers are held.
+/// The system calls in which readers wait for missing bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
     /// Each read and each mmap waits for its bytes (Linux >= 6.14 on ext4, xfs, btrfs).
@@ -37,8 +41,10 @@ pub enum Mode {
 pub enum RangeAccuracy {
     /// The range in the event is the range of the call.
     Exact,
-    /// The kernel reports no range, or a wrong one for mappings (Linux 6.14 to 6.17 before "fsnotify: pass correct
-    /// offset to fsnotify_mmap_perm()"): every event means the whole file.
+    /// The kernel reports no range, or a wrong range for mappings, so every access waits for the whole file.
+    ///
+    /// Linux 6.14 to 6.17 report the wrong range, unless they contain the commit "fsnotify: pass correct offset to
+    /// fsnotify_mmap_perm()".
     WholeFile,
 }
 
@@ -66,12 +72,16 @@ const MAP_OFFSET: u64 = 8 << 20;
 /// Length of the test mapping: several pages.
 const MAP_LEN: u64 = 64 << 10;
 
-/// The best mode for files in `dir` with the privileges of this process.
+/// Returns the best mode for files in `dir`, given the privileges of this process.
+///
+/// Pre-content mode needs to see the system calls of readers, in order to tell mmap(2) from a read.
 pub fn probe(dir: &Path) -> Result<Mode, Error> {
     let mode = probe_kernel(dir)?;
     match HiddenReaders::find() {
-        // `opener` decides about each program.
+        // A pid namespace hides only the programs outside of it. `opener` makes those programs wait in open(2), so all
+        // other programs can still use the best mode.
         None | Some(HiddenReaders::PidNamespace) => Ok(mode),
+        // The kernel offers nothing better than `Mode::Open`, so there is no loss to warn about.
         Some(_) if mode == Mode::Open => Ok(mode),
         Some(hidden) => {
             tracing::warn!(
@@ -98,7 +108,7 @@ pub fn probe_kernel(dir: &Path) -> Result<Mode, Error> {
     }
 }
 
-/// Tries a pre-content mark on `scratch`. Returns `None` if the mark is rejected, or cannot hold mappings.
+/// Tries a pre-content mark on `scratch`. Returns `None` if the kernel rejects the mark, or sends no event for mmap(2).
 fn probe_pre_content(scratch: &File, dir: &Path) -> Result<Option<Mode>, Error> {
     let group = new_group()?;
     if let Err(error) = group.mark(Mark::PreAccess, scratch.as_fd()) {
@@ -123,7 +133,10 @@ fn probe_pre_content(scratch: &File, dir: &Path) -> Result<Option<Mode>, Error> 
     Ok(Some(Mode::PreContent { ranges }))
 }
 
-/// Creates a fanotify group, or names what is missing. The agent calls it if no keeper has a group to take over.
+/// Creates a fanotify group, or returns an error that names what is missing.
+///
+/// The agent calls this function unless it inherits the group of an earlier agent from a keeper (the process that keeps
+/// readers blocked while the agent restarts).
 pub fn new_group() -> Result<Group, Error> {
     Group::new().map_err(|error| match error.raw_os_error().map(Errno::from_raw) {
         Some(Errno::EPERM) => Error::NotPrivileged,
@@ -132,7 +145,8 @@ pub fn new_group() -> Result<Group, Error> {
     })
 }
 
-/// Accuracy of the ranges in the events of the test mapping. `None` without any event: mappings cannot be held.
+/// Returns how accurate the ranges in the events of the test mapping are. Returns `None` if there was no event, which
+/// means that mmap(2) cannot be blocked.
 fn range_accuracy(spans: &[Option<EventRange>]) -> Option<RangeAccuracy> {
     let exact = Some(EventRange { offset: MAP_OFFSET, count: MAP_LEN });
     match spans {
@@ -153,11 +167,13 @@ pub(super) fn scratch_file(dir: &Path) -> Result<File, Error> {
     create().map_err(|source| Error::Scratch { dir: dir.to_owned(), source })
 }
 
-/// Maps the marked file in a helper thread, allows each event and returns their ranges. The kernel sends the event
-/// before it takes the lock of the address space (`vm_mmap_pgoff`), so a thread of this process can wait there
-/// while another answers.
+/// Maps the marked file in a helper thread, allows each event, and returns the ranges of the events.
+///
+/// The kernel sends the event before it locks the address space (`vm_mmap_pgoff`). So one thread of this process can
+/// wait in mmap(2) while another thread answers the event.
 fn collect_mmap_events(file: &File, group: Group) -> io::Result<Vec<Option<EventRange>>> {
-    // Opened after the file was marked, so its accesses send events. `file` was open before, and sends none.
+    // Open the file again, because only descriptors that are opened after the mark send events. `file` was opened
+    // before the mark.
     let reader = File::open(fd_path(file))?;
     let mapped = EventFd::from_flags(EfdFlags::EFD_CLOEXEC)?;
 
@@ -169,8 +185,9 @@ fn collect_mmap_events(file: &File, group: Group) -> io::Result<Vec<Option<Event
         });
         let spans = allow_and_collect(&group, &mapped);
 
-        // Closing the group releases the helper, even if an error left its event unanswered. close(2) waits for a grace
-        // period of the kernel, about 18 ms, so it runs on a detached thread.
+        // Closing the group releases the helper, even if an error left its event unanswered. close(2) waits about 18 ms
+        // for a grace period of the kernel, so it runs on a detached thread. If that thread cannot be spawned, its
+        // closure is dropped here, which closes the group too.
         drop(thread::Builder::new().spawn(move || drop(group)));
 
         helper.join().map_err(|_| io::Error::other("the mapping thread panicked"))??;
@@ -199,11 +216,12 @@ fn allow_and_collect(group: &Group, mapped: &EventFd) -> io::Result<Vec<Option<E
     }
 }
 
-/// Whether this kernel lets readers pass after another group removes a mark. Tests it with an unnamed file in `dir`.
+/// Tests for a kernel bug that lets readers bypass the gate, using an unnamed file in `dir`.
 ///
-/// While a reader is held, a removed mark of an unrelated group on the same mount or file system stays in the kernel's
-/// list. Kernels without the fix for CVE-2026-46150 then let every later reader pass (`fsnotify_prepare_user_wait`,
-/// fs/notify/mark.c).
+/// The bug needs a blocked reader, and an unrelated fanotify group with a mark on the same mount or file system. When
+/// that group removes its mark, the kernel keeps the dead mark in its list for as long as the reader is blocked.
+/// Kernels without the fix for CVE-2026-46150 then send no event for later readers, and let them continue
+/// (`fsnotify_prepare_user_wait`, fs/notify/mark.c).
 pub fn drops_events_on_unmark(dir: &Path) -> Result<bool, Error> {
     let scratch = scratch_file(dir)?;
     let group = new_group()?;
@@ -211,14 +229,15 @@ pub fn drops_events_on_unmark(dir: &Path) -> Result<bool, Error> {
 
     let result = thread::scope(|scope| {
         let result = passes_after_removal(scope, &scratch, &group, &other);
-        // Releases the readers, also after an error.
+        // Closing the group releases the reader threads, even after an error, so that the scope can end.
         drop(group);
         result
     });
     result.map_err(|source| Error::Scratch { dir: dir.to_owned(), source })
 }
 
-/// Holds one reader of `file`, removes the mark of `other`, and returns whether a second reader passes `group`.
+/// Blocks one reader of `file` and removes the mark of `other`. Returns whether a second reader can then open the file
+/// without an event to `group`.
 fn passes_after_removal<'scope>(
     scope: &'scope Scope<'scope, '_>,
     file: &File,

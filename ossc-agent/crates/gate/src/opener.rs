@@ -1,7 +1,11 @@
 //! Decides which open(2) calls wait for the whole file in pre-content mode.
 //!
-//! These are the calls of programs whose later accesses send no events, that search files for holes, or whose system
-//! calls are hidden from the agent. All other opens continue at once. `event_loop` calls this module.
+//! In that mode, fanotify can block each read, so an open(2) normally continues at once. It must wait in three cases:
+//! - The program's later accesses would send no events.
+//! - The program searches files for holes, and would skip the bytes that have not arrived.
+//! - The agent cannot see the program's system calls.
+//!
+//! `event_loop` calls this module.
 
 use std::collections::HashSet;
 use std::io;
@@ -10,10 +14,12 @@ use std::os::fd::BorrowedFd;
 use super::visibility::HiddenReaders;
 use ossc_sys::{mounts, procfs};
 
-/// Process names (proc_pid_comm(5), at most 15 bytes) of programs that search the files they copy for holes, or attach
-/// a file to a loop device, whose reads send no events. docs/reference/readers.md has the same list.
+/// Process names of the programs whose open(2) waits for the whole file (proc_pid_comm(5), at most 15 bytes).
+///
+/// Some of these programs search for holes in the files that they copy. The others attach a file to a loop device,
+/// whose reads send no events. docs/reference/readers.md has the same list.
 const WHOLE_FILE_PROGRAMS: [&str; 18] = [
-    // Archives and copies: SEEK_HOLE, SEEK_DATA, FIEMAP.
+    // Programs that archive or copy files. They find holes with SEEK_HOLE, SEEK_DATA or FIEMAP.
     "tar",
     "bsdtar",
     "bsdcpio",
@@ -21,14 +27,14 @@ const WHOLE_FILE_PROGRAMS: [&str; 18] = [
     "mv",
     "install",
     "borg",
-    // Disk images: the same calls.
+    // Programs that handle disk images. They find holes with the same calls.
     "qemu-img",
     "qemu-nbd",
     "qemu-system-x86",
     "qemu-system-aar",
     "mke2fs",
     "mkfs.ext4",
-    // Loop devices.
+    // Programs that attach loop devices.
     "losetup",
     "mount",
     "udisksd",
@@ -46,8 +52,10 @@ pub(super) struct OpenPolicy {
 }
 
 impl OpenPolicy {
-    /// Why this open(2) of a process must wait for the whole file, or `None`. `file` is the descriptor of the event.
+    /// Returns why this open(2) must wait for the whole file, or `None` if it may continue. `file` is the descriptor of
+    /// the event.
     pub(super) fn whole_file_reason(&mut self, file: BorrowedFd<'_>, pid: u32) -> Option<String> {
+        // The kernel reports the pid 0 for a process outside of the agent's pid namespace.
         if pid == 0 {
             self.warn_once(HiddenReaders::PidNamespace.advice(), None);
             return Some("the program is outside of the agent's pid namespace".into());
@@ -91,7 +99,7 @@ impl OpenPolicy {
         Ok(is_known)
     }
 
-    /// Logs, the first time only, why open(2) waits instead of the single reads.
+    /// Warns that some programs wait in open(2) and not in their individual reads. Only the first call logs anything.
     fn warn_once(&mut self, advice: &str, error: Option<io::Error>) {
         if self.warned {
             return;

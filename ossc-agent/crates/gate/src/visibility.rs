@@ -1,22 +1,23 @@
 //! Finds out whether the agent can see the system calls of readers.
 //!
-//! A pre-content event does not say whether its reader calls mmap(2), which must wait for the whole file. `caller`
-//! looks up the system call in /proc. Where the kernel hides it, open(2) waits for the whole file, because a mapping
-//! that grows later would show zeros. `mode` checks the privileges of this process, and `opener` checks each program.
+//! A fanotify pre-content event does not say whether its reader called mmap(2), which must wait for the whole file. So
+//! `caller` looks up the system call in /proc. If the kernel hides the system call, the reader's open(2) must wait for
+//! the whole file, because a mapping that grows later would show zeros. `mode` checks the privileges of this process,
+//! and `opener` checks each program.
 
 use std::fmt;
 
 use ossc_sys::privileges::{self, Capability};
 use ossc_sys::procfs;
 
-/// What hides the system calls of readers.
+/// The reason why the agent cannot see the system calls of readers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HiddenReaders {
     /// The agent lacks `CAP_SYS_PTRACE`: all readers are hidden.
     NoCapability,
     /// `kernel.yama.ptrace_scope` is 3: all readers are hidden.
     Yama,
-    /// The agent has a pid namespace of its own: readers outside of it are hidden.
+    /// The agent runs in its own pid namespace: readers outside of that namespace are hidden.
     PidNamespace,
 }
 
@@ -35,7 +36,7 @@ impl HiddenReaders {
         }
     }
 
-    /// What to do if this thread may not inspect a process, although [`Self::find`] finds nothing.
+    /// Returns advice for the case that this thread may not inspect a process, although [`Self::find`] found no reason.
     #[must_use]
     pub fn advice_when_denied() -> &'static str {
         if privileges::caller_inspection().iter().copied().all(privileges::has) {
