@@ -1,13 +1,13 @@
 //! Derives the name of a command, under which its read order is stored.
 //!
 //! Each program reads a model in its own order, and repeats that order in every run. The name therefore contains the
-//! program, and for an interpreter also the script or module. Other arguments are left out, because they may change or
-//! contain secrets.
+//! program, and for an interpreter also the script or module. Other arguments are left out, because they may change
+//! between runs or contain secrets.
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
-/// Programs that run a script or module. A version may follow the name.
+/// Programs that run a script or module. A version number may follow the name, as in `python3.13`.
 const INTERPRETERS: [&str; 7] = ["python", "pypy", "node", "ruby", "perl", "bash", "sh"];
 /// Maximum length of a name, in bytes. Longer names are truncated.
 pub(super) const MAX_NAME: usize = 200;
@@ -26,7 +26,7 @@ pub fn command_name(words: &[OsString]) -> Option<String> {
     Some(name)
 }
 
-/// Appends what an interpreter runs to its `name`: a script, `-m MODULE` or `-c`. Other options are skipped.
+/// Appends the script, `-m MODULE` or `-c` to the interpreter's `name`. Other options are skipped.
 fn append_script(name: &mut String, arguments: &[OsString]) {
     let mut arguments = arguments.iter();
     while let Some(argument) = arguments.next() {
@@ -52,7 +52,8 @@ fn append_script(name: &mut String, arguments: &[OsString]) {
     }
 }
 
-/// Whether `name` is the interpreter, with an optional version: `python3.13` is `python`, `pythonic` is not.
+/// Whether `name` is the interpreter's name followed by an optional version. For `python`, `python3.13` matches and
+/// `pythonic` does not.
 fn is_version_of(name: &str, interpreter: &str) -> bool {
     let version = name.strip_prefix(interpreter);
     version.is_some_and(|version| version.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.'))

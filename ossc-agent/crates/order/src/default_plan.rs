@@ -1,13 +1,15 @@
-//! Default prefetch order, for a model without a recorded load.
+//! The default download order, for a model whose reads were never recorded.
 //!
-//! The small files come first, then the header and the end of every other file. After that, the background work of
-//! `fetch` downloads file after file.
+//! A plan is a list of byte ranges to fetch first. The default plan contains the small files, and then the header and
+//! the end of every other file. After the plan, the crate `fetch` downloads the rest file by file.
 //!
-//! Every program opens the configuration and the tokenizer first, and if open(2) waits for the whole file, the program
-//! cannot continue without them. Every loader measured reads the headers of all files before any tensor. llama.cpp and
-//! `torch.load` also read the end of each file: the C library's seek to the end reads the last partial page, and a zip
-//! archive stores its directory there. With plain sequential fetching, these loaders would not request their tensors
-//! until the end of the download.
+//! Small files come first because every program opens the configuration and the tokenizer first. If open(2) waits for
+//! the whole file, the program cannot continue until these files are complete.
+//!
+//! Headers come next because every loader that we measured reads the headers of all files before any tensor. llama.cpp
+//! and `torch.load` also read the end of each file: the C library's seek to the end reads the last partial page, and a
+//! zip archive stores its directory there. If the files were simply fetched in sequence, these loaders could not
+//! request their tensors until the end of the download.
 
 use std::collections::BTreeSet;
 
@@ -22,11 +24,13 @@ const HEADER_BYTES: u64 = 4 << 20;
 /// zip archive with thousands of tensors.
 const TAIL_BYTES: u64 = 1 << 20;
 
-/// Files up to this size are fetched whole, before the headers of larger ones: tokenizers reach about 20 MB.
+/// Maximum size of a file that is fetched whole, before the headers of the larger files. The limit includes tokenizers,
+/// which reach about 20 MB.
 const MAX_SMALL_FILE: u64 = 32 << 20;
 
-/// Returns the ranges to fetch before the background work starts: the small files, then the header and the end of each
-/// large file, both in the order of `files`. Sizes are in bytes.
+/// Returns the ranges to fetch first: the small files, and then the header and the end of each large file.
+///
+/// Within each of these two groups, the files keep their order in `files`. Sizes are in bytes.
 #[must_use]
 pub fn default_plan(files: impl IntoIterator<Item = (FileId, u64)>) -> Plan {
     let (small, large): (Vec<_>, Vec<_>) = files.into_iter().partition(|(_, size)| *size <= MAX_SMALL_FILE);
@@ -46,10 +50,11 @@ pub fn default_plan(files: impl IntoIterator<Item = (FileId, u64)>) -> Plan {
     plan
 }
 
-/// Plans the weight files that engines read, each as a whole, if other large files precede them in `files`.
+/// Returns a plan that fetches the real weight files before other large files that precede them in `files`.
 ///
-/// A bucket often mirrors a whole repository of a hub, including copies of the weights for other programs. For example,
-/// openai/gpt-oss-20b contains `metal/model.bin`.
+/// A bucket often mirrors a whole repository of a model hub, including copies of the weights for other programs. For
+/// example, openai/gpt-oss-20b contains `metal/model.bin`. Inference engines read only the weight files in the top
+/// folder.
 #[must_use]
 pub fn weights_before_copies<'a>(files: impl IntoIterator<Item = (FileId, &'a str, u64)>) -> Plan {
     let is_weight = |name: &str| is_model_file(name) && !name.contains('/');
@@ -60,17 +65,18 @@ pub fn weights_before_copies<'a>(files: impl IntoIterator<Item = (FileId, &'a st
     weights.map(|(file, _, size)| (file, ByteRange::new(0, size))).collect()
 }
 
-/// Returns the plan at the start of a load: first the `default` plan, then the `learned` plan.
+/// Returns the plan with which a download starts: first the `default` plan, then the plan `learned` from earlier runs.
 ///
-/// The default plan is a thousandth of a large model, and no learned order may delay it: the next program may read the
-/// headers first, even if the last one did not.
+/// The default plan comes first because the next program may read the headers first, even if the last program did not.
+/// That costs little, because the default plan covers only a thousandth of a large model.
 #[must_use]
 pub fn initial_plan(default: &Plan, learned: &Plan) -> Plan {
     default.iter().chain(learned).copied().collect()
 }
 
-/// Expands a plan to whole files, in the order of their first range. Used for loads in which open(2) waits for the
-/// whole file. `size` returns the size of a file in bytes.
+/// Expands a plan to whole files, in the order in which the files first appear in the plan.
+///
+/// The agent uses this when open(2) waits for the whole file. `size` returns the size of a file in bytes.
 #[must_use]
 pub fn whole_files(plan: &Plan, size: impl Fn(FileId) -> u64) -> Plan {
     let mut seen = BTreeSet::new();
@@ -81,14 +87,15 @@ pub fn whole_files(plan: &Plan, size: impl Fn(FileId) -> u64) -> Plan {
 /// Returns the rest of the metadata header of a file whose first bytes are `prefix`, or `None` if `prefix` contains the
 /// whole header or the format is unknown.
 ///
-/// Once the range is fetched, call this again with a prefix that includes it: the length of a header is often unknown
-/// until its end is parsed.
+/// Once the returned range is fetched, call this function again with a prefix that includes the range. The length of a
+/// header is often unknown until its end is parsed.
 #[must_use]
 pub fn rest_of_header(name: &str, size: u64, prefix: &[u8]) -> Option<ByteRange> {
     let prefix_len = prefix.len() as u64;
     let end = match header_len(name, prefix) {
         Ok(len) => len,
-        // Doubling keeps the number of calls small, because each one parses from the start.
+        // Ask for at least twice the prefix. That keeps the number of calls small, which matters because each call
+        // parses the header from its start.
         Err(HeaderError::NeedMore(at_least)) => at_least.max(prefix_len.saturating_mul(2)),
         Err(HeaderError::Unknown) => return None,
     };

@@ -1,13 +1,15 @@
-//! Prefetch order: the sequence in which readers are likely to need a model's bytes.
+//! Predicts the order in which readers will need a model's bytes.
 //!
-//! The order comes from a default plan, from earlier loads, and from the current accesses of readers. The agent passes
-//! it to `fetch` as planned work. A wrong order costs time but no extra bytes.
+//! The order comes from a default plan, from earlier loads of the model, and from the current accesses of readers. A
+//! plan is a list of byte ranges. The agent passes the plan to the crate `fetch`, which downloads these ranges first. A
+//! wrong order costs time, but no extra bytes.
 //!
-//! An [`AccessRecorder`] records each load. The run is stored by model and command ([`RecordedRuns`], on disk in a
-//! [`PlanStore`]). [`merge()`] combines the stored runs into the plan of the next load, and [`Readahead`] predicts from
-//! this plan what each reader needs next. Only `plan_store` reads and writes files.
+//! An [`AccessRecorder`] records the reads during each load. Such a recording is called a run. Runs are stored by model
+//! and command ([`RecordedRuns`], on disk in a [`PlanStore`]). [`merge()`] combines the stored runs into the plan of
+//! the next load, and [`Readahead`] predicts from this plan what each reader needs next. Only `plan_store` reads and
+//! writes files.
 //!
-//! A [`StartRecord`] stores the order in which a program reads its own files.
+//! A [`StartRecord`] stores the order in which a program reads the files of its own installation while it starts.
 
 mod command;
 mod default_plan;

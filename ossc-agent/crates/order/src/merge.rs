@@ -1,9 +1,13 @@
-//! Merges the recordings of several runs into one plan, by weighted median rank.
+//! Merges several recorded read orders into one download plan, by weighted median rank.
 //!
-//! Every run ranks all blocks that any run accessed. Blocks that a run lacks are inserted after the same neighbour as
-//! in older runs, because a run misses some reads (the gate does not see reads of complete files). The position of a
-//! block in the plan is the weighted median of its ranks. Recent runs weigh more, so a new order wins after two runs,
-//! while a single different run is outvoted by two that agree.
+//! A run is the recording of one load: the blocks that programs read, in the order of first access.
+//!
+//! A run misses some reads, because the agent's fanotify listener does not see reads of complete files. So each run is
+//! first filled up with the blocks that only other runs contain. Such a block is inserted after the block that precedes
+//! it in those runs. Every run then gives every block a rank.
+//!
+//! The position of a block in the plan is the weighted median of its ranks. Recent runs weigh more, so a new order wins
+//! after two runs, while two runs that agree outvote a single different run.
 
 use std::collections::{HashMap, HashSet};
 
@@ -13,17 +17,18 @@ use ossc_base::{BlockIndex, ByteRange, FileId, Layout};
 /// Ranges in the order in which readers are likely to need them.
 pub type Plan = Vec<(FileId, ByteRange)>;
 
-/// Weights of the runs, newest first: the newest outweighs one other, two that agree outweigh a newer one, and the two
-/// newest outweigh all others.
+/// Weights of the runs, newest first. The newest run outweighs any single older run. The next two runs together
+/// outweigh the newest run. The two newest runs together outweigh all other runs.
 const WEIGHTS: [u32; MAX_RUNS] = [10, 7, 5, 3, 2];
 /// Maximum number of runs stored per command.
 pub(super) const MAX_RUNS: usize = 5;
 
-/// A block of a file.
+/// A block, identified by its file and its index in that file.
 pub(super) type Block = (FileId, u32);
 
-/// Merges runs, newest first, over files with these layouts. Ranges outside of the files are ignored, and no block is
-/// in the plan twice.
+/// Merges `runs`, which are given newest first, into one plan. `layouts` has the size and the blocks of each file.
+///
+/// Ranges outside of the files are ignored, and no block is in the plan twice.
 #[must_use]
 pub fn merge(layouts: &[Layout], runs: &[&[AccessStep]]) -> Plan {
     let runs: Vec<Vec<Block>> = runs.iter().take(MAX_RUNS).map(|run| touched_blocks(layouts, run)).collect();
@@ -43,7 +48,7 @@ pub fn merge(layouts: &[Layout], runs: &[&[AccessStep]]) -> Plan {
     coalesce(layouts, order.into_iter().map(|(_, block)| block))
 }
 
-/// Joins adjacent blocks that follow each other into one range.
+/// Converts blocks to ranges. Blocks that are neighbours both in `order` and in their file form one range.
 pub(super) fn coalesce(layouts: &[Layout], order: impl IntoIterator<Item = Block>) -> Plan {
     let mut plan = Plan::new();
     for (file, block) in order {
@@ -70,7 +75,8 @@ fn touched_blocks(layouts: &[Layout], run: &[AccessStep]) -> Vec<Block> {
     accessed.filter(|block| seen.insert(*block)).collect()
 }
 
-/// Inserts the blocks that `run` lacks, each after its last predecessor in `other` that `run` contains.
+/// Inserts the blocks of `other` that `run` lacks. Each such block goes after the nearest block that precedes it in
+/// `other` and is also in `run`.
 fn insert_missing(run: Vec<Block>, other: &[Block]) -> Vec<Block> {
     let present: HashSet<Block> = run.iter().copied().collect();
 

@@ -1,9 +1,11 @@
-//! Identifies the model that a recorded run belongs to.
+//! Identifies the model to which a recorded read order (a run) belongs.
 //!
-//! The id is a hash of the keys and sizes of the objects, because programs read the same layout in the same order. The
-//! ETags identify the version; [`super::RecordedRuns::runs`] selects the runs for a new version.
+//! The id is a hash of the keys and sizes of the model's objects. It ignores their content, because programs read files
+//! with the same names and sizes in the same order. The ETags identify the version of the model.
+//! [`super::RecordedRuns::runs`] selects the runs to use for a new version.
 //!
-//! Stored runs number the files in byte order of their names, regardless of their order in a load.
+//! A stored run numbers the files in the byte order of their names. These numbers may differ from the file ids of a
+//! load.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -14,10 +16,10 @@ use super::recorder::AccessStep;
 use ossc_base::text::hex;
 use ossc_base::{FileId, Object};
 
-/// Bytes of the SHA-256 that are used: 128 bits are enough to make collisions infeasible.
+/// How many bytes of the SHA-256 are used. 128 bits are enough to make collisions infeasible.
 const HASH_BYTES: usize = 16;
 
-/// Id of a model, from the keys and sizes of its objects. Also the name of its plan file.
+/// The id of a model: a hash of the keys and sizes of its objects. The id also names the file that stores its runs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ModelId(String);
 
@@ -46,12 +48,12 @@ impl fmt::Display for ModelId {
     }
 }
 
-/// The model of one load.
+/// The model that is being loaded.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Model {
-    /// URL that it was loaded from, for display.
+    /// The URL from which the model is loaded. It is shown to users.
     pub source: String,
-    /// Keys and sizes in bytes of its objects, in byte order of their names.
+    /// The key and the size in bytes of each object, in the byte order of the objects' names.
     pub files: Vec<(String, u64)>,
     /// The `FileId` of each entry of `files` in this load.
     pub ids: Vec<FileId>,

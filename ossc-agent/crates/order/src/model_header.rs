@@ -18,18 +18,20 @@ pub enum HeaderError {
     Unknown,
 }
 
-// File name extensions of the supported formats.
+// The file name extensions of the supported formats.
 const SAFETENSORS: &str = ".safetensors";
 const GGUF: &str = ".gguf";
-/// Longest accepted header, in bytes. Real ones stay below 20 MB; an invalid length must not plan a whole file.
+/// Longest accepted header, in bytes. Real headers stay below 20 MB. Without this limit, an invalid length could make
+/// the agent fetch a whole file early, as if it were a header.
 const MAX_HEADER: u64 = 256 << 20;
-/// The limit of the safetensors library (`MAX_HEADER_SIZE`).
+/// Longest accepted JSON in a safetensors header, in bytes. The safetensors library has the same limit
+/// (`MAX_HEADER_SIZE`).
 const MAX_SAFETENSORS: u64 = 100_000_000;
 /// Default of `general.alignment` (gguf.md).
 const GGUF_ALIGNMENT: u64 = 32;
-/// Deepest accepted nesting of arrays; llama.cpp reads no nested ones.
+/// Deepest accepted nesting of GGUF arrays. llama.cpp does not read nested arrays at all.
 const MAX_DEPTH: u32 = 4;
-/// Largest accepted `n_dimensions` of a tensor; GGML_MAX_DIMS is 4, the format allows more.
+/// Largest accepted `n_dimensions` of a tensor. `GGML_MAX_DIMS` is 4, but the format allows more.
 const MAX_DIMENSIONS: u32 = 16;
 
 /// Whether the file name ends with the extension of a supported format.
@@ -43,15 +45,17 @@ pub(super) fn header_len(name: &str, prefix: &[u8]) -> Result<u64, HeaderError> 
     parse(name, &mut Cursor::new(prefix))
 }
 
-/// Returns the minimum size in bytes of file `name` according to its header: up to the end of the last tensor, or up to
-/// that tensor's start if its type is unknown.
+/// Returns the smallest size in bytes that file `name` can have according to its header.
+///
+/// The file must reach the end of its last tensor. If that tensor's type is unknown, only its start counts.
 ///
 /// # Errors
 /// If `prefix` does not contain a complete and valid header.
 pub fn min_file_len(name: &str, prefix: &[u8]) -> Result<u64, HeaderError> {
     let (header, tensors) = header_and_tensors(name, prefix)?;
 
-    // A GGUF file without tensors may lack the padding.
+    // A safetensors file without tensors consists of its header. The length of a GGUF header includes padding, which a
+    // file without tensors may lack, so no minimum size is required of such a file.
     let without_tensors = if name.ends_with(SAFETENSORS) { header } else { 0 };
     Ok(tensors.iter().map(|tensor| tensor.end).max().unwrap_or(without_tensors))
 }
@@ -61,7 +65,7 @@ pub fn min_file_len(name: &str, prefix: &[u8]) -> Result<u64, HeaderError> {
 pub struct Tensor {
     /// Offset of its first byte in the file.
     pub start: u64,
-    /// Offset past its last byte; `start` if its type is unknown.
+    /// Offset just past its last byte. Equals `start` if the tensor's type is unknown.
     pub end: u64,
     /// Its name, with invalid UTF-8 replaced.
     pub name: String,
@@ -90,10 +94,11 @@ pub fn header_and_tensors(name: &str, prefix: &[u8]) -> Result<(u64, Vec<Tensor>
 fn safetensors_tensors(prefix: &[u8]) -> Result<Vec<Tensor>, HeaderError> {
     #[derive(serde::Deserialize)]
     struct Entry {
-        /// Missing in the entry `__metadata__`.
+        /// The start and the end of the tensor. The entry `__metadata__` is no tensor, and lacks this field.
         data_offsets: Option<(u64, u64)>,
     }
 
+    // The file starts with the length of the JSON and the JSON itself, which is the same layout as a GGUF string.
     let json = Cursor::new(prefix).string()?;
     let entries: HashMap<String, Entry> = serde_json::from_slice(json).map_err(|_| HeaderError::Unknown)?;
 
@@ -124,10 +129,10 @@ fn parse(name: &str, cursor: &mut Cursor<'_>) -> Result<u64, HeaderError> {
 
 /// A read position in the input. Reading past the end fails with `NeedMore` and the input length needed to continue.
 struct Cursor<'a> {
-    /// The bytes from `at` on.
+    /// The part of the input that was not read yet. It starts at the offset `at`.
     bytes: &'a [u8],
     at: u64,
-    /// The tensors of a GGUF file so far, with offsets from the end of the header.
+    /// The GGUF tensors that were parsed so far. Their offsets count from the end of the header.
     tensors: Vec<Tensor>,
 }
 
@@ -153,13 +158,14 @@ impl<'a> Cursor<'a> {
         Ok(bytes.try_into().map_or(0, u64::from_le_bytes))
     }
 
-    /// Reads a GGUF string, or the JSON of safetensors: length in bytes, then the bytes.
+    /// Reads a length of 8 bytes, and then that many bytes. GGUF strings and the JSON of safetensors have this layout.
     fn string(&mut self) -> Result<&'a [u8], HeaderError> {
         let len = self.u64()?;
         self.take(len)
     }
 
-    /// Checks that `items` of at least `min_len` bytes each can follow, so that one `NeedMore` covers them all.
+    /// Checks that the rest of the input has room for `items` items of `min_len` bytes each. One `NeedMore` then asks
+    /// for the bytes of all items at once.
     fn require(&self, items: u64, min_len: u64) -> Result<(), HeaderError> {
         let end = items.checked_mul(min_len).and_then(|len| len.checked_add(self.at));
         let end = end.ok_or(HeaderError::Unknown)?;
@@ -181,7 +187,8 @@ fn safetensors(cursor: &mut Cursor<'_>) -> Result<u64, HeaderError> {
 fn gguf(cursor: &mut Cursor<'_>) -> Result<u64, HeaderError> {
     let _magic = cursor.take(4)?;
     let version = cursor.u32()?;
-    // Version 1 uses other integer sizes, and a big-endian file yields a huge number here; neither is in use.
+    // Version 1 uses other integer sizes, and a big-endian file yields a huge version number. Neither kind of file is
+    // in use.
     if !(2..=3).contains(&version) {
         return Err(HeaderError::Unknown);
     }
@@ -190,7 +197,7 @@ fn gguf(cursor: &mut Cursor<'_>) -> Result<u64, HeaderError> {
     let pair_count = cursor.u64()?;
     let alignment = gguf_alignment(cursor, pair_count)?;
 
-    // The smallest tensor info: an empty name, no dimension, type, offset.
+    // A tensor info takes at least an empty name (8 bytes), a dimension count (4), a type (4) and an offset (8).
     cursor.require(tensor_count, 8 + 4 + 4 + 8)?;
     for _ in 0..tensor_count {
         let tensor = gguf_tensor(cursor)?;
@@ -202,7 +209,7 @@ fn gguf(cursor: &mut Cursor<'_>) -> Result<u64, HeaderError> {
 
 /// Parses all key-value pairs, and returns the alignment of the tensor data. The other values are skipped.
 fn gguf_alignment(cursor: &mut Cursor<'_>, pair_count: u64) -> Result<u64, HeaderError> {
-    // The smallest pair: an empty key, the type, one byte.
+    // A pair takes at least an empty key (8 bytes), a type (4) and a value of one byte.
     cursor.require(pair_count, 8 + 4 + 1)?;
 
     let mut alignment = GGUF_ALIGNMENT;
@@ -243,8 +250,8 @@ fn gguf_tensor(cursor: &mut Cursor<'_>) -> Result<Tensor, HeaderError> {
 
 /// Returns the elements and bytes per block of this tensor type (`GGML_QUANT_SIZES` in gguf-py's constants.py).
 ///
-/// Higher type numbers are left out, because forks of llama.cpp assign other meanings to them. Q8_1 is left out, too:
-/// its size differs between versions, and files do not contain it.
+/// Higher type numbers are left out, because forks of llama.cpp assign other meanings to them. Q8_1 is left out too,
+/// because its size differs between versions, and model files do not contain it.
 fn tensor_block(kind: u32) -> Option<(u64, u64)> {
     Some(match kind {
         24 => (1, 1),          // I8
@@ -274,7 +281,7 @@ fn tensor_block(kind: u32) -> Option<(u64, u64)> {
     })
 }
 
-// Value types of gguf.md that are not plain numbers.
+// The value types of gguf.md that the parser refers to by name.
 const UINT32: u32 = 4;
 const STRING: u32 = 8;
 const ARRAY: u32 = 9;

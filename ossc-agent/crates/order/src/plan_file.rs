@@ -1,6 +1,9 @@
-//! The recorded runs of one model, and their file format.
+//! The recorded read orders of one model, and their file format.
 //!
-//! `plan_store` keeps such a file on disk, and `ossc-agent order export` writes one. It is one JSON object:
+//! A run is the recording of one load: the ranges that programs read, in the order of first access.
+//!
+//! `plan_store` keeps such a file on disk, and `ossc-agent order export` writes the same format. The file contains one
+//! JSON object:
 //!
 //! ```text
 //! {"format":"ossc-order","version":1,"source":"oss://bucket/prefix/",
@@ -9,12 +12,12 @@
 //!                     "steps":[[file,first,count,ms],...]},...]}}
 //! ```
 //!
-//! Runs are listed newest first. A step consists of the index of a file in `files`, its first grain, the number of
-//! grains, and the time at which they were accessed. A grain is always 2 MiB, because block sizes may differ between
-//! loads.
+//! Runs are listed newest first. A step is one range that was read. It consists of the file's index in `files`, the
+//! first grain of the range, the number of grains, and the time of the access. A grain is a fixed unit of 2 MiB. Blocks
+//! cannot serve as the unit, because their size may differ between loads.
 //!
-//! Parsing never panics, and allocates in proportion to the length of the text, which `plan_store` bounds. If a file is
-//! rejected, the load continues without it.
+//! Parsing never panics. It allocates memory in proportion to the length of the text, and `plan_store` limits that
+//! length. If a file is rejected, the load continues without the file.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -26,14 +29,17 @@ use super::model::{Model, ModelId};
 use super::recorder::{AccessStep, MAX_STEPS};
 use ossc_base::FileId;
 
-/// Name of the object beside the model that stores the learned orders, as `ossc-agent order export` writes them. Names
-/// with this prefix are never files of a model.
+/// Name of the object that stores recorded read orders in the model's folder of the bucket.
+///
+/// It contains the output of `ossc-agent order export`. An object whose name starts with this text never counts as a
+/// file of the model.
 pub const ORDER_OBJECT: &str = ".ossc-order.json";
 
 const FORMAT: &str = "ossc-order";
-/// Incremented when an older agent would misread the file.
+/// Version of the file format. Increment it when an older agent would misread the file.
 const VERSION: u32 = 1;
-/// Maximum number of commands stored per model. With the limits on runs and steps, this keeps a file below 64 MiB.
+/// Maximum number of commands stored per model. Together with the limits on runs and steps, this limit keeps a file
+/// below 64 MiB.
 const MAX_COMMANDS: usize = 8;
 
 /// Why a plan file cannot be used.
@@ -60,9 +66,9 @@ pub enum PlanFileError {
 /// The recorded runs of one model.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordedRuns {
-    /// URL that the model was last loaded from, for display.
+    /// The URL from which the model was last loaded. It is shown to users.
     pub source: String,
-    /// Keys and sizes in bytes of its objects, in byte order of their names.
+    /// The key and the size in bytes of each object, in the byte order of the objects' names.
     pub files: Vec<(String, u64)>,
     /// The runs of each command, newest first.
     pub commands: BTreeMap<String, Vec<Run>>,
@@ -73,7 +79,8 @@ pub struct RecordedRuns {
 pub struct Run {
     /// Hash of the ETags of the model.
     pub version: String,
-    /// When it began, in milliseconds since 1970. Identifies the run among those of its command.
+    /// When the load began, in milliseconds since 1970. This time also identifies the run among the runs of its
+    /// command.
     pub started_ms: u64,
     /// The accessed blocks, in order of first access. Their file ids are indices into [`RecordedRuns::files`].
     pub steps: Vec<AccessStep>,
@@ -86,9 +93,10 @@ impl Run {
         self.steps.iter().map(|step| step.range.len()).sum()
     }
 
-    /// Clips the steps to their files, whose last grain may be partial.
+    /// Cuts each step off at the end of its file, because the last grain of a file may be partial.
     ///
-    /// Rejects steps outside of the files, and runs of more than `model_size` bytes, which bounds the cost of merging.
+    /// Rejects steps outside of the files. Also rejects a run of more than `model_size` bytes, to limit the cost of
+    /// merging.
     fn clip(&mut self, files: &[(String, u64)], model_size: u64) -> Result<(), PlanFileError> {
         if self.steps.len() > MAX_STEPS {
             return Err(PlanFileError::Invalid("a run has too many steps"));
@@ -131,9 +139,10 @@ impl RecordedRuns {
 
     /// Returns the runs from which to plan a load of this version, newest first.
     ///
-    /// Prefers runs of the same version, and falls back to runs of other versions, which had the same keys and sizes. A
-    /// command without runs falls back to the command that ran last, because a service reads a model in the same way as
-    /// its program did when a user started it.
+    /// Prefers runs of the same version, and falls back to runs of other versions, which had the same keys and sizes.
+    ///
+    /// If `command` has no runs, returns the runs of the command that ran last. This helps a service, because the
+    /// service reads a model in the same way as its program did when a user started that program by hand.
     #[must_use]
     pub fn runs(&self, command: &str, version: &str) -> Vec<&Run> {
         let most_recent = || self.commands.values().max_by_key(|runs| last_started_ms(runs));
@@ -144,8 +153,8 @@ impl RecordedRuns {
         if same_version.is_empty() { all } else { same_version }
     }
 
-    /// Adds a run, or replaces the one that began at the same time. Beyond the limits, drops the oldest run of the
-    /// command and the least recently run command.
+    /// Adds a run, or replaces the run that began at the same time. If the command then has too many runs, drops its
+    /// oldest run. If there are too many commands, drops the command that ran least recently.
     pub fn add(&mut self, command: &str, run: Run) {
         let runs = self.commands.entry(command.to_owned()).or_default();
         runs.retain(|other| other.started_ms != run.started_ms);
@@ -160,12 +169,13 @@ impl RecordedRuns {
         }
     }
 
-    /// Whether a first run of this command can be added without dropping another command.
+    /// Whether this command has no runs yet, and can be added without dropping another command.
     fn has_room_for(&self, command: &str) -> bool {
         self.commands.len() < MAX_COMMANDS && !self.commands.contains_key(command)
     }
 
-    /// Adds the commands of `other`, which belongs to the same model. They replace commands of the same name.
+    /// Adds the commands of `other`, which must belong to the same model. They replace existing commands of the same
+    /// name.
     pub fn import(&mut self, other: Self) {
         for (command, runs) in other.commands {
             self.commands.remove(&command);
@@ -211,13 +221,13 @@ impl RecordedRuns {
         Ok(recorded)
     }
 
-    /// Adds the newest run of each command in `text` that is unknown here, and returns whether any run was added.
+    /// Adds runs that another node has shared, and returns whether any run was added.
     ///
-    /// `text` comes from another node, and `now_ms` is the time since 1970. Only one run per command is taken, because
-    /// a single run never outweighs the next run of this node.
+    /// `text` is the other node's file, and `now_ms` is the time since 1970. Only commands that this node does not know
+    /// are added. Only the newest run of each command is taken, so that the next run on this node outweighs it.
     ///
-    /// The other node may have loaded a copy of the model from another bucket or folder, or only a part of it. Two
-    /// files match if their names below the folder and their sizes are equal.
+    /// The other node may have loaded a copy of the model from another bucket or folder, or only a part of the model.
+    /// So files are matched by their sizes and by their names relative to the model's folder.
     pub fn add_shared(&mut self, text: &[u8], model: &Model, now_ms: u64) -> Result<bool, PlanFileError> {
         let shared = Self::parse(text)?;
         let local_ids = match_files(&shared, model);
@@ -240,7 +250,8 @@ fn last_started_ms(runs: &[Run]) -> Option<u64> {
     runs.first().map(|run| run.started_ms)
 }
 
-/// Parsed first, so that the error for a newer version names the version.
+/// The fields that identify the format. They are parsed before the rest, so that a file of a newer version causes an
+/// error that names the version.
 #[derive(Deserialize)]
 struct Head {
     format: String,
@@ -255,8 +266,8 @@ struct PlanFile<'a> {
     runs: &'a RecordedRuns,
 }
 
-/// Maps the file ids of `shared` to those of `model`. Each file of `model` matches at most once, so that a forged list
-/// cannot repeat a file.
+/// Maps the file ids of `shared` to the file ids of `model`. Each file of `model` matches at most once, so that a
+/// forged list cannot repeat a file.
 fn match_files(shared: &RecordedRuns, model: &Model) -> HashMap<FileId, FileId> {
     let mut unmatched: HashMap<_, _> = named_files(&model.source, &model.files).collect();
 
@@ -277,14 +288,14 @@ fn named_files<'a>(
     files.iter().map(|(key, size)| (name_below(source, key), *size)).zip((0..).map(FileId))
 }
 
-/// The name of an object below the folder from which the model was loaded (`oss://bucket/folder/`).
+/// Returns an object's key relative to the folder of `source`, which has the form `oss://bucket/folder/`.
 fn name_below<'a>(source: &str, key: &'a str) -> &'a str {
     let folder = source.splitn(4, '/').nth(3).unwrap_or_default();
     key.strip_prefix(folder).unwrap_or(key)
 }
 
-/// Converts a run of another node to the file ids of this model. Steps that would exceed `model_size` bytes in total
-/// are dropped, which bounds the cost of merging the run.
+/// Converts a run of another node to the file ids of this model. To limit the cost of merging, a step is dropped if it
+/// would make the run larger than `model_size` bytes.
 fn translate_run(run: &Run, local_ids: &HashMap<FileId, FileId>, model_size: u64, now_ms: u64) -> Run {
     let mut steps = Vec::new();
     let mut bytes_left = model_size;

@@ -1,11 +1,11 @@
-//! Stores the recorded runs on disk, in one file per model.
+//! Stores the recorded read orders (runs) on disk, in one file per model.
 //!
-//! The file is `STATE_DIR/orders/<model id>.json`. It is read at the start of a load, and written at the end of a load
-//! and by `ossc-agent order`.
+//! The file is `STATE_DIR/orders/<model id>.json`. The agent reads it when a load starts, and writes it when the load
+//! ends. The command `ossc-agent order` also writes it.
 //!
-//! Files are replaced atomically. A file that another user could have written, or that does not parse, is refused; the
-//! load then continues without a plan, and the next recording replaces the file. If two agents save at the same moment,
-//! one of the recordings may be lost.
+//! Files are replaced atomically. The store refuses a file that another user could have written, or that does not
+//! parse. The load then continues without a recorded order, and the next recording replaces the file. If two agents
+//! save at the same moment, one of the recordings may be lost.
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Read, Write};
@@ -21,7 +21,7 @@ use super::plan_file::{PlanFileError, RecordedRuns};
 use super::start_record::StartRecord;
 use ossc_sys::file::{ignore_missing, replace};
 
-/// Directory below the state directory.
+/// Name of the store's directory inside the state directory.
 const DIRECTORY: &str = "orders";
 const SUFFIX: &str = ".json";
 /// Maximum size of a file that is read. The limits of `plan_file` keep every valid file below it.
@@ -40,7 +40,7 @@ pub enum Error {
         /// Cause.
         source: io::Error,
     },
-    /// Another user could have written the file, or it does not belong here.
+    /// Another user could have written the file, or the file is not what its name says.
     #[error(
         "cannot use the learned order {}: {problem}; \
          hint: remove the file, or make this user its owner with mode 0600",
@@ -69,14 +69,15 @@ pub struct PlanStore {
 }
 
 impl PlanStore {
-    /// The store in this state directory. Does no I/O.
+    /// Returns the store in this state directory, without doing any I/O.
     #[must_use]
     pub fn new(state_dir: &Path) -> Self {
         Self { directory: state_dir.join(DIRECTORY) }
     }
 
-    /// The store of this user's start records, below `XDG_STATE_HOME`. Returns `None` if that path is in a directory of
-    /// another user, for example after `sudo -E`.
+    /// Returns the store below `XDG_STATE_HOME` that records which files this user's programs read while they start.
+    ///
+    /// Returns `None` if that path is in a directory of another user, for example after `sudo -E`.
     #[must_use]
     pub fn of_starts(state_home: &Path) -> Option<Self> {
         let directory = state_home.join("ossc/starts");
@@ -168,7 +169,7 @@ impl PlanStore {
     }
 }
 
-/// Reads a file, if only this user can write to it; `None` if there is no file.
+/// Reads a file, and fails if another user could have written it. Returns `None` if the file does not exist.
 fn read(path: &Path) -> Result<Option<Vec<u8>>, Error> {
     let failed = |source| Error::Io { what: "read", path: path.to_owned(), source };
 

@@ -3,12 +3,15 @@
 //! This module does no I/O. The agent reports each access and passes the predicted ranges to `fetch`, which fetches
 //! them before the rest of the plan.
 //!
-//! The plan alone is enough only if a load repeats earlier ones. Readahead also handles a reader that begins in the
-//! middle of the plan, several readers, and a reader that leaves the plan. It tracks each reader as a [`ReadStream`]
-//! that follows the plan, reads a file sequentially, or advances by a constant stride. Only the first access to a block
-//! counts, so the number of decisions is bounded by the number of blocks, however small the reads are.
+//! The plan lists the ranges in the order in which earlier loads read them. That list is enough only if the current
+//! load repeats the earlier loads. Readahead also handles a reader that begins in the middle of the plan, several
+//! readers, and a reader that leaves the plan.
 //!
-//! A wrong prediction costs at most the readahead distance: those bytes are fetched too early, but are needed anyway.
+//! Each reader is tracked as a [`ReadStream`], which follows the plan, reads a file sequentially, or advances by a
+//! constant stride. A stream's window is the ranges that its reader is predicted to need next. Only the first access to
+//! a block counts, so there is at most one decision per block, however small the reads are.
+//!
+//! A wrong prediction costs at most one window. Those bytes are fetched too early, but they are needed anyway.
 
 mod stream;
 
@@ -18,9 +21,9 @@ use super::merge::Block;
 use ossc_base::{ByteRange, FileId, Layout};
 use ossc_telemetry::metrics::PrefetchMetrics;
 
-/// Maximum number of streams. Loaders read with up to 16 threads; further streams come from random reads.
+/// Maximum number of streams. Loaders read with up to 16 threads, so further streams come from random reads.
 const MAX_STREAMS: usize = 48;
-/// Position of a block that is not in the plan.
+/// The value in `plan_positions` for a block that is not in the plan.
 const NOT_PLANNED: usize = usize::MAX;
 
 /// Predicts the accesses of all readers of a load.
@@ -33,9 +36,9 @@ pub struct Readahead {
     plan_positions: Vec<Vec<usize>>,
     /// Whether each block of each file was accessed.
     touched: Vec<Vec<bool>>,
-    /// Start of the last unpredicted access to each file.
+    /// For each file, the offset of the last access that no stream predicted. The next such access reveals a stride.
     last_start: Vec<Option<u64>>,
-    /// Ordered by last use, the most recent last.
+    /// The streams, from the least recently to the most recently used.
     streams: Vec<ReadStream>,
     prefetch_metrics: PrefetchMetrics,
 }
@@ -80,7 +83,7 @@ impl Readahead {
         }
     }
 
-    /// Counts of first accesses whose bytes were ready, and of those that had to wait.
+    /// Returns how many first accesses found their bytes downloaded, and how many had to wait.
     #[must_use]
     pub fn prefetch_metrics(&self) -> PrefetchMetrics {
         self.prefetch_metrics.clone()
@@ -88,8 +91,8 @@ impl Readahead {
 
     /// Handles an access to `range`, and returns the ranges to fetch ahead of all readers.
     ///
-    /// The result replaces the previous one; `None` means that the previous result is still valid. `is_ready` returns
-    /// whether a range needs no fetching.
+    /// The returned ranges replace the ranges of the previous call. `None` means that the previous ranges are still
+    /// valid. `is_ready` returns whether a range is already downloaded.
     pub fn on_access(
         &mut self,
         file: FileId,
@@ -117,7 +120,8 @@ impl Readahead {
         is_due.then(|| self.interleaved_windows(is_ready))
     }
 
-    /// Marks the blocks as accessed. `None` if all of them were accessed before.
+    /// Marks the blocks of `range` as accessed, and describes the new blocks. Returns `None` if all blocks were
+    /// accessed before.
     fn mark_touched(&mut self, file: FileId, range: ByteRange) -> Option<FirstTouch> {
         let layout = self.layouts.get(file.index())?;
         let range = range.clip(layout.size());
@@ -138,8 +142,8 @@ impl Readahead {
         Some(FirstTouch { file, range, blocks: first..last + 1, plan_positions: lowest.zip(highest) })
     }
 
-    /// Removes and returns the stream that predicted this access. Streams along the plan take precedence. Other
-    /// patterns that predicted the same access belong to the same reader and are dropped.
+    /// Removes and returns the stream that predicted this access. A stream that follows the plan takes precedence.
+    /// Sequential and strided streams that predicted the same access describe the same reader, and are dropped.
     fn take_matching(&mut self, touch: &FirstTouch) -> Option<ReadStream> {
         let expects = |stream: &ReadStream| stream.expects(touch);
         let along_plan = self.streams.iter().rposition(|stream| stream.is_along_plan() && expects(stream));
@@ -150,10 +154,11 @@ impl Readahead {
         Some(stream)
     }
 
-    /// Starts the streams that may begin with this access, and leaves a free slot for the matching stream.
+    /// Starts the streams that may begin with this access. Leaves one slot free, because the caller puts the `matching`
+    /// stream back.
     ///
-    /// If no stream predicted the access, a strided and a sequential stream start. A stream along the plan starts
-    /// unless the matching stream already follows the plan.
+    /// If no stream predicted the access, this method starts a strided and a sequential stream. It also starts a stream
+    /// that follows the plan, unless the matching stream already follows the plan.
     fn start_streams(&mut self, touch: &FirstTouch, matching: Option<&ReadStream>) {
         if matching.is_none() {
             let last_start = self.last_start.get_mut(touch.file.index());
@@ -169,14 +174,16 @@ impl Readahead {
             self.streams.push(ReadStream::new(pattern));
         }
 
-        // Evict the least recently used streams, unconfirmed ones first.
+        // Evict the least recently used stream that is not confirmed. If all streams are confirmed, evict the least
+        // recently used stream of all.
         while self.streams.len() >= MAX_STREAMS {
             let unconfirmed = self.streams.iter().position(|stream| !stream.is_confirmed());
             self.streams.remove(unconfirmed.unwrap_or(0));
         }
     }
 
-    /// The windows of all confirmed streams, interleaved chunk by chunk, the most recently used stream first.
+    /// Returns the windows of all confirmed streams, interleaved chunk by chunk. The most recently used stream comes
+    /// first.
     fn interleaved_windows(&self, is_ready: impl Fn(FileId, ByteRange) -> bool) -> Plan {
         let confirmed = self.streams.iter().rev().filter(|stream| stream.is_confirmed());
         let mut windows: Vec<_> =

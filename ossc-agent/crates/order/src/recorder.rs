@@ -1,8 +1,9 @@
 //! Records when each block of the model was first accessed.
 //!
-//! The gate and the probes may report the same access, in which case the earlier time counts. The recorder stores one
-//! timestamp per block, so the size of the model bounds its memory (0.3 MB for 664 GB). Recording an access takes a few
-//! atomic operations, on the thread of the gate or of the probes. Driven by `agent`.
+//! The agent learns of accesses from the gate (its fanotify listener) and from the probes (its eBPF programs). Both may
+//! report the same access, and then the earlier time counts. The recorder stores one timestamp per block, so its memory
+//! depends only on the size of the model (0.3 MB for 664 GB). Recording an access takes a few atomic operations, on the
+//! thread that reports the access. The module `agent` calls this module.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -10,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use ossc_base::{Access, AccessKind, BlockSize, ByteRange, FileId, Layout};
 
-/// Maximum number of steps in a recording; later steps are dropped. Reading a model of 1 TiB in shuffled blocks of
-/// 16 MiB takes this many steps.
+/// Maximum number of steps in a recording. Later steps are dropped. A program that reads a model of 1 TiB in shuffled
+/// blocks of 16 MiB causes this many steps.
 pub(super) const MAX_STEPS: usize = 1 << 16;
 /// Timestamp of a block that was not accessed.
 const UNTOUCHED: u64 = u64::MAX;
@@ -29,10 +30,11 @@ pub struct AccessStep {
     pub at_ms: u32,
 }
 
-/// A step in a file of learned orders (`plan_file`): file, first grain, number of grains, milliseconds.
+/// A step as `plan_file` stores it: the file's index, the first grain, the number of grains, and the time in
+/// milliseconds.
 type EncodedStep = (u32, u32, u32, u32);
 
-/// Size in bytes of a grain, which is the unit of the ranges in a file of learned orders.
+/// Size in bytes of a grain, which is the unit in which `plan_file` stores ranges.
 fn grain() -> u64 {
     BlockSize::MIN_AUTOMATIC.bytes()
 }
@@ -79,8 +81,8 @@ impl AccessRecorder {
         Self { began_ns, files: layouts.iter().map(untouched).collect() }
     }
 
-    /// Records an access. An open(2) marks no block, even if it waits for the whole file, because programs open files
-    /// in one order and read them in another.
+    /// Records an access. An open(2) is ignored, even if it waits for the whole file, because programs open files in
+    /// one order and read them in another order.
     pub fn record(&self, access: &Access) {
         if access.kind == AccessKind::Open {
             return;

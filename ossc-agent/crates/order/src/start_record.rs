@@ -1,6 +1,8 @@
 //! The record of the files that a program reads while it starts.
 //!
-//! A record contains paths and ranges, never file contents. `plan_store` saves it as one JSON object.
+//! These are the files of the program's own installation, which ossc reads ahead when the program starts again. A
+//! record contains paths and ranges, never file contents. The unit of the ranges is a grain of 128 KiB. `plan_store`
+//! saves a record as one JSON object.
 
 use std::path::{Path, PathBuf};
 
@@ -11,29 +13,32 @@ use ossc_base::command_line::split_wrappers;
 
 const FORMAT: &str = "ossc-start-1";
 
-/// The path of a file, and the number of one of its grains.
+/// The path of a file, and the index of a grain in that file.
 pub type StartStep = (String, u32);
 
 /// The grains that one command read, in the order of first access.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StartRecord {
     format: String,
-    /// The path of the program, with its subcommand, script or module, or `script` and a hash.
+    /// The name of the record. For a program, this is its path followed by its subcommand, script or module. For a
+    /// shell script, it is the word `script` followed by a hash.
     pub command: String,
-    /// The grains of the last start.
+    /// The grains that the program read the last time that it started.
     pub steps: Vec<StartStep>,
-    /// Grains that only the start before the last one read, if there were many. They are kept because the last start
-    /// may have failed early.
+    /// Grains that the program read in the second-to-last start but not in the last start, if there were many of them.
+    /// They are kept because the last start may have failed early.
     pub earlier: Vec<StartStep>,
 }
 
 impl StartRecord {
-    /// Size of a grain in bytes: what the kernel reads around a page fault with the default `read_ahead_kb`.
+    /// Size of a grain in bytes. The kernel reads this much around a page fault with the default `read_ahead_kb`.
     pub const GRAIN: u64 = 128 << 10;
-    /// Maximum number of steps of a start, and maximum length of a path in bytes. They keep the file below 64 MiB.
+    /// The maximum number of steps in one list, and the maximum length of a path in bytes. These limits keep the file
+    /// below 64 MiB.
     pub const LIMITS: (usize, usize) = (60_000, 512);
 
-    /// Creates an empty record for a command line without its wrappers. `find` returns the path of a program.
+    /// Creates an empty record for the command line `words`, from which wrappers such as `env` are already removed.
+    /// `find` returns the path of a program.
     pub fn new(words: &[String], find: impl FnOnce(&Path) -> Option<PathBuf>) -> Option<Self> {
         let name = name_of(words)?;
         let program = find(words.first()?.as_ref())?;
@@ -47,8 +52,9 @@ impl StartRecord {
 
     /// Creates an empty record for the shell script with this text, which the command line `words` runs.
     ///
-    /// The record is named after the programs that the script calls, because schedulers give each job a new path, and
-    /// jobs differ in their arguments. The name is a hash, because a line may contain a secret.
+    /// The record is named after the programs that the script calls. The script's path and text would not do, because
+    /// schedulers give each job's script a new path, and jobs differ in their arguments. The name is a hash, because a
+    /// line may contain a secret.
     pub fn of_script(text: &str, words: &[String]) -> Self {
         let text = text.replace("\\\n", " ");
         let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
@@ -102,7 +108,8 @@ fn name_of(words: &[String]) -> Option<String> {
     command_name(&words.iter().map(Into::into).collect::<Vec<_>>())
 }
 
-/// The second word, if it looks like a subcommand and not like a secret.
+/// Returns the second word if it looks like a subcommand, and otherwise an empty string. Only a short lowercase word
+/// counts, because other words may be secrets.
 fn subcommand(words: &[String]) -> &str {
     match words.get(1) {
         Some(word) if word.len() <= 16 && word.bytes().all(|byte| byte.is_ascii_lowercase()) => word,

@@ -1,7 +1,8 @@
 //! Predicts the next accesses of one reader, and how far ahead to fetch.
 //!
-//! A stream follows the plan, reads a file sequentially, or advances by a constant stride. It does no I/O. Driven by
-//! [`super::Readahead`].
+//! A stream describes one reader. It follows the plan (the expected order of all blocks), reads a file sequentially, or
+//! advances by a constant stride. Its window is the ranges that the reader is predicted to need next. The size of the
+//! window is the readahead distance. [`super::Readahead`] calls this module, which does no I/O.
 
 use std::ops::Range;
 
@@ -9,15 +10,18 @@ use super::super::Plan;
 use super::super::merge::{self, Block};
 use ossc_base::{ByteRange, FileId, Layout};
 
-/// Number of correct predictions that confirm a stream. A stream is thus confirmed by its third matching read.
+/// Number of correct predictions after which a stream is confirmed, and its window is fetched. The first read only
+/// creates the stream, so the third read confirms it.
 const MIN_HITS: u32 = 2;
-/// Initial readahead distance in bytes, which is also the cost of a wrong prediction.
+/// Initial readahead distance in bytes. A wrong prediction causes this many bytes to be fetched too early.
 const MIN_DISTANCE: u64 = 32 << 20;
-/// Maximum readahead distance: 40 ms of a 100 Gbit/s link, on which requests of held readers take precedence anyway.
+/// Maximum readahead distance in bytes. A link of 100 Gbit/s transfers this much in 40 ms, and the requests of blocked
+/// readers take precedence anyway.
 const MAX_DISTANCE: u64 = 512 << 20;
 /// Maximum size in bytes of one range in a window, so that the windows of several readers can be interleaved.
 const CHUNK: u64 = 16 << 20;
-/// How far an accessed block may be from the expected position in the plan. Threads overtake each other by this much.
+/// How many positions in the plan an accessed block may be away from the expected block. The threads of a loader
+/// overtake each other by this much.
 const MAX_REORDERING: usize = 8;
 
 /// Access pattern of a stream, with the predicted next access.
@@ -42,7 +46,7 @@ impl ReadPattern {
         Self::Sequential { file: touch.file, next: touch.blocks.end }
     }
 
-    /// The strided pattern of this access and the one that began at `last_start`.
+    /// The pattern whose stride is the distance from the earlier access at offset `last_start` to this access.
     pub(super) fn strided(touch: &FirstTouch, last_start: Option<u64>) -> Option<Self> {
         let stride = touch.range.start().checked_signed_diff(last_start?)?;
         if stride == 0 {
@@ -51,7 +55,7 @@ impl ReadPattern {
         Some(Self::Strided { file: touch.file, last: touch.range, stride })
     }
 
-    /// The range that starts `steps` strides after the last one; `None` on overflow.
+    /// The range that starts `steps` strides after `last`; `None` on overflow.
     fn at_stride(last: ByteRange, stride: i64, steps: i64) -> Option<ByteRange> {
         let start = last.start().checked_add_signed(stride.checked_mul(steps)?)?;
         Some(ByteRange::new(start, start.checked_add(last.len())?))
@@ -62,11 +66,11 @@ impl ReadPattern {
 #[derive(Debug)]
 pub(super) struct ReadStream {
     pattern: ReadPattern,
-    /// Accesses that were predicted correctly.
+    /// Number of accesses that the stream predicted correctly.
     hits: u32,
     /// Readahead distance in bytes.
     distance: u64,
-    /// Ready bytes ahead of the reader, at its last access.
+    /// How many bytes ahead of the reader were already downloaded at the reader's last access.
     ready_ahead: u64,
     /// Bytes read since the window was last passed to the fetcher.
     consumed: u64,
@@ -137,8 +141,8 @@ impl ReadStream {
 
     /// Adapts the distance after the reader accessed `bytes`, and returns whether to pass the window to the fetcher.
     ///
-    /// That is due when the stream becomes confirmed, when the distance grows, and when the reader has consumed a
-    /// quarter of the distance.
+    /// The window must be passed on when the stream becomes confirmed, when the distance grows, and when the reader has
+    /// consumed a quarter of the distance.
     pub(super) fn adapt(
         &mut self,
         is_held: bool,
@@ -171,7 +175,7 @@ impl ReadStream {
     }
 }
 
-/// The room that is left in a readahead window. Blocks count in full, because they are fetched in full.
+/// The room that is left in a readahead window. A block counts with its whole size, because blocks are fetched whole.
 struct WindowBudget<'a> {
     layouts: &'a [Layout],
     bytes_left: u64,
@@ -211,7 +215,7 @@ pub(super) struct FirstTouch {
     pub(super) file: FileId,
     /// The range that the reader accessed.
     pub(super) range: ByteRange,
-    /// Its blocks, from the first to the last new one.
+    /// The blocks of that range, from the first to the last block that was not accessed before.
     pub(super) blocks: Range<u32>,
     /// The lowest and the highest position of these blocks in the plan.
     pub(super) plan_positions: Option<(usize, usize)>,
