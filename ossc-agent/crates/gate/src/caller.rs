@@ -156,6 +156,7 @@ pub(super) fn has_pending_termination(pid: u32) -> bool {
 
 /// The termination signals that are pending and handled.
 fn pending_handled_signals(masks: SignalMasks) -> u64 {
+    // In a signal mask, the signal with the number N is bit N - 1.
     let termination = TERMINATION_SIGNALS.iter().fold(0, |mask, signal| mask | 1 << (*signal as u32 - 1));
     termination & masks.pending & masks.handled
 }

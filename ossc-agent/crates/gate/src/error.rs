@@ -44,8 +44,8 @@ pub enum Error {
     Mark { path: PathBuf, source: io::Error },
     /// Too few descriptors are free. The gate needs one descriptor for each blocked reader.
     #[error(
-        "the limit of {limit} open files leaves too few for held readers ({open} are open); hint: raise LimitNOFILE \
-         or ulimit -n"
+        "the limit of {limit} open files is too low: {open} files are open already, and each waiting reader \
+         needs one more; hint: raise LimitNOFILE or ulimit -n"
     )]
     TooFewDescriptors {
         /// The hard limit of `RLIMIT_NOFILE`.

@@ -135,7 +135,8 @@ impl GateThread {
                 return;
             }
 
-            if self.read_events(&mut buffer) {
+            let may_have_more_events = self.read_events(&mut buffer);
+            if may_have_more_events {
                 last_event = Instant::now();
             } else if self.quitting {
                 return;
@@ -319,7 +320,10 @@ impl GateThread {
                 match decide(range, |range| file.covers(range), self.stopping) {
                     Verdict::Allow => self.held.answer_pending(&event, Ok(())),
                     Verdict::Deny(errno) => self.held.answer_pending(&event, Err(errno)),
-                    Verdict::Hold => self.held.hold(event, Arc::clone(file), range, false),
+                    Verdict::Hold => {
+                        let is_first = false;
+                        self.held.hold(event, Arc::clone(file), range, is_first);
+                    }
                 }
             }
             Some(FileState::Failed(errno)) => self.held.answer_pending(&event, Err(*errno)),
@@ -466,7 +470,10 @@ impl GateThread {
         event.pid = self.processes.process_of(event.pid);
 
         let is_first = match self.files.get_mut(&file.inode()) {
-            Some(FileState::Gated { logged, .. }) => !std::mem::replace(logged, true),
+            Some(FileState::Gated { logged, .. }) => {
+                let was_logged = std::mem::replace(logged, true);
+                !was_logged
+            }
             _ => false,
         };
         self.held.hold(event, file, range, is_first);

@@ -117,7 +117,8 @@ impl HeldReaders {
             files = files.len() + 1,
             "holding a reader of an unknown file until all incomplete files have its range"
         );
-        self.start_wait(event, file, files, range, false);
+        let is_first = false;
+        self.start_wait(event, file, files, range, is_first);
     }
 
     /// Makes a reader wait for `range` in `file`, and then in each of `others`.
@@ -170,7 +171,8 @@ impl HeldReaders {
         let Some(mut reader) = self.readers.remove(&ticket) else { return };
 
         let was_awaiting = std::mem::take(&mut reader.awaits_completion);
-        if reader.event.is_open && !was_awaiting && outcome.is_ok() && reader.file.covers(reader.range) {
+        let needs_verified_file = reader.event.is_open && !was_awaiting;
+        if needs_verified_file && outcome.is_ok() && reader.file.covers(reader.range) {
             self.await_completion(ticket, reader);
         } else if outcome.is_err() || reader.file.covers(reader.range) {
             self.advance_or_answer(reader, outcome);

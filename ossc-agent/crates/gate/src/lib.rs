@@ -150,7 +150,8 @@ impl Gate {
         }
 
         // `NotFound` is expected if an earlier agent removed the mark before it died.
-        if let Err(error) = self.shared.group.unmark(self.mode.mark(), file.fd())
+        let unmarked = self.shared.group.unmark(self.mode.mark(), file.fd());
+        if let Err(error) = unmarked
             && error.kind() != io::ErrorKind::NotFound
         {
             tracing::warn!(
@@ -225,7 +226,8 @@ impl Drop for Gate {
         self.stop();
         self.shared.mailbox.send(Message::Quit);
 
-        if self.threads.drain(..).any(|thread| thread.join().is_err()) {
+        let has_panicked = self.threads.drain(..).map(JoinHandle::join).any(|joined| joined.is_err());
+        if has_panicked {
             tracing::error!(
                 event = "gate_thread_panicked",
                 "the gate's thread panicked; its readers stay held until the keeper or another agent answers"

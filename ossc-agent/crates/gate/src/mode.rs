@@ -77,7 +77,8 @@ const MAP_LEN: u64 = 64 << 10;
 /// Pre-content mode needs to see the system calls of readers, in order to tell mmap(2) from a read.
 pub fn probe(dir: &Path) -> Result<Mode, Error> {
     let mode = probe_kernel(dir)?;
-    match HiddenReaders::find() {
+    let why_readers_are_hidden = HiddenReaders::find();
+    match why_readers_are_hidden {
         // A pid namespace hides only the programs outside of it. `opener` makes those programs wait in open(2), so all
         // other programs can still use the best mode.
         None | Some(HiddenReaders::PidNamespace) => Ok(mode),
@@ -188,7 +189,8 @@ fn collect_mmap_events(file: &File, group: Group) -> io::Result<Vec<Option<Event
         // Closing the group releases the helper, even if an error left its event unanswered. close(2) waits about 18 ms
         // for a grace period of the kernel, so it runs on a detached thread. If that thread cannot be spawned, its
         // closure is dropped here, which closes the group too.
-        drop(thread::Builder::new().spawn(move || drop(group)));
+        let close_group = move || drop(group);
+        thread::Builder::new().spawn(close_group).ok();
 
         helper.join().map_err(|_| io::Error::other("the mapping thread panicked"))??;
         spans
