@@ -60,6 +60,7 @@ pub fn weights_before_copies<'a>(files: impl IntoIterator<Item = (FileId, &'a st
     let is_weight = |name: &str| is_model_file(name) && !name.contains('/');
 
     let large = files.into_iter().filter(|(_, _, size)| *size > MAX_SMALL_FILE);
+    // Weight files before the first copy need no plan, because the download reaches them first anyway.
     let from_first_copy = large.skip_while(|(_, name, _)| is_weight(name));
     let weights = from_first_copy.filter(|(_, name, _)| is_weight(name));
     weights.map(|(file, _, size)| (file, ByteRange::new(0, size))).collect()
@@ -80,8 +81,14 @@ pub fn initial_plan(default: &Plan, learned: &Plan) -> Plan {
 #[must_use]
 pub fn whole_files(plan: &Plan, size: impl Fn(FileId) -> u64) -> Plan {
     let mut seen = BTreeSet::new();
-    let files = plan.iter().map(|(file, _)| *file).filter(|file| seen.insert(*file));
-    files.map(|file| (file, ByteRange::new(0, size(file)))).collect()
+    let mut expanded = Plan::new();
+    for &(file, _) in plan {
+        let is_new = seen.insert(file);
+        if is_new {
+            expanded.push((file, ByteRange::new(0, size(file))));
+        }
+    }
+    expanded
 }
 
 /// Returns the rest of the metadata header of a file whose first bytes are `prefix`, or `None` if `prefix` contains the

@@ -68,11 +68,18 @@ pub(super) fn coalesce(layouts: &[Layout], order: impl IntoIterator<Item = Block
 /// The blocks of a run, in order of first access.
 fn touched_blocks(layouts: &[Layout], run: &[AccessStep]) -> Vec<Block> {
     let mut seen = HashSet::new();
-    let accessed = run.iter().flat_map(|step| {
-        let blocks = layouts.get(step.file.index()).map_or(0..0, |layout| layout.blocks_of(step.range));
-        blocks.map(|block| (step.file, block))
-    });
-    accessed.filter(|block| seen.insert(*block)).collect()
+    let mut blocks = Vec::new();
+    for step in run {
+        let Some(layout) = layouts.get(step.file.index()) else { continue };
+        for index in layout.blocks_of(step.range) {
+            let block = (step.file, index);
+            let is_new = seen.insert(block);
+            if is_new {
+                blocks.push(block);
+            }
+        }
+    }
+    blocks
 }
 
 /// Inserts the blocks of `other` that `run` lacks. Each such block goes after the nearest block that precedes it in

@@ -113,17 +113,20 @@ fn safetensors_tensors(prefix: &[u8]) -> Result<Vec<Tensor>, HeaderError> {
 
 /// Returns the length of the header, and leaves the cursor after the last byte that was parsed.
 fn parse(name: &str, cursor: &mut Cursor<'_>) -> Result<u64, HeaderError> {
-    let len = if name.ends_with(SAFETENSORS) {
+    let has_gguf_magic = cursor.bytes.starts_with(b"GGUF");
+    let is_too_short_for_magic = cursor.bytes.len() < 4;
+    let parsed = if name.ends_with(SAFETENSORS) {
         safetensors(cursor)
-    } else if cursor.bytes.starts_with(b"GGUF") || (cursor.bytes.len() < 4 && name.ends_with(GGUF)) {
+    } else if has_gguf_magic || (is_too_short_for_magic && name.ends_with(GGUF)) {
         gguf(cursor)
     } else {
         Err(HeaderError::Unknown)
     };
 
-    match len {
-        Ok(len) | Err(HeaderError::NeedMore(len)) if len > MAX_HEADER => Err(HeaderError::Unknown),
-        len => len,
+    match parsed {
+        Ok(len) if len > MAX_HEADER => Err(HeaderError::Unknown),
+        Err(HeaderError::NeedMore(at_least)) if at_least > MAX_HEADER => Err(HeaderError::Unknown),
+        _ => parsed,
     }
 }
 
@@ -150,12 +153,12 @@ impl<'a> Cursor<'a> {
 
     fn u32(&mut self) -> Result<u32, HeaderError> {
         let bytes = self.take(4)?;
-        Ok(bytes.try_into().map_or(0, u32::from_le_bytes))
+        bytes.try_into().map(u32::from_le_bytes).map_err(|_| HeaderError::Unknown)
     }
 
     fn u64(&mut self) -> Result<u64, HeaderError> {
         let bytes = self.take(8)?;
-        Ok(bytes.try_into().map_or(0, u64::from_le_bytes))
+        bytes.try_into().map(u64::from_le_bytes).map_err(|_| HeaderError::Unknown)
     }
 
     /// Reads a length of 8 bytes, and then that many bytes. GGUF strings and the JSON of safetensors have this layout.
@@ -195,7 +198,7 @@ fn gguf(cursor: &mut Cursor<'_>) -> Result<u64, HeaderError> {
 
     let tensor_count = cursor.u64()?;
     let pair_count = cursor.u64()?;
-    let alignment = gguf_alignment(cursor, pair_count)?;
+    let alignment = parse_gguf_metadata(cursor, pair_count)?;
 
     // A tensor info takes at least an empty name (8 bytes), a dimension count (4), a type (4) and an offset (8).
     cursor.require(tensor_count, 8 + 4 + 4 + 8)?;
@@ -208,7 +211,7 @@ fn gguf(cursor: &mut Cursor<'_>) -> Result<u64, HeaderError> {
 }
 
 /// Parses all key-value pairs, and returns the alignment of the tensor data. The other values are skipped.
-fn gguf_alignment(cursor: &mut Cursor<'_>, pair_count: u64) -> Result<u64, HeaderError> {
+fn parse_gguf_metadata(cursor: &mut Cursor<'_>, pair_count: u64) -> Result<u64, HeaderError> {
     // A pair takes at least an empty key (8 bytes), a type (4) and a value of one byte.
     cursor.require(pair_count, 8 + 4 + 1)?;
 
@@ -219,7 +222,8 @@ fn gguf_alignment(cursor: &mut Cursor<'_>, pair_count: u64) -> Result<u64, Heade
         if key == b"general.alignment" && kind == UINT32 {
             alignment = u64::from(cursor.u32()?);
         } else {
-            skip_value(cursor, kind, 0)?;
+            let depth = 0;
+            skip_value(cursor, kind, depth)?;
         }
     }
     Ok(alignment)

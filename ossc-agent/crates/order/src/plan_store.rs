@@ -85,8 +85,10 @@ impl PlanStore {
         // The directory may not exist yet, so check its nearest existing ancestor.
         let (ancestor, metadata) =
             directory.ancestors().find_map(|path| Some((path, path.metadata().ok()?)))?;
-        let is_usable = metadata.uid() == geteuid().as_raw()
-            || (metadata.uid() == 0 && eaccess(ancestor, AccessFlags::W_OK).is_ok());
+        let is_owned_by_user = metadata.uid() == geteuid().as_raw();
+        let is_owned_by_root = metadata.uid() == 0;
+        let is_usable =
+            is_owned_by_user || (is_owned_by_root && eaccess(ancestor, AccessFlags::W_OK).is_ok());
 
         is_usable.then_some(Self { directory })
     }

@@ -114,7 +114,8 @@ impl Readahead {
         let mut stream = matching?;
         stream.advance(&touch);
         let ahead = stream.window(&self.layouts, &self.planned_blocks);
-        let is_due = stream.adapt(!is_hit, range.len(), &ahead, &is_ready);
+        let is_held = !is_hit;
+        let is_due = stream.adapt(is_held, range.len(), &ahead, &is_ready);
         self.streams.push(stream);
 
         is_due.then(|| self.interleaved_windows(is_ready))

@@ -162,7 +162,8 @@ impl ReadStream {
 
         // Double the distance if the reader had to wait, or is catching up with the fetched data.
         let is_newly_confirmed = self.hits == MIN_HITS;
-        let should_grow = !is_newly_confirmed && (is_held || is_catching_up) && self.distance < MAX_DISTANCE;
+        let is_too_short = is_held || is_catching_up;
+        let should_grow = !is_newly_confirmed && is_too_short && self.distance < MAX_DISTANCE;
         if should_grow {
             self.distance = (2 * self.distance).min(MAX_DISTANCE);
         }
