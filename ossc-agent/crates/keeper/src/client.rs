@@ -1,8 +1,11 @@
-//! The agent's handle to its keeper process. It starts a keeper or takes one over, tells it which files are complete,
-//! and leaves the readers to it.
+//! The agent's handle to its keeper process.
 //!
-//! A keeper that dies or resigns shuts down its side of the connection ([`Keeper::socket`]), and the agent starts
-//! another one.
+//! The keeper keeps readers of incomplete files blocked ("held") if the agent dies. Through this handle, the agent
+//! starts a keeper or takes over an existing keeper, tells the keeper which files are complete, and leaves the readers
+//! to the keeper when it exits.
+//!
+//! A keeper resigns when it wants to be replaced. A keeper that dies or resigns shuts down its side of the connection
+//! ([`Keeper::socket`]), and the agent then starts another keeper.
 
 use std::ffi::OsString;
 use std::io;
@@ -23,11 +26,11 @@ use ossc_modeldir::Inode;
 use ossc_sys::fanotify::Group;
 use ossc_sys::unix_socket;
 
-/// Argument for [`super::Config::awaits_service`].
+/// The command line argument that sets [`super::Config::awaits_service`].
 const AWAIT_SERVICE: &str = "--await-service";
 
-/// How long an agent in a stopping container waits for its keeper: several times as long as a keeper takes to exit, and
-/// less than the 10 s after which container runtimes send SIGKILL.
+/// How long an agent in a stopping container waits for its keeper to exit. This is several times as long as a keeper
+/// needs, and less than the 10 s after which container runtimes send SIGKILL.
 const KEEPER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Settings for the keepers of this agent.
@@ -35,13 +38,13 @@ const KEEPER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Settings {
     /// Model directory whose readers are held.
     pub model_dir: PathBuf,
-    /// How long readers wait for another agent.
+    /// How long readers wait for another agent after this agent has died.
     pub deadline: Duration,
     /// Arguments after `keeper` on the command line.
     pub arguments: Vec<OsString>,
 }
 
-/// Duplicates of the descriptors that hold readers: the fanotify group and the list of held readers.
+/// Duplicates of the two descriptors that keep readers blocked: the fanotify group, and the list of held readers.
 #[derive(Debug)]
 pub struct GateFds {
     group: Group,
@@ -62,14 +65,14 @@ pub struct Keeper {
     settings: Settings,
     connection: Connection,
     gate_fds: GateFds,
-    /// Files of an earlier agent that this one does not load.
+    /// Incomplete files that an earlier agent left behind, and that this agent does not load.
     stale_files: Vec<(Inode, OwnedFd)>,
-    /// Complete files that are still to be released, because the socket's buffer was full.
+    /// Complete files that the keeper was not told about yet, because the socket's buffer was full.
     backlog: Mutex<Vec<Inode>>,
 }
 
 impl Keeper {
-    /// Sends everything to the new keeper at the other end of this connection.
+    /// Sends the descriptors and the files to the new keeper at the other end of this connection.
     pub(super) fn connect(
         settings: Settings,
         connection: Connection,
@@ -82,9 +85,11 @@ impl Keeper {
         Ok(keeper)
     }
 
-    /// Takes over the keeper at the other end of `socket`, and sends it all files that are incomplete now.
-    /// `stale_files` are the files that this keeper held and that are not among them. Starts another keeper if that one
-    /// has exited since it sent its descriptors, or if there is no `socket`.
+    /// Takes over the keeper at the other end of `socket`, and sends it `files`, which are all files that are
+    /// incomplete now.
+    ///
+    /// `stale_files` are the files that this keeper held for the earlier agent and that are not in `files`. Starts a
+    /// new keeper if there is no `socket`, or if the old keeper has exited since it sent its descriptors.
     pub fn adopt_or_start(
         settings: Settings,
         socket: Option<OwnedFd>,
@@ -109,7 +114,8 @@ impl Keeper {
         Ok(keeper)
     }
 
-    /// Starts another keeper. One that has resigned holds the readers until the new one has acknowledged them.
+    /// Starts another keeper. If the old keeper has resigned, it holds the readers until the new keeper has
+    /// acknowledged them.
     pub fn replace(&mut self, files: &[BorrowedFd<'_>]) -> Result<(), Error> {
         let former = std::mem::replace(&mut self.connection, start_keeper(&self.settings)?);
         if let Err(error) = self.send_state(files) {
@@ -118,25 +124,30 @@ impl Keeper {
         }
         lock(&self.backlog).clear();
 
-        // Unlike close(2), this also affects the duplicates of the socket. It fails if the keeper has closed its end.
+        // Unlike close(2), shutdown(2) also affects the duplicates of the socket. It fails if the old keeper has
+        // already closed its end, and then there is nothing left to do.
         unix_socket::shut_down(former.socket.as_fd()).ok();
         Ok(())
     }
 
-    /// The socket, which reaches its end of file when the keeper has died or resigned.
+    /// The socket to the keeper. It reaches its end of file when the keeper has died or resigned.
     #[must_use]
     pub fn socket(&self) -> BorrowedFd<'_> {
         self.connection.socket.as_fd()
     }
 
-    /// Whether the keeper has exited. One that has only resigned still holds the readers.
+    /// Whether the keeper has exited. A keeper that has only resigned is still running, and still holds the readers.
     #[must_use]
     pub fn has_exited(&self) -> bool {
         unix_socket::wait_closed(self.socket(), Duration::ZERO)
     }
 
-    /// Asks the keeper to acknowledge the readers again, before the agent leaves them to it. Returns false if it should
-    /// be replaced first: it has died or resigned, or it would exit with this container although a service is running.
+    /// Asks the keeper to confirm that it holds the readers. The agent calls this before it leaves the readers to the
+    /// keeper.
+    ///
+    /// Returns false if the keeper should be replaced first. That is the case if the keeper has died or resigned. It is
+    /// also the case if the keeper would exit with this container, although a keeper service could provide a keeper
+    /// that stays.
     pub fn confirm(&mut self, shutdown: Shutdown) -> bool {
         let exits_with_container = shutdown == Shutdown::Container && !self.connection.is_outer;
         if exits_with_container && service::is_running() {
@@ -159,20 +170,23 @@ impl Keeper {
     /// Tells the keeper that a file is complete. Never blocks.
     pub fn release(&self, inode: Inode) {
         lock(&self.backlog).push(inode);
-        // After a failure the file stays in the backlog, and the keeper treats it as incomplete until a later flush.
+        // If sending fails, the file stays in the backlog. The keeper treats the file as incomplete until a later flush
+        // succeeds.
         self.flush_backlog(false).ok();
     }
 
-    /// Tells a confirmed keeper that the agent is about to exit without an answer to its held readers: they stay held
-    /// until another agent takes over or `deadline` has passed. A keeper of an earlier version does not know the
-    /// message, and keeps the deadline it was started with.
+    /// Tells the keeper that the agent is about to exit without answering its held readers. Call [`Self::confirm`]
+    /// first.
+    ///
+    /// The readers stay held until another agent takes over or `deadline` has passed. A keeper of an earlier version
+    /// does not know this message, and keeps the deadline that it was started with.
     pub fn announce_exit(&self, deadline: Duration) {
         if let Err(error) = self.send_last(Message::Leave(deadline)) {
             log_unreachable(&error);
         }
     }
 
-    /// Sends `Release` for each file in the backlog; `wait` as in [`unix_socket::send`].
+    /// Sends `Release` for each file in the backlog. `wait` says whether to block while the socket's buffer is full.
     fn flush_backlog(&self, wait: bool) -> io::Result<()> {
         let mut backlog = lock(&self.backlog);
         while let Some(inode) = backlog.last() {
@@ -182,8 +196,10 @@ impl Keeper {
         Ok(())
     }
 
-    /// Gives the keeper a complete file that is about to be evicted, before its first byte is removed. The keeper reads
-    /// this message before it notices that the agent has died.
+    /// Sends the keeper a complete file that is about to be evicted, and will thus become incomplete again.
+    ///
+    /// Call it before the file's first byte is removed. No acknowledgement is needed, because the keeper reads this
+    /// message before it notices that the agent has died.
     pub fn hold(&self, file: BorrowedFd<'_>) -> Result<(), Error> {
         let sent = self.flush_backlog(true).and_then(|()| self.connection.send(Message::Hold, &[file]));
         sent.map_err(Error::io("send a message to", &self.settings.model_dir))
@@ -195,24 +211,29 @@ impl Keeper {
         !self.stale_files.is_empty()
     }
 
-    /// Releases files of an earlier agent that no process has open any more, so that their space is free again, and
-    /// those of the backlog. SIGIO must not kill this process: the kernel sends it when a process opens such a file
-    /// during the check.
+    /// Tells the keeper to close the files of an earlier agent that no process has open any more, which frees their
+    /// space.
+    ///
+    /// Also flushes the backlog. The caller must make sure that SIGIO does not kill this process, because the kernel
+    /// sends that signal when a process opens such a file during the check.
     pub fn release_unused_files(&mut self) {
         let group = &self.gate_fds.group;
         let reachability = Reachability::new(false);
 
-        // A mount of such a file outlasts this agent and its gate, so the file is made unreadable first.
+        // A bind mount of such a file can outlast this agent, and then nothing would block its readers. So the file is
+        // made unreadable before it is released.
         let is_withdrawn =
             |(_, fd): &mut (Inode, OwnedFd)| withdraw(fd, group, &reachability) != Withdrawal::Pending;
         lock(&self.backlog).extend(self.stale_files.extract_if(.., is_withdrawn).map(|(inode, _)| inode));
 
-        // What cannot be sent stays in the backlog.
+        // Files that cannot be sent now stay in the backlog for a later flush.
         self.flush_backlog(false).ok();
     }
 
-    /// Tells a confirmed keeper that the agent is about to exit, after it has answered all readers and hidden the
-    /// incomplete `files`. If the keeper must exit with this container, waits until it has exited.
+    /// Tells the keeper that the agent is about to exit for good. Call [`Self::confirm`] first.
+    ///
+    /// The agent must have answered all readers, and removed the incomplete `files` from the model directory. If the
+    /// keeper must exit with this container, this method waits until the keeper has exited.
     pub fn shutdown(self, files: &[BorrowedFd<'_>]) {
         if files.is_empty()
             && let Err(error) = SOCKET.unlink(&self.settings.model_dir)
@@ -239,7 +260,8 @@ impl Keeper {
         self.connection.send(message, &[])
     }
 
-    /// Does the keeper's last job in this process, because there is no keeper.
+    /// Makes the incomplete files unreadable, and truncates those that programs still have open. The keeper normally
+    /// does this last job, but it cannot be reached.
     fn truncate_open_files(self, files: &[BorrowedFd<'_>]) {
         let mut incomplete = IncompleteFiles::default();
         for fd in with_stale(&self.stale_files, files) {
@@ -254,7 +276,8 @@ impl Keeper {
         incomplete.truncate(group);
     }
 
-    /// Creates the listening socket, and sends it to a new keeper together with the gate's descriptors and the files.
+    /// Creates the socket on which the new keeper listens for later agents. Sends the keeper that socket, the gate's
+    /// descriptors and the files.
     fn send_state(&mut self, files: &[BorrowedFd<'_>]) -> Result<(), Error> {
         let model_dir = &self.settings.model_dir;
         let listener = SOCKET.listen(model_dir).map_err(Error::io("create the socket of", model_dir))?;
@@ -292,7 +315,8 @@ fn start_keeper(settings: &Settings) -> Result<Connection, Error> {
         Err(_) => true,
     };
 
-    // The keeper cannot detect this itself, because the service may start before the keeper does.
+    // Tell the keeper that no service was found, so that it resigns when a service starts. The keeper cannot find this
+    // out itself, because the service may start before the keeper does.
     if is_service_missing {
         arguments.push(AWAIT_SERVICE.into());
     }

@@ -1,4 +1,7 @@
-//! Connection to a keeper, from the process whose readers it holds. That is an agent, or a keeper that hands over.
+//! The connection through which a process passes its blocked readers to a keeper.
+//!
+//! A keeper is the process that keeps readers blocked ("held") while the agent restarts. The process at this end is an
+//! agent, or an older keeper that hands its readers over.
 
 use std::ffi::OsString;
 use std::io;
@@ -10,7 +13,7 @@ use std::time::Duration;
 use super::protocol::{self, Message, RESPONSE_TIMEOUT, Received};
 use ossc_sys::{privileges, unix_socket};
 
-/// This program, even if another version has replaced its file.
+/// The path of this program. It stays valid even if another version has replaced the program's file.
 const OWN_PROGRAM: &str = "/proc/self/exe";
 /// First word of the keeper's command line.
 const PROGRAM_NAME: &str = "ossc-agent";
@@ -21,11 +24,12 @@ const ARGUMENT: &str = "keeper";
 #[derive(Debug)]
 pub(super) struct Connection {
     pub(super) socket: OwnedFd,
-    /// `None` if the keeper is not a child process: it was taken over, or the service started it.
+    /// The keeper's process. `None` if the keeper is not a child of this process, because it was taken over from an
+    /// earlier agent or started by the keeper service.
     child: Option<Child>,
-    /// The keeper answered that it runs outside of the container of this process.
+    /// Whether the keeper answered that it runs outside of the container of this process.
     pub(super) is_outer: bool,
-    /// See [`Message::Sync`].
+    /// The value to send in [`Message::Sync`].
     pub(super) proves_access: bool,
 }
 
@@ -54,8 +58,10 @@ impl Connection {
         self.hold(files)
     }
 
-    /// Sends files, and waits for the acknowledgement. From then on the keeper is responsible for their readers: it
-    /// exits only when another process has acknowledged them in turn, or when it has failed them.
+    /// Sends files, and waits until the keeper acknowledges them.
+    ///
+    /// From then on, the keeper is responsible for the readers of these files. It exits only after another process has
+    /// acknowledged the readers in turn, or after it has failed their calls.
     pub(super) fn hold(&mut self, files: &[BorrowedFd<'_>]) -> io::Result<()> {
         protocol::send_all(self.socket.as_fd(), Message::Hold, files)?;
         self.send(Message::Sync { proves_access: self.proves_access }, &[])?;
@@ -76,7 +82,8 @@ impl Connection {
 }
 
 impl Drop for Connection {
-    /// Reaps the keeper when it exits. Otherwise it would stay a zombie until this process exits.
+    /// Starts a thread that reaps the keeper when the keeper exits. Otherwise the keeper would stay a zombie until this
+    /// process exits.
     fn drop(&mut self) {
         let Some(mut child) = self.child.take() else { return };
 

@@ -1,10 +1,12 @@
-//! Errors between agent and keeper. A starting agent exits on any of them, because it cannot protect readers without a
-//! keeper. The keeper itself logs errors and continues.
+//! Errors in the communication between an agent and its keeper.
+//!
+//! The keeper is the process that keeps readers blocked ("held") if the agent dies. A starting agent exits on any of
+//! these errors, because it cannot protect readers without a keeper. The keeper itself only logs errors, and continues.
 
 use std::io;
 use std::path::PathBuf;
 
-/// Why there is no keeper, or why an agent cannot take over from one.
+/// Why an agent cannot start a keeper, or cannot take over from an existing keeper.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages explain the fields")]
 pub enum Error {
@@ -21,7 +23,7 @@ pub enum Error {
         model_dir.display()
     )]
     UnexpectedReply { model_dir: PathBuf },
-    /// The keeper closes each connection.
+    /// The keeper closed every connection of this agent without an answer.
     #[error(
         "the keeper of {} refuses this agent: another agent is starting for this directory, or this one may not \
          write there; hint: the keeper's log names the cause",

@@ -1,5 +1,11 @@
-//! Incomplete data files that a keeper holds open. Each was opened before it was marked, so the next agent can read and
-//! write through its descriptor without sending events to the gate.
+//! The incomplete model files that a keeper holds open.
+//!
+//! The keeper is the process that keeps readers blocked while the agent restarts. Each file was opened before it was
+//! marked with fanotify. So the next agent can read and write through the same descriptor without sending events to its
+//! own gate (the fanotify listener that blocks readers).
+//!
+//! A file is "hidden" once its name is removed from the model directory. It then has only its hidden name, in the state
+//! directory.
 
 use std::collections::HashSet;
 use std::io;
@@ -32,7 +38,7 @@ pub(super) fn path_of(fd: &OwnedFd) -> PathBuf {
 pub(super) struct IncompleteFiles(Vec<(Inode, OwnedFd)>);
 
 impl IncompleteFiles {
-    /// Adds a file, unless it is in the list.
+    /// Adds a file, unless the list already contains its inode.
     pub(super) fn add(&mut self, fd: OwnedFd) {
         match inode_of(&fd) {
             Ok(inode) => {
@@ -53,8 +59,10 @@ impl IncompleteFiles {
         self.0.retain(|(known, _)| *known != inode);
     }
 
-    /// Removes the files that no other process has open, and leaves them unreadable ([`withdraw`]). The agent must have
-    /// exited, and the files must be hidden. `on_emptied` is called for each truncated file, while it is still marked.
+    /// Makes the files that no other process has open unreadable ([`withdraw`]), and removes them from the list.
+    ///
+    /// The agent must have exited, and the files must be hidden. `on_emptied` is called for each file that had to be
+    /// truncated, while the file still has its fanotify mark.
     pub(super) fn release_unused(
         &mut self,
         group: &Group,
@@ -69,7 +77,7 @@ impl IncompleteFiles {
                 Withdrawal::Kept => {}
             }
 
-            // The next agent opens the file by its hidden name.
+            // Remove the marks, which would otherwise block the next agent when it opens the file by its hidden name.
             unmark(group, Mark::PreAccess, fd);
             unmark(group, Mark::Open, fd);
             released.insert(*inode);
@@ -82,16 +90,18 @@ impl IncompleteFiles {
 
     /// Fails every reader of these files that waits in the kernel's queue.
     pub(super) fn deny_readers(&self, group: &Group) {
-        // The mark of a complete file may have been removed after its event was queued.
+        // Let readers of files that are not in the list continue. Such a file is complete, but its event may have been
+        // queued before its mark was removed.
         let is_complete = |inode| self.0.iter().all(|(known, _)| *known != inode);
         answer_events(group, |event| inode_of(&event.fd).is_ok_and(is_complete));
     }
 
-    /// Truncates and removes every file, although programs have it open.
+    /// Truncates every file, even though programs have it open, and removes the truncated files from the list.
     pub(super) fn truncate(&mut self, group: &Group) {
         let truncations = self.start_truncating();
 
-        // Each ftruncate(2) sends an event that it waits for, and readers must not get past it.
+        // Each ftruncate(2) sends a fanotify event and waits for the answer. Allow these events of our own threads, and
+        // deny the events of readers.
         while truncations.iter().any(|(_, thread)| !thread.is_finished()) {
             answer_events(group, |event| procfs::is_own_thread(event.pid));
             thread::sleep(Duration::from_millis(1));
@@ -104,7 +114,7 @@ impl IncompleteFiles {
         }
     }
 
-    /// Truncates each file in a thread of its own, which returns whether it succeeded.
+    /// Starts one thread for each file, which truncates the file and returns whether it succeeded.
     fn start_truncating(&self) -> Vec<(Inode, JoinHandle<bool>)> {
         let mut truncations = Vec::new();
         for (inode, fd) in &self.0 {
@@ -133,7 +143,7 @@ impl IncompleteFiles {
     }
 }
 
-/// Starts a thread that truncates a file which a program has open, and returns whether it succeeded.
+/// Starts a thread that truncates a file which a program has open. The thread returns whether it succeeded.
 fn spawn_truncation(file: &OwnedFd) -> io::Result<JoinHandle<bool>> {
     let file = file.try_clone()?;
 
@@ -155,18 +165,18 @@ fn spawn_truncation(file: &OwnedFd) -> io::Result<JoinHandle<bool>> {
 /// Result of [`withdraw`].
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Withdrawal {
-    /// The file still needs a gate: a program has it open, or an error was logged.
+    /// The file's readers must still be blocked, because a program has the file open or an error was logged.
     Pending,
     /// The file keeps its bytes.
     Kept,
-    /// The file was truncated, because it may be reachable in this way.
+    /// The file was truncated, because a program might still reach it in the given way.
     Emptied(Way),
 }
 
-/// Makes an incomplete file unreadable without a gate.
+/// Makes an incomplete file unreadable, so that its holes stay unseen once nothing blocks its readers.
 ///
-/// Removing its permissions stops users, however they reach the file. Root ignores permissions, so the file is also
-/// truncated if it may be reachable other than by its hidden name.
+/// Removing the file's permissions stops ordinary users, however they reach the file. Root ignores permissions, so the
+/// file is also truncated if it may be reachable by a path other than its hidden name.
 pub(super) fn withdraw(file: &OwnedFd, group: &Group, reachability: &Reachability) -> Withdrawal {
     try_withdraw(file, group, reachability).unwrap_or_else(|error| {
         log_release_failure(file, &error);
@@ -185,7 +195,8 @@ fn try_withdraw(file: &OwnedFd, group: &Group, reachability: &Reachability) -> i
     }
     let Some(way) = reachability.other_way(file)? else { return Ok(Withdrawal::Kept) };
 
-    // ftruncate(2) sends an event that would wait for this very thread. The mark for open(2) stays.
+    // Remove the pre-content mark first, because ftruncate(2) would send an event that only this thread could answer.
+    // The mark for open(2) stays.
     unmark(group, Mark::PreAccess, file);
     ftruncate(file, 0)?;
     if way != Way::Deleted {
@@ -195,8 +206,8 @@ fn try_withdraw(file: &OwnedFd, group: &Group, reachability: &Reachability) -> i
     Ok(Withdrawal::Emptied(way))
 }
 
-/// Sets the file's mode to 0, until the agent that continues the file restores it. A failure is only logged, because it
-/// must not keep the file from being truncated.
+/// Sets the file's mode to 0. The agent that continues the download restores the mode. A failure is only logged,
+/// because it must not keep the file from being truncated.
 fn remove_permissions(file: &OwnedFd) {
     if let Err(error) = fchmod(file, Mode::empty()) {
         tracing::debug!(
@@ -208,11 +219,12 @@ fn remove_permissions(file: &OwnedFd) {
     }
 }
 
-/// Answers all events in the kernel's queue: with EIO, unless `is_allowed`.
+/// Answers all events in the kernel's queue. An event is allowed if `is_allowed` returns true, and denied with EIO
+/// otherwise.
 pub(super) fn answer_events(group: &Group, is_allowed: impl Fn(&PermissionEvent) -> bool) {
     let mut buffer = EventBuffer::new();
     loop {
-        // Events of this mark are the longest, so the buffer fits events of either kind.
+        // Read as for `Mark::PreAccess`, whose events are the longest, so that the buffer fits events of either kind.
         let batch = match group.read(Mark::PreAccess, MAX_BATCH_EVENTS, &mut buffer) {
             Ok(batch) => batch,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,

@@ -1,24 +1,30 @@
-//! Companion process that outlives the agent and keeps its readers held. It does for readers what containerd-shim does
-//! for containers: when the agent is killed, a reader still never sees a hole.
+//! The keeper is a companion process that keeps readers blocked when the agent dies.
 //!
-//! When the last descriptor of a fanotify group closes, the kernel lets every held reader continue, and it reads zeros.
-//! A keeper holds a second descriptor, together with the incomplete data files and the list of held readers
-//! ([`PendingEvents`]). While the agent is alive, the keeper only waits.
+//! A reader is a process that reads the model's files. It is "held" while the kernel blocks its call, because its bytes
+//! have not arrived. The keeper does for readers what containerd-shim does for containers: even if the agent is killed,
+//! a reader never sees a hole.
 //!
-//! When the agent dies without [`Keeper::shutdown`], readers stay held. An agent that starts for the same model
-//! directory takes everything over ([`take_over`]) and answers the readers that its predecessor left, and the same
-//! keeper continues for it. When no agent comes within the deadline, the keeper hides the incomplete files and fails
-//! their readers with EIO for as long as a process has one of them open or mounted. It leaves no file that can be read
-//! without it.
+//! The agent's gate blocks readers with a fanotify group. When the last descriptor of that group closes, the kernel
+//! lets every held reader continue, and the readers see zeros. So the keeper holds a second descriptor of the group. It
+//! also holds the incomplete files and the list of held readers ([`PendingEvents`]). While the agent is alive, the
+//! keeper only waits.
 //!
-//! The agent's side is [`Keeper`] and [`Inherited`]. [`run`] is the keeper itself: the same program, started as
+//! When the agent dies without calling [`Keeper::shutdown`], readers stay held. The next agent for the same model
+//! directory takes everything over ([`take_over`]), and answers the readers that its predecessor left. The same keeper
+//! then works for the new agent.
+//!
+//! If no agent starts within the deadline, the keeper hides the incomplete files: it removes their names from the model
+//! directory. It then fails their readers with EIO, for as long as a process has one of the files open or mounted. When
+//! the keeper exits, no incomplete file can be read any more.
+//!
+//! The agent uses [`Keeper`] and [`Inherited`]. [`run`] is the keeper itself, which is the same program, started as
 //! `ossc-agent keeper`. The gate writes [`PendingEvents`] for the next agent.
 //!
-//! One rule covers every stop: **a process closes the group only after another one has acknowledged the readers.
-//! Otherwise it is the last holder: it hides the files and fails their readers first.** An agent asks its keeper
-//! ([`Keeper::confirm`], [`Keeper::outlives`]). A keeper whose container is stopping asks its agent or the next keeper
-//! service ([`run_service`]). In a container without another init process, [`supervise`] is process 1, and waits for
-//! both.
+//! One rule covers every way of stopping: **a process closes the group only after another process has confirmed that it
+//! holds the readers. If no other process does, this process first hides the files and fails their readers.** An agent
+//! asks its keeper for that confirmation ([`Keeper::confirm`], [`Keeper::outlives`]). A keeper whose container is
+//! stopping asks its agent, or the next keeper service ([`run_service`]). In a container without another init process,
+//! [`supervise`] runs as process 1, and waits for both the agent and the keeper.
 //!
 //! If agent and keeper are killed at the same moment, the kernel lets the readers continue, unless a service manager
 //! holds copies of the descriptors ([`RestoredFds`]).

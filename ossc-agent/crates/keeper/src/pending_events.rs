@@ -1,12 +1,13 @@
-//! List of the held readers, in shared memory that outlives the agent.
+//! The list of blocked ("held") readers, in shared memory that outlives the agent.
 //!
-//! Only the gate's thread writes it. The kernel writes the events that it hands out directly into the batch area, so an
-//! event is listed as soon as it is read, even if the agent is killed then. The event of a held reader is stored in a
-//! slot, which is indexed by its descriptor number and names the file and the range that the reader needs. The slot is
-//! cleared after the answer, and before the number can be reused.
+//! Only the thread of the gate (the agent's fanotify listener) writes the list. The list has two parts:
+//! - The batch area is the buffer into which the gate reads events from the kernel. An event is therefore listed as
+//!   soon as it is read, even if the agent is killed at that moment.
+//! - A slot stores the event of one held reader, with the file and the range that the reader needs. Slots are indexed
+//!   by the event's descriptor number. A slot is cleared after the answer, and before its number can be reused.
 //!
-//! If an event is only in the batch area, its file is unknown, because the agent's descriptor closed with the agent.
-//! The next agent then holds the reader until the range is loaded in every file.
+//! If an event is only in the batch area, its file is unknown, because the event's descriptor was closed when the agent
+//! died. The next agent then holds the reader until the range is loaded in every file.
 //!
 //! ```text
 //! word 0        magic and version          word 512..896   batch area, events as the kernel writes them
@@ -31,14 +32,14 @@ use ossc_sys::process::MAX_OPEN_FILES;
 const MAGIC: u64 = 0x6f73_7363_2d72_6563 + 1;
 const MAGIC_AT: usize = 0;
 pub(super) const HIGHEST_AT: usize = 1;
-/// The batch area is in a page of its own.
+/// Index of the first word of the batch area, which has its own page.
 pub(super) const BATCH_AT: usize = 512;
 pub(super) const SLOTS_AT: usize = 1024;
 pub(super) const SLOT_WORDS: usize = 8;
 const WORDS: usize = SLOTS_AT + SLOT_WORDS * MAX_OPEN_FILES;
 const _: () = assert!(BATCH_AT + MAX_BATCH_BYTES / WORD_BYTES <= SLOTS_AT);
 
-/// States of a slot, in the low half of its first word. The pid is in the high half.
+/// States of a slot. The state is in the low half of the slot's first word, and the pid is in the high half.
 const FREE: u64 = 0;
 const KNOWN_FILE: u64 = 1;
 const ANY_FILE: u64 = 2;
@@ -49,9 +50,9 @@ type ListedEvent = (RawFd, u32, PendingRead);
 /// What a reader waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PendingRead {
-    /// These bytes of this file.
+    /// The reader waits for this range of this file.
     File(Inode, ByteRange),
-    /// These bytes of an unknown file.
+    /// The reader waits for this range of a file that is not known.
     AnyFile(ByteRange),
 }
 
@@ -64,11 +65,12 @@ pub struct InheritedEvent {
     pub pid: u32,
     /// What the reader waits for.
     pub wanted: PendingRead,
-    /// Reserves the number, so that no new event can use it. `None` if another descriptor uses the number already.
+    /// A descriptor that occupies `number`, so that no new event can get that number. `None` if another descriptor
+    /// already uses the number.
     pub reserved_fd: Option<OwnedFd>,
 }
 
-/// The list of one gate.
+/// The list of the readers that one gate holds.
 #[derive(Debug, Clone)]
 pub struct PendingEvents {
     memory: Arc<SharedMemory>,
@@ -97,7 +99,8 @@ impl PendingEvents {
         Ok(Self { memory: Arc::new(memory) })
     }
 
-    /// A buffer to read events with. They are listed from the read until `EventBuffer::clear`.
+    /// Returns the buffer into which the gate reads events. The events count as listed from the read until
+    /// `EventBuffer::clear`.
     #[must_use]
     pub fn buffer(&self) -> EventBuffer {
         EventBuffer::shared(Arc::clone(&self.memory), BATCH_AT)
@@ -115,21 +118,23 @@ impl PendingEvents {
             self.memory.store(HIGHEST_AT, number + 1);
         }
 
-        // The state is written last, so that a slot in use is always complete.
+        // The state is written last, so that a slot in use has all its fields, even if the agent is killed here.
         for (word, value) in (slot + 1..).zip([inode.dev, inode.ino, range.start(), range.end()]) {
             self.memory.store(word, value);
         }
         self.memory.store(slot, state | (u64::from(pid) << 32));
     }
 
-    /// Removes a reader that was answered. Call it while the reader's descriptor is open.
+    /// Removes a reader that was answered. Call it before the event's descriptor is closed, because the next event may
+    /// get the same number.
     pub fn remove(&self, number: RawFd) {
         if let Some((slot, _)) = slot_of(number) {
             self.memory.store(slot, FREE);
         }
     }
 
-    /// Returns all events that an earlier agent left without an answer, and moves those in the batch area to slots.
+    /// Returns all events that an earlier agent left without an answer. Moves the events that are only in the batch
+    /// area to slots.
     pub(super) fn take_over(&self) -> Vec<ListedEvent> {
         let held = self.held();
         for event in fanotify::unanswered_events(&self.memory, BATCH_AT) {
@@ -153,7 +158,7 @@ impl PendingEvents {
         self.held()
     }
 
-    /// The events that `take_over` would return, without a change to the list.
+    /// Returns the events that `take_over` would return, without changing the list.
     pub(super) fn peek(&self) -> Vec<ListedEvent> {
         let anything = PendingRead::AnyFile(ByteRange::new(0, u64::MAX));
         let batch = fanotify::unanswered_events(&self.memory, BATCH_AT);
@@ -191,14 +196,14 @@ impl AsFd for PendingEvents {
     }
 }
 
-/// Clears a list that this process has not mapped, except for its header.
+/// Erases all events from a list that this process has not mapped. The header of the list stays.
 pub(super) fn clear(fd: BorrowedFd<'_>) -> io::Result<()> {
     let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
     let bytes = |words: usize| i64::try_from(words * WORD_BYTES).map_err(|_| Errno::EFBIG);
     Ok(fallocate(fd, flags, bytes(BATCH_AT)?, bytes(WORDS - BATCH_AT)?)?)
 }
 
-/// First word of the slot of a descriptor number, and the number.
+/// Returns the index of the first word in the slot of a descriptor number, and that number as a word.
 fn slot_of(number: RawFd) -> Option<(usize, u64)> {
     let index = usize::try_from(number).ok().filter(|index| *index < MAX_OPEN_FILES)?;
     Some((SLOTS_AT + index * SLOT_WORDS, u64::try_from(number).ok()?))

@@ -1,6 +1,11 @@
-//! Protocol between agent and keeper. A message has three numbers, and some messages have descriptors attached. Both
-//! ends are this program, perhaps in two versions, so a message of another version or length is rejected, never
+//! The protocol between the agent and its keeper.
+//!
+//! The keeper is the process that keeps readers blocked ("held") while the agent restarts. A message consists of a
+//! magic number and three other numbers, and some messages have descriptors attached. Both ends run this program, but
+//! perhaps in different versions. So a message of another version or length is rejected, and its meaning is never
 //! guessed.
+//!
+//! Below, braces contain a message's numbers, and brackets its descriptors. `record` is the list of held readers.
 //!
 //! ```text
 //! agent   ModelDir[directory]                                                a keeper of the service
@@ -26,50 +31,54 @@ use ossc_sys::unix_socket;
 
 /// Socket through which an agent reaches the keeper of a model directory.
 pub(super) const SOCKET: ControlSocket = ControlSocket::KEEPER;
-/// Timeout for an answer of the keeper. It answers at once, unless it is failing readers at this moment.
+/// Timeout for an answer of the keeper. The keeper answers at once, unless it is busy failing readers.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Increased when messages or the list of held readers change their meaning. A new message that an older end may ignore
-/// needs no new version.
+/// Version of the protocol. Increase it when messages or the list of held readers change their meaning. A new message
+/// that an older version may ignore needs no new version.
 pub(super) const VERSION: u64 = 2;
 /// Identifies a message of this protocol: `ossckeep` in ASCII, plus the version.
 const MAGIC: u64 = MAGIC_BASE + VERSION;
 const MAGIC_BASE: u64 = 0x6f73_7363_6b65_6570;
-/// Highest version. A message with a higher number is not of this protocol.
+/// Highest possible version. A message with a higher number belongs to some other protocol.
 const MAX_VERSION: u64 = 0xff;
-/// Magic, kind and two numbers.
+/// Length of a message in bytes: the magic number, the kind of the message, and two arguments.
 const LENGTH: usize = 4 * size_of::<u64>();
 
 /// One message, without its descriptors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Message {
-    /// The first message to a new keeper.
+    /// The first message to a new keeper. It contains how long readers wait for another agent.
     Start(Duration),
-    /// Descriptors of files that are not complete.
+    /// The agent sends descriptors of incomplete files.
     Hold,
     /// This file is complete.
     Release(Inode),
-    /// All files are sent; the keeper answers with `Ready`. With `proves_access`, the agent is of a version that proves
-    /// its write access to the model directory when it connects, so the keeper may demand that of the next one.
+    /// All files are sent, and the keeper should answer with `Ready`.
+    ///
+    /// `proves_access` says that the agent's version proves its write access to the model directory when it connects.
+    /// The keeper may then demand the same proof from the next agent.
     Sync { proves_access: bool },
-    /// The agent is about to exit and leaves its readers held: another one should come within this time.
+    /// The agent is about to exit and leaves its readers held. Another agent should start within this time.
     Leave(Duration),
-    /// The agent has answered its readers and hidden the files; it is about to exit. With `last`, the keeper must exit
-    /// soon as well.
+    /// The agent has answered its readers and removed the incomplete files from the model directory, and is about to
+    /// exit. If `last` is set, the keeper must exit soon as well.
     Goodbye { last: bool },
-    /// The sender is the agent from now on.
+    /// The sender is the keeper's agent from now on. The message contains the new deadline.
     Adopt(Duration),
-    /// Answer to `Sync` and `ModelDir`. With `is_outer`, the keeper outlives the agent's container.
+    /// The answer to `Sync` and `ModelDir`. `is_outer` says that the keeper runs outside of the agent's container, and
+    /// outlives it.
     Ready { is_outer: bool },
-    /// The list of held readers.
+    /// The keeper sends a new agent the list of held readers.
     Record,
-    /// Descriptors of files that are not complete.
+    /// The keeper sends a new agent descriptors of incomplete files.
     Files,
-    /// The fanotify group; nothing follows.
+    /// The keeper sends a new agent the fanotify group. This is the last message of the sequence.
     Group,
-    /// The first message to a keeper of the service, with the model directory. From another keeper, a pipe with the
-    /// agent's path of the directory precedes it.
+    /// The first message to a keeper of the keeper service. It carries a descriptor of the model directory. If the
+    /// sender is another keeper, a pipe precedes that descriptor. The pipe contains the path at which the agent sees
+    /// the directory.
     ModelDir,
-    /// From the keeper that hands over: its connection to an agent that is taking over.
+    /// A keeper that hands over its readers also passes on its connection to an agent that is just taking over.
     Successor,
 }
 
@@ -141,7 +150,7 @@ pub(super) enum Received {
     Closed,
 }
 
-/// Sends one message; `wait` as in [`unix_socket::send`].
+/// Sends one message. `wait` says whether to block while the socket's buffer is full.
 pub(super) fn send(
     socket: BorrowedFd<'_>,
     message: Message,
@@ -165,7 +174,7 @@ pub(super) fn send_all(
 
 /// Receives one message with its descriptors.
 pub(super) fn receive(socket: BorrowedFd<'_>) -> io::Result<Received> {
-    // One byte more, to detect a message that is too long.
+    // The buffer is one byte longer than a message, in order to detect a message that is too long.
     let mut bytes = [0; LENGTH + 1];
     let (length, descriptors) = unix_socket::receive(socket, &mut bytes)?;
     if length == 0 {
@@ -184,7 +193,8 @@ pub(super) fn receive(socket: BorrowedFd<'_>) -> io::Result<Received> {
     }
 }
 
-/// The version of a message, from its first word alone, because the rest may have the format of another version.
+/// Returns the version of a message. Only the first word is used, because the rest may have the format of another
+/// version.
 fn version(first: Option<&[u8; size_of::<u64>()]>) -> Option<u64> {
     let version = u64::from_ne_bytes(*first?).checked_sub(MAGIC_BASE)?;
     (1..=MAX_VERSION).contains(&version).then_some(version)

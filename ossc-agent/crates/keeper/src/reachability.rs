@@ -1,8 +1,11 @@
-//! Decides whether a hidden incomplete file may still be opened in another way.
+//! Decides whether a program may still open an incomplete file that was hidden.
 //!
-//! That is possible through a hard link, or if the file itself is bind-mounted. `files` checks this before the last
-//! descriptor of the group closes. A file keeps its bytes for the next agent only if the mounts of its readers are
-//! visible, and the file is not among them.
+//! A hidden file has lost its name in the model directory, and has only its hidden name in the state directory.
+//!
+//! A program can still open such a file through a hard link, or through a bind mount of the file itself. `files` checks
+//! for both before the last descriptor of the fanotify group closes, because nothing blocks readers after that. A file
+//! keeps its bytes for the next agent only if this process can see the mounts of all readers, and the file is not
+//! mounted. Otherwise the file is truncated.
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
@@ -25,13 +28,14 @@ const OWN_PROCESSES: &str = "ossc-";
 /// A way to open a file besides its hidden name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Way {
-    /// No agent can continue a deleted file, so mounts need not be searched for.
+    /// The file was deleted. No agent can continue its download, so its bytes need not be kept, and its mounts need not
+    /// be searched for.
     Deleted,
     /// The file has a hard link.
     Linked,
     /// The file is bind-mounted.
     Mounted,
-    /// The mounts of its readers cannot be seen.
+    /// The file may be bind-mounted, because this process cannot see the mounts of its readers.
     Unknown,
 }
 
@@ -47,25 +51,26 @@ impl Way {
     }
 }
 
-/// Examines files at one moment.
+/// Examines how files can be reached. It reads the mount tables only once, so use a new value for each round of checks.
 pub(super) struct Reachability {
     has_outside_readers: bool,
-    /// The mount tables, read on first use. `None` if those of some readers are not visible.
+    /// The mount tables, which are read on first use. `None` if the mount tables of some readers are not visible.
     mount_tables: OnceCell<Option<BTreeSet<String>>>,
 }
 
 impl Reachability {
-    /// `has_outside_readers`: the caller knows that programs outside of its container may read the model.
+    /// Set `has_outside_readers` if programs outside of the caller's container may read the model.
     pub(super) fn new(has_outside_readers: bool) -> Self {
         Self { has_outside_readers, mount_tables: OnceCell::new() }
     }
 
-    /// The way by which the file can or may be opened, if there is one besides its hidden name.
+    /// Returns a way in which the file might be opened besides its hidden name, or `None` if there is no such way.
     pub(super) fn other_way(&self, file: &OwnedFd) -> io::Result<Option<Way>> {
         let path = procfs::fd_path(file).read_link()?;
         let is_removed = path.to_string_lossy().ends_with(DELETED_SUFFIX);
         match fstat(file)?.st_nlink {
             0 => return Ok(Some(Way::Deleted)),
+            // If the opened name was removed, the one remaining name is a hard link.
             1 if !is_removed => {}
             _ => return Ok(Some(Way::Linked)),
         }
@@ -77,10 +82,12 @@ impl Reachability {
         }
     }
 
-    /// Whether /proc shows the processes that may have mounted a file. In a pid namespace that another program started,
-    /// such as a virtual system or a container with a shell, they are assumed to be in that namespace.
+    /// Whether /proc shows all processes that may have mounted a file.
+    ///
+    /// In the initial pid namespace, it does. If another program started this pid namespace, as in a virtual system or
+    /// a container with a shell, the readers are assumed to be in the same namespace.
     fn sees_readers(&self) -> bool {
-        // `hidepid=` hides process 1, too.
+        // If even process 1 is not visible, then the mount option `hidepid=` hides the processes of other users.
         let Ok(init_name) = procfs::name_of(1) else { return false };
 
         procfs::is_initial_pid_namespace()
@@ -88,27 +95,30 @@ impl Reachability {
     }
 }
 
-/// Whether an agent completed the file and died before it told its keeper. The incomplete files must be hidden.
+/// Whether an agent completed the file, but died before it told its keeper.
+///
+/// Call it only after the incomplete files were hidden, because it relies on only complete files being visible.
 pub(super) fn is_complete(file: &OwnedFd) -> io::Result<bool> {
     let path = procfs::fd_path(file).read_link()?;
     let is_visible = !path.to_string_lossy().ends_with(DELETED_SUFFIX)
         && path.parent().is_some_and(|folder| !folder.ends_with(INCOMING_DIR));
 
-    // Another program may have renamed an incomplete file.
+    // Another program may have renamed an incomplete file, which is then still visible. So check for holes too.
     Ok(is_visible && !has_hole(&File::from(file.try_clone()?))?)
 }
 
-/// The mount tables of all visible processes, each once.
+/// Returns the mount tables of all visible processes, without duplicates.
 fn mount_tables() -> BTreeSet<String> {
     let processes = procfs::process_ids().unwrap_or_default().into_iter();
     processes.filter_map(|pid| procfs::mount_table_of(pid).ok()).collect()
 }
 
-/// Whether the file is the root of a mount.
+/// Whether the file is the root of a mount, which means that it is bind-mounted.
 ///
-/// A mount table lists the root's path within its file system. The last three components are the same in every path of
-/// the file: the state directory, a folder, and a name derived from the object's name. If the same object of another
-/// model directory is mounted, this file is needlessly fetched again.
+/// A mount table lists the root's path within its file system, which may differ from `path`. But the last three
+/// components are the same in every path of the file: the state directory, a folder, and a name derived from the
+/// object's name. So only these components are compared. If the same object of another model directory is mounted, this
+/// file matches too, and is needlessly fetched again.
 fn is_mounted(path: &Path, tables: &BTreeSet<String>) -> bool {
     let parts: Vec<_> = path.iter().rev().take(3).collect();
     let mut roots =

@@ -1,12 +1,16 @@
-//! The keeper process: one thread with one poll loop.
+//! The keeper process, which keeps readers blocked while the agent restarts.
+//!
+//! It has one thread with one poll loop. A reader is "held" while the kernel blocks its call on behalf of a fanotify
+//! group, which the agent and the keeper share.
 //!
 //! `cli` calls [`run`] in the process that an agent started. While its agent is alive, the keeper only follows the
-//! agent's messages. When the agent dies, readers wait for the next one. If none comes, or if the agent stops with
-//! incomplete files, the keeper hides these files and fails their readers with EIO.
+//! agent's messages. When the agent dies, readers wait for the next agent. If no agent starts in time, or if the agent
+//! stops with incomplete files, the keeper hides these files (removes their names from the model directory) and fails
+//! their readers with EIO.
 //!
-//! The keeper exits when no process has one of the files open, or when another keeper holds the readers. Before that,
-//! it waits until the files that it emptied are unmounted (`discarded`). It never exits because of an error: it logs
-//! the error and retries.
+//! The keeper exits when no process has one of the files open, or when another keeper holds the readers. If it had to
+//! truncate files that are bind-mounted, it first waits until they are unmounted (`discarded`). It never exits because
+//! of an error, but logs the error and retries.
 
 mod discarded;
 mod model_dir;
@@ -38,9 +42,10 @@ use ossc_modeldir::unauthorized_uid;
 use ossc_sys::fanotify::Group;
 use ossc_sys::{kernel_lock, privileges, process, unix_socket, wait};
 
-/// Signals that terminate other programs: a keeper exits only when its work is done. SIGTERM is also blocked, and read
-/// from a descriptor. SIGIO arrives when a process opens a file while the keeper requests a lease on it, and SIGXFSZ
-/// when the keeper's log reaches the file size limit.
+/// The signals that the keeper ignores, because it must not exit before its work is done.
+///
+/// SIGTERM is also blocked, so that the keeper can read it from a descriptor. SIGIO arrives when a process opens a file
+/// while the keeper requests a lease on that file. SIGXFSZ arrives when the keeper's log reaches the file size limit.
 const IGNORED_SIGNALS: [Signal; 9] = [
     Signal::SIGTERM,
     Signal::SIGINT,
@@ -54,26 +59,31 @@ const IGNORED_SIGNALS: [Signal; 9] = [
 ];
 /// Poll interval during a shutdown.
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long programs may take to close their files after the error. An evicted pod may have only 2 s in total.
+/// How long programs get to close their files after their calls have failed, before the keeper truncates the files. The
+/// time is short because an evicted pod may have only 2 s in total.
 const CLOSE_TIME: Duration = Duration::from_millis(500);
-/// Descriptor numbers up to this one are answered even if the list of held readers lacks them. Answering every number
-/// that a process can have would take up to a second.
+/// The keeper answers every event with a descriptor number up to this value, even if the list of held readers lacks the
+/// number. Answering every number that a process can have would take up to a second.
 const UNLISTED_NUMBERS: RawFd = 16_384;
 
 /// Settings from the keeper's command line.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Model directory whose readers are held. `None` in a keeper of the service, whose agent sends it.
+    /// The model directory whose readers are held. `None` if the keeper service started this keeper. The agent then
+    /// sends the directory in a message.
     pub model_dir: Option<PathBuf>,
-    /// The agent found no keeper service. This keeper resigns when one starts.
+    /// Whether the agent found no keeper service. If so, this keeper resigns (asks the agent for another keeper) when a
+    /// service starts.
     pub awaits_service: bool,
-    /// Cleans up after an agent that died without a successor, once its incomplete files are hidden. The arguments are
-    /// the path of the model directory in this process, and the path that the agent saw. An agent that starts meanwhile
-    /// waits.
+    /// Cleans up after an agent that died without a successor.
+    ///
+    /// The keeper calls it once the incomplete files are hidden. The arguments are the path of the model directory in
+    /// this process, and the path that the agent saw. An agent that starts during the call waits for it.
     pub clean_up: fn(&Path, &Path),
 }
 
-/// Serves the agent at the other end of standard input, and its successors. Returns when no file needs a keeper.
+/// Serves the agent at the other end of standard input, and that agent's successors. Returns when no file needs a
+/// keeper.
 pub fn run(config: &Config) -> io::Result<()> {
     harden_process()?;
 
@@ -100,7 +110,8 @@ fn harden_process() -> io::Result<()> {
         tracing::debug!(event = "keeper_rename_failed", %error, "cannot change the keeper's process name");
     }
 
-    // Fails without CAP_SYS_RESOURCE. Then the OOM killer treats the keeper like any small process, and kills it last.
+    // This write fails without CAP_SYS_RESOURCE. The OOM killer then treats the keeper like any small process, and
+    // kills it last.
     if let Err(error) = std::fs::write("/proc/self/oom_score_adj", "-1000") {
         tracing::debug!(event = "keeper_oom_failed", %error, "cannot exempt the keeper from the OOM killer");
     }
@@ -111,7 +122,7 @@ fn harden_process() -> io::Result<()> {
     Ok(())
 }
 
-/// Serves the agent at the other end of this socket, and its successors. `terminate` receives SIGTERM.
+/// Serves the agent at the other end of this socket, and that agent's successors. `terminate` receives SIGTERM.
 pub(super) fn serve(config: &Config, agent: OwnedFd, terminate: Option<SignalFd>) -> io::Result<()> {
     unix_socket::set_timeout(agent.as_fd(), RESPONSE_TIMEOUT)?;
     let Some(model_dir) = ModelDir::open_or_receive(config.model_dir.as_deref(), agent.as_fd())? else {
@@ -160,13 +171,13 @@ pub(super) fn serve(config: &Config, agent: OwnedFd, terminate: Option<SignalFd>
 enum Phase {
     /// The agent is alive, and answers readers.
     Guarding(OwnedFd, AgentState),
-    /// No process answers: the agent died, and readers wait for another one until this time.
+    /// No process answers readers. The agent has died, and readers wait for another agent until this time.
     Waiting { until: Instant },
-    /// The keeper answers with EIO, since this time. `hidden` says whether the incomplete files are hidden.
+    /// The keeper has answered readers with EIO since this time. `hidden` says whether the incomplete files are hidden.
     Denying { hidden: bool, since: Instant },
     /// No reader is left, and the keeper exits.
     Done,
-    /// Another keeper or its agent answers, and this keeper exits.
+    /// Another keeper or its agent is responsible for the readers, and this keeper exits.
     Replaced,
 }
 
@@ -181,9 +192,9 @@ impl Phase {
 enum AgentState {
     /// The agent is still sending its files.
     Connected,
-    /// The keeper has acknowledged them.
+    /// The keeper has acknowledged the agent's files.
     Acknowledged,
-    /// The keeper has asked for its replacement, and sends nothing more.
+    /// The keeper has asked the agent to start another keeper, and sends no more messages.
     Resigned,
 }
 
@@ -196,7 +207,7 @@ struct Readable {
     terminate: bool,
 }
 
-/// What a keeper still guards after it has left the model directory to others.
+/// The truncated files whose readers a keeper must still fail after it has given up the model directory.
 struct Leftovers {
     discarded: DiscardedFiles,
     /// Receives SIGTERM.
@@ -213,39 +224,41 @@ struct KeeperProcess {
     files: IncompleteFiles,
     discarded: DiscardedFiles,
     deadline: Duration,
-    /// The agent has announced that another one will start within the deadline.
+    /// Whether the agent has announced that another agent will start within the deadline.
     handover_expected: bool,
-    /// The last agent exited without sending `Goodbye`.
+    /// Whether the last agent exited without sending `Goodbye`.
     is_abandoned: bool,
     phase: Phase,
     /// Receives SIGTERM.
     terminate: Option<SignalFd>,
-    /// The container or the machine is shutting down, so this process must exit soon.
+    /// Set if the container or the machine is shutting down, so that this process must exit soon.
     shutdown: Option<Shutdown>,
-    /// The next agent must prove that it may write in the model directory. Agents of earlier versions cannot.
+    /// Whether the next agent must prove that it may write in the model directory. Agents of earlier versions cannot
+    /// give that proof.
     demands_proof: bool,
-    /// The keeper has asked its last agent for another keeper.
+    /// Whether the keeper has asked its last agent to start another keeper.
     has_resigned: bool,
-    /// Earliest time of the next attempt to hand over.
+    /// Earliest time of the next attempt to hand the readers over to another keeper service.
     next_hand_over: Instant,
     /// Earliest time of the next search for a keeper service.
     next_service_search: Instant,
-    /// The agent that sent `Goodbye`. In a stopping container, it waits until the keeper's exit closes this socket.
+    /// The socket of the agent that sent `Goodbye`. In a stopping container, that agent waits until the keeper's exit
+    /// closes this socket.
     waiting_agent: Option<OwnedFd>,
-    /// An agent that has duplicates of all descriptors, but has not adopted the keeper yet.
+    /// The socket of a new agent that has received duplicates of all descriptors, but has not sent `Adopt` yet.
     successor: Option<OwnedFd>,
 }
 
 impl KeeperProcess {
-    /// Runs the poll loop, and then leaves the model directory to others. Returns what is left to guard, unless this
-    /// process must exit.
+    /// Runs the poll loop, and then gives up the model directory. Returns the truncated files whose readers must still
+    /// be failed, or `None` if this process must exit now.
     fn run(mut self, clean_up: fn(&Path, &Path)) -> Option<Leftovers> {
         while !matches!(self.phase, Phase::Done | Phase::Replaced) {
             let readable = self.wait();
             self.discarded.deny_readers();
 
-            // Handle one source at a time, in this order: the agent may have exited before its successor connected, and
-            // its last messages say which files are complete.
+            // Handle one descriptor at a time, and the agent first. The agent may have exited before its successor
+            // connected, and its last messages say which files are complete.
             if readable.agent {
                 self.read_agent();
             } else if readable.successor {
@@ -261,19 +274,20 @@ impl KeeperProcess {
 
         let mut leftovers = Some(Leftovers { discarded: self.discarded, terminate: self.terminate });
         if self.shutdown.is_some() {
-            // This process must exit soon, so their descriptors are closed here.
+            // This process must exit soon, so close the descriptors of the leftovers now.
             leftovers = None;
         }
         if matches!(self.phase, Phase::Replaced) {
             return leftovers;
         }
 
-        // No process can reach an incomplete file, so the kernel lock has nothing to protect.
+        // No process can reach an incomplete file any more. So the kernel lock (the eBPF programs that fail reads of
+        // such files) has nothing left to protect.
         if let Err(error) = kernel_lock::remove_guarded_by(&self.model_dir.path, self.group.as_fd()) {
             tracing::warn!(event = "kernel_lock_left", %error, "cannot remove the kernel lock");
         }
 
-        // A mark that the agent left behind would hold this process, too.
+        // Close the group before cleaning up. A fanotify mark that the agent left behind would block this process too.
         drop(self.group);
         if self.is_abandoned {
             clean_up(&self.model_dir.path, &self.model_dir.name);
@@ -282,7 +296,7 @@ impl KeeperProcess {
         leftovers
     }
 
-    /// Polls the sockets, SIGTERM and the two groups, until one is readable or something is due.
+    /// Polls the sockets, SIGTERM and both fanotify groups, until one of them is readable or the timeout has passed.
     fn wait(&self) -> Readable {
         let timeout = self.poll_timeout();
 
@@ -298,7 +312,8 @@ impl KeeperProcess {
 
         match wait::readable([agent, listener, successor, terminate, group, self.discarded.group()], timeout)
         {
-            // The groups only wake the loop, which reads their events without checking.
+            // The two groups are polled only to wake the loop. The loop reads their events whether or not they were
+            // readable.
             Ok([agent, listener, successor, terminate, _, _]) => {
                 Readable { agent, listener, successor, terminate }
             }
@@ -314,7 +329,7 @@ impl KeeperProcess {
         }
     }
 
-    /// How long the next poll may block. `None` means without a limit.
+    /// How long the next poll may block. `None` means that there is no limit.
     fn poll_timeout(&self) -> Option<Duration> {
         match &self.phase {
             Phase::Guarding(..) if self.awaits_service => Some(POLL_INTERVAL),
@@ -322,7 +337,8 @@ impl KeeperProcess {
             _ if self.shutdown.is_some() => Some(SHUTDOWN_POLL_INTERVAL),
             // Nothing is due until the successor has adopted the keeper or is gone.
             _ if self.successor.is_some() => None,
-            // After the deadline, the keeper keeps polling while a starting agent holds the lock.
+            // After the deadline, a starting agent may hold the directory's lock, which keeps `expire` from hiding the
+            // files. The minimum interval makes the keeper retry without spinning.
             Phase::Waiting { until } if !self.has_resigned => {
                 Some(until.saturating_duration_since(Instant::now()).max(POLL_INTERVAL))
             }
@@ -446,7 +462,8 @@ impl KeeperProcess {
             Phase::Waiting { .. } | Phase::Denying { .. } => {}
         }
 
-        // Agents of earlier versions close the connection before they have started another keeper.
+        // A keeper that has resigned must wait for its replacement while an agent holds the directory's lock, because
+        // agents of earlier versions close the connection before they start another keeper.
         let may_get_replaced = self.has_resigned && self.successor.is_none() && self.is_model_dir_locked();
         let was_replaced = self.has_resigned && self.is_replaced();
         if was_replaced || (!may_get_replaced && self.hand_over()) {
@@ -472,12 +489,12 @@ impl KeeperProcess {
 
     /// Hides the incomplete files and then fails their readers, because the deadline has passed.
     ///
-    /// If hiding fails, the readers fail anyway, and the keeper stays until hiding succeeds: as long as the keeper
-    /// runs, a visible file shows no holes.
+    /// If hiding fails, the readers are failed anyway, and the keeper stays until hiding succeeds. As long as the
+    /// keeper runs, nobody can read the holes of a visible file.
     fn expire(&mut self) {
         let hidden = match self.model_dir.hide_incomplete() {
             Ok(()) => true,
-            // A starting agent holds the lock: it hides the files, or takes them over.
+            // A starting agent holds the lock. That agent will hide the files, or take them over.
             Err(error) if is_busy(&error) => return,
             Err(error) => {
                 tracing::error!(
@@ -500,7 +517,8 @@ impl KeeperProcess {
         self.phase = Phase::denying(hidden);
     }
 
-    /// Fails the readers that the dead agent held, by their descriptor numbers, and clears their list.
+    /// Fails the readers that the dead agent held, and clears the list of held readers. The keeper has no descriptors
+    /// of their events, so it answers by descriptor number.
     fn deny_held_readers(&self) {
         let listed = self.record.try_clone().and_then(PendingEvents::open).map(|record| record.peek());
         let highest = match listed {
@@ -520,7 +538,7 @@ impl KeeperProcess {
             }
         }
 
-        // For a later agent, these numbers have no meaning.
+        // Clear the list, so that a later agent does not try to take over readers that were already answered.
         if let Err(error) = pending_events::clear(self.record.as_fd()) {
             tracing::error!(
                 event = "held_readers_clear_failed",
@@ -532,8 +550,9 @@ impl KeeperProcess {
 
     /// Fails newly arrived readers, and finishes once the files are hidden and no process can read one.
     ///
-    /// After the container or machine has shut down, nothing holds readers. So a file that a program still has open is
-    /// then truncated: a read returns no bytes instead of zeros, and the next agent fetches the file again.
+    /// After the container or machine has shut down, no process can block readers. So during a shutdown, the keeper
+    /// truncates each file that a program still has open. A read then returns no bytes instead of zeros, and the next
+    /// agent fetches the file again.
     fn deny(&mut self) {
         let Phase::Denying { hidden, since } = &mut self.phase else { return };
         self.files.deny_readers(&self.group);
@@ -545,8 +564,9 @@ impl KeeperProcess {
             let is_outer = self.model_dir.is_outer;
             let has_outside_readers = is_outer || self.shutdown == Some(Shutdown::Container);
 
-            // A hard link may exist forever, so no keeper stays for one. An agent's own keeper stays only for a mount
-            // that it can see, because a supervisor restarts the agent as long as its keeper is alive.
+            // Decide for which truncated files the keeper stays to fail readers. It never stays for a hard link, which
+            // may exist forever. A keeper that the agent itself started stays only for a mount that it can see, because
+            // a supervisor keeps restarting the agent as long as that keeper is alive.
             let discard = |file: &OwnedFd, way| {
                 if way == Way::Mounted || (is_outer && way != Way::Linked) {
                     self.discarded.add(file, &self.model_dir.path);
@@ -572,7 +592,7 @@ impl KeeperProcess {
 
     /// Accepts a connection. The agent that connects may take over if no other agent is alive.
     ///
-    /// The keeper remains responsible until the agent adopts it.
+    /// The keeper remains responsible for the readers until the new agent sends `Adopt`.
     fn accept_successor(&mut self) {
         let socket = match unix_socket::accept(self.listener.socket.as_fd()) {
             Ok(socket) => socket,
@@ -684,15 +704,16 @@ impl KeeperProcess {
         }
     }
 
-    /// Asks the agent for another keeper, if this one must exit before the agent, or if a keeper service has started,
-    /// whose keepers outlive the agent.
+    /// Asks the agent to start another keeper, in two cases. Either this keeper must exit before the agent, or a keeper
+    /// service has started, whose keepers outlive the agent's container.
     ///
-    /// The keeper shuts down its side of the connection, the agent starts another keeper, and this one holds the
-    /// readers until then.
+    /// To ask, the keeper shuts down its side of the connection. It keeps holding the readers until the agent has
+    /// started the other keeper.
     fn resign_if_due(&mut self) {
         let Phase::Guarding(agent, state @ AgentState::Acknowledged) = &mut self.phase else { return };
 
-        // Limit the rate of searches: each takes five system calls, and the agent sends a message for each file.
+        // Limit how often the keeper searches for a service. Each search takes five system calls, and this function
+        // runs after every message, of which the agent sends one for each file.
         let now = Instant::now();
         let seeks_service = self.awaits_service && now >= self.next_service_search;
         if seeks_service {
@@ -714,13 +735,13 @@ impl KeeperProcess {
             return;
         }
 
-        // Fails if the agent has closed the socket, which the next read shows.
+        // This fails if the agent has closed the socket. The next read then reports the closed socket.
         unix_socket::shut_down_writing(agent.as_fd()).ok();
         *state = AgentState::Resigned;
         self.has_resigned = true;
     }
 
-    /// Whether the agent has started another keeper, and that one holds the readers.
+    /// Whether the agent has started another keeper, and that keeper holds the readers.
     fn is_replaced(&mut self) -> bool {
         if !self.listener.is_replaced() {
             return false;
@@ -729,7 +750,8 @@ impl KeeperProcess {
         let model_dir = &self.model_dir.path;
         match take_over(model_dir, &mut None) {
             Ok(Takeover::Refused | Takeover::Inherited(_)) => return true,
-            // The agent was killed before it passed the readers to the other keeper.
+            // The agent was killed before it passed the readers to the other keeper. Listen again, so that the next
+            // agent finds this keeper.
             Ok(Takeover::NoKeeper) => {
                 if let Ok(socket) = SOCKET.listen(model_dir) {
                     self.listener = Listener::new(socket, model_dir);
@@ -742,8 +764,8 @@ impl KeeperProcess {
         false
     }
 
-    /// Passes the readers on, if the container is stopping and another keeper service is running. Returns whether a
-    /// keeper of that service acknowledged them.
+    /// Passes the readers to another keeper service, if this container is stopping and such a service is running.
+    /// Returns whether a keeper of that service acknowledged the readers.
     ///
     /// This keeper sends the same messages as an agent that is stopped for a restart.
     fn hand_over(&mut self) -> bool {
@@ -826,7 +848,7 @@ impl Listener {
         Self { socket, name: SocketName::find(model_dir) }
     }
 
-    /// Whether an agent has given the name to the socket of another keeper.
+    /// Whether the socket's name in the state directory now belongs to the socket of another keeper.
     fn is_replaced(&self) -> bool {
         let Some(name) = &self.name else { return false };
         socket_inode(&name.state_dir).is_some_and(|inode| inode != name.inode)

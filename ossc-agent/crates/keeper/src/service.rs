@@ -1,10 +1,15 @@
 //! Keeper service of a node, which starts a keeper for each agent that connects.
 //!
-//! These keepers outlive the containers of their agents, so readers wait while a pod is replaced.
+//! A keeper is the process that keeps readers blocked while their agent restarts. The service's keepers outlive the
+//! containers of their agents, so readers keep waiting while an agent's pod is replaced.
 //!
-//! `cli` calls [`run_service`] for `ossc-agent keeper`. An agent calls [`connect`], and falls back to a keeper of its
-//! own if no service answers. Both kinds of keepers run the same code ([`super::run`]). A keeper of the service
-//! receives the model directory as a descriptor, because its path may differ in the container of the service.
+//! `cli` calls [`run_service`] for `ossc-agent keeper`. An agent calls [`connect`], and starts a keeper as its own
+//! child process if no service answers. Both kinds of keepers run the same code ([`super::run`]). A keeper of the
+//! service receives the model directory as a descriptor, because the directory's path may differ in the service's
+//! container.
+//!
+//! A service that is asked to stop may "linger": it keeps running for a while, until a successor can take over its
+//! keepers' readers.
 
 use std::ffi::OsString;
 use std::fs::{self, File, Permissions};
@@ -39,20 +44,23 @@ const NAME: &str = "ossc-keepers";
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How often a service that may linger polls for a successor.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How often such a service checks whether a later service has exited and left the socket's name vacant.
+/// How often a service that may linger checks whether a newer service has exited, and nobody listens at the socket's
+/// path.
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a lingering service stays without keepers. An earlier service that stops at the same time may hand its
-/// keepers over, after their agents have had 5 s to finish their requests.
+/// How long a lingering service keeps running while it has no keepers. An older service that stops at the same time may
+/// still hand its readers over, after their agents have had 5 s to finish their requests.
 const IDLE_TIME: Duration = Duration::from_secs(8);
-/// How long a successor must have run to be relied on. A starting container is killed if the kubelet exits meanwhile.
+/// How long a successor must have run before this service relies on it. The kubelet's exit kills a container that is
+/// just starting.
 const MIN_SUCCESSOR_AGE: Duration = Duration::from_secs(5);
-/// How long an agent waits for the first answer before it starts a keeper of its own.
+/// How long an agent waits for the service's first answer before it starts its own keeper.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Starts a keeper with `arguments` for each agent that connects to `socket`, until SIGTERM or SIGINT.
 ///
-/// The keepers continue without this process. If its container stops, they hand over to the next service, or fail their
-/// readers. While there are keepers, the service waits for the next service for up to `linger` after the signal.
+/// The keepers continue to run without this process. If the service's container stops, the keepers hand their readers
+/// over to the next service, or fail them. While there are keepers, the service waits up to `linger` after the signal
+/// for the next service to start.
 pub fn run_service(socket: &Path, linger: Duration, arguments: &[OsString]) -> io::Result<()> {
     let handled: SigSet = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGCHLD].into_iter().collect();
     handled.thread_block()?;
@@ -61,7 +69,8 @@ pub fn run_service(socket: &Path, linger: Duration, arguments: &[OsString]) -> i
 
     let mut listener = ServiceSocket::listen(socket)?;
     tracing::info!(event = "keeper_service_started", socket = %socket.display(), "keeper service started");
-    // Containers that start earlier would not find the service, and their own keepers would exit with them.
+    // Report readiness only now. A container that started earlier would not find the service, and would start its own
+    // keeper, which exits with that container.
     systemd::ready("waiting for agents");
 
     // Keepers are tracked by process id, because a keeper sets its name only after it has started.
@@ -93,7 +102,8 @@ pub fn run_service(socket: &Path, linger: Duration, arguments: &[OsString]) -> i
         }
     }
 
-    // Agents that look for a keeper from here on start their own, including those whose keepers are stopped below.
+    // Stop listening first. From now on, an agent that needs a keeper starts its own. That includes the agents whose
+    // keepers are stopped below.
     drop(listener);
 
     if is_container_ending() {
@@ -140,7 +150,8 @@ impl Succession {
             || listener.has_successor()
     }
 
-    /// Offers the name once if the service is stopping. Otherwise, periodically tries to take it back.
+    /// If the service is stopping, offers the socket's name to another service, once. Otherwise, periodically tries to
+    /// take the name back.
     fn offer_or_reclaim_name(&mut self, listener: &mut ServiceSocket<'_>) -> io::Result<()> {
         let linger = self.linger;
 
@@ -184,7 +195,7 @@ fn accept(listener: &impl AsFd, arguments: &[OsString], keepers: &mut Vec<Pid>) 
             "connection to the keeper service refused; hint: start the agent as the service's user, or as root"
         ),
         None => {
-            // `reap` waits for the keeper.
+            // Only the process id is kept, because `reap` waits for the keeper.
             let pid = spawn_keeper(arguments, agent)?.id();
             keepers.push(Pid::from_raw(pid.cast_signed()));
         }
@@ -198,8 +209,10 @@ pub fn is_running() -> bool {
     is_bound(Path::new(SERVICE_SOCKET))
 }
 
-/// Asks the service at the other end of `socket` for a keeper. Returns the connection to the keeper, or `None` if the
-/// service cannot serve this process. `name` is the agent's path of the directory, if this process is a keeper.
+/// Asks the service at the other end of `socket` for a keeper.
+///
+/// Returns the connection to the keeper, or `None` if the service cannot serve this process. If this process is itself
+/// a keeper, `name` is the path at which its agent sees the model directory.
 pub(super) fn request_keeper(socket: OwnedFd, model_dir: &Path, name: Option<&Path>) -> Option<Connection> {
     match introduce(&socket, model_dir, name) {
         Ok(Received::Message(Message::Ready { is_outer: true }, _)) => return Connection::new(socket).ok(),
@@ -249,26 +262,27 @@ fn introduce(socket: &OwnedFd, model_dir: &Path, name: Option<&Path>) -> io::Res
 /// Writes a path into a new pipe, closes the write end, and returns the read end.
 fn write_to_pipe(path: &Path) -> io::Result<io::PipeReader> {
     let (reader, mut writer) = io::pipe()?;
-    // A pipe takes a page without blocking (pipe(7)), and no path is longer.
+    // This write cannot block, because a pipe buffers at least a page (pipe(7)), and no path is longer.
     writer.write_all(path.as_os_str().as_bytes())?;
     Ok(reader)
 }
 
 /// Mode of the socket of a running service.
 const MODE: u32 = 0o600;
-/// Mode of the socket of a service that waits for a successor. The execute bit has no effect on a socket (unix(7)).
+/// Mode of the socket of a service that waits for a successor. The execute bit only signals that state to other
+/// services, and has no effect on a socket (unix(7)).
 const ENDING_MODE: u32 = 0o700;
 
 /// A listening socket, whose name another service may have taken.
 ///
-/// The newest service takes the name of the socket. If it exits first, as in a rollback, an earlier service takes the
-/// name back.
+/// The newest service takes the name of the socket. If that service exits first, as in a rollback, an older service
+/// takes the name back.
 struct ServiceSocket<'p> {
     path: &'p Path,
     fd: OwnedFd,
-    /// The listener keeps this inode, so its number is not used again.
+    /// The inode of the socket's name. The listening socket keeps this inode alive, so its number cannot be reused.
     inode: u64,
-    /// The last check found no service at the name.
+    /// Whether the last check found that no service listens at the name.
     was_vacant: bool,
 }
 
@@ -291,16 +305,18 @@ impl<'p> ServiceSocket<'p> {
         !self.has_name() && is_bound(self.path) && age() >= Some(MIN_SUCCESSOR_AGE)
     }
 
-    /// Asks a service that keeps running to take the name.
+    /// Signals to any other running service that it should take the name.
     fn offer_name(&self) {
         if self.has_name() {
-            // If this fails, the other service takes the name once this one has exited.
+            // If this fails, the other service takes the name anyway once this service has exited.
             fs::set_permissions(self.path, Permissions::from_mode(ENDING_MODE)).ok();
         }
     }
 
-    /// Takes the name back if it is offered, or if it is vacant at two calls in a row: a starting service leaves it
-    /// vacant for a moment. Returns whether the name was taken back.
+    /// Takes the name back if another service offers it, or if nobody listens at it. Returns whether the name was taken
+    /// back.
+    ///
+    /// The name must be vacant in two calls in a row, because a starting service leaves it vacant for a moment.
     fn reclaim_name(&mut self) -> io::Result<bool> {
         let is_offered = fs::metadata(self.path).is_ok_and(|found| found.mode() & 0o777 == ENDING_MODE);
         let is_vacant = !self.has_name() && !is_offered && !is_bound(self.path);
@@ -328,8 +344,10 @@ fn connect_at(path: &Path, kind: SockType) -> io::Result<OwnedFd> {
     unix_socket::connect_in(File::open(parent)?.as_fd(), name, kind)
 }
 
-/// Whether a service is bound to `path`. A connection would make it start a keeper, so this connects with a socket of
-/// another type, which a live socket refuses with `EPROTOTYPE` (unix(7)).
+/// Whether a service is bound to `path`.
+///
+/// A real connection would make the service start a keeper. So this function connects with a socket of another type,
+/// which a live socket refuses with `EPROTOTYPE` (unix(7)).
 fn is_bound(path: &Path) -> bool {
     connect_at(path, SockType::Stream)
         .is_err_and(|error| error.raw_os_error() == Some(Errno::EPROTOTYPE as i32))

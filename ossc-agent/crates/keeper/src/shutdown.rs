@@ -1,7 +1,8 @@
 //! Detects what shuts down with this process: nothing else, its container, or the machine.
 //!
-//! SIGTERM usually comes from a service manager that restarts the agent, and the keeper keeps running. When the
-//! container or the machine shuts down, every process in it that holds readers exits.
+//! SIGTERM usually comes from a service manager that restarts only the agent. The keeper (the process that keeps
+//! readers blocked meanwhile) then keeps running. But when the container or the machine shuts down, the keeper must
+//! exit too.
 
 use nix::unistd::{getpid, getppid};
 
@@ -11,11 +12,14 @@ use ossc_sys::{procfs, systemd};
 pub const KEEPER_NAME: &str = "ossc-keeper";
 /// The file through which this process changes its name.
 pub(super) const OWN_NAME: &str = "/proc/self/comm";
-/// Name of a supervisor or keeper service that was asked to stop; at most 15 bytes. Its children read it from /proc.
+/// The process name that a supervisor or keeper service takes when it is asked to stop; at most 15 bytes. Its children
+/// read the name from /proc, and so learn that the container is stopping.
 pub(super) const STOPPING_NAME: &str = "ossc-stopping";
-/// Parents of a container's first process: the runtimes, if the container shares the host's pid namespace, and the init
-/// programs that `docker run --init`, `podman run --init` and images start. When the first process exits, they kill all
-/// others.
+/// Names of the processes that can be the parent of a container's first process. When that first process exits, the
+/// parent kills all other processes of the container.
+///
+/// The first two names are container runtimes, which are visible if the container shares the host's pid namespace. The
+/// others are the init programs that `docker run --init`, `podman run --init` and some images start.
 const CONTAINER_PARENTS: [&str; 7] =
     ["containerd-shim", "conmon", "docker-init", "podman-init", "catatonit", "tini", "dumb-init"];
 
@@ -44,7 +48,8 @@ impl Shutdown {
     }
 }
 
-/// Whether the container stops when this process, or its stopping parent, exits.
+/// Whether the container will stop: because this process is its first process, or because this process's parent is
+/// stopping.
 pub(super) fn is_container_ending() -> bool {
     let parent = procfs::name_of(getppid().as_raw().unsigned_abs());
     let stops_container = |name: &str| name == STOPPING_NAME || CONTAINER_PARENTS.contains(&name);

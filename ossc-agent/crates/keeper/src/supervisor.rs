@@ -1,9 +1,12 @@
 //! Supervisor that runs as process 1 of a container and restarts the agent.
 //!
-//! When process 1 exits, the kernel kills all other processes, and the readers that agent and keeper held would see
-//! holes. So the supervisor outlives both. It restarts an agent that was killed, and one that exited while its keeper
-//! still holds readers. It exits when there is neither agent nor keeper. When the container is stopped, all three exit
-//! within 2 s, because nothing can hold readers any longer.
+//! The agent blocks readers until their bytes have arrived, and its keeper process keeps them blocked if the agent
+//! dies. When process 1 exits, the kernel kills both processes, and the blocked readers would see holes. So the
+//! supervisor outlives the agent and the keeper.
+//!
+//! The supervisor restarts an agent that was killed. It also restarts an agent that exited while its keeper still
+//! blocks readers. It exits when neither an agent nor a keeper is left. When the container is stopped, all three
+//! processes exit within 2 s, because nothing can block readers any longer.
 //!
 //! `cli` calls [`supervise`] before there is any other thread. The supervisor does hardly any I/O, so that little can
 //! make it fail.
@@ -27,9 +30,9 @@ use ossc_sys::{privileges, procfs, wait};
 
 /// Process name in ps(1); at most 15 bytes.
 const NAME: &str = "ossc-supervisor";
-/// Delay between the exit of an agent and the next start.
+/// Delay between the exit of an agent and its restart.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
-/// How often SIGTERM is resent to keepers. A keeper that is just starting may miss it.
+/// How often SIGTERM is sent to keepers again. A keeper that is just starting may miss the signal.
 const TERMINATE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Whether this process was started by [`supervise`].
@@ -39,19 +42,22 @@ pub fn is_supervised() -> bool {
     parent.and_then(procfs::name_of).is_ok_and(|name| name == NAME || name == STOPPING_NAME)
 }
 
-/// Starts the agent with these arguments, and restarts it as long as that helps readers. SIGTERM and SIGINT stop
-/// supervisor, agent and keeper; SIGHUP is forwarded. Returns the exit status for this process.
+/// Starts the agent with these arguments, and restarts it as long as that helps readers.
+///
+/// SIGTERM and SIGINT stop the supervisor, the agent and the keeper. SIGHUP is forwarded to the agent. Returns the exit
+/// status for this process.
 pub fn supervise(arguments: &[OsString]) -> io::Result<u8> {
     let signals = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGCHLD].into_iter().collect();
     SigSet::thread_block(&signals)?;
     let mut supervisor = Supervisor { signals: SignalFd::new(&signals)?, is_stopping: false };
 
-    // The environment may contain access keys.
+    // Keep other processes from reading this process's memory, because the environment may contain access keys.
     privileges::set_nondumpable()?;
-    // Makes keepers of dead agents children of this process, even if it is not process 1.
+    // The keeper of a dead agent becomes a child of this process, even if this process is not process 1.
     set_child_subreaper(true)?;
 
-    // The agent is started by its path, because its process name is the last part of the path.
+    // The agent is started by its real path and not as /proc/self/exe, because its process name is the last part of
+    // that path.
     let program = std::env::current_exe()?;
     std::fs::write(OWN_NAME, NAME)?;
 
@@ -68,7 +74,7 @@ pub fn supervise(arguments: &[OsString]) -> io::Result<u8> {
 
 struct Supervisor {
     signals: SignalFd,
-    /// A signal has asked this process to exit.
+    /// Whether a signal has asked this process to exit.
     is_stopping: bool,
 }
 
@@ -109,8 +115,10 @@ impl Supervisor {
         }
     }
 
-    /// Waits for `RESTART_DELAY` after the agent exited with `status`. Returns whether to restart it: always if it was
-    /// killed, and otherwise only while a keeper is alive. A stopping supervisor restarts nothing.
+    /// Waits for `RESTART_DELAY` after the agent exited with `status`, and returns whether to restart the agent.
+    ///
+    /// A killed agent is always restarted. An agent that exited by itself is restarted only while a keeper is alive. A
+    /// stopping supervisor restarts nothing.
     fn wait_for_restart(&mut self, status: ExitStatus) -> io::Result<bool> {
         let restart_at = Instant::now() + RESTART_DELAY;
         let was_killed = status.code().is_none();
@@ -124,8 +132,8 @@ impl Supervisor {
     }
 }
 
-/// Asks the keepers that `list_keepers` returns to exit, and waits until they have. Each hands its readers over, or
-/// fails them.
+/// Asks the keepers that `list_keepers` returns to exit, and waits until they have exited. Each keeper first hands its
+/// readers over, or fails them.
 pub(super) fn end_keepers(
     signals: &SignalFd,
     mut list_keepers: impl FnMut() -> io::Result<Vec<Pid>>,
@@ -149,11 +157,12 @@ pub(super) fn end_keepers(
 
 /// Sends a signal to a child.
 fn send_signal(child: Pid, signal: Signal) {
-    // If the child has just exited, the next SIGCHLD reports that.
+    // This fails if the child has just exited, which the next SIGCHLD reports.
     kill(child, signal).ok();
 }
 
-/// Reaps children that have exited, and returns their ids. Stops at `except`, for which the caller waits.
+/// Reaps the children that have exited, and returns their ids. Stops when it meets the child `except`, because the
+/// caller waits for that child itself.
 pub(super) fn reap(except: Option<Pid>) -> io::Result<Vec<Pid>> {
     let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG;
     let mut reaped = Vec::new();
@@ -178,7 +187,7 @@ pub(super) fn reap(except: Option<Pid>) -> io::Result<Vec<Pid>> {
 
 /// The keepers that are alive. While no agent is running, these are the keepers of agents that have exited.
 fn live_keepers() -> io::Result<Vec<Pid>> {
-    // Zombies still have their names, so they are reaped first.
+    // Reap first, because a zombie still has its name, and would count as a live keeper.
     reap(None)?;
 
     let is_our_keeper = |pid: &u32| {

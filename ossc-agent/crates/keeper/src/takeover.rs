@@ -1,11 +1,13 @@
 //! Takes over the readers and files that a dead agent left.
 //!
-//! This is the first step of a starting agent: it asks whether a keeper holds readers of this model directory, and
-//! takes duplicates of the keeper's descriptors. The keeper remains responsible until the agent adopts it
-//! (`Keeper::adopt_or_start`), so an agent that fails before that changes nothing.
+//! The keeper is the process that keeps readers blocked ("held") while the agent restarts. As its first step, a
+//! starting agent asks whether a keeper holds readers of this model directory, and receives duplicates of that keeper's
+//! descriptors. The keeper remains responsible for the readers until the agent adopts it (`Keeper::adopt_or_start`). So
+//! an agent that fails before the adoption changes nothing.
 //!
-//! The call must come before any other code opens descriptors. An event is answered by its descriptor number, so the
-//! numbers of the dead agent's events must be reserved here before the kernel can give one of them to a new event.
+//! The agent must call [`take_over`] before any other code opens descriptors. A fanotify event is answered by its
+//! descriptor number. So the numbers of the dead agent's events must be reserved here, before the kernel can give one
+//! of these numbers to a new event.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -25,21 +27,21 @@ use ossc_sys::{process, unix_socket};
 pub enum Takeover {
     /// No process holds readers of the model directory.
     NoKeeper,
-    /// The keeper has an agent, or another process is taking over.
+    /// The keeper's agent is still alive, or another process is taking over.
     Refused,
-    /// The readers of an agent that has exited.
+    /// This process has inherited the readers of an agent that has exited.
     Inherited(Inherited),
 }
 
 /// Descriptors and held readers that a dead agent left with its keeper.
 #[derive(Debug)]
 pub struct Inherited {
-    /// Connection for `Keeper::adopt_or_start`. `None` if the keeper is dead too, and the descriptors are the service
-    /// manager's copies.
+    /// The connection to the keeper, for `Keeper::adopt_or_start`. `None` if the keeper is dead too, and the
+    /// descriptors are the service manager's copies.
     pub socket: Option<OwnedFd>,
     /// The fanotify group that holds the readers.
     pub group: Group,
-    /// The list of held readers, which the next gate continues.
+    /// The list of held readers, which the new agent continues to use.
     pub record: PendingEvents,
     /// Incomplete data files.
     pub files: Vec<(Inode, OwnedFd)>,
@@ -47,8 +49,8 @@ pub struct Inherited {
     pub pending: Vec<InheritedEvent>,
 }
 
-/// Descriptors that hold readers: from a keeper, or from a service manager that kept them while there was neither agent
-/// nor keeper.
+/// The descriptors that keep readers blocked. They come from a keeper, or from a service manager that stored them while
+/// neither an agent nor a keeper was running.
 #[derive(Debug)]
 pub struct RestoredFds {
     /// The fanotify group that holds the readers.
@@ -60,8 +62,10 @@ pub struct RestoredFds {
 }
 
 impl RestoredFds {
-    /// Moves the descriptors away from the numbers by which held readers are answered, and `group` and `record` above
-    /// all of these numbers. Call it before any other code opens descriptors, which may then reuse the old numbers.
+    /// Renumbers the descriptors, so that none of them has the number of a held reader's event.
+    ///
+    /// `group` and `record` move above all such numbers. Call it before any other code opens descriptors, because that
+    /// code could take the numbers that this method frees.
     pub fn relocate_fds(self) -> io::Result<Self> {
         process::raise_nofile_limit()?;
 
@@ -71,7 +75,8 @@ impl RestoredFds {
         let lowest_safe = held_numbers.last().map_or(0, |highest| highest.saturating_add(1));
 
         let move_up = |fd: OwnedFd| process::duplicate_fd_from(fd, lowest_safe);
-        // With a low limit, there may be few numbers above the held readers, and there may be many files.
+        // Move a file only if its number conflicts. There may be many files, and a low limit of open files leaves few
+        // numbers above the numbers of the held readers.
         let move_if_held =
             |fd: OwnedFd| if held_numbers.contains(&fd.as_raw_fd()) { move_up(fd) } else { Ok(fd) };
 
@@ -114,8 +119,8 @@ fn reserve_number(record: &PendingEvents, number: RawFd) -> Option<OwnedFd> {
     if duplicate.as_raw_fd() == number { Some(duplicate) } else { None }
 }
 
-/// Takes over from the keeper of this model directory, or falls back to `restored` if there is no keeper. A refusal
-/// leaves `restored` unchanged.
+/// Takes over from the keeper of this model directory, or falls back to `restored` if there is no keeper. If the keeper
+/// refuses, `restored` stays unchanged.
 pub fn take_over(model_dir: &Path, restored: &mut Option<RestoredFds>) -> Result<Takeover, Error> {
     let io_error = |what| Error::io(what, model_dir);
 
@@ -146,14 +151,14 @@ pub fn take_over(model_dir: &Path, restored: &mut Option<RestoredFds>) -> Result
     *restored = None;
 
     let received = received.relocate_fds().map_err(io_error("take over the descriptors of"))?;
-    // The socket moves above the numbers of the held readers, too.
+    // Move the socket above the numbers of the held readers too. `record` is already above them.
     let socket = process::duplicate_fd_from(socket, received.record.as_raw_fd())
         .map_err(io_error("duplicate the connection to"))?;
 
     received.take_over(Some(socket), model_dir)
 }
 
-/// Receives the descriptors of a keeper. Returns `None` if its agent is alive.
+/// Receives the descriptors of a keeper. Returns `None` if the keeper refuses, which it does while its agent is alive.
 fn receive_fds(keeper: BorrowedFd<'_>, model_dir: &Path) -> Result<Option<RestoredFds>, Error> {
     let unexpected = || Error::UnexpectedReply { model_dir: model_dir.to_owned() };
     let mut record = None;

@@ -1,8 +1,12 @@
-//! Fails open(2) of files that the keeper emptied, as long as they are mounted.
+//! Fails open(2) of incomplete files that the keeper truncated, while they are still bind-mounted.
 //!
-//! Root ignores their permissions, and would take them for empty files. Each file is deleted, so the kernel removes its
-//! mark with the last mount, in whatever namespace that is. The marks keep no file system busy, and belong to a
-//! separate group, which no agent takes over.
+//! The keeper (the process that guards incomplete files after the agent is gone) has also removed the permissions of
+//! these files. But root ignores permissions, and would mistake them for empty files. So each file gets a fanotify
+//! mark.
+//!
+//! Each file is also deleted. The kernel therefore removes the file's mark when the last mount of the file disappears,
+//! in whatever namespace that mount is. The marks keep no file system busy. They belong to a separate fanotify group,
+//! which no agent takes over.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -21,15 +25,16 @@ use ossc_sys::fanotify::{Group, Mark};
 use ossc_sys::file::open_beneath;
 use ossc_sys::wait;
 
-/// How often to check whether a file is still in use or a keeper service has started, and to retry hiding files.
+/// How often the keeper checks whether a file is still in use or a keeper service has started. It retries hiding files
+/// at the same interval.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The group with the marks of the emptied files. It is created for the first file.
+/// The fanotify group that marks the truncated files. It is created when the first file is added.
 #[derive(Debug, Default)]
 pub(super) struct DiscardedFiles(Option<Group>);
 
 impl DiscardedFiles {
-    /// Deletes an emptied file from the hidden files of a model directory, and fails its opens from now on.
+    /// Deletes a truncated file from the model's state directory, and fails every open(2) of the file from now on.
     pub(super) fn add(&mut self, file: &OwnedFd, model_dir: &Path) {
         if let Err(error) = self.try_add(file, model_dir) {
             tracing::warn!(
@@ -82,7 +87,9 @@ impl DiscardedFiles {
     }
 }
 
-/// Removes the hidden name of a file. Only the last part of its path is valid in every container.
+/// Removes the name that a file has in the state directory.
+///
+/// The file may have been opened in another container, so only the last component of its path is used.
 fn remove_hidden(file: &OwnedFd, model_dir: &Path) -> io::Result<()> {
     let state_dir = ossc_modeldir::state_dir(model_dir)?;
     let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY;

@@ -1,5 +1,7 @@
-//! The model directory of a keeper, as a descriptor. Its path may lead elsewhere in the container of the keeper, or
-//! after a rename.
+//! The keeper's descriptor of the model directory.
+//!
+//! The keeper (the process that keeps readers blocked while the agent restarts) cannot rely on the directory's path.
+//! That path may lead elsewhere in the keeper's container, or after a rename.
 
 use std::fmt;
 use std::fs::File;
@@ -24,7 +26,8 @@ const PATH_MAX: u64 = 4096;
 pub(super) struct ModelDir {
     /// The path of the descriptor in /proc.
     pub(super) path: PathBuf,
-    /// The path that the agent sees. The kernel knows it only as long as the agent's container exists.
+    /// The path at which the agent sees the directory. It is stored because the kernel knows this path only as long as
+    /// the agent's container exists.
     pub(super) name: PathBuf,
     /// Whether the keeper belongs to the keeper service, and so outlives the agent's container.
     pub(super) is_outer: bool,
@@ -34,8 +37,8 @@ pub(super) struct ModelDir {
 }
 
 impl ModelDir {
-    /// Opens the configured directory, or else receives it in the agent's first message. Returns `None` if the agent
-    /// has closed the connection.
+    /// Opens the directory at `path`. Without a path, receives the directory in the agent's first message. Returns
+    /// `None` if the agent has closed the connection.
     pub(super) fn open_or_receive(path: Option<&Path>, agent: BorrowedFd<'_>) -> io::Result<Option<Self>> {
         if let Some(path) = path {
             let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
@@ -76,7 +79,8 @@ impl ModelDir {
         Ok(Self { path, name, is_outer, _usage: UsageLock::acquire(&descriptor), _descriptor: descriptor })
     }
 
-    /// Hides the incomplete files, and removes the link of a model that had some.
+    /// Removes the incomplete files from the model directory. If there were any, also removes the symbolic link to the
+    /// model.
     pub(super) fn hide_incomplete(&self) -> Result<(), ossc_modeldir::Error> {
         ossc_modeldir::hide_incomplete_with(&self.path, Duration::ZERO, |_| {
             model_link::remove_named(&self.name)
