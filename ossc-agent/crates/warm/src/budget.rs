@@ -1,23 +1,27 @@
-//! Memory budget of the page cache warming: free memory minus a reserve.
+//! Limits how much of a model is read ahead into the page cache.
 //!
-//! Without readers, only unused memory counts, so that no pages of other programs are evicted from the page cache. A
-//! reader of the model causes the kernel to reclaim such pages anyway. So while there are readers, reclaimable memory
-//! counts, too. Even then, all data between a reader and a new piece must fit: otherwise the kernel would evict the
-//! data that the reader needs first.
+//! The budget is the free memory minus a reserve.
+//!
+//! While no program reads the model, only unused memory counts as free, so that no pages of other programs are evicted
+//! from the page cache. A program that reads the model makes the kernel reclaim such pages anyway. So while there are
+//! readers, reclaimable memory counts as free too. Even then, all data between a reader's position and the next piece
+//! to read ahead must fit into memory. Otherwise the kernel would evict the data that the reader needs first.
 
 use std::time::{Duration, Instant};
 
 use ossc_sys::memory::{self, FreeMemory};
 
-/// The reserve is this fraction of the memory. It is above the watermarks at which the kernel starts to reclaim
-/// pages (vm.watermark_scale_factor, by default 0.1 % apart, Documentation/admin-guide/sysctl/vm.rst).
+/// The total memory divided by this number is the reserve. The reserve is larger than the watermarks at which the
+/// kernel starts to reclaim pages, which are 0.1 % apart by default (vm.watermark_scale_factor in
+/// Documentation/admin-guide/sysctl/vm.rst).
 const RESERVE_DIVISOR: u64 = 50;
-/// Maximum number of bytes granted by one check of the free memory, because other programs allocate memory meanwhile.
+/// Maximum number of bytes that may be reserved between two checks of the free memory. The checks are repeated because
+/// other programs allocate memory meanwhile.
 const MAX_GRANT: u64 = 256 << 20;
 /// How long to wait before retrying after a check that found too little free memory.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Memory that the warming may use.
+/// How much memory reading ahead may use.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct MemoryUse {
     /// Maximum number of bytes to read.
@@ -32,7 +36,7 @@ pub(super) struct MemoryBudget {
     measure: fn() -> Option<FreeMemory>,
     /// Bytes that were reserved in total.
     reserved: u64,
-    /// Free memory at the last check, without the reserve.
+    /// Free memory at the last check, minus the reserve.
     free: FreeMemory,
     /// Bytes that may be reserved before the next check.
     granted: u64,
@@ -51,7 +55,8 @@ impl MemoryBudget {
 
     /// Reserves memory for this many bytes. Returns false if too little is free at the moment.
     ///
-    /// `ahead` is the number of bytes that the readers need before these, or `None` if there are no readers.
+    /// `ahead` is the number of bytes that the readers will read before they reach these bytes, or `None` if there are
+    /// no readers.
     pub(super) fn reserve(&mut self, bytes: u64, ahead: Option<u64>) -> bool {
         if self.usage.max_bytes.is_some_and(|max| self.reserved + bytes > max) {
             return false;
@@ -65,7 +70,8 @@ impl MemoryBudget {
             self.granted = MAX_GRANT.max(bytes);
         }
 
-        // Reclaimable memory includes the bytes that were read ahead before.
+        // The bytes that were read ahead earlier count as reclaimable memory. They must stay cached, so they are added
+        // to the new bytes for the comparison.
         let has_room = match ahead {
             Some(ahead) => ahead.saturating_add(bytes) <= self.free.reclaimable,
             None if self.usage.may_reclaim => self.reserved + bytes <= self.free.reclaimable,

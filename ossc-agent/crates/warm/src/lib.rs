@@ -1,15 +1,17 @@
 //! Page cache warming: reads complete files from the disk ahead of their readers.
 //!
-//! A program that maps its model reads it through sequential page faults, which reach only a fraction of the throughput
-//! that the disk delivers with parallel reads. The agent knows the access order of the model, so it reads ahead of the
-//! program with parallel requests. It adapts their number to the throughput of the disk, and starts with the data that
-//! a reader needs next. It only uses free memory, or memory that the reader itself would soon use for the same data.
+//! A program that maps its model reads it through sequential page faults. These faults reach only a fraction of the
+//! throughput that the disk delivers with parallel reads. The agent knows the order in which the model is read (the
+//! plan), so it reads ahead of the program with parallel requests. It adapts the number of requests to the throughput
+//! of the disk, and starts with the data that a reader needs next. It uses only free memory, or memory that the reader
+//! itself would soon use for the same data.
 //!
-//! Data that no reader needs soon can be read with a low I/O priority. Otherwise a starting program would wait in the
-//! disk's queue for each page of its own code and libraries, up to half a second with `mq-deadline`.
+//! Data that no reader needs soon can be read with a low I/O priority. At normal priority, a starting program would
+//! wait in the disk's queue for each page of its own code and libraries. With the scheduler `mq-deadline`, each such
+//! wait lasts up to half a second.
 //!
-//! Started by `agent` for a load whose files are complete, and by `ossc-agent warm`. [`start`] reads the files of the
-//! program itself.
+//! The module `agent` starts the warming if a model's files are already complete, and so does the command
+//! `ossc-agent warm`. The module [`start`] reads ahead the files of the program itself, such as its libraries.
 
 mod budget;
 mod schedule;
@@ -31,16 +33,17 @@ use ossc_sys::io_priority::IoPriority;
 use ossc_sys::pages::PIECE_SIZE;
 use ossc_sys::{page_cache, privileges};
 
-/// Maximum number of parallel requests: enough to saturate a fast NVMe drive, with 128 MiB in flight.
+/// Maximum number of parallel requests. They keep 128 MiB in flight, which saturates a fast NVMe drive.
 const MAX_REQUESTS: u32 = 64;
 /// How often an idle thread polls for work.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How often a thread polls for free memory. This interval is longer, because memory may stay full permanently.
+/// How often a thread polls for free memory. This interval is longer than `POLL_INTERVAL`, because memory may stay full
+/// permanently.
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A file to read into the page cache.
 pub struct WarmupFile {
-    /// Its ID in the plan and in [`ReaderPositions`].
+    /// The file's id in the plan and in [`ReaderPositions`].
     pub id: FileId,
     /// Its open descriptor.
     pub file: Box<dyn AsFd + Send + Sync>,
@@ -50,7 +53,7 @@ pub struct WarmupFile {
     pub name: String,
 }
 
-/// Returns the current positions of recently active readers, each as file and offset.
+/// A function that returns the current positions of recently active readers, each as a file and an offset.
 pub type ReaderPositions = Box<dyn Fn() -> Vec<(FileId, u64)> + Send + Sync>;
 
 /// Progress of the page cache warming.
@@ -66,7 +69,7 @@ pub struct WarmupProgress {
     pub failed: u64,
     /// Whether the warming waits for free memory.
     pub lacks_memory: bool,
-    /// Time from the start to the end, or until now if it is still running.
+    /// How long the warming took, or has taken so far.
     pub elapsed: Duration,
 }
 
@@ -84,7 +87,7 @@ impl WarmupProgress {
     }
 }
 
-/// Gives access to the progress, also after the [`Warmer`] was dropped.
+/// Reports the progress, even after the [`Warmer`] was dropped.
 #[derive(Debug, Clone)]
 pub struct ProgressHandle(Arc<SharedState>);
 
@@ -100,7 +103,8 @@ impl ProgressHandle {
     }
 }
 
-/// Threads that read files into the page cache. Dropping it stops them when their current requests are complete.
+/// The threads that read files into the page cache. Dropping the `Warmer` stops the threads when their current requests
+/// are complete.
 #[derive(Debug)]
 pub struct Warmer {
     state: Arc<SharedState>,
@@ -139,8 +143,8 @@ enum Task<'a> {
 }
 
 impl Warmer {
-    /// Starts to read these files, first in the order of `plan`, then the rest sequentially. Data that no reader needs
-    /// soon is read with the priority `background`.
+    /// Starts to read these files: first the ranges of `plan` in their order, and then the rest sequentially. Data that
+    /// no reader needs soon is read with the priority `background`.
     ///
     /// # Errors
     /// If no thread can be started.
@@ -181,7 +185,7 @@ impl Warmer {
             });
             match thread {
                 Ok(thread) => warmer.threads.push(thread),
-                // Fewer threads are slower, but also work.
+                // Continue with the threads that have started. They are slower, but do the same work.
                 Err(error) if number > 0 => {
                     tracing::debug!(
                         event = "warmup_threads_limited",
@@ -298,7 +302,8 @@ impl SharedState {
             return Task::Pause(MEMORY_POLL_INTERVAL);
         }
 
-        // A reader that is this close may have to wait for the request.
+        // If a reader is only a few pieces away, it may have to wait for this request, so the request gets normal
+        // priority.
         let is_needed_soon = pieces_ahead.is_some_and(|pieces| pieces < u64::from(MAX_REQUESTS));
         let priority = if is_needed_soon { IoPriority::Normal } else { self.background };
         queue.schedule.next();
@@ -321,7 +326,7 @@ impl SharedState {
                     progress.failed += range.len();
                 });
 
-                // The kernel returns the same I/O error to readers of this range.
+                // Readers of this range will get the same I/O error from the kernel. Warn only once.
                 if is_first_failure {
                     tracing::warn!(
                         event = "disk_read_failed",

@@ -1,8 +1,9 @@
-//! Order in which pieces of files are read ahead. It adapts to the positions of the readers.
+//! Decides in which order the pieces of files are read ahead into the page cache.
 //!
-//! The pieces are sorted by the plan, and the remaining ones by file and offset. The search for the next piece starts
-//! at the position of a reader. So the data that the reader needs next comes first, and the data before its position
-//! last.
+//! The pieces are sorted by the plan, which lists ranges in the order in which readers are expected to need them.
+//! Pieces outside of the plan follow, sorted by file and offset. The search for the next piece starts at the current
+//! position of a reader. So the data that the reader needs next comes first, and the data that the reader has already
+//! passed comes last.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
@@ -13,7 +14,7 @@ use ossc_order::Plan;
 /// A piece of a file, the unit of reading ahead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Piece {
-    /// Index of the file among the sources.
+    /// Index of the file in the list that was passed to `Schedule::new`.
     pub(super) source: usize,
     /// Index of the piece in the file.
     pub(super) index: u64,
@@ -27,7 +28,7 @@ pub(super) struct Schedule {
     positions: HashMap<(FileId, u64), usize>,
     /// Positions in `order` that are not taken yet.
     free: BTreeSet<usize>,
-    /// Positions of the readers in `order`, served round-robin.
+    /// Positions of the readers in `order`. The readers are served round-robin.
     readers: Vec<usize>,
     next_reader: usize,
 }
@@ -86,8 +87,8 @@ impl Schedule {
         self.order.get(position).copied()
     }
 
-    /// Returns the piece that [`Self::next`] would take, and the number of pieces that the readers need before it. This
-    /// number is `None` without readers.
+    /// Returns the piece that [`Self::next`] would take, and how many pieces the readers will read before that piece.
+    /// The number is `None` if there are no readers.
     pub(super) fn peek(&self) -> Option<(Piece, Option<u64>)> {
         let (position, ahead) = self.next_position()?;
         Some((*self.order.get(position)?, ahead))
@@ -99,13 +100,13 @@ impl Schedule {
         for nth in 0..reader_count {
             let reader = self.readers[(self.next_reader + nth) % reader_count];
             if let Some(&position) = self.free.range(reader..).next() {
-                // The other readers are assumed to be equally far behind.
+                // Assume that each of the other readers is equally far behind its own next piece.
                 let ahead = ((position - reader) * reader_count) as u64;
                 return Some((position, Some(ahead.min(self.len()))));
             }
         }
 
-        // The remaining pieces are not ahead of any reader, so readers need all other pieces first.
+        // No remaining piece is ahead of a reader, so assume that the readers need all other pieces first.
         let position = *self.free.first()?;
         let ahead = if reader_count > 0 { Some(self.len()) } else { None };
         Some((position, ahead))

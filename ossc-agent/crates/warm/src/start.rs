@@ -1,12 +1,13 @@
 //! Records the files that a program reads while it starts, and reads them ahead.
 //!
-//! This needs no privileges. /proc shows the touched pages of libraries, `import_watcher` finds the modules of Python,
-//! and `replay` reads what the last record lists. Every start is observed, but the record is replaced only by a start
-//! that adds to it.
+//! This needs no privileges. /proc shows which pages of its libraries the program has touched, and `import_watcher`
+//! finds the modules that Python imports. `replay` reads ahead what the previous record lists. The program is observed
+//! every time that it starts, but its record is replaced only if the new observation adds to the record.
 //!
 //! A record lists the touched pages of programs and libraries, and the first MiB of each file that Python reads. It
-//! misses links to single files, and may miss a process whose parent exits immediately. The readahead stops at the
-//! limit of the free memory or of the cgroup, and never opens FIFOs, devices, or files in /proc and /sys.
+//! misses files that are read through links to single files, and may miss a process whose parent exits immediately.
+//! Reading ahead stops when the free memory of the machine or of the cgroup is used up. It never opens FIFOs, devices,
+//! or files in /proc and /sys.
 
 mod import_watcher;
 mod replay;
@@ -24,24 +25,28 @@ use ossc_order::{Error, PlanStore, StartRecord};
 use ossc_sys::process_tree::ProcessTree;
 use ossc_sys::procfs;
 
-/// How often to check whether the program has exited. The program's caller may be waiting for standard error to close,
-/// which this process keeps open, too.
+/// How often to check whether the program has exited. The interval is short because this process shares the program's
+/// standard error, and the program's caller may be waiting for that stream to close.
 const TICK: Duration = Duration::from_millis(20);
-/// Maximum time between two polls during the start, even if a busy machine makes polling slow.
+/// Maximum time between two polls while the program starts, even if a busy machine makes polling slow.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
-/// Minimum time between two saves. The record is saved during the start, because a container may exit without warning.
+/// Minimum time between two saves of the record. The record is saved while the program is still starting, because a
+/// container may exit without warning.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
-/// Time without a new file after which the report is due.
+/// The report is made when the program has opened no new file for this long.
 const REPORT_AFTER: Duration = Duration::from_secs(30);
-/// Time without a new file after which the start is over. It is longer than [`REPORT_AFTER`], because an engine opens
-/// no new file while it loads its weights.
+/// The program counts as started when it has opened no new file for this long. This is longer than [`REPORT_AFTER`],
+/// because an inference engine opens no new file while it loads its weights.
 const END_AFTER: Duration = Duration::from_secs(120);
-/// Number of reads that empty the inotify queue: the kernel queues 16,384 events, and one read returns about 60.
+/// Number of reads that are enough to empty the inotify queue. The kernel queues 16,384 events, and one read returns
+/// about 60.
 const MAX_DRAIN_READS: usize = 256;
 
-/// Reads ahead for the process `program` and its descendants, and records their start. Returns when the start is over.
+/// Reads ahead for the process `program` and its descendants, and records which files they read.
 ///
-/// `last` is the previous record of their command. Calls `report` once.
+/// Returns when the processes have exited, or have opened no new file for `END_AFTER`.
+///
+/// `last` is the previous record of the same command. `report` is called once.
 pub fn observe(
     store: &PlanStore,
     last: StartRecord,
@@ -92,7 +97,8 @@ pub fn observe(
     }
 }
 
-/// Returns the time from one poll to the next. Polling takes a fortieth of the time, and becomes rare after the start.
+/// Returns the time from one poll to the next. Polling takes about a fortieth of the time, and becomes rarer the longer
+/// the program opens no new file.
 fn poll_interval(poll_duration: Duration, quiet_time: Duration) -> Duration {
     let interval = (poll_duration * 40).min(MAX_PAUSE);
     interval.max(quiet_time / 8).max(TICK)
@@ -120,15 +126,16 @@ impl Processes {
         let mut new_libraries = Vec::new();
         let mut any_left = false;
         for &pid in self.tree.poll() {
-            // Skip processes of other users, which cannot be inspected. Also skip `run` itself, which is the first
-            // member until it executes the program.
+            // Skip processes of other users, which cannot be inspected. Also skip `ossc-agent run` itself, which is the
+            // root of the tree until it executes the program.
             if executable(pid).is_none() || executable(pid) == executable(std::process::id()) {
                 continue;
             }
             any_left = true;
 
             let Ok(mappings) = procfs::touched_code(pid, StartRecord::GRAIN) else { continue };
-            // Libraries that are loaded later are mapped at lower addresses.
+            // Go through the mappings backwards, which gives the order of loading: later libraries are mapped at lower
+            // addresses.
             for (path, grains) in mappings.into_iter().rev() {
                 for grain in grains {
                     replay.on_access((path.clone(), grain));
@@ -151,8 +158,8 @@ fn executable(pid: u32) -> Option<PathBuf> {
     fs::read_link(format!("/proc/{pid}/exe")).ok()
 }
 
-/// Passes newly mapped libraries, each with its process, to the watcher on a separate thread. The watcher may wait for
-/// the disk, which must not count as the cost of a poll.
+/// Passes newly mapped libraries, each with its process id, to the watcher. This happens on a separate thread, because
+/// the watcher may wait for the disk, and that time must not count as the cost of a poll.
 fn watch_in_background(watcher: &Arc<ImportWatcher>, libraries: Vec<(u32, String)>) {
     let watcher = Arc::clone(watcher);
     let watch = move || {

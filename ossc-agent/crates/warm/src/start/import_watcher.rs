@@ -1,8 +1,9 @@
 //! Finds the modules and data files that Python reads, with inotify(7).
 //!
-//! A Python environment contains too many folders to walk them on a cold disk. The watches therefore stay one level
-//! ahead of the program: when the program uses a package, the folders in that package are watched. Events do not
-//! identify a process, so reads of other programs in these folders are recorded, too.
+//! A Python environment contains too many folders to walk them all on a cold disk. The watches therefore stay just one
+//! level ahead of the program: when the program uses a package, the watcher "enters" the package, which means that it
+//! watches the folders in that package. Events do not identify a process, so reads of other programs in these folders
+//! are recorded too. Reads are recorded in grains of 128 KiB.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs;
@@ -24,9 +25,9 @@ use ossc_order::{StartRecord, StartStep};
 const THREADS: usize = 4;
 /// How long events accumulate between two batches, so that the program does not wake a thread with each read.
 const BATCH_TIME: Duration = Duration::from_millis(4);
-/// Maximum number of grains of a file that are recorded as read. The kernel's own readahead covers the rest.
+/// Maximum number of grains that are recorded for one file. The kernel's own readahead covers the rest of the file.
 const MAX_GRAINS: u32 = 8;
-/// Maximum number of bytes read from a distribution's `RECORD` file. PyTorch's is 1.5 MB.
+/// Maximum number of bytes to read from a distribution's `RECORD` file. PyTorch's `RECORD` has 1.5 MB.
 const MAX_LIST_BYTES: u64 = 4 << 20;
 /// Inotify is not used if the user may create fewer instances than this.
 const MIN_INSTANCE_LIMIT: usize = 8;
@@ -42,8 +43,8 @@ pub(super) struct ImportWatcher {
     folders: Mutex<BTreeMap<WatchDescriptor, PathBuf>>,
     /// The packages whose folders are watched.
     entered: Mutex<HashSet<PathBuf>>,
-    /// Files whose next event is caused by this process, and must not be recorded. The lock is held from reading events
-    /// until they are recorded, which preserves their order.
+    /// Files whose next event is caused by this process, and must not be recorded. A thread holds this lock from
+    /// reading events until it has recorded them, which keeps the events in order.
     own_reads: Mutex<HashSet<PathBuf>>,
 }
 
@@ -54,10 +55,11 @@ pub(super) struct AccessEvent {
 }
 
 impl ImportWatcher {
-    /// Starts the threads that handle events until the process exits. Without inotify, only libraries are recorded.
+    /// Starts the threads that handle events until the process exits. If inotify is not available, no modules are
+    /// found, and only libraries are recorded.
     pub(super) fn start(on_access: Box<dyn Fn(StartStep) + Send + Sync>) -> Arc<Self> {
-        // Leave instances and watches for the program and for other starts. Linux 5.10 allows 8,192 watches, and
-        // transformers alone needs over 1,000.
+        // Leave inotify instances and watches for the program, and for other programs that ossc starts. Linux 5.10
+        // allows 8,192 watches, and transformers alone needs over 1,000.
         let inotify = if inotify_limit("instances") >= MIN_INSTANCE_LIMIT {
             Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK).ok()
         } else {
@@ -102,7 +104,8 @@ impl ImportWatcher {
         }
     }
 
-    /// Reads queued events, records the files among them, and returns all of them. Returns `None` if none is queued.
+    /// Reads the queued events, records the reads of files, and returns all events. Returns `None` if no event is
+    /// queued.
     pub(super) fn next_events(&self) -> Option<Vec<AccessEvent>> {
         let mut own_reads = lock(&self.own_reads);
 
@@ -135,7 +138,7 @@ impl ImportWatcher {
 
     /// Records the first grains of a file as read.
     fn record_file(&self, path: &str) {
-        // The dynamic loader reads only the header of a library.
+        // The dynamic loader reads only the header of a library, so a size of 1 records only the library's first grain.
         let size =
             if path.contains(".so") { 1 } else { fs::metadata(path).map_or(0, |metadata| metadata.len()) };
 
@@ -147,7 +150,8 @@ impl ImportWatcher {
         }
     }
 
-    /// Watches the packages around a file that a process mapped, if the file is Python or one of its extension modules.
+    /// Watches the packages that belong to a file which a process has mapped. Does nothing unless the file is the
+    /// Python interpreter or an extension module.
     pub(super) fn enter_library(&self, pid: u32, library: &Path) {
         let is_extension = [".cpython-", ".abi3."].iter().any(|tag| library.to_string_lossy().contains(tag));
         if is_extension {
@@ -177,7 +181,8 @@ impl ImportWatcher {
         let variable =
             |prefix| environment.split('\0').find_map(|entry| entry.strip_prefix(prefix)).unwrap_or_default();
 
-        // In a virtual environment, the interpreter is a symlink, which only the first word of the command line names.
+        // In a virtual environment, the interpreter is started through a symlink. Only the first word of the command
+        // line reveals that symlink.
         let program = command_line.split('\0').next()?;
         let working_dir = fs::read_link(format!("/proc/{pid}/cwd")).ok()?;
         let symlink =
@@ -218,14 +223,16 @@ impl ImportWatcher {
         let Some((package, name)) = package_and_name(path) else { return };
         self.enter(package);
 
-        // Python compares the modification time of the source with the bytecode. Only the cached inode matters here.
+        // Python will stat the source file, to compare its modification time with the bytecode. This call only brings
+        // the inode into the cache, so its result does not matter.
         fs::metadata(package.join(format!("{name}.py"))).ok();
     }
 
     /// Returns the files that a distribution's `RECORD` lists.
     ///
-    /// `importlib.metadata` checks that each of them exists (`Distribution.files`, since Python 3.12), which raises no
-    /// event. transformers triggers that check for the whole environment.
+    /// `importlib.metadata` checks that each of these files exists (`Distribution.files`, since Python 3.12). That
+    /// check raises no inotify event, so the files would not be recorded. transformers triggers the check for the whole
+    /// environment.
     pub(super) fn listed_files(&self, path: &Path) -> Option<Vec<PathBuf>> {
         let root = path.ancestors().nth(2)?;
         let (mut file, size) = ossc_sys::page_cache::open_stored(path)?;
@@ -243,8 +250,8 @@ impl ImportWatcher {
         String::from_utf8_lossy(&list).lines().map(|line| Some(root.join(line.split(',').next()?))).collect()
     }
 
-    /// Watches a package and the bytecode folders of its subpackages, from which an import first reads `__init__`. This
-    /// also caches their directories.
+    /// Watches a package, and the bytecode folders of its subpackages, because importing a subpackage first reads
+    /// `__init__` from there. This also brings the directories into the kernel's cache.
     ///
     /// Returns false if this call failed to watch or list the package. Each package is tried only once.
     fn enter(&self, package: &Path) -> bool {
@@ -260,7 +267,7 @@ impl ImportWatcher {
         let Ok(entries) = fs::read_dir(package) else { return false };
         for entry in entries.flatten() {
             let may_be_folder = entry.file_type().is_ok_and(|kind| !kind.is_file());
-            // Without a bytecode folder, fall back to the folder itself.
+            // If the subfolder has no bytecode folder, watch the subfolder itself.
             if may_be_folder && !self.watch(entry.path().join(BYTECODE)) {
                 self.watch(entry.path());
             }
@@ -283,7 +290,8 @@ impl ImportWatcher {
                 true
             }
             Err(Errno::ENOSPC) => {
-                // The user's limit of watches is reached, so release the newer half for other programs.
+                // The user's limit of watches is reached. Remove the newer half of our watches, so that other programs
+                // can add some.
                 self.max_watches.fetch_min(folders.len() / 2, Relaxed);
                 while folders.len() > self.max_watches.load(Relaxed)
                     && let Some((newest, _)) = folders.pop_last()
@@ -298,7 +306,8 @@ impl ImportWatcher {
     }
 }
 
-/// Returns the inotify limit on `instances` or `watches`: the lower one of the user's and the user namespace's.
+/// Returns the inotify limit on `instances` or `watches`. The user and the user namespace each have such a limit, and
+/// the lower value applies.
 fn inotify_limit(limit: &str) -> usize {
     let read = |name| ossc_sys::procfs::read_number(format!("/proc/sys/{name}_{limit}"));
     ["fs/inotify/max_user", "user/max_inotify"].into_iter().filter_map(read).min().unwrap_or(0)

@@ -1,7 +1,9 @@
-//! Reads the last record ahead of the program, and collects the next one.
+//! Reads ahead what a program read at its last start, and records its current start.
 //!
-//! The program sets the pace: each recorded step that it accesses allows four more steps to be read. A stale record
-//! therefore costs only one window of reads.
+//! A record is a list of steps. A step is one grain (128 KiB) of a file.
+//!
+//! The program sets the pace. A first window of steps is read at once. After that, each recorded step that the program
+//! accesses allows four more steps to be read. A stale record therefore costs only one window of reads.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::path::PathBuf;
@@ -15,22 +17,25 @@ use crate::budget::{MemoryBudget, MemoryUse};
 use ossc_base::{ByteSize, ignore_poison, lock};
 use ossc_order::{StartRecord, StartStep};
 
-/// Number of concurrent reads. They saturate a cloud disk, and a read of the program waits behind at most 2 MiB.
+/// Number of concurrent reads. This many reads saturate a cloud disk, and a read of the program waits behind at most 2
+/// MiB.
 const THREADS: usize = 16;
-/// Number of steps that are read before the program accesses any.
+/// Number of steps that may be read before the program has accessed any recorded step.
 const WINDOW: usize = 1000;
 /// Number of further steps that may be read for each recorded step that the program accesses.
 const CREDIT_PER_STEP: usize = 4;
-/// A start with fewer steps is not recorded, because it waits less than a second for a cloud disk.
+/// Minimum number of steps in a record. A program that reads fewer steps waits less than a second for a cloud disk,
+/// which is not worth a record.
 const MIN_STEPS: usize = 500;
 /// Number of inodes that a thread reads in one batch. The inodes of one folder share a few disk blocks.
 const INODE_BATCH: usize = 64;
 const GRAIN: u64 = StartRecord::GRAIN;
 
-/// What was read ahead in a start.
+/// What was read ahead while a program started.
 #[derive(Debug)]
 pub struct StartReport {
-    /// For each path: the bytes that were read ahead or already cached, and how many of them the program used.
+    /// Two numbers for each path: the bytes that were read ahead or already cached, and how many of these bytes the
+    /// program used.
     pub files: BTreeMap<String, [u64; 2]>,
     /// The totals as a sentence.
     pub summary: String,
@@ -40,7 +45,7 @@ pub struct StartReport {
     pub has_ended: bool,
 }
 
-/// The readahead and the recording of one start.
+/// The state of reading ahead and recording, while one program starts.
 pub(super) struct Replay {
     /// The record of the previous start.
     last: StartRecord,
@@ -59,7 +64,7 @@ struct State {
     next: usize,
     /// Number of steps that may be read beyond the initial window.
     credit: usize,
-    /// Files of which the program reads only the inodes. They are read before the next step.
+    /// Files of which the program reads only the inode. These inodes are read before the next step.
     inodes: VecDeque<PathBuf>,
     /// Each step that was read ahead, with its length in bytes.
     read: Vec<(StartStep, u64)>,
@@ -75,7 +80,7 @@ struct State {
     last_new_file: Option<Instant>,
 }
 
-/// Bytes that this process has read from disks; `ru_inblock` counts sectors (kernel/sys.c).
+/// Bytes that this process has read from disks. `ru_inblock` counts sectors of 512 bytes (kernel/sys.c).
 fn disk_bytes() -> u64 {
     getrusage(UsageWho::RUSAGE_SELF).map_or(0, |usage| usage.block_reads().unsigned_abs() * 512)
 }
@@ -114,14 +119,15 @@ impl Replay {
                 drop(state);
 
                 for path in paths {
-                    // The call only serves to cache the inode.
+                    // The call only serves to cache the inode, so its result does not matter.
                     std::fs::symlink_metadata(path).ok();
                 }
                 continue;
             }
 
             let Some(step) = self.last.steps.iter().chain(&self.last.earlier).nth(state.next) else { return };
-            // All bytes must fit into memory together, or the first ones would be evicted before their use.
+            // All bytes must fit into memory together. Otherwise the first bytes would be evicted before the program
+            // uses them.
             if !lock(budget).reserve(GRAIN, Some(state.bytes)) {
                 return;
             }
@@ -180,7 +186,10 @@ impl Replay {
         self.resumed.notify_one();
     }
 
-    /// Time since the last new file. Zero before the first one, because `run` may download for a long time.
+    /// Time since the program last accessed a new file.
+    ///
+    /// The time is zero until the first access, because `ossc-agent run` may download for a long time before it starts
+    /// the program.
     pub(super) fn quiet_time(&self) -> Duration {
         lock(&self.state).last_new_file.map_or(Duration::ZERO, |time| time.elapsed())
     }
@@ -217,27 +226,29 @@ impl Replay {
         StartReport { files, summary, is_cold, has_ended }
     }
 
-    /// Returns the record that should replace the saved one, if any.
+    /// Returns the record that should replace the saved record, or `None` if the saved record should stay.
     pub(super) fn next_record(&self) -> Option<StartRecord> {
         let is_cold = self.is_cold();
         let mut state = lock(&self.state);
         let mut record = self.last.clone();
         let last_steps = &self.last.steps;
 
-        // A warm start maps whole large folios, so it must not add ranges to files that are already known.
+        // If the files are already cached, the kernel maps whole large folios, including pages that the program never
+        // touched. So only a start with a cold cache may add ranges to files that are already known.
         let known_files: HashSet<_> = self.known.iter().map(|(path, _)| path).collect();
         let is_kept =
             |step: &StartStep| is_cold || self.known.contains(step) || !known_files.contains(&step.0);
         record.steps = state.observed.iter().filter(|step| is_kept(step)).cloned().collect();
 
-        // Keep the steps that this start missed, unless it reached at least nine tenths of the last start.
+        // Keep the previous steps that the program did not access this time, unless it accessed at least nine tenths of
+        // them.
         record.earlier = last_steps.iter().filter(|step| !state.seen.contains(*step)).cloned().collect();
         let is_complete = record.earlier.len() * 10 <= last_steps.len();
         if is_complete {
             record.earlier.clear();
         }
 
-        // A start that fails early or only prints its help adds few new steps, and leaves the record as it is.
+        // A program that fails early or only prints its help adds few new steps, and must not replace the record.
         let new_steps = record.steps.iter().filter(|step| !self.known.contains(*step)).count();
         let is_better = new_steps * 50 > last_steps.len() || (is_cold && is_complete);
         let observed = state.observed.len();
