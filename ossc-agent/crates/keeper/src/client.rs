@@ -26,6 +26,10 @@ use ossc_modeldir::Inode;
 use ossc_sys::fanotify::Group;
 use ossc_sys::unix_socket;
 
+/// Arguments for `Keeper::flush_backlog`: whether to block while the socket's buffer is full.
+const BLOCKING: bool = true;
+const NON_BLOCKING: bool = false;
+
 /// The command line argument that sets [`super::Config::awaits_service`].
 const AWAIT_SERVICE: &str = "--await-service";
 
@@ -154,7 +158,7 @@ impl Keeper {
             return false;
         }
 
-        self.flush_backlog(true).is_ok() && self.connection.hold(&[]).is_ok()
+        self.flush_backlog(BLOCKING).is_ok() && self.connection.hold(&[]).is_ok()
     }
 
     /// Whether the keeper keeps running after this shutdown.
@@ -172,7 +176,7 @@ impl Keeper {
         lock(&self.backlog).push(inode);
         // If sending fails, the file stays in the backlog. The keeper treats the file as incomplete until a later flush
         // succeeds.
-        self.flush_backlog(false).ok();
+        self.flush_backlog(NON_BLOCKING).ok();
     }
 
     /// Tells the keeper that the agent is about to exit without answering its held readers. Call [`Self::confirm`]
@@ -201,7 +205,7 @@ impl Keeper {
     /// Call it before the file's first byte is removed. No acknowledgement is needed, because the keeper reads this
     /// message before it notices that the agent has died.
     pub fn hold(&self, file: BorrowedFd<'_>) -> Result<(), Error> {
-        let sent = self.flush_backlog(true).and_then(|()| self.connection.send(Message::Hold, &[file]));
+        let sent = self.flush_backlog(BLOCKING).and_then(|()| self.connection.send(Message::Hold, &[file]));
         sent.map_err(Error::io("send a message to", &self.settings.model_dir))
     }
 
@@ -218,16 +222,18 @@ impl Keeper {
     /// sends that signal when a process opens such a file during the check.
     pub fn release_unused_files(&mut self) {
         let group = &self.gate_fds.group;
-        let reachability = Reachability::new(false);
+        let has_outside_readers = false;
+        let reachability = Reachability::new(has_outside_readers);
 
         // A bind mount of such a file can outlast this agent, and then nothing would block its readers. So the file is
         // made unreadable before it is released.
         let is_withdrawn =
             |(_, fd): &mut (Inode, OwnedFd)| withdraw(fd, group, &reachability) != Withdrawal::Pending;
-        lock(&self.backlog).extend(self.stale_files.extract_if(.., is_withdrawn).map(|(inode, _)| inode));
+        let withdrawn_inodes = self.stale_files.extract_if(.., is_withdrawn).map(|(inode, _)| inode);
+        lock(&self.backlog).extend(withdrawn_inodes);
 
         // Files that cannot be sent now stay in the backlog for a later flush.
-        self.flush_backlog(false).ok();
+        self.flush_backlog(NON_BLOCKING).ok();
     }
 
     /// Tells the keeper that the agent is about to exit for good. Call [`Self::confirm`] first.
@@ -256,7 +262,7 @@ impl Keeper {
     }
 
     fn send_last(&self, message: Message) -> io::Result<()> {
-        self.flush_backlog(true)?;
+        self.flush_backlog(BLOCKING)?;
         self.connection.send(message, &[])
     }
 
@@ -272,7 +278,8 @@ impl Keeper {
         }
 
         let group = &self.gate_fds.group;
-        incomplete.release_unused(group, &Reachability::new(is_container_ending()), |_, _| ());
+        let has_outside_readers = is_container_ending();
+        incomplete.release_unused(group, &Reachability::new(has_outside_readers), |_, _| ());
         incomplete.truncate(group);
     }
 

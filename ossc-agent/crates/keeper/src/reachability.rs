@@ -90,8 +90,9 @@ impl Reachability {
         // If even process 1 is not visible, then the mount option `hidepid=` hides the processes of other users.
         let Ok(init_name) = procfs::name_of(1) else { return false };
 
-        procfs::is_initial_pid_namespace()
-            || (!self.has_outside_readers && !init_name.starts_with(OWN_PROCESSES))
+        let is_namespace_of_other_program = !init_name.starts_with(OWN_PROCESSES);
+        let readers_share_namespace = is_namespace_of_other_program && !self.has_outside_readers;
+        procfs::is_initial_pid_namespace() || readers_share_namespace
     }
 }
 
@@ -100,8 +101,9 @@ impl Reachability {
 /// Call it only after the incomplete files were hidden, because it relies on only complete files being visible.
 pub(super) fn is_complete(file: &OwnedFd) -> io::Result<bool> {
     let path = procfs::fd_path(file).read_link()?;
-    let is_visible = !path.to_string_lossy().ends_with(DELETED_SUFFIX)
-        && path.parent().is_some_and(|folder| !folder.ends_with(INCOMING_DIR));
+    let is_removed = path.to_string_lossy().ends_with(DELETED_SUFFIX);
+    let is_outside_hidden_folder = path.parent().is_some_and(|folder| !folder.ends_with(INCOMING_DIR));
+    let is_visible = !is_removed && is_outside_hidden_folder;
 
     // Another program may have renamed an incomplete file, which is then still visible. So check for holes too.
     Ok(is_visible && !has_hole(&File::from(file.try_clone()?))?)

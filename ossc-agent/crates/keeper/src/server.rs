@@ -348,7 +348,8 @@ impl KeeperProcess {
 
     /// Handles SIGTERM, which the keeper ignores unless its container or machine is shutting down.
     fn read_signal(&mut self) {
-        if self.terminate.as_ref().is_some_and(take_signal) && self.shutdown.is_none() {
+        let got_signal = self.terminate.as_ref().is_some_and(take_signal);
+        if got_signal && self.shutdown.is_none() {
             self.shutdown = match Shutdown::detect() {
                 Shutdown::Process => None,
                 shutdown => Some(shutdown),
@@ -422,7 +423,9 @@ impl KeeperProcess {
         }
         self.has_resigned = false;
 
-        self.waiting_agent = match std::mem::replace(&mut self.phase, Phase::denying(true)) {
+        let hidden = true;
+        let previous_phase = std::mem::replace(&mut self.phase, Phase::denying(hidden));
+        self.waiting_agent = match previous_phase {
             Phase::Guarding(agent, _) => Some(agent),
             _ => None,
         };
@@ -443,7 +446,8 @@ impl KeeperProcess {
         let incomplete = self.files.len();
         let model_dir = &self.model_dir;
         let deadline_s = self.deadline.as_secs();
-        if std::mem::take(&mut self.handover_expected) {
+        let was_announced = std::mem::take(&mut self.handover_expected);
+        if was_announced {
             let message = "the agent was stopped; its readers are held for the next one";
             tracing::info!(event = "agent_detached", incomplete, %model_dir, deadline_s, "{message}");
         } else {
@@ -466,7 +470,9 @@ impl KeeperProcess {
         // agents of earlier versions close the connection before they start another keeper.
         let may_get_replaced = self.has_resigned && self.successor.is_none() && self.is_model_dir_locked();
         let was_replaced = self.has_resigned && self.is_replaced();
-        if was_replaced || (!may_get_replaced && self.hand_over()) {
+        let may_hand_over = !was_replaced && !may_get_replaced;
+        let has_handed_over = may_hand_over && self.hand_over();
+        if was_replaced || has_handed_over {
             self.phase = Phase::Replaced;
             return;
         }
@@ -608,7 +614,8 @@ impl KeeperProcess {
 
         let is_free =
             matches!(self.phase, Phase::Waiting { .. } | Phase::Denying { .. }) && self.successor.is_none();
-        if !self.authorize(socket.as_fd()) || !is_free {
+        let is_authorized = self.authorize(socket.as_fd());
+        if !is_authorized || !is_free {
             return;
         }
 
@@ -770,7 +777,8 @@ impl KeeperProcess {
     /// This keeper sends the same messages as an agent that is stopped for a restart.
     fn hand_over(&mut self) -> bool {
         let now = Instant::now();
-        if self.shutdown != Some(Shutdown::Container) || self.files.is_empty() || now < self.next_hand_over {
+        let is_needed = self.shutdown == Some(Shutdown::Container) && !self.files.is_empty();
+        if !is_needed || now < self.next_hand_over {
             return false;
         }
         self.next_hand_over = now + POLL_INTERVAL;

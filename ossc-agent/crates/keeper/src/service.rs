@@ -145,9 +145,9 @@ impl Succession {
     fn should_exit(&self, listener: &ServiceSocket<'_>) -> bool {
         let Some(requested_at) = self.stop_requested_at else { return false };
 
-        requested_at.elapsed() >= self.linger
-            || requested_at.max(self.last_busy).elapsed() >= IDLE_TIME
-            || listener.has_successor()
+        let is_out_of_time = requested_at.elapsed() >= self.linger;
+        let idle_since = requested_at.max(self.last_busy);
+        is_out_of_time || idle_since.elapsed() >= IDLE_TIME || listener.has_successor()
     }
 
     /// If the service is stopping, offers the socket's name to another service, once. Otherwise, periodically tries to
@@ -167,7 +167,8 @@ impl Succession {
             }
         } else if !linger.is_zero() && self.last_reclaim_check.elapsed() >= RECLAIM_INTERVAL {
             self.last_reclaim_check = Instant::now();
-            if listener.reclaim_name()? {
+            let is_reclaimed = listener.reclaim_name()?;
+            if is_reclaimed {
                 tracing::info!(
                     event = "keeper_socket_reclaimed",
                     "a newer keeper service has exited; serving its agents"
@@ -302,7 +303,8 @@ impl<'p> ServiceSocket<'p> {
     /// Whether another service owns the name and has survived its startup.
     fn has_successor(&self) -> bool {
         let age = || fs::metadata(self.path).ok()?.modified().ok()?.elapsed().ok();
-        !self.has_name() && is_bound(self.path) && age() >= Some(MIN_SUCCESSOR_AGE)
+        let other_service_listens = !self.has_name() && is_bound(self.path);
+        other_service_listens && age().is_some_and(|age| age >= MIN_SUCCESSOR_AGE)
     }
 
     /// Signals to any other running service that it should take the name.

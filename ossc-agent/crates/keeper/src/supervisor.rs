@@ -65,7 +65,8 @@ pub fn supervise(arguments: &[OsString]) -> io::Result<u8> {
         let mut agent = ossc_sys::start_state::restore(Command::new(&program).args(arguments)).spawn()?;
         let status = supervisor.wait_for_agent(&mut agent)?;
 
-        if !supervisor.wait_for_restart(status)? {
+        let should_restart = supervisor.wait_for_restart(status)?;
+        if !should_restart {
             end_keepers(&supervisor.signals, live_keepers)?;
             return Ok(shell_status(status));
         }
@@ -124,7 +125,8 @@ impl Supervisor {
         let was_killed = status.code().is_none();
 
         while !self.is_stopping && (was_killed || !live_keepers()?.is_empty()) {
-            if self.next_signal(Some(restart_at))?.is_none() {
+            let is_delay_over = self.next_signal(Some(restart_at))?.is_none();
+            if is_delay_over {
                 return Ok(true);
             }
         }

@@ -66,6 +66,7 @@ impl DiscardedFiles {
     /// Fails the readers that wait.
     pub(super) fn deny_readers(&self) {
         if let Some(group) = &self.0 {
+            // No reader is allowed to continue.
             answer_events(group, |_| false);
         }
     }
@@ -80,7 +81,8 @@ impl DiscardedFiles {
             }
             self.deny_readers();
 
-            if terminate.is_some_and(take_signal) && Shutdown::detect() != Shutdown::Process {
+            let got_signal = terminate.is_some_and(take_signal);
+            if got_signal && Shutdown::detect() != Shutdown::Process {
                 return;
             }
         }

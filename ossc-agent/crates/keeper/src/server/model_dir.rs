@@ -42,7 +42,9 @@ impl ModelDir {
     pub(super) fn open_or_receive(path: Option<&Path>, agent: BorrowedFd<'_>) -> io::Result<Option<Self>> {
         if let Some(path) = path {
             let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
-            return Self::new(open(path, flags, Mode::empty())?, None, false).map(Some);
+            let descriptor = open(path, flags, Mode::empty())?;
+            let is_outer = false;
+            return Self::new(descriptor, None, is_outer).map(Some);
         }
 
         match protocol::receive(agent)? {
@@ -52,9 +54,9 @@ impl ModelDir {
                     Some(pipe) => Some(read_name(pipe)?),
                     None => None,
                 };
-                let model_dir = Self::new(descriptor, name, true)?;
-
-                answer(agent, Message::Ready { is_outer: true }, &[]);
+                let is_outer = true;
+                let model_dir = Self::new(descriptor, name, is_outer)?;
+                answer(agent, Message::Ready { is_outer }, &[]);
                 Ok(Some(model_dir))
             }
             Received::Closed => Ok(None),
