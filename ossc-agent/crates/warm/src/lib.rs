@@ -249,7 +249,8 @@ impl SharedState {
                 Task::Exit => return,
             };
 
-            if self.wait_for_stop(pause) {
+            let is_stopping = self.wait_for_stop(pause);
+            if is_stopping {
                 return;
             }
         }
@@ -290,7 +291,9 @@ impl SharedState {
         let range = ByteRange::at(piece.index * PIECE_SIZE, PIECE_SIZE).clip(source.size);
 
         // Check the page cache before reserving memory, because cached data needs none.
-        if page_cache::cached_bytes(&source.file, range).is_some_and(|cached| cached >= range.len()) {
+        let is_cached =
+            page_cache::cached_bytes(&source.file, range).is_some_and(|cached| cached >= range.len());
+        if is_cached {
             queue.schedule.next();
             self.update_progress(|progress| progress.cached += range.len());
             return Task::Pause(Duration::ZERO);

@@ -66,21 +66,23 @@ pub fn observe(
         let polled_at = Instant::now();
         let is_running = procfs::is_alive(program);
         let any_left = processes.poll(&replay, &watcher);
-        let is_over = (!any_left && !is_running) || replay.quiet_time() >= END_AFTER;
+        let all_have_exited = !any_left && !is_running;
+        let is_over = all_have_exited || replay.quiet_time() >= END_AFTER;
         let next_poll = polled_at + poll_interval(polled_at.elapsed(), replay.quiet_time());
 
         if !is_running {
             drain_events(&watcher);
         }
 
-        if pending_report.is_some()
-            && (!is_running || replay.quiet_time() >= REPORT_AFTER)
-            && let Some(report) = pending_report.take()
-        {
-            report(replay.report(!is_running));
+        let has_ended = !is_running;
+        let is_report_due = pending_report.is_some() && (has_ended || replay.quiet_time() >= REPORT_AFTER);
+        if is_report_due && let Some(report) = pending_report.take() {
+            report(replay.report(has_ended));
         }
 
-        if is_over || saved_at.elapsed() >= SAVE_INTERVAL.max(began.elapsed() / 4) {
+        // Saves become rarer the longer the program runs.
+        let save_interval = SAVE_INTERVAL.max(began.elapsed() / 4);
+        if is_over || saved_at.elapsed() >= save_interval {
             if let Some(record) = replay.next_record() {
                 store.save_start(&record)?;
             }
@@ -140,7 +142,8 @@ impl Processes {
                 for grain in grains {
                     replay.on_access((path.clone(), grain));
                 }
-                if self.libraries.insert((pid, path.clone())) {
+                let is_new = self.libraries.insert((pid, path.clone()));
+                if is_new {
                     new_libraries.push((pid, path));
                 }
             }

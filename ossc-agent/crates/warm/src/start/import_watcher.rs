@@ -166,7 +166,8 @@ impl ImportWatcher {
     /// Watches each package that encloses `module`, and the folder that contains the outermost package.
     fn enter_enclosing_packages(&self, module: &Path) {
         for folder in module.ancestors().skip(1) {
-            if !self.enter(folder) || !folder.join("__init__.py").exists() {
+            let is_watched = self.enter(folder);
+            if !is_watched || !folder.join("__init__.py").exists() {
                 break;
             }
         }
@@ -240,7 +241,8 @@ impl ImportWatcher {
 
         // The read below raises an event, which must not be recorded as an access of the program.
         let mut own_reads = lock(&self.own_reads);
-        if self.watch(path.parent()?.to_owned()) {
+        let is_watched = self.watch(path.parent()?.to_owned());
+        if is_watched {
             own_reads.insert(path.to_owned());
         }
         drop(own_reads);
@@ -260,15 +262,21 @@ impl ImportWatcher {
             return true;
         }
 
-        if !self.watch(package.to_owned()) {
+        let is_watched = self.watch(package.to_owned());
+        if !is_watched {
             return false;
         }
 
         let Ok(entries) = fs::read_dir(package) else { return false };
         for entry in entries.flatten() {
             let may_be_folder = entry.file_type().is_ok_and(|kind| !kind.is_file());
+            if !may_be_folder {
+                continue;
+            }
+
             // If the subfolder has no bytecode folder, watch the subfolder itself.
-            if may_be_folder && !self.watch(entry.path().join(BYTECODE)) {
+            let watches_bytecode = self.watch(entry.path().join(BYTECODE));
+            if !watches_bytecode {
                 self.watch(entry.path());
             }
         }

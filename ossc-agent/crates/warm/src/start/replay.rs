@@ -128,7 +128,8 @@ impl Replay {
             let Some(step) = self.last.steps.iter().chain(&self.last.earlier).nth(state.next) else { return };
             // All bytes must fit into memory together. Otherwise the first bytes would be evicted before the program
             // uses them.
-            if !lock(budget).reserve(GRAIN, Some(state.bytes)) {
+            let has_memory = lock(budget).reserve(GRAIN, Some(state.bytes));
+            if !has_memory {
                 return;
             }
             state.next += 1;
@@ -250,7 +251,8 @@ impl Replay {
 
         // A program that fails early or only prints its help adds few new steps, and must not replace the record.
         let new_steps = record.steps.iter().filter(|step| !self.known.contains(*step)).count();
-        let is_better = new_steps * 50 > last_steps.len() || (is_cold && is_complete);
+        let adds_over_two_percent = new_steps * 50 > last_steps.len();
+        let is_better = adds_over_two_percent || (is_cold && is_complete);
         let observed = state.observed.len();
         if !is_better || observed < MIN_STEPS {
             return None;
