@@ -1,6 +1,7 @@
-//! Client of the Kubernetes API, for nodes, service accounts and the events of pods.
+//! A client of the Kubernetes API, for nodes, service accounts and the events of pods.
 //!
-//! It uses the service account of its pod (kubernetes.io/docs/tasks/run-application/access-api-from-pod).
+//! The client authenticates with the service account of its pod
+//! (kubernetes.io/docs/tasks/run-application/access-api-from-pod).
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,13 +18,15 @@ use ossc_base::error_chain;
 use ossc_http::ApiClient;
 
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-/// Media types of a response. The first two omit `spec` and `status`, which make up most of a node's bytes.
+/// Media types to request for a response. The first two types omit `spec` and `status`, which make up most of a node's
+/// bytes.
 const METADATA: &str = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1";
 const METADATA_LIST: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
 const WHOLE: &str = "application/json";
-/// Nodes in a page of a list, as kubectl asks for (`--chunk-size`).
+/// Number of nodes in one page of a list. kubectl asks for the same number (`--chunk-size`).
 const PAGE_SIZE: usize = 500;
-/// Seconds before each retry of a page if the server is too busy. A new load waits for its list of peers.
+/// Pauses in seconds before each retry of a page, if the server is too busy. They are short because a new download
+/// waits for the list of nodes, in order to find its peers.
 const BUSY_PAUSES: [u64; 3] = [1, 2, 4];
 
 /// A failed request.
@@ -49,7 +52,7 @@ pub struct Metadata {
     deletion_timestamp: Option<String>,
 }
 
-/// A node, or the metadata of any object.
+/// A Node object. The type also serves to parse the metadata and the status of any other object.
 #[derive(Debug, Deserialize)]
 pub struct Node {
     /// Its metadata.
@@ -59,7 +62,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Whether its kubelet reports to the API server.
+    /// Whether the node's condition `Ready` is true, which means that its kubelet reports to the API server.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         let mut conditions = self.status["conditions"].as_array().into_iter().flatten();
@@ -69,7 +72,7 @@ impl Node {
 
 #[derive(Deserialize)]
 struct Page {
-    /// Null if there is none.
+    /// The nodes of this page. The server sends null if there are none.
     items: Option<Vec<Node>>,
     #[serde(default)]
     metadata: PageMetadata,
@@ -77,7 +80,7 @@ struct Page {
 
 #[derive(Default, Deserialize)]
 struct PageMetadata {
-    /// Token of the next page; empty on the last one.
+    /// The token that requests the next page. It is empty on the last page.
     #[serde(default, rename = "continue")]
     next: String,
 }
@@ -123,7 +126,8 @@ impl Api {
         Ok(self.send::<Node>(Method::PATCH, &target, METADATA, Some(patch)).await?.metadata)
     }
 
-    /// Removes the taints with these keys from a node. Fails if the node changes meanwhile.
+    /// Removes the taints with these keys from a node. Fails if somebody else changes the node between the read and the
+    /// patch.
     pub async fn remove_taints(&self, name: &str, keys: &[String]) -> Result<(), ApiError> {
         let target = format!("/api/v1/nodes/{name}");
         let node: Value = self.send(Method::GET, &target, WHOLE, None).await?;
@@ -140,7 +144,8 @@ impl Api {
         Ok(())
     }
 
-    /// The metadata of the nodes that have this label, with every change that the server has confirmed before.
+    /// Returns the metadata of the nodes that have this label. The request bypasses the server's cache, so the result
+    /// includes every change that the server has already confirmed.
     pub async fn nodes_with(&self, label: &str) -> Result<Vec<Node>, ApiError> {
         let query = format!("&labelSelector={}", utf8_percent_encode(label, NON_ALPHANUMERIC));
         list(&query, async |target| self.send(Method::GET, &target, METADATA_LIST, None).await).await
@@ -151,8 +156,10 @@ impl Api {
         list("", async |target| self.send(Method::GET, &target, WHOLE, None).await).await
     }
 
-    /// The number of nodes that a DaemonSet should run on, or `None` if it is being deleted or gone. `query` may allow
-    /// an answer from the server's cache.
+    /// Returns the number of nodes on which a DaemonSet should run, or `None` if the DaemonSet is gone or being
+    /// deleted.
+    ///
+    /// `query` is appended to the URL, and may allow an answer from the server's cache.
     pub async fn daemon_set_size(
         &self,
         (namespace, name): &(String, String),
@@ -186,7 +193,7 @@ impl Api {
     ) -> Result<T, ApiError> {
         let failed = |status, reason: String| ApiError { target: target.to_owned(), reason, status };
 
-        // The kubelet replaces the token before it expires.
+        // Read the token for each request, because the kubelet replaces the token before it expires.
         let token = fs::read_to_string(Path::new(SERVICE_ACCOUNT).join("token"));
         let token = token.map_err(|error| failed(None, format!("cannot read the pod's token: {error}")))?;
 

@@ -1,4 +1,4 @@
-//! Server of unary gRPC calls on a Unix socket.
+//! A server for unary gRPC calls on a Unix socket.
 //!
 //! `http2` handles the framing. Calls follow doc/PROTOCOL-HTTP2.md in github.com/grpc/grpc.
 
@@ -12,9 +12,11 @@ use tokio::task::JoinSet;
 
 use self::http2::{Connection, Request};
 
-/// Longest message of an error, in characters. Percent-encoded, it still fits into one frame.
+/// Maximum length of an error message, in characters. Even after percent-encoding, such a message fits into one HTTP/2
+/// frame.
 const MAX_MESSAGE_CHARS: usize = 1200;
-/// Characters that `grpc-message` encodes, besides those outside of ASCII.
+/// The ASCII characters that must be percent-encoded in the header `grpc-message`. Characters outside of ASCII are
+/// always encoded.
 const ENCODED: &percent_encoding::AsciiSet = &percent_encoding::CONTROLS.add(b'%');
 
 /// Status codes of gRPC (doc/statuscodes.md). The kubelet retries a call after each of them.
@@ -24,7 +26,7 @@ pub enum Code {
     InvalidArgument = 3,
     /// The administrator's settings do not allow the request.
     PermissionDenied = 7,
-    /// The store or the node does not allow the request at present.
+    /// The model's store or this node cannot fulfil the request at present.
     FailedPrecondition = 9,
     /// The server has no such method.
     Unimplemented = 12,
@@ -47,8 +49,8 @@ impl Code {
     }
 }
 
-/// Answers the calls of one connection until the client closes it, which cancels the running calls. `call` receives the
-/// path of the method and the encoded message.
+/// Answers the calls of one connection until the client closes the connection, which cancels the running calls. `call`
+/// receives the path of the method and the encoded message.
 pub(crate) async fn serve_connection<F>(
     mut socket: UnixStream,
     call: impl Fn(String, Vec<u8>) -> F,
@@ -66,7 +68,7 @@ where
             length = socket.read(&mut buffer) => {
                 let Some(bytes @ [_, ..]) = buffer.get(..length?) else { return Ok(()) };
                 for Request { stream, path, body } in connection.receive(bytes).map_err(io::Error::other)? {
-                    // The prefix consists of the compression flag and four bytes of length.
+                    // A gRPC message starts with a compression flag, which must be 0 here, and four bytes of length.
                     let Some([0, _, _, _, _, message @ ..]) = body.get(..) else {
                         respond(&mut connection, stream, Err(Code::InvalidArgument.with("expected an uncompressed message")));
                         continue;
@@ -88,7 +90,7 @@ fn respond(connection: &mut Connection, stream: u32, result: Result<Vec<u8>, Sta
 
     let (code, message) = match result {
         Ok(message) => {
-            // A message starts with a flag for compression, and its length.
+            // A gRPC message starts with a compression flag and four bytes of length.
             let length = u32::try_from(message.len()).unwrap_or(u32::MAX).to_be_bytes();
             connection.send_data(stream, &[&[0][..], &length, &message].concat());
             (0, String::new())

@@ -1,7 +1,7 @@
 //! The protocols that a CSI node driver speaks with Kubernetes.
 //!
 //! [`serve`] and [`readiness`] answer the kubelet, [`Api`] reads and labels nodes, and [`metrics`] answers Prometheus.
-//! The crate `driver` decides what a volume contains. All of this runs on one thread, in a `LocalSet`.
+//! The crate `driver` decides what a volume contains. All of this code runs on one thread, in a tokio `LocalSet`.
 
 mod accept;
 mod api;

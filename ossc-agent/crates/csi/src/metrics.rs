@@ -18,11 +18,12 @@ use tokio::task::JoinSet;
 use super::accept::next_connection;
 
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-/// Limits of the connections, each of which carries one request. Prometheus waits 10 s for a scrape.
+/// Maximum number and lifetime of connections, each of which carries one request. Prometheus itself waits 10 s for a
+/// scrape.
 const MAX_CONNECTIONS: usize = 32;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Answers `/metrics`. `collect` returns the name of each agent with its metrics.
+/// Answers requests for `/metrics`. `collect` returns the name of each agent together with that agent's metrics.
 pub async fn serve(
     listener: TcpListener,
     collect: impl AsyncFn() -> Vec<(String, String)> + Clone + 'static,
@@ -54,7 +55,7 @@ pub async fn serve(
 
             let connection =
                 http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(socket), service);
-            // A failed scrape shows in Prometheus.
+            // Ignore a failure, because Prometheus itself reports a failed scrape.
             tokio::time::timeout(TIMEOUT, connection).await.ok();
         });
     }
@@ -63,12 +64,14 @@ pub async fn serve(
 /// The lines of one metric family.
 #[derive(Default)]
 struct Family<'a> {
-    /// The lines that begin with `#`, each once.
+    /// The lines that begin with `#`, without duplicates.
     descriptions: Vec<&'a str>,
     samples: String,
 }
 
-/// Merges the samples of all agents, whose names become the label `instance`. OpenMetrics allows each family only once.
+/// Merges the metrics of all agents into one text. Each agent's name becomes the label `instance` of its samples.
+///
+/// The texts cannot simply be concatenated, because OpenMetrics allows each metric family only once.
 fn merge(agents: &[(String, String)]) -> String {
     let mut families = BTreeMap::<&str, Family<'_>>::new();
     for (name, text) in agents {
@@ -86,6 +89,7 @@ fn merge(agents: &[(String, String)]) -> String {
                     descriptions.push(line);
                 }
             } else if let Some((metric, rest)) = line.find(['{', ' ']).map(|end| line.split_at(end)) {
+                // The new label goes first. The sample may have empty braces, other labels, or no braces at all.
                 let rest = match rest.strip_prefix('{') {
                     Some(rest) if rest.starts_with('}') => rest.to_owned(),
                     Some(rest) => format!(",{rest}"),

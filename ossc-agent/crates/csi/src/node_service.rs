@@ -1,8 +1,8 @@
 //! The methods of CSI and of plugin registration that a kubelet calls.
 //!
-//! Names and field numbers are those of csi.proto (github.com/container-storage-interface/spec, version 1) and of
-//! pkg/apis/pluginregistration/v1/api.proto (github.com/kubernetes/kubelet). One socket serves both, so the driver
-//! needs no registrar beside it.
+//! Names and field numbers come from csi.proto (github.com/container-storage-interface/spec, version 1) and from
+//! pkg/apis/pluginregistration/v1/api.proto (github.com/kubernetes/kubelet). One socket serves both protocols, so the
+//! driver needs no registrar sidecar.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -19,8 +19,8 @@ use tokio::time::sleep;
 use super::accept::next_connection;
 use super::grpc::{self, Code, Status};
 
-/// How often to retry the registration until the kubelet confirms it. On a busy node the kubelet's answer can time out,
-/// and the kubelet does not retry it.
+/// How often to retry the registration until the kubelet confirms it. On a busy node, the kubelet's confirmation can
+/// time out, and the kubelet does not send it again.
 const REGISTRATION_INTERVAL: Duration = Duration::from_secs(30);
 
 /// What the driver tells the kubelet about itself.
@@ -30,13 +30,16 @@ pub struct Plugin {
     pub name: String,
     /// Name of its node.
     pub node: String,
-    /// Its socket in the kubelet's folder `plugins_registry`, at the same path as on the node.
+    /// The driver's socket in the kubelet's folder `plugins_registry`. The path must be the same in the container and
+    /// on the node.
     pub socket: PathBuf,
 }
 
-/// Mounts and unmounts volumes. The kubelet repeats both calls, so they must be idempotent; it may also cancel them.
+/// Mounts and unmounts volumes. The kubelet repeats both calls, so they must be idempotent. The kubelet may also cancel
+/// a call.
 pub trait NodeService: 'static {
-    /// Called when the kubelet has accepted or refused the driver. [`serve`] registers until it is accepted.
+    /// Called when the kubelet has accepted or refused the driver. [`serve`] repeats the registration until the driver
+    /// is accepted.
     fn on_registration(&self, is_accepted: bool);
 
     /// Mounts a volume at its target path, which does not exist yet.
@@ -53,22 +56,24 @@ pub struct PublishRequest {
     /// Where to mount the volume.
     #[prost(string, tag = "4")]
     pub target_path: String,
-    /// The kubelet mounts the volume read-only into all containers.
+    /// Whether the kubelet mounts the volume read-only into all containers.
     #[prost(bool, tag = "6")]
     pub readonly: bool,
     /// Contents of the `nodePublishSecretRef`.
     #[prost(btree_map = "string, string", tag = "7")]
     pub secrets: BTreeMap<String, String>,
-    /// The `volumeAttributes`, and facts about the pod from the kubelet, whose keys begin with `csi.storage.k8s.io/`.
+    /// The `volumeAttributes`, together with facts about the pod that the kubelet adds. The keys of these facts begin
+    /// with `csi.storage.k8s.io/`.
     #[prost(btree_map = "string, string", tag = "8")]
     pub volume_context: BTreeMap<String, String>,
 }
 
 impl PublishRequest {
-    /// The kubelet adds keys with this prefix to the attributes, and overwrites those that the pod set.
+    /// The prefix of the keys that the kubelet adds to the attributes. If a pod sets such a key itself, the kubelet
+    /// overwrites it.
     pub const KUBELET_PREFIX: &str = "csi.storage.k8s.io/";
 
-    /// A fact from the kubelet, such as `pod.name`.
+    /// Returns an attribute that the kubelet has added, such as `pod.name`.
     #[must_use]
     pub fn kubelet_attribute(&self, name: &str) -> Option<&str> {
         self.volume_context.get(&format!("{}{name}", Self::KUBELET_PREFIX)).map(String::as_str)
@@ -117,12 +122,13 @@ struct RegistrationStatus {
     error: String,
 }
 
-/// Answers the kubelet at the plugin's socket. Returns only if that cannot be created.
+/// Answers the kubelet at the plugin's socket. Returns only if the socket cannot be created.
 pub async fn serve(plugin: Plugin, service: Rc<impl NodeService>) -> io::Result<Infallible> {
     let is_accepted = Rc::new(Cell::new(false));
     loop {
-        // The kubelet registers a driver only when the driver's socket is created, or when the kubelet starts.
-        // The file may not exist, and `bind` reports any other problem.
+        // Create the socket anew for each attempt, because the kubelet registers a driver only when the driver's socket
+        // is created, or when the kubelet starts. Ignore a failed removal: the file may not exist, and `bind` reports
+        // any other problem.
         fs::remove_file(&plugin.socket).ok();
         let listener = UnixListener::bind(&plugin.socket)?;
 
@@ -197,7 +203,7 @@ async fn call(
             return Ok(info.encode_to_vec());
         }
         "/csi.v1.Node/NodeGetInfo" => return Ok(NodeInfo { node_id: node }.encode_to_vec()),
-        // An empty response means: ready, and no optional capability.
+        // An empty response means that the driver is ready, and has no optional capabilities.
         "/csi.v1.Identity/Probe"
         | "/csi.v1.Identity/GetPluginCapabilities"
         | "/csi.v1.Node/NodeGetCapabilities" => {}

@@ -8,7 +8,8 @@ use tokio::sync::watch;
 
 use super::accept::next_connection;
 
-/// Listens while `is_ready` is true. Returns only if the port cannot be bound, or when the sender is dropped.
+/// Accepts connections at `address` while `is_ready` is true. Returns only if the port cannot be bound, or when the
+/// sender of `is_ready` is dropped.
 pub async fn serve(address: SocketAddr, mut is_ready: watch::Receiver<bool>) -> io::Result<()> {
     while is_ready.wait_for(|is_ready| *is_ready).await.is_ok() {
         let listener = TcpListener::bind(address).await?;

@@ -1,8 +1,10 @@
 //! The server's side of an HTTP/2 connection (RFC 9113), without I/O.
 //!
-//! It implements only what small unary calls need: each response fits into one frame and into the client's initial
-//! window. hyper cannot serve the kubelet, which sends the path of the socket as `:authority` when it registers a
-//! plugin (github.com/grpc/grpc-rust/issues/1876).
+//! This module implements only what small unary gRPC calls need: each response fits into one frame, and into the
+//! client's initial window. Numbers in parentheses are sections of the RFC.
+//!
+//! The crate hyper cannot be used instead. When the kubelet registers a plugin, it sends the path of the socket as
+//! `:authority`, which hyper refuses (github.com/grpc/grpc-rust/issues/1876).
 
 use std::collections::HashMap;
 
@@ -13,10 +15,11 @@ const HEADER_BYTES: usize = 9;
 /// Defaults of SETTINGS_MAX_FRAME_SIZE and SETTINGS_HEADER_TABLE_SIZE (6.5.2).
 const MAX_FRAME_BYTES: usize = 16_384;
 const TABLE_BYTES: usize = 4096;
-/// Size limit of a request. A request contains a secret, which Kubernetes limits to 1 MiB.
+/// Maximum size of a request's body. A request can contain a secret, which Kubernetes limits to 1 MiB.
 const MAX_BODY_BYTES: usize = 2 << 20;
 const MAX_HEADER_BLOCK_BYTES: usize = 64 << 10;
-/// Maximum number of incomplete requests. The kubelet opens a connection for each call.
+/// Maximum number of incomplete requests on one connection. Few are needed, because the kubelet opens a connection for
+/// each call.
 const MAX_STREAMS: usize = 16;
 
 /// Types of frames (6).
@@ -27,13 +30,13 @@ const SETTINGS: u8 = 4;
 const PING: u8 = 6;
 const WINDOW_UPDATE: u8 = 8;
 const CONTINUATION: u8 = 9;
-/// Their flags.
+/// Flags of frames. The meaning of a bit depends on the frame's type.
 const ACK: u8 = 0x1;
 const END_STREAM: u8 = 0x1;
 const END_HEADERS: u8 = 0x4;
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
-/// Length of the fields that [`PRIORITY`] announces.
+/// Length of the extra fields that a frame has if its flag [`PRIORITY`] is set.
 const PRIORITY_BYTES: usize = 5;
 
 /// A complete request.
@@ -161,7 +164,8 @@ impl Connection {
 
         let is_last = flags & END_STREAM != 0;
         if let Ok(increment @ 1..) = u32::try_from(payload.len()) {
-            // Replenish the windows of the connection and of the stream (6.9).
+            // Give the received bytes back to the flow-control windows of the connection and of the stream (6.9). An
+            // increment of 0 is not allowed.
             self.send(WINDOW_UPDATE, 0, 0, &increment.to_be_bytes());
             if !is_last {
                 self.send(WINDOW_UPDATE, 0, stream, &increment.to_be_bytes());
