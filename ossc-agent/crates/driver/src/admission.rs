@@ -1,7 +1,9 @@
-//! Checks the keys of a volume, and finds the copies that it may mount.
+//! Checks a volume's credentials, and finds the version of the model that it may mount.
 //!
-//! The store decides. Only during an outage do its earlier decisions (`grants`) give a pod a complete copy.
-//! `ossc_load::version` chooses among the copies.
+//! The store (the bucket or hub that has the model) decides whether the credentials, called keys here, may read the
+//! model. Only during an outage of the store does the driver rely on the store's earlier decisions, which `grants`
+//! remembers. A pod may then mount a copy of the model that is already complete on this node. `ossc_load::version`
+//! chooses among the copies.
 
 use std::rc::Rc;
 use std::time::{Duration, SystemTime};
@@ -19,7 +21,7 @@ use ossc_load::version::{self, Basis, Choice, Failure, Rules, SourceError};
 /// How often the keys of mounted volumes are checked again.
 pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// The check of the volumes that name their source.
+/// Checks the volumes that name their own source, as opposed to volumes that name a model of the Helm chart.
 pub(super) struct Admission {
     settings: &'static Settings,
     cache: &'static Cache,
@@ -29,7 +31,7 @@ pub(super) struct Admission {
 /// The version that a volume may mount.
 pub(super) struct Admitted {
     pub(super) wanted: Wanted,
-    /// Only the current version is mounted before it is complete.
+    /// Why this version was chosen. Only the store's current version may be mounted before it is complete.
     pub(super) basis: Basis,
 }
 
@@ -48,7 +50,10 @@ impl Admission {
         Self { grants: Grants::open(settings.state_dir().join("grants")), settings, cache }
     }
 
-    /// The version that the volume had before a reboot, which is that of `pinned`, or else the current one.
+    /// Checks the volume's keys, and returns the version that the volume may mount.
+    ///
+    /// `pinned` is the copy that the volume had mounted before a reboot. If there is such a copy, the volume keeps its
+    /// version. Otherwise the volume gets the store's current version.
     pub(super) async fn admit(
         &'static self,
         inline: &Inline,
@@ -57,12 +62,13 @@ impl Admission {
         let connected = Rc::new(inline.connect(self.settings)?);
         let url = connected.config.urls();
         let source = connected.content(&[]);
-        // A changed secret may name another server.
+        // The volume's secret may have changed and now name another server. The pinned copy then no longer applies.
         let pinned = pinned.filter(|record| record.content.origin == source.origin);
         let id = GrantId::new(&source, inline.keys().as_deref());
 
         let ask = async {
-            // A separate task revokes the keys even if the refusal comes late.
+            // List in a separate task, so that a refusal revokes the keys even if it arrives after this call has
+            // stopped waiting.
             let listing = tokio::task::spawn_local(self.list(Rc::clone(&connected), id.clone()));
             let (content, objects) =
                 listing.await.map_err(|error| Error::io("list", &url)(error.into()))??;
@@ -100,8 +106,8 @@ impl Admission {
         Ok(Admitted { wanted, basis })
     }
 
-    /// Checks the keys of a mounted volume, unless they were checked recently, so that its pod can restart during an
-    /// outage.
+    /// Checks the keys of a mounted volume again, unless they were checked recently. A recent check lets the volume's
+    /// pod restart during an outage.
     pub(super) async fn refresh(&'static self, inline: Inline) {
         let Ok(connected) = inline.connect(self.settings).map(Rc::new) else { return };
         let id = GrantId::new(&connected.content(&[]), inline.keys().as_deref());
@@ -109,12 +115,13 @@ impl Admission {
             return;
         }
 
-        // A failure shows at the next mount.
+        // Ignore a failure here, because the next mount of the volume reports it.
         let Ok((content, objects)) = self.list(Rc::clone(&connected), id.clone()).await else {
             return;
         };
 
-        // The keys are new in their secret, or an earlier release mounted the volume.
+        // No version is recorded for these keys if they are new in their secret, or if an earlier release of the driver
+        // mounted the volume. Check the files now. The next mount reports a failure.
         if self.grants.versions(&id, None).is_some_and(|versions| versions.is_empty()) {
             self.check_files(&connected, &id, &content, objects).await.ok();
         }
@@ -139,8 +146,10 @@ impl Admission {
         listed
     }
 
-    /// Checks that the keys can read each file. A bucket may grant each object separately, and the node and its peers
-    /// give the pod all of them without asking the store.
+    /// Checks that the keys can read each file.
+    ///
+    /// A bucket may grant access to each object separately. But the node and its peers give the pod all files without
+    /// asking the store, so each file must be checked here.
     async fn check_files(
         &self,
         connected: &Connected,
@@ -162,8 +171,8 @@ impl Admission {
         }
     }
 
-    /// The complete version that a volume may mount during an outage. Its keys must have been accepted recently, unless
-    /// the source is public.
+    /// Returns a complete version on this node that a volume may mount during an outage. The store must have accepted
+    /// the volume's keys recently, unless the source is public.
     fn present(&self, inline: &Inline, source: &Content, pinned: Option<&Record>) -> Option<Content> {
         let grace = self.settings.key_grace();
         let grant_of_keys = inline.keys().map(|keys| (GrantId::new(source, Some(&keys)), Some(grace)));
@@ -176,6 +185,7 @@ impl Admission {
             self.cache.records().find(fits).map(|record| record.content)
         };
 
+        // Try the grant of the volume's keys first, and then the anonymous grant, which never expires.
         grant_of_keys.into_iter().chain([(GrantId::new(source, None), None)]).find_map(|(id, max_age)| {
             let versions = self.grants.versions(&id, max_age)?;
             pinned.map_or(versions, |record| vec![record.content.version.clone()]).iter().find_map(complete)

@@ -1,6 +1,7 @@
-//! Runs the agent of a copy as a child process, and restarts it.
+//! Runs the agent that downloads one copy of a model, and restarts it.
 //!
-//! The child is `ossc-agent supervise`, so readers are held as in a container with one agent.
+//! The agent is a child process, started as `ossc-agent supervise`. So it blocks the readers of incomplete files in the
+//! same way as an agent in its own container.
 
 use std::cell::{Cell, RefCell};
 use std::fs;
@@ -27,7 +28,7 @@ use ossc_status::snapshot::Snapshot;
 use ossc_sys::file::ignore_missing;
 use ossc_sys::procfs;
 
-/// Backoff before a restart, which doubles each time.
+/// The first pause before a restart. The pause doubles with each restart, up to `LONGEST_PAUSE`.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
@@ -39,16 +40,17 @@ pub(super) struct AgentProcess {
     started: Instant,
 }
 
-/// What each start needs, and the result of the last one.
+/// What is needed to start the agent, and the result of its last run.
 struct Launch {
     copy: Rc<ModelCopy>,
     source: AgentSpec,
     node: &'static NodeStatus,
     psk_file: Option<PathBuf>,
-    /// Directories from which it may copy equal files.
+    /// Directories of other copies, from which the agent may copy identical files.
     other_copies: Vec<PathBuf>,
+    /// Process id of the child, which is the agent's supervisor.
     supervisor: Cell<Option<u32>>,
-    /// Why no child runs.
+    /// Why the child has exited, or `None` while it runs.
     failure: RefCell<Option<String>>,
 }
 
@@ -83,14 +85,15 @@ impl AgentProcess {
         self.started.elapsed()
     }
 
-    /// The status of the load, or None until its files are visible.
+    /// Returns the status of the download, or `None` until the agent has made the files visible.
     pub(super) async fn status(&self) -> Result<Option<Snapshot>, Error> {
         let record = self.launch.copy.record();
         if let Some(reason) = self.launch.failure.borrow().clone() {
             return Err(Error::Load { url: record.url, reason });
         }
 
-        // An agent of another pod may still serve the directory, with another version.
+        // Accept only the status of our own agent. An agent of another pod may still serve the directory, with another
+        // version.
         let is_child = |status: &Snapshot| {
             procfs::parent_pid(status.agent.pid)
                 .is_ok_and(|parent| Some(parent) == self.launch.supervisor.get())
@@ -103,7 +106,7 @@ impl AgentProcess {
         !self.status().await.is_ok_and(|status| status.is_none_or(|status| status.refused.is_empty()))
     }
 
-    /// Asks the agent to exit. Its readers wait for the next one.
+    /// Asks the agent to exit. Its blocked readers wait for the next agent.
     pub(super) fn request_stop(&self) {
         self.stop.send_replace(true);
     }
@@ -112,6 +115,7 @@ impl AgentProcess {
     pub(super) async fn stop(&self) {
         self.request_stop();
         if let Some(task) = self.task.take() {
+            // An error means that the task has panicked or was cancelled, so there is nothing left to wait for.
             task.await.ok();
         }
     }
@@ -124,7 +128,8 @@ impl Launch {
             self.failure.replace(None);
             let failure = self.run(&mut stopped).await.unwrap_or_else(|error| error_chain(&error));
             self.failure.replace(Some(failure));
-            // An announcement keeps the label `loading`, which would attract further pods.
+            // Withdraw the agent's announcement to its peers. The announcement would keep the node's label at
+            // `loading`, which attracts further pods.
             self.node.withdraw(&self.copy.id);
 
             if tokio::time::timeout(pause, stopped.wait_for(|is_stopped| *is_stopped)).await.is_ok() {
@@ -188,7 +193,7 @@ impl Launch {
                 }
                 _ = stopped.wait_for(|is_stopped| *is_stopped), if !is_stopping => {
                     is_stopping = true;
-                    // The process is not reaped yet, so the id is still its own.
+                    // The process is not reaped yet, so no other process can have its id.
                     if let Some(pid) = child.id() {
                         kill(Pid::from_raw(pid.cast_signed()), Signal::SIGTERM).ok();
                     }
@@ -199,11 +204,12 @@ impl Launch {
         Ok(())
     }
 
-    /// The configuration file. The chart's own settings for peers override those of the driver.
+    /// Returns the content of the agent's configuration file. The Helm chart's settings for peers override the settings
+    /// that the driver chooses.
     async fn config(&self) -> Value {
         let record = self.copy.record();
         let mut config = self.source.config.clone();
-        // A copy keeps its version.
+        // A copy never changes its version, so the agent must not react to changes of the source.
         config.remove("onChange");
 
         let mut config = Value::Object(config);
@@ -228,14 +234,14 @@ impl Launch {
         config
     }
 
-    /// Writes a line of the agent's log to the driver's, with the name of the copy.
+    /// Writes a line of the agent's log to the driver's log, and adds the name of the copy.
     fn log(&self, line: &str) {
         let name = self.copy.name();
         let line = match line.strip_prefix('{') {
             Some(fields) => format!("{{\"model\":{},{fields}\n", json!(name)),
             None => format!("{line} model={name}\n"),
         };
-        // A lost line must not end a load.
+        // Ignore a failure, because a lost log line must not end a download.
         std::io::stderr().write_all(line.as_bytes()).ok();
     }
 }

@@ -1,4 +1,6 @@
-//! Settings and keys with which a model is read, and the check of those keys.
+//! The settings and credentials (keys) with which an agent reads a model.
+//!
+//! This module also checks that the store accepts the keys. "The chart" is the Helm chart that installs the driver.
 
 use std::path::Path;
 use std::time::Duration;
@@ -16,45 +18,48 @@ use ossc_load::listing::{Preconnect, list_source};
 use ossc_load::version::silence_for;
 use ossc_origin::{Client, Kind, Observers, matches_any};
 
-/// Maximum number of concurrent requests of the check.
+/// Maximum number of concurrent requests while checking that the keys can read each file.
 const MAX_PARALLEL: usize = 32;
-/// Variables of the driver's pod that all agents inherit, because they describe the network and grant nothing.
+/// Environment variables of the driver's pod that all agents inherit. They describe the network, and grant no access.
 const NETWORK_VARIABLES: [&str; 6] =
     ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY", "SSL_CERT_FILE", "SSL_CERT_DIR"];
-/// Keys of the chart's `config` that choose its own credentials.
+/// The settings in the chart's `config` that select the chart's own credentials.
 pub(super) const IDENTITY_KEYS: [&str; 4] = ["credentials", "credentialsFile", "profile", "ecsRole"];
-/// A source of each kind that needs no endpoint, for the check of the settings.
+/// Sample URLs with which `check_settings` tests the settings. There is one URL for each kind of store, and none of
+/// them needs an endpoint.
 const SAMPLE_SOURCES: [&str; 3] =
     ["s3://bucket/model/", "hf://org/model", "https://bucket.oss-cn-hangzhou.aliyuncs.com/model/"];
 
-/// Configuration file and environment of an agent, without its directories and peers.
+/// The configuration file and the environment of an agent, without its directories and peers.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct AgentSpec {
     pub(super) config: Map<String, Value>,
     pub(super) env: Variables,
-    /// The agent also inherits the driver's own environment, with the role of its service account.
+    /// Whether the agent also inherits the driver's own environment, which includes the role of the driver's service
+    /// account.
     pub(super) has_identity: bool,
 }
 
-/// What a source contains, whoever reads it.
+/// Describes the files of a source, independently of the keys that read them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Content {
     pub(super) origin: Origin,
-    /// Revision and patterns. Versions of one model have the same.
+    /// The revision and the `include` and `exclude` patterns. All versions of one model have the same selection.
     pub(super) selection: String,
-    /// See [`version_of`].
+    /// Identifies the listed objects. See [`version_of`].
     pub(super) version: String,
     pub(super) bytes: u64,
     /// URL and endpoint of the commit, if the source has commits.
     pub(super) commit: Option<(String, String)>,
-    /// Patterns of `include` that matched no file.
+    /// The `include` patterns that matched no file.
     #[serde(skip)]
     pub(super) unmatched: Vec<String>,
 }
 
-/// Servers, buckets and prefixes, as JSON. A prefix is the same with a `/` at its end.
+/// Where a model comes from: its servers, buckets and prefixes, as JSON. Two prefixes are equal if they differ only in
+/// a trailing `/`.
 #[derive(Debug, Clone, Default, Eq, Serialize, Deserialize)]
 pub(super) struct Origin(pub(super) String);
 
@@ -65,12 +70,12 @@ impl PartialEq for Origin {
 }
 
 impl Content {
-    /// The name of the version for people: the beginning of its commit, or else of its hash.
+    /// The version as users see it: the first 12 characters of its commit id, or of its hash if it has no commit.
     pub(super) fn version_name(&self) -> String {
         format!("{:.12}", self.commit_id().unwrap_or(&self.version))
     }
 
-    /// Whether both are the same files of the same source.
+    /// Whether both describe the same files of the same source.
     pub(super) fn is_same(&self, other: &Self) -> bool {
         self.origin == other.origin && self.version == other.version
     }
@@ -79,7 +84,7 @@ impl Content {
         self.commit.as_ref()?.0.split_once('@')?.1.split('/').next()
     }
 
-    /// Whether `include` or `exclude` chose its files.
+    /// Whether `include` or `exclude` patterns have selected the files.
     pub(super) fn has_patterns(&self) -> bool {
         let sources: Vec<(Value, Vec<String>, Vec<String>)> =
             serde_json::from_str(&self.selection).unwrap_or_default();
@@ -87,25 +92,25 @@ impl Content {
     }
 }
 
-/// A source whose settings are checked.
+/// A source whose settings are valid, with a client for its store.
 pub(super) struct Connected {
     pub(super) config: Config,
     pub(super) client: Client,
 }
 
 impl AgentSpec {
-    /// A model of the chart, with the chart's credentials.
+    /// Returns the settings for a model that the chart lists, with the chart's credentials.
     pub(super) fn for_model(model: &Model, settings: &Settings) -> Self {
         let env = settings.env.clone().into_iter().chain(settings.credentials()).collect();
         Self { config: model.config.clone(), env, has_identity: true }
     }
 
-    /// Sets the `credentials` or the default `endpoint` of all its sources of one kind.
+    /// Sets `credentials` or the default `endpoint` for all of the agent's sources in one kind of store.
     pub(super) fn set_for(&mut self, kind: &Kind, key: &str, value: &str) {
         self.env.insert(Volume::store_variable(kind, key), value.to_owned());
     }
 
-    /// The whole environment of its agent.
+    /// Returns the agent's whole environment.
     pub(super) fn environment(&self) -> Variables {
         let own = std::env::vars_os()
             .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
@@ -114,13 +119,14 @@ impl AgentSpec {
         own.filter(|(name, _)| is_passed(name)).chain(self.env.clone()).collect()
     }
 
-    /// Checks the settings as the agent will. Sends nothing.
+    /// Checks the settings in the same way as the agent will, and creates a client. Sends no request.
     pub(super) fn connect(&self) -> Result<Connected, Error> {
         let config = self.resolve()?;
         Ok(Connected { client: Client::for_sources(&config.sources, Observers::default())?, config })
     }
 
-    /// Checks all settings but the keys, whose secret may be corrected while the driver runs.
+    /// Checks all settings except the keys. Wrong keys are no reason to fail, because their secret may be corrected
+    /// while the driver runs.
     fn check(&self) -> Result<(), Error> {
         let mut anonymous = self.clone();
         anonymous.config.retain(|key, _| !IDENTITY_KEYS.contains(&key.as_str()));
@@ -129,7 +135,8 @@ impl AgentSpec {
     }
 
     fn resolve(&self) -> Result<Config, Error> {
-        // A source without a secret counts as public, and everybody who may list pods would see the SAS.
+        // Refuse a URL with a shared access signature (SAS) of Azure. The driver treats a source without a secret as
+        // public, and everybody who may list pods would see the signature.
         let has_sas = |from: &Value| from.to_string().split(['?', '&']).any(|pair| pair.starts_with("sig="));
         if self.config.get("from").is_some_and(has_sas) {
             let advice =
@@ -138,7 +145,8 @@ impl AgentSpec {
         }
 
         let mut file = self.config.clone();
-        // Without a directory, a model of a hub would be compared with the cache of the hub's clients.
+        // Set a dummy directory. Without one, the settings for a hub's model would be checked against the cache of the
+        // hub's clients.
         file.insert("modelDir".to_owned(), "/volume".into());
         let name = Path::new("the chart's config");
         let file = Json::parse(&Value::Object(file).to_string())
@@ -151,10 +159,13 @@ impl AgentSpec {
     }
 }
 
-/// Fails if no volume could be mounted with these settings. A wrong model of the chart fails only its own claims.
+/// Fails if no volume could be mounted with these settings.
+///
+/// The chart's models are not checked here, because a wrong model fails only the volumes that claim it.
 pub(super) fn check_settings(settings: &Settings) -> Result<(), Error> {
     let invalid = |value| move |source| Error::Value(value, Box::new(source));
-    // Some settings fit only one kind of store.
+    // Some settings are valid for only one kind of store. So fail only if the settings are invalid for all sample
+    // sources.
     let check_volume = |from: &str| {
         let mut config = settings.config.clone();
         config.insert("from".to_owned(), from.into());
@@ -176,7 +187,7 @@ pub(super) fn check_settings(settings: &Settings) -> Result<(), Error> {
 }
 
 impl Connected {
-    /// The content, with these objects.
+    /// Describes this source, given that it contains these objects.
     pub(super) fn content(&self, objects: &[Object]) -> Content {
         let sources = || self.config.sources.iter();
         let origins = sources().zip(self.client.servers());
@@ -192,7 +203,8 @@ impl Connected {
         }
     }
 
-    /// Lists the source, and reads a byte of its largest file. Also returns the other files.
+    /// Lists the source, and reads one byte of its largest file to check the keys. Returns the content, and all files
+    /// except the largest.
     pub(super) async fn list(&self) -> Result<(Content, Vec<Object>), Error> {
         let mut objects = list_source(&self.config, &self.client, Preconnect::None).await?.objects;
         let mut content = self.content(&objects);
@@ -214,7 +226,7 @@ impl Connected {
         Ok((content, objects))
     }
 
-    /// Lists as [`Self::list`] does, but fails if the store is silent.
+    /// Lists like [`Self::list`], but fails if the store does not answer for [`STORE_TIMEOUT`].
     pub(super) async fn list_in_time(&self) -> Result<(Content, Vec<Object>), Error> {
         tokio::select! {
             listed = self.list() => listed,
@@ -227,7 +239,9 @@ impl Connected {
         silence_for(&self.client, STORE_TIMEOUT).await
     }
 
-    /// Reads a byte of each of these files of a bucket. A hub grants a repository as a whole, and limits requests.
+    /// Checks that the keys can read these files, by reading one byte of each file.
+    ///
+    /// A hub is not checked, because it grants access to a repository as a whole, and limits the rate of requests.
     pub(super) async fn check_files(&self, objects: Vec<Object>) -> Result<(), Error> {
         if matches!(&self.config.sources[..], [source] if source.is_hub()) {
             return Ok(());

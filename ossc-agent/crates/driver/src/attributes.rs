@@ -1,7 +1,10 @@
 //! Reads the attributes and the secret of a volume, and applies the administrator's limits.
 //!
-//! Anyone who can create a pod writes these. Unless the settings allow more, a volume can therefore use only the keys
-//! of its own secret or pod, none of the driver's files, and only the public servers of the stores.
+//! Anyone who can create a pod can write its attributes and its secret. Unless the settings allow more, a volume is
+//! therefore limited in three ways. It can use only the credentials (keys) of its own secret or pod. It cannot use any
+//! of the driver's files. And it can read only from the public servers of the stores.
+//!
+//! "The chart" is the Helm chart that installs the driver.
 
 use super::Error;
 use super::agent_spec::{AgentSpec, Connected, IDENTITY_KEYS};
@@ -13,7 +16,7 @@ use ossc_base::text::{escape_control, parse_bool};
 use ossc_csi::PublishRequest;
 use ossc_origin::{KINDS, Kind, OSS, S3, origin_of};
 
-/// Attributes, and the variables of the agent that they become.
+/// The volume attributes that are passed to the agent, each with the environment variable that carries it.
 const ATTRIBUTES: [(&str, &str); 5] = [
     ("from", env_vars::OSSC_FROM),
     ("endpoint", env_vars::OSSC_ENDPOINT),
@@ -21,10 +24,10 @@ const ATTRIBUTES: [(&str, &str); 5] = [
     ("include", env_vars::OSSC_INCLUDE),
     ("exclude", env_vars::OSSC_EXCLUDE),
 ];
-/// Keys of the chart's `config` that choose the files of its own models.
+/// The settings in the chart's `config` that select the files of the chart's own models. Volumes do not inherit them.
 const MODEL_KEYS: [&str; 3] = ["include", "exclude", "offline"];
-/// Entries of a secret that name the S3 endpoint of its keys: those of AWS's clients, then those of other programs. The
-/// first one wins.
+/// The entries of a secret that can name the S3 endpoint for its keys. The names that AWS's clients use come first, and
+/// then the names that other programs use. The first entry that exists wins.
 const S3_ENDPOINTS: [&str; 6] = [
     "AWS_ENDPOINT_URL_S3",
     "AWS_ENDPOINT_URL",
@@ -46,20 +49,21 @@ const PUBLIC_SERVERS: &[&str] = &[
 
 /// What a volume asks for.
 pub(super) enum Volume {
-    /// A model of the chart, by its name. Only a PersistentVolume, which an administrator creates, can name one.
+    /// The name of a model that the chart lists. Only a PersistentVolume, which an administrator creates, can name such
+    /// a model.
     Claim(String),
     Inline(Box<Inline>),
 }
 
-/// A volume that names its source.
+/// A volume that names the URL of its source itself.
 pub(super) struct Inline {
     pub(super) source: AgentSpec,
     pub(super) in_memory: bool,
-    /// The mount waits for the whole model.
+    /// Whether the volume is mounted only when the whole model is downloaded.
     pub(super) awaits_complete: bool,
     pub(super) layout: Option<HubLayout>,
     pub(super) identity: Option<Identity>,
-    /// What [`Identity::apply`] returned.
+    /// Identifies the pod's service account and role, as returned by [`Identity::apply`].
     pub(super) role: Option<String>,
 }
 
@@ -71,7 +75,7 @@ struct Attributes {
     in_memory: bool,
     awaits_complete: bool,
     is_hub_cache: bool,
-    /// The agent's environment variables for those in [`ATTRIBUTES`].
+    /// The environment variables that pass the attributes of [`ATTRIBUTES`] to the agent.
     variables: Variables,
 }
 
@@ -176,7 +180,7 @@ fn check_memory_allowed(namespace: Option<&str>, settings: &Settings) -> Result<
     ))
 }
 
-/// Applies the chart's default endpoint to the buckets in `from`, by the same rule as for the chart's own models.
+/// Applies the chart's default endpoint to the bucket URLs in `from`. The chart's own models follow the same rule.
 fn apply_default_endpoint(source: &mut AgentSpec, from: &str, endpoint: &str) {
     if endpoint.is_empty() {
         return;
@@ -195,7 +199,7 @@ fn apply_default_endpoint(source: &mut AgentSpec, from: &str, endpoint: &str) {
     }
 }
 
-/// The settings and keys of a volume, without its attributes.
+/// Returns the agent's settings and keys for a volume with this secret. The volume's attributes are added later.
 fn source(secret: &Variables, may_use_identity: bool, settings: &Settings) -> Result<AgentSpec, Error> {
     let has_identity = may_use_identity && secret.is_empty();
     let mut config = settings.config.clone();
@@ -223,18 +227,19 @@ fn source(secret: &Variables, may_use_identity: bool, settings: &Settings) -> Re
     if let Some(url) = S3_ENDPOINTS.iter().find_map(|name| secret.get(*name)) {
         env.insert(S3_ENDPOINTS[0].to_owned(), url.clone());
     }
-    // The secret may have further entries for other programs.
+    // Take only keys and endpoints from the secret, which may have further entries for other programs.
     let is_endpoint = |name: &str| KINDS.iter().any(|kind| kind.endpoint_variables.contains(&name));
     env.extend(secret.clone().into_iter().filter(|(name, _)| is_key(name) || is_endpoint(name)));
 
     let mut source = AgentSpec { config, env, has_identity };
     if !has_identity {
-        // The agent of an earlier release knows only this setting, and continues the load after a rollback.
+        // Also write the general setting. After a rollback, an agent of an earlier release continues the download, and
+        // that agent does not know the settings per store.
         source
             .config
             .insert("credentials".to_owned(), if secret.is_empty() { "anonymous" } else { "env" }.into());
 
-        // No source is left to `auto`, which would find the role of the node.
+        // Set the credentials for every kind of store, because the default `auto` would find the node's own role.
         for kind in KINDS {
             let has_keys = kind.key_variables.iter().any(|name| secret.contains_key(*name));
             source.set_for(kind, "credentials", if has_keys { "env" } else { "anonymous" });
@@ -256,7 +261,7 @@ impl Inline {
         (*has_identity || !keys.is_empty()).then(|| serde_json::json!([has_identity, keys]).to_string())
     }
 
-    /// Checks the settings, and that the pod may name these servers. Sends nothing.
+    /// Checks the settings, and checks that the pod may read from their servers. Sends no request.
     pub(super) fn connect(&self, settings: &Settings) -> Result<Connected, Error> {
         let connected = self.source.connect()?;
 
@@ -269,7 +274,7 @@ impl Inline {
             .client
             .servers()
             .into_iter()
-            // The settings of a directory were already compared with the roots.
+            // Skip local directories, which were already checked against the allowed root directories.
             .find(|server| !server.starts_with("file:") && !is_public(server) && !allowed.contains(server))
         {
             Some(server) => Err(Error::Forbidden(format!(
@@ -281,7 +286,8 @@ impl Inline {
     }
 }
 
-/// Whether a store's provider runs this server. Other names in the providers' domains belong to their customers.
+/// Whether a store's provider runs this server. Other host names in the providers' domains belong to the providers'
+/// customers, and are not trusted.
 fn is_public(server: &str) -> bool {
     let host = server.split_once("://").map_or(server, |(_, host)| host);
     match host.strip_suffix(".cn").unwrap_or(host).split('.').collect::<Vec<_>>()[..] {

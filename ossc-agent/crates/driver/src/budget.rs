@@ -1,4 +1,4 @@
-//! Budgets of disk and memory, and the evictions that they require.
+//! Computes how much disk and memory copies of models may use, and what to evict.
 
 use std::path::Path;
 
@@ -6,25 +6,25 @@ use super::Error;
 use super::settings::{Budget, Settings};
 use ossc_sys::memory::{MEMINFO, meminfo_field};
 
-/// Default share of a disk that no copy may take, if the kubelet watches the disk. By default, the kubelet evicts pods
-/// below 15 % of free disk (`imagefs.available`;
+/// Default share of a disk that copies must leave free, if the kubelet watches that disk. By default, the kubelet
+/// evicts pods when less than 15 % of the disk is free (`imagefs.available`;
 /// kubernetes.io/docs/concepts/scheduling-eviction/node-pressure-eviction).
 const KUBELET_FLOOR: Budget = Budget::Percent(ossc_load::disk_copy::RESERVE_PERCENT);
-/// Percentage that is kept free by evicting unused copies.
+/// Percentages of a disk and of the memory that the driver keeps free by evicting unused copies.
 const DISK_RESERVE: u64 = 20;
 const MEMORY_RESERVE: u64 = 10;
-/// Maximum number of unused copies in one place, however small they are.
+/// Maximum number of unused copies on one disk or in memory, however small they are.
 const MAX_UNUSED: usize = 100;
 
-/// A disk or the memory, in bytes.
+/// The sizes of a disk or of the memory, in bytes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Space {
     pub(super) total: u64,
     pub(super) available: u64,
     pub(super) budget: u64,
-    /// Bytes that are kept free by evicting unused copies.
+    /// Bytes that the driver tries to keep free by evicting unused copies. A new copy may use them.
     reserve: u64,
-    /// Bytes that are kept free even if a new copy needs them.
+    /// Bytes that must stay free, even if a new copy needs them.
     floor: u64,
 }
 
@@ -38,8 +38,9 @@ impl Space {
         let [total, available] = sizes(folder).map_err(Error::io("examine", folder))?;
         let space = Self::new(total, available, settings.disk_budget, DISK_RESERVE);
 
-        // The kubelet watches the disks of its pods and of the images. This container's root is an overlay on the image
-        // disk: it reports that disk's size but its own device, as a btrfs subvolume does.
+        // The kubelet watches the disk of its pods and the disk of the images. This container's root is an overlay on
+        // the image disk. The disks are compared by size, because an overlay reports the size of its disk but has its
+        // own device number, and so does a btrfs subvolume.
         let watched = [&settings.kubelet_dir.join("pods"), Path::new("/")];
         let is_watched = watched.into_iter().any(|path| sizes(path).is_ok_and(|[size, _]| size == total));
         if !is_watched {
@@ -69,13 +70,16 @@ impl Space {
         self.available < self.floor
     }
 
-    /// Maximum size of a new copy if all unused copies are evicted. `kept` is the size of the others.
+    /// Returns the maximum size of a new copy if all unused copies are evicted.
+    ///
+    /// `kept` is the total size of the copies in use, and `unused` has the sizes of the others. The budget applies only
+    /// if `has_budget` is set.
     pub(super) fn room(self, kept: u64, unused: &[u64], has_budget: bool) -> u64 {
         let in_budget = if has_budget { self.budget.saturating_sub(kept) } else { u64::MAX };
         in_budget.min(self.above_floor(unused))
     }
 
-    /// Whether a new copy would fit, but for the bytes that stay free for the kubelet.
+    /// Whether a new copy of `needed` bytes would fit if the floor did not have to stay free.
     pub(super) fn is_floor_in_the_way(self, unused: &[u64], needed: u64) -> bool {
         needed > self.above_floor(unused) && needed <= self.available.saturating_add(sum(unused))
     }
@@ -84,7 +88,8 @@ impl Space {
         self.available.saturating_add(sum(unused)).saturating_sub(self.floor)
     }
 
-    /// How many of the first unused copies to evict, so that `needed` more bytes respect the budget and the reserve.
+    /// Returns how many copies to evict from the start of `unused`, so that `needed` more bytes fit within the budget
+    /// and leave the reserve free.
     pub(super) fn evictions(self, kept: u64, unused: &[u64], needed: u64) -> usize {
         let is_enough = |count: &usize| {
             let (gone, left) = unused.split_at(*count);
@@ -95,7 +100,7 @@ impl Space {
     }
 }
 
-/// Sum of sizes, which a store may have made up.
+/// Adds up sizes without overflow, because a store may report absurd sizes.
 pub(super) fn sum(sizes: &[u64]) -> u64 {
     sizes.iter().fold(0, |sum, size| sum.saturating_add(*size))
 }

@@ -1,8 +1,15 @@
-//! The copies of a node with their agents: choice, LRU eviction and restarts.
+//! Manages the copies of models on this node, and the agents that download them.
 //!
-//! A copy is in use while a pod mounts it (even across a reboot), while a mount waits for it ([`Lease`]), or while it
-//! is the current version of a model that the chart wants on this node. Such a copy has an agent, and is neither
-//! changed nor evicted.
+//! A copy is one version of a model in a directory of the node. This module chooses the copy for a volume, evicts the
+//! least recently used copies, and restarts agents. A "place" is a disk folder or the memory, where copies are stored.
+//! "The chart" is the Helm chart that installs the driver, and can list models to preload.
+//!
+//! A copy is in use in three cases:
+//! - A pod mounts it, or mounted it before a reboot.
+//! - A request to mount it is waiting ([`Lease`]).
+//! - It is the current version of a model that the chart wants on this node.
+//!
+//! A copy in use has an agent, and is neither changed nor evicted.
 
 use std::cell::{Cell, RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,20 +31,21 @@ use super::usage::{Usage, Users};
 use ossc_base::{ByteSize, error_chain};
 use ossc_status::snapshot::{LoadState, Snapshot};
 
-/// How long the agent of an unused copy keeps loading and serving peers. The default of `--peers-linger` is the same.
+/// How long the agent of an unused copy lingers, which means that it keeps downloading and serving other nodes.
+/// `--peers-linger` has the same default.
 const LINGER: Duration = Duration::from_secs(600);
-/// Maximum number of unused copies with an agent. The chart's memory request covers these.
+/// Maximum number of unused copies whose agents linger. The chart's memory request covers this many agents.
 const MAX_LINGERING: usize = 4;
-/// Minimum time before a failing agent is replaced by one with the same settings.
+/// Minimum time before a failing agent is replaced by a new agent with the same settings.
 const MIN_UPTIME: Duration = Duration::from_secs(30);
 
-/// The version of a model that a volume or the chart needs, and its place.
+/// The version of a model that a volume or the chart needs, and where to store it.
 pub(super) struct Wanted {
     pub(super) url: String,
     pub(super) content: Content,
     pub(super) source: AgentSpec,
     pub(super) in_memory: bool,
-    /// None for a volume that names its source.
+    /// The chart's model, or `None` for a volume that names its source itself.
     pub(super) model: Option<Model>,
 }
 
@@ -54,7 +62,7 @@ struct Entry {
 struct UserCount {
     /// Pods that mounted the copy.
     pods: usize,
-    /// A lease existed, which may have become a mount since.
+    /// Whether a lease existed. The lease may have turned into a mount since then.
     had_lease: bool,
 }
 
@@ -65,7 +73,7 @@ enum Phase {
     ShuttingDown,
 }
 
-/// Keeps a copy in use.
+/// Keeps a copy in use until the lease is dropped.
 pub(super) struct Lease(Rc<Entry>);
 
 /// All copies of the driver on this node.
@@ -73,19 +81,20 @@ pub(super) struct Cache {
     settings: &'static Settings,
     node: &'static NodeStatus,
     entries: RefCell<Vec<Rc<Entry>>>,
-    /// Held while copies or agents change.
+    /// This lock is held while copies or agents change.
     changes: Mutex<Phase>,
-    /// Names of the chart's models for this node.
+    /// Names of the models that the chart wants on this node.
     wanted_models: RefCell<BTreeSet<String>>,
     evictions: Counter,
 }
 
 impl Cache {
     pub(super) fn open(settings: &'static Settings, node: &'static NodeStatus) -> Result<Self, Error> {
-        // The driver's pod does not mount the folders of models that the chart no longer lists.
+        // Skip copies whose folder is missing. The driver's pod does not mount the folders of models that the chart no
+        // longer lists.
         let copies = ModelCopy::open_all(settings)?.into_iter().filter(|copy| copy.record().folder.exists());
 
-        // All count as wanted until the node's labels are known.
+        // All of the chart's models count as wanted until the node's labels are known.
         let wanted_models = RefCell::new(settings.models.iter().map(|model| model.name.clone()).collect());
 
         Ok(Self {
@@ -110,7 +119,7 @@ impl Cache {
         self.wanted_models.replace(names);
     }
 
-    /// Adds a directory that an agent filled earlier, unless it is a copy already.
+    /// Adds a directory that an agent filled earlier, unless that directory is already a copy.
     pub(super) fn adopt(&self, record: Record, source: &AgentSpec) -> Result<(), Error> {
         if self.records().all(|other| other.dir != record.dir) {
             self.add(&short_hash(&[&record.dir.to_string_lossy()]), record)?.copy.set_source(source)?;
@@ -118,16 +127,19 @@ impl Cache {
         Ok(())
     }
 
-    /// Returns the copy of this version, with a running agent. Prefers the cached copy, then an unused copy of another
-    /// version, whose unchanged files are kept, then a new one.
+    /// Returns a lease on the copy of this version, and makes sure that its agent runs.
     ///
-    /// `charged` is the target path and the namespace of a volume that counts towards the budget of that namespace.
+    /// If the node has no such copy, this method updates an unused copy of another version, which saves downloading the
+    /// unchanged files. Otherwise it creates a new copy.
+    ///
+    /// If the volume counts towards the budget of its namespace, `charged` is the volume's target path and that
+    /// namespace.
     pub(super) async fn acquire(
         &'static self,
         wanted: Wanted,
         charged: Option<(PathBuf, String)>,
     ) -> Result<Lease, Error> {
-        // A separate task is not cancelled with the kubelet's call.
+        // Work in a separate task, so that the change is completed even if the kubelet cancels its call.
         let task = tokio::task::spawn_local(async move {
             let phase = self.changes.lock().await;
             if *phase == Phase::ShuttingDown {
@@ -140,7 +152,7 @@ impl Cache {
             }
 
             let lease = self.choose(&wanted).await?;
-            // A failed write is tolerated: a full disk must not keep pods from a cached model.
+            // Ignore a failed write, because a full disk must not keep pods from mounting a cached model.
             lease.0.copy.update(|record| record.namespaces.extend(charged)).ok();
             if let Some(model) = &wanted.model {
                 self.assign(&lease.0, model)?;
@@ -157,7 +169,7 @@ impl Cache {
         self.records().find(|record| record.volumes.contains(target))
     }
 
-    /// The copies whose agents fail, and the source of each.
+    /// Returns the incomplete copies whose agents fail, each with the agent's settings.
     pub(super) async fn failing_loads(&self) -> Vec<(Rc<ModelCopy>, AgentSpec)> {
         let mut loads = Vec::new();
         for entry in self.entries().iter().filter(|entry| entry.copy.record().percent < 100) {
@@ -170,7 +182,8 @@ impl Cache {
         loads
     }
 
-    /// Restarts the agent of a copy with a new source, if it still uses the old one. Returns whether it restarted.
+    /// Restarts the agent of a copy with the settings `new`, if the agent still uses the settings `old`. Returns
+    /// whether the agent was restarted.
     pub(super) async fn replace_source(
         &self,
         copy: &ModelCopy,
@@ -195,7 +208,7 @@ impl Cache {
         Ok(true)
     }
 
-    /// Whether the current version of a model of the chart has no agent, or one that fails.
+    /// Whether the current version of one of the chart's models has no agent, or a failing agent.
     pub(super) async fn is_failing(&self, model: &str) -> bool {
         let entry = self.entries().into_iter().find(|entry| entry.copy.record().models.contains(model));
         match entry.and_then(|entry| entry.agent()) {
@@ -204,14 +217,16 @@ impl Cache {
         }
     }
 
-    /// Fails if another copy would exceed a namespace's budget. A shared copy counts fully for each of its namespaces.
+    /// Fails if the wanted copy would exceed the namespace's budget. A copy that several namespaces share counts fully
+    /// for each of them.
     fn check_budget(&self, wanted: &Wanted, target: &Path, namespace: &str) -> Result<(), Error> {
         let budgets = &self.settings.namespace_budgets;
         let Some(budget) = budgets.get(namespace).or(budgets.get("*")) else { return Ok(()) };
 
         let mut room = budget.of(Space::on_disk(&self.settings.folder, self.settings)?.total);
         for copy in self.copies() {
-            // The volume may have waited for another version.
+            // Forget this volume's earlier charge, because the volume may have waited for another version. A failed
+            // write only leaves that charge in place.
             copy.update(|record| drop(record.namespaces.remove(target))).ok();
             let Record { content, volumes, namespaces, .. } = copy.record();
             if volumes.contains(target) || namespaces.values().any(|other| other == namespace) {
@@ -256,7 +271,7 @@ impl Cache {
         Ok(lease)
     }
 
-    /// The most recently used idle copy of another version, which can be updated to the wanted one.
+    /// Returns the most recently used idle copy of another version that can be updated to the wanted version.
     fn find_replaceable(&self, wanted: &Wanted) -> Option<Rc<Entry>> {
         let is_replaceable = |entry: &Rc<Entry>| {
             let record = entry.copy.record();
@@ -304,8 +319,10 @@ impl Cache {
         entry.copy.link(&model.path())
     }
 
-    /// Starts the agent with this source. A running agent is replaced if it fails, or if the source renews its keys
-    /// (`is_renewal`).
+    /// Makes sure that the copy has an agent, and starts the agent with the settings `source` if necessary.
+    ///
+    /// A running agent is replaced if it fails. If `is_renewal` is set, `source` has the current credentials of the
+    /// same model, and the agent is also replaced if it needs them.
     async fn offer(&self, entry: &Entry, source: AgentSpec, is_renewal: bool) -> Result<(), Error> {
         if let Some(agent) = entry.agent() {
             let is_failing = agent.is_failing().await;
@@ -325,8 +342,10 @@ impl Cache {
         Ok(())
     }
 
-    /// Starts the agent of a copy. The keys of `source` were able to read this copy's objects, so the agent may take
-    /// the same objects from other copies of that origin.
+    /// Starts the agent of a copy.
+    ///
+    /// The credentials in `source` were able to read this copy's objects. So the agent is allowed to take the same
+    /// objects from other copies of the same origin.
     fn start_agent(&self, entry: &Entry, source: AgentSpec) {
         let own = entry.copy.record();
         let others =
@@ -342,8 +361,8 @@ impl Cache {
         ))));
     }
 
-    /// Starts the agents of used copies, stops those that lingered long enough, and evicts. Returns the state of each
-    /// copy.
+    /// Starts the agents of used copies, stops the agents that have lingered long enough, and evicts copies. Returns
+    /// the state of each copy.
     pub(super) async fn maintain(&self) -> Result<Vec<CopyStatus>, Error> {
         let changes = self.changes.lock().await;
         self.count_users()?;
@@ -391,7 +410,8 @@ impl Cache {
         copies
     }
 
-    /// Stops all agents. Frees unused memory if no driver follows, because nothing else would.
+    /// Stops all agents. If the driver is being uninstalled, also frees the unused copies in memory, because no later
+    /// driver would free them.
     pub(super) async fn shut_down(&self, is_uninstalled: impl Future<Output = bool>) {
         let mut phase = self.changes.lock().await;
         *phase = Phase::ShuttingDown;
@@ -416,8 +436,8 @@ impl Cache {
         }
     }
 
-    /// Reads the node's mount tables, and records the volumes. A copy that is found idle stays idle while the caller
-    /// holds the lock.
+    /// Reads the node's mount tables, and records which volumes use each copy. A copy that is found idle stays idle
+    /// while the caller holds the lock `changes`.
     pub(super) fn count_users(&self) -> Result<(), Error> {
         let volumes = Usage::from_volume_mounts()?;
         let mut node = None;
@@ -429,7 +449,7 @@ impl Cache {
 
             let mut namespaces = record.namespaces;
             namespaces.retain(|target, _| has_pod(target) || entry.waiting.current().contains_key(target));
-            // A failed write is tolerated: a full disk must not keep pods from a cached model.
+            // Ignore a failed write, because a full disk must not keep pods from mounting a cached model.
             entry
                 .copy
                 .update(|record| {
@@ -439,7 +459,8 @@ impl Cache {
                 .ok();
 
             if pods == 0 && record.is_of_chart {
-                // The mount tables of all processes are read at most once.
+                // Containers may mount a model of the chart by a host path, which only their own mount tables show.
+                // Read the mount tables of all processes at most once.
                 let usage = match node.take() {
                     Some(usage) => usage,
                     None => Usage::from_node_mounts()?,
@@ -461,14 +482,15 @@ impl Cache {
         Ok(entry)
     }
 
-    /// The copy of this very version.
+    /// Returns the copy that has exactly the wanted version.
     fn find(&self, wanted: &Wanted) -> Option<Rc<Entry>> {
         let fits =
             |record: &Record| record.content.is_same(&wanted.content) && self.is_in_place(wanted, record);
         self.entries().into_iter().find(|entry| fits(&entry.copy.record()))
     }
 
-    /// A volume takes a copy in any folder, but a model of the chart needs its own.
+    /// Whether a copy is stored where it is wanted. A volume accepts a copy in any folder, but a model of the chart
+    /// needs a copy in the model's own folder.
     fn is_in_place(&self, wanted: &Wanted, record: &Record) -> bool {
         record.in_memory == wanted.in_memory
             && (wanted.model.is_none() || record.folder == self.folder_of(wanted))
@@ -487,7 +509,7 @@ impl Cache {
         &self.evictions
     }
 
-    /// The memory, and each folder of the settings.
+    /// Returns the usage of each folder in the settings, and of the memory.
     pub(crate) fn places(&self) -> Vec<PlaceUsage> {
         let folders: BTreeSet<_> = self.settings.folders().collect();
         let disks =
@@ -499,8 +521,9 @@ impl Cache {
         disks.chain([("memory".to_owned(), Place::Memory)]).filter_map(usage).collect()
     }
 
-    /// Evicts copies until the wanted one fits in place of `replaced`. Evicts none if it cannot fit. The chart's models
-    /// count towards a budget, but are refused only for lack of space.
+    /// Evicts copies until the wanted copy fits in place of `replaced`. If it cannot fit, evicts nothing and fails.
+    ///
+    /// The chart's models count towards the budget, but are refused only if the space itself is lacking.
     async fn make_room(&self, wanted: &Wanted, replaced: Option<&Entry>) -> Result<(), Error> {
         let place = if wanted.in_memory { Place::Memory } else { Place::Disk(self.folder_of(wanted)) };
         let Occupancy { space, kept, unused, unused_sizes } = self.expected_occupancy(&place, replaced)?;
@@ -521,7 +544,8 @@ impl Cache {
         self.evict(unused.iter().take(evictions)).await
     }
 
-    /// The occupancy of a place once `replaced` is gone and all admitted copies have taken their space.
+    /// Returns what the occupancy of a place will be once `replaced` is gone and all admitted copies have taken their
+    /// space.
     fn expected_occupancy(&self, place: &Place, replaced: Option<&Entry>) -> Result<Occupancy, Error> {
         let mut occupancy = self.occupancy(place)?;
         let available = &mut occupancy.space.available;
@@ -546,14 +570,15 @@ impl Cache {
         Ok(occupancy)
     }
 
-    /// Evicts copies while their place lacks its reserve or exceeds its budget. Also evicts the copies in memory that
-    /// the chart dropped.
+    /// Evicts copies while a place has less free space than its reserve, or exceeds its budget. Also evicts the copies
+    /// in memory that the chart no longer wants.
     async fn trim(&self) -> Result<(), Error> {
         let place_of =
             |record: Record| if record.in_memory { Place::Memory } else { Place::Disk(record.folder) };
         for place in self.records().map(place_of).collect::<BTreeSet<_>>() {
             let Occupancy { space, kept, unused: entries, unused_sizes: sizes } = self.occupancy(&place)?;
-            // The pod that replaces a copy's last pod may be just starting, but copies must be evicted before pods are.
+            // Spare a copy that was used recently, because the pod that replaces its last pod may be just starting. But
+            // if the kubelet is about to evict pods, evict the copies first.
             let needed = entries
                 .iter()
                 .take(space.evictions(kept, &sizes, 0))
@@ -568,7 +593,7 @@ impl Cache {
         self.evict(self.entries().iter().filter(is_dropped)).await
     }
 
-    /// Empties the copies in memory that no pod uses. Their copies on a disk stay.
+    /// Frees the copies in memory that no pod uses. If such a model also has a copy on disk, the copy on disk stays.
     async fn free_memory(&self) -> Result<(), Error> {
         self.count_users()?;
         for entry in self.entries() {
@@ -604,7 +629,9 @@ impl Cache {
         for entry in entries {
             let record = entry.copy.record();
             if record.percent < 100 {
-                // After SIGTERM alone, the keeper would keep the incomplete files open, and with them their space.
+                // Cancel the download first. After SIGTERM alone, the keeper (the process that keeps readers blocked
+                // for the next agent) would keep the incomplete files open, and their space would not be freed. The
+                // request fails if no agent runs.
                 ossc_status::Client::new(&record.dir).cancel().await.ok();
             }
             entry.stop_agent().await;
@@ -655,7 +682,8 @@ impl Lease {
         Self(Rc::clone(entry))
     }
 
-    /// Sets whether the copy stays in use for this volume after the lease, until the kubelet's next call.
+    /// Sets whether this volume is waiting for the copy. If so, the copy stays in use after the lease is dropped, until
+    /// the kubelet calls again.
     pub(super) fn set_awaited(&self, target: &Path, is_awaited: bool) {
         self.0.waiting.set(target, is_awaited);
     }
@@ -664,7 +692,7 @@ impl Lease {
         self.0.copy.record()
     }
 
-    /// The status of the load, or None while its files are not visible.
+    /// Returns the status of the download, or `None` until the agent has made the files visible.
     pub(super) async fn status(&self) -> Result<Option<Snapshot>, Error> {
         Self::status_of(&self.0).await
     }
@@ -678,7 +706,7 @@ impl Lease {
         let percent =
             if status.state == LoadState::Complete { 100 } else { u64::try_from(share).unwrap_or(0).min(99) };
 
-        // A failed write is tolerated: a full disk must not keep pods from a cached model.
+        // Ignore a failed write, because a full disk must not keep pods from mounting a cached model.
         entry.copy.update(|record| record.percent = percent).ok();
         Ok(Some(status))
     }
@@ -690,14 +718,14 @@ impl Drop for Lease {
     }
 }
 
-/// Why a load cannot be completed.
+/// Returns why a download cannot be completed, or `None` if no file has failed.
 pub(super) fn refusal(status: &Snapshot) -> Option<String> {
-    // The remedy precedes the cause, because the node's annotation truncates the text.
+    // Put the remedy before the cause, because the text is truncated in the node's annotation.
     let remedy = "if the source has changed, delete the pod and create it again";
     status.refused.first().map(|file| format!("{} cannot be fetched ({remedy}): {}", file.name, file.why))
 }
 
-/// The disk of a folder, or the memory.
+/// Where copies are stored: the disk of a folder, or the memory.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Place {
     Disk(PathBuf),
@@ -724,7 +752,7 @@ impl Place {
         }
     }
 
-    /// The bytes of a copy that are here, or will be.
+    /// Returns the size of a copy if the copy is or will be stored in this place.
     fn bytes_of(&self, record: &Record) -> Option<u64> {
         let is_here = match self {
             Self::Disk(folder) => {
@@ -736,18 +764,18 @@ impl Place {
     }
 }
 
-/// The copies of a place.
+/// The space of a place, and the copies that are stored in it.
 struct Occupancy {
     space: Space,
-    /// Bytes of those in use.
+    /// Total size in bytes of the copies in use.
     kept: u64,
-    /// The other copies, the least recently used first.
+    /// The unused copies, the least recently used first.
     unused: Vec<Rc<Entry>>,
     /// Their sizes in bytes, in the same order.
     unused_sizes: Vec<u64>,
 }
 
-/// The bytes of a place, for the metrics.
+/// How many bytes of a place are used, for the metrics.
 #[derive(Debug)]
 pub(crate) struct PlaceUsage {
     /// The folder, or `memory`.
@@ -757,13 +785,15 @@ pub(crate) struct PlaceUsage {
     pub(crate) budget: u64,
 }
 
-/// The kubelet pauses for at most 122 s (`maxDurationBeforeRetry` in pkg/util/goroutinemap/exponentialbackoff).
+/// How long a pod counts as waiting after the kubelet's last call for it. The kubelet pauses for at most 122 s between
+/// two calls (`maxDurationBeforeRetry` in pkg/util/goroutinemap/exponentialbackoff).
 const LONGEST_PAUSE: Duration = Duration::from_secs(150);
 
-/// The pods that wait for a copy to be complete: the time of the last call for each volume, by its target path.
+/// The pods that wait for a copy to be complete. Maps the target path of each volume to the time of the kubelet's last
+/// call.
 ///
-/// Their calls time out, and the kubelet pauses before the next. Without this list the copy would be unused
-/// then, and the load of another waiting pod would evict it.
+/// The kubelet's calls for these pods time out, and the kubelet pauses before it calls again. Without this list, the
+/// copy would count as unused during that pause, and the download for another waiting pod would evict it.
 #[derive(Debug, Default)]
 struct WaitingPods(RefCell<BTreeMap<PathBuf, Instant>>);
 
@@ -778,7 +808,8 @@ impl WaitingPods {
 
     fn current(&self) -> RefMut<'_, BTreeMap<PathBuf, Instant>> {
         let mut volumes = self.0.borrow_mut();
-        // The kubelet makes no call for a deleted pod whose volume was never mounted, but it removes the pod's folder.
+        // If a pod is deleted before its volume was mounted, the kubelet does not tell the driver. But it removes the
+        // pod's folder, so check for that folder.
         volumes.retain(|target, last_call| last_call.elapsed() < LONGEST_PAUSE && is_pod_on_node(target));
         volumes
     }

@@ -1,4 +1,4 @@
-//! Errors of the driver. Those of a volume become an event of its pod.
+//! Errors of the driver. An error about a volume becomes a Kubernetes event of the volume's pod.
 
 use std::io;
 use std::mem::{Discriminant, discriminant};
@@ -9,8 +9,8 @@ use std::time::Duration;
 use ossc_base::{ByteSize, error_chain};
 use ossc_csi::{Code, Status};
 
-/// A store that is silent for this long counts as down, if the model is cached. The retries of a listing take up to 3
-/// s.
+/// A store that does not answer for this long counts as down, if the node has a cached copy of the model. The timeout
+/// leaves room for the retries of a listing, which take up to 3 s.
 pub(super) const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why the driver or one of its volumes failed.
@@ -52,10 +52,10 @@ pub enum Error {
     NoAnswer { url: String },
     #[error("the directory {} of the node does not answer; hint: check its server, its mount and the driver's log", .0.display())]
     Share(PathBuf),
-    /// The fatal error of an agent, or the state of its load.
+    /// The fatal error of an agent, or the reason why its download cannot be completed.
     #[error("{url}: {reason}")]
     Load { url: String, reason: String },
-    /// The last failure of a model of the chart.
+    /// The last failure of a model that the Helm chart lists.
     #[error("model {0}")]
     Model(String, #[source] Arc<Self>),
     #[error("the volume is waiting: {0}")]
@@ -73,7 +73,7 @@ pub enum Error {
     Mounted(PathBuf),
 }
 
-/// Two errors with the same cause need the same remedy.
+/// The kind of an error. Two errors with the same cause need the same remedy.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Cause {
     Outage,
@@ -95,7 +95,7 @@ impl Error {
         }
     }
 
-    /// Whether the store cannot be reached, rather than refusing a request.
+    /// Whether the store cannot be reached. A store that refuses a request is no outage.
     pub(super) fn is_outage(&self) -> bool {
         match self {
             Self::Source(ossc_load::Error::Origin(error)) => error.is_outage(),
@@ -122,8 +122,10 @@ impl From<Error> for Status {
     }
 }
 
-/// Replaces the command-line remedies in an agent's error. The owner of a pod neither starts the agent nor gives it
-/// options.
+/// Rewrites the hints in an agent's error for the owner of a pod.
+///
+/// The agent's hints speak of the command line, but the owner of a pod neither starts the agent nor passes options to
+/// it.
 pub(super) fn with_pod_remedies(text: &str) -> String {
     let remedies = [
         ("--ca-file", "the chart's volumes.caBundle"),

@@ -1,7 +1,9 @@
-//! Switches a load to another volume's keys if the store refuses its own.
+//! Switches a download to other credentials (keys) if the store refuses its current keys.
 //!
-//! The kubelet repeats the call for a mounted volume about once a minute, with the current secret
-//! (`requiresRepublish`). A rotated key therefore arrives this way, too. Meanwhile the agent lets its readers wait.
+//! The other keys come from any volume that uses the same copy of the model.
+//!
+//! The kubelet repeats its call for a mounted volume about once a minute, with the current secret
+//! (`requiresRepublish`). A rotated key therefore arrives in the same way. Meanwhile the agent lets its readers wait.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -17,10 +19,11 @@ use super::model_copy::{ModelCopy, has_pod};
 use ossc_base::error_chain;
 use ossc_config::Volume;
 
-/// Pause between two checks of a volume's keys. A store may need a while to know a new key.
+/// Pause between two checks of a volume's keys. The check is repeated because a store may need a while to accept a new
+/// key.
 const CHECK_INTERVAL: Duration = STORE_TIMEOUT.saturating_add(Duration::from_secs(5));
-/// Pause after a load switched to these keys. If the store refuses an object to all keys, its readers receive their
-/// error meanwhile.
+/// Pause before keys are tried again after a download has switched to them. The pause is long enough for readers to
+/// receive their error if the store refuses an object to all keys.
 const USE_INTERVAL: Duration = Volume::REFUSAL_TIMEOUT.saturating_mul(2);
 
 struct Candidate {
@@ -31,7 +34,7 @@ struct Candidate {
 /// The keys of the volumes of this node.
 pub(super) struct Failover {
     cache: &'static Cache,
-    /// By the target paths of their volumes.
+    /// The settings and keys of each volume, by the volume's target path.
     candidates: RefCell<HashMap<PathBuf, Candidate>>,
 }
 
@@ -40,7 +43,7 @@ impl Failover {
         Self { cache, candidates: RefCell::default() }
     }
 
-    /// Notes the current source of a volume. Returns whether it is new.
+    /// Remembers the current settings and keys of a volume. Returns whether they have changed.
     pub(super) fn offer(&self, target: &Path, source: AgentSpec) -> bool {
         let mut candidates = self.candidates.borrow_mut();
         let is_new = candidates.get(target).is_none_or(|known| known.source != source);
@@ -50,7 +53,7 @@ impl Failover {
         is_new
     }
 
-    /// Starts to check the other keys of each load that fails.
+    /// For each download that fails, starts to check the keys of the volumes that use its copy.
     pub(super) async fn update(&'static self) {
         self.candidates.borrow_mut().retain(|target, _| has_pod(target));
 
@@ -76,7 +79,7 @@ impl Failover {
 
     async fn try_keys(&self, copy: &ModelCopy, refused: &AgentSpec, source: AgentSpec) -> Result<(), Error> {
         let connected = source.connect()?;
-        // A changed secret may name another server, which must not supply bytes of this copy.
+        // A changed secret may name another server. That server must not supply bytes for this copy.
         if connected.content(&[]).origin != copy.record().content.origin {
             return Ok(());
         }

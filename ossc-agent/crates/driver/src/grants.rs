@@ -1,6 +1,8 @@
-//! A cache of the keys that stores have accepted, for outages and repeated mounts.
+//! Remembers which credentials (keys) a store has accepted, for outages and repeated mounts.
 //!
-//! `admission` fills it. Its file, `STATE_DIR/csi/DRIVER/grants`, contains only hashes of keys.
+//! A grant is the record that certain keys were able to read a certain source.
+//!
+//! `admission` adds the grants. They are saved in `STATE_DIR/csi/DRIVER/grants`, which contains only hashes of keys.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -13,13 +15,13 @@ use serde::{Deserialize, Serialize};
 use super::agent_spec::Content;
 use super::model_copy::write_json;
 
-/// How long the check that keys can read each file of a version stays valid.
+/// How long the driver trusts a check which showed that the keys can read each file of a version.
 const FILES_MAX_AGE: Duration = Duration::from_secs(24 * 3600);
-/// Maximum number of grants, and of versions in each. The oldest are evicted first.
+/// Maximum number of grants, and of versions in each grant. The oldest entries are evicted first.
 const MAX_GRANTS: usize = 1000;
 const MAX_VERSIONS: usize = 8;
 
-/// The hash of a source with its revision and patterns, and of the keys that read it.
+/// Identifies a grant. It is a hash of the source, its revision and patterns, and the keys that read the source.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct GrantId(String);
 
@@ -35,7 +37,8 @@ impl GrantId {
 struct Grant {
     /// When the store last accepted the keys.
     accepted: SystemTime,
-    /// The versions of which the keys read each file, and when. The source's latest version comes first.
+    /// The versions in which the keys could read each file, with the time of that check. The source's latest version
+    /// comes first.
     versions: Vec<(String, SystemTime)>,
 }
 
@@ -45,19 +48,21 @@ pub(super) struct Grants {
     by_id: RefCell<BTreeMap<GrantId, Grant>>,
 }
 
-/// A time in the future counts as old, because the clock was wrong then or is wrong now.
+/// Whether `time` is less than `max_age` ago. A time in the future counts as old, because the clock was wrong then or
+/// is wrong now.
 fn is_recent(time: SystemTime, max_age: Duration) -> bool {
     time.elapsed().is_ok_and(|age| age < max_age)
 }
 
 impl Grants {
-    /// A damaged file counts as empty.
+    /// Loads the grants from `file`. A missing or damaged file counts as empty.
     pub(super) fn open(file: PathBuf) -> Self {
         let stored = fs::read(&file).ok().and_then(|text| serde_json::from_slice(&text).ok());
         Self { file, by_id: RefCell::new(stored.unwrap_or_default()) }
     }
 
-    /// The versions that these keys read, if the store accepted the keys within `max_age`. `None` means no limit.
+    /// Returns the versions that these keys could read, if the store accepted the keys within `max_age`. A `max_age` of
+    /// `None` means no limit.
     pub(super) fn versions(&self, id: &GrantId, max_age: Option<Duration>) -> Option<Vec<String>> {
         let grants = self.by_id.borrow();
         let grant =
@@ -65,15 +70,16 @@ impl Grants {
         Some(grant.versions.iter().map(|(version, _)| version.clone()).collect())
     }
 
-    /// When these keys read each file of a version, unless that check has expired.
+    /// Returns when these keys were found to read each file of a version. Returns `None` if there was no such check, or
+    /// if it has expired.
     pub(super) fn files_read_at(&self, id: &GrantId, version: &str) -> Option<SystemTime> {
         let grants = self.by_id.borrow();
         let (_, time) = grants.get(id)?.versions.iter().find(|(known, _)| known == version)?;
         Some(*time).filter(|time| is_recent(*time, FILES_MAX_AGE))
     }
 
-    /// Records that the store accepts these keys. `read` is the current version if the keys read each of its files,
-    /// with the time of that check.
+    /// Records that the store accepts these keys. If the keys could also read each file, `read` is the current version
+    /// and the time of that check.
     pub(super) fn accept(&self, id: &GrantId, read: Option<(String, SystemTime)>) {
         let mut grants = self.by_id.borrow_mut();
         let accepted = SystemTime::now();
@@ -93,7 +99,7 @@ impl Grants {
         }
 
         grants.insert(id.clone(), Grant { accepted, versions });
-        // A failed write is tolerated: a full disk must not keep pods from a cached model.
+        // Ignore a failed write, because a full disk must not keep pods from mounting a cached model.
         write_json(&self.file, &*grants).ok();
     }
 
@@ -101,7 +107,7 @@ impl Grants {
     pub(super) fn revoke(&self, id: &GrantId) {
         let mut grants = self.by_id.borrow_mut();
         if grants.remove(id).is_some() && write_json(&self.file, &*grants).is_err() {
-            // As a last resort, drop all grants, so that the revoked one does not return after a restart.
+            // As a last resort, delete all saved grants, so that the revoked grant does not return after a restart.
             fs::remove_file(&self.file).ok();
         }
     }

@@ -1,6 +1,7 @@
-//! Shows a copy as a cache of huggingface_hub with one model.
+//! Makes a volume look like a huggingface_hub cache that contains one model.
 //!
-//! `publish` writes this into the top of a volume's mount, so volumes of both layouts share a copy.
+//! `publish` writes the cache's folders and links into the top directory of the volume's mount, and not into the
+//! model's copy. So volumes with and without this layout can share one copy.
 
 use std::os::unix::fs::symlink;
 use std::path::Path;
@@ -25,7 +26,8 @@ impl HubLayout {
         }
     }
 
-    /// Writes the folder of the repository. `main` always names the commit, so that an engine needs no `--revision`.
+    /// Writes the folder of the repository. The branch `main` always names the commit, so that an inference engine
+    /// needs no `--revision`.
     pub(super) fn write(&self, top: &Path, commit: Option<&str>) -> io::Result<()> {
         let commit = commit.filter(|commit| ossc_config::is_commit(commit));
         let commit = commit.ok_or_else(|| {
@@ -34,10 +36,12 @@ impl HubLayout {
 
         let name = format!("models--{}", self.0.bucket.replace('/', "--"));
         let folder = top.join(&name);
-        // A client that is online creates `blobs` before it looks for a file.
+        // `blobs` stays empty, but must exist: a client that is online would try to create it before it looks for a
+        // file.
         for entry in ["blobs", "refs", "snapshots"] {
             fs::create_dir_all(folder.join(entry))?;
-            // The top can also be mounted as the repository's folder, in a cache with other models.
+            // These links let a pod also mount the top directory as the repository's folder, inside a cache with other
+            // models.
             symlink(Path::new(&name).join(entry), top.join(entry))?;
         }
 

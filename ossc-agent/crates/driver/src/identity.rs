@@ -1,9 +1,11 @@
 //! Lets a volume read its bucket as the service account of its pod.
 //!
-//! With each call the kubelet passes tokens of that account, and it repeats the call for a mounted volume
-//! (kubernetes-csi.github.io/docs/token-requests.html). The token is stored in a file in memory, which an agent reads
-//! whenever it renews its keys. The account's annotations name the role, as for the clouds' own webhooks; the cloud
-//! decides whether the account may assume that role.
+//! With each call, the kubelet passes tokens of that service account, and it repeats the call for a mounted volume
+//! (kubernetes-csi.github.io/docs/token-requests.html). The driver stores the token in a file in memory. An agent reads
+//! that file whenever it renews its temporary credentials.
+//!
+//! The account's annotations name the role to assume. They are the same annotations that the clouds' own webhooks read.
+//! The cloud decides whether the account may assume that role.
 
 use std::fs;
 use std::path::Path;
@@ -19,7 +21,7 @@ use super::settings::{Federation, Settings};
 use ossc_csi::PublishRequest;
 use ossc_origin::{Kind, parse_url};
 
-/// Age at which the files of an account are deleted. Its token expires much earlier.
+/// Age at which the token files of a service account are deleted. The token itself expires much earlier.
 const MAX_FILE_AGE: Duration = Duration::from_secs(24 * 3600);
 
 /// The service account of a volume with `identity: pod`.
@@ -27,14 +29,14 @@ pub(super) struct Identity {
     pub(super) namespace: String,
     pub(super) name: String,
     kind: &'static Kind,
-    /// Its key in `volumes.podIdentity`.
+    /// The name of the cloud, as a key of the Helm value `volumes.podIdentity`.
     cloud: &'static str,
     provider: String,
     token: String,
 }
 
 impl Identity {
-    /// The identity at the cloud of the first bucket in `from`.
+    /// Returns the pod's identity for the cloud of the first bucket in `from`.
     pub(super) fn of(from: &str, request: &PublishRequest, settings: &Settings) -> Result<Self, Error> {
         let (kind, cloud) = from.split([',', ' ', '\n']).find_map(cloud_of).ok_or_else(|| {
             Error::Volume(
@@ -66,8 +68,8 @@ impl Identity {
         })
     }
 
-    /// Stores the token in `folder`, and gives `source` the role that the account's `annotations` name. Returns a
-    /// string that identifies account and role.
+    /// Stores the token in `folder`, and makes `source` use the role that the account's `annotations` name. Returns a
+    /// string that identifies the account and the role.
     pub(super) fn apply(
         &self,
         annotations: &Labels,
@@ -113,7 +115,7 @@ impl Identity {
                 ),
                 ("AZURE_FEDERATED_TOKEN_FILE", file),
             ],
-            // Google.
+            // The remaining cloud is Google.
             _ => {
                 let key = google_external_account(provider, annotations, &file);
                 let key_file = path(&key.to_string());
@@ -129,8 +131,9 @@ impl Identity {
     }
 }
 
-/// The credentials of a Google external account (google.aip.dev/auth/4117) whose token is in `token_file`. It uses its
-/// own roles, unless an annotation names a service account to impersonate.
+/// Returns the credentials of a Google external account (google.aip.dev/auth/4117) whose token is in `token_file`.
+///
+/// The account uses its own roles, unless an annotation names a Google service account to impersonate.
 fn google_external_account(provider: &str, annotations: &Labels, token_file: &str) -> Value {
     let impersonation_url = annotations.get("iam.gke.io/gcp-service-account").map(|email| {
         format!(

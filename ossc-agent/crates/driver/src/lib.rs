@@ -1,10 +1,15 @@
-//! The CSI node driver, which gives pods the models that they name.
+//! The CSI node driver, which provides pods with the models that they name.
 //!
-//! For each volume, `attributes` decides which source and keys it may use (`identity` provides the keys of its pod),
-//! and `admission` lists the model and checks the keys. `cache` chooses the node's copy of that version, or makes room
-//! for a new one. An ordinary agent fills each copy (`agent_process`), and `publish` mounts it. `preload` does the same
-//! ahead of any pod for the models of the chart, and `node_status` reports all of it on the node's object. The mount
-//! table shows which pods use a copy (`usage`).
+//! A copy is one version of a model in a directory of the node. A volume goes through these modules:
+//! - `attributes` decides which source and which credentials (keys) the volume may use. `identity` provides the keys of
+//!   the volume's pod.
+//! - `admission` lists the model and checks the keys.
+//! - `cache` chooses the node's copy of that version, or makes room for a new copy.
+//! - `agent_process` runs an ordinary agent, which downloads the copy.
+//! - `publish` mounts the copy.
+//!
+//! `preload` downloads the models that the Helm chart lists, before any pod asks for them. `usage` finds out from the
+//! mount table which pods use a copy. `node_status` reports all copies on the Kubernetes Node object.
 
 mod admission;
 mod agent_process;
@@ -53,13 +58,15 @@ use ossc_csi::Plugin;
 
 /// How often the driver maintains its copies and reports them.
 const TICK: Duration = Duration::from_secs(2);
-/// The port of the readiness probe. A driver is ready while it waits for its predecessor, and once the kubelet accepts
-/// it.
+/// The port of the readiness probe. A driver reports ready while it waits for its predecessor to exit, and again once
+/// the kubelet has accepted its registration.
 const READINESS_PORT: u16 = 9465;
 
-/// Runs the driver until SIGTERM or SIGINT. Its agents then leave their readers to the keeper service.
+/// Runs the driver until SIGTERM or SIGINT.
+///
+/// The agents then exit, and the keeper service keeps their readers blocked until the next driver starts new agents.
 pub async fn run(mut settings: Settings) -> Result<(), Error> {
-    // The settings of the agents contain keys.
+    // Keep the driver's memory out of core dumps, because the settings of the agents contain keys.
     ossc_sys::privileges::set_nondumpable()
         .map_err(Error::io("exclude keys from core dumps of", "the driver"))?;
     create_folders(&settings)?;
@@ -73,7 +80,7 @@ pub async fn run(mut settings: Settings) -> Result<(), Error> {
     let node = leak(NodeStatus::new(settings)?);
 
     let (is_ready, readiness) = watch::channel(false);
-    // A driver that is not ready stops an upgrade.
+    // With invalid settings, never report ready. That makes Kubernetes stop the upgrade which brought these settings.
     if is_valid {
         tokio::task::spawn_local(serve_readiness(node, readiness));
     }
@@ -103,7 +110,7 @@ pub async fn run(mut settings: Settings) -> Result<(), Error> {
         _ = interrupt.recv() => Ok(()),
     };
 
-    // The next driver replaces a socket that is left behind.
+    // Ignore a failure, because the next driver replaces a socket that is left behind.
     fs::remove_file(&socket).ok();
     cache.shut_down(node.is_uninstalled()).await;
     result
@@ -117,10 +124,11 @@ async fn serve_readiness(node: &NodeStatus, readiness: watch::Receiver<bool>) {
     }
 }
 
-/// Returns whether the settings are valid. If not, falls back to the last settings that worked here, unless another
-/// driver runs on the node.
+/// Returns whether the settings are valid. If they are not, falls back to the last settings that worked on this node.
+/// If another driver still runs on the node, fails instead.
 ///
-/// After a reboot no other driver runs: Kubernetes replaces a pod that is not ready, even in a failed upgrade.
+/// The fallback is needed after a reboot during a failed upgrade. Kubernetes then replaces the old pod, because that
+/// pod is not ready, and no other driver runs.
 fn check_or_restore(settings: &mut Settings) -> Result<bool, Error> {
     let Err(error) = agent_spec::check_settings(settings) else { return Ok(true) };
 
@@ -136,7 +144,8 @@ fn check_or_restore(settings: &mut Settings) -> Result<bool, Error> {
     Ok(false)
 }
 
-/// Saves the settings for [`check_or_restore`]. Only warns on failure: a full disk must not keep pods from a model.
+/// Saves the settings for [`check_or_restore`]. A failure only causes a warning, because a full disk must not keep pods
+/// from mounting a model.
 fn save_settings(settings: &Settings) {
     let saved = settings.saved_file();
     if let Err(error) = ossc_sys::file::replace(&saved, |new| fs::write(new, &settings.text)) {
@@ -152,7 +161,7 @@ fn save_settings(settings: &Settings) {
 
 fn create_folders(settings: &Settings) -> Result<(), Error> {
     for folder in [settings.run_dir(), settings.state_dir()] {
-        // Pods with a host path walk through the folders above.
+        // The parent folders must be public, because pods with a host path traverse them.
         let above = folder.parent().map_or(Ok(()), |above| ossc_sys::file::create_public_dirs(above, |_| ()));
         let created = above.and_then(|()| DirBuilder::new().recursive(true).mode(0o700).create(&folder));
         created.map_err(Error::io("create", &folder))?;
@@ -221,7 +230,7 @@ pub async fn status(settings: &Settings) -> Result<String, Error> {
     Ok(if texts.is_empty() { "This node has no model.\n".to_owned() } else { texts.join("\n") })
 }
 
-/// Keeps a part of the driver until the process exits, so that all tasks can refer to it.
+/// Keeps a component of the driver alive until the process exits, so that all tasks can refer to it.
 fn leak<T>(part: T) -> &'static T {
     Box::leak(Box::new(part))
 }

@@ -1,4 +1,4 @@
-//! The driver's own metrics, and the port that serves them with those of its agents.
+//! Serves the driver's own metrics together with the metrics of its agents.
 
 use std::future::pending;
 
@@ -14,10 +14,10 @@ use super::cache::Cache;
 use super::node_status::NodeStatus;
 use super::settings::Settings;
 
-/// The port that the chart names `metrics`.
+/// The port that the Helm chart names `metrics`.
 const PORT: u16 = 9464;
 
-/// Calls of the kubelet for volumes that were not mounted yet, by their result.
+/// Counts the kubelet's calls for volumes that were not mounted yet, by the result of the call.
 #[derive(Clone, Default)]
 pub(super) struct Mounts(Family<[(&'static str, &'static str); 1], Counter>);
 
@@ -27,7 +27,7 @@ impl Mounts {
     }
 }
 
-/// Answers Prometheus, if the settings ask for that. Returns only if the port cannot be bound.
+/// Serves the metrics to Prometheus, if the settings enable that. Returns only if the port cannot be bound.
 pub(super) async fn serve(
     settings: &Settings,
     node: &NodeStatus,
@@ -59,7 +59,7 @@ pub(super) async fn serve(
 fn text(cache: &Cache, mounts: &Mounts) -> String {
     let mut registry = Registry::with_prefix("ossc_driver");
 
-    // An alert on an increase needs the zero before it.
+    // Create each counter with the value 0, because an alert on an increase needs a sample before the increase.
     for result in ["mounted", "mounted_in_outage", "waiting", "failed"] {
         drop(mounts.0.get_or_create(&[("result", result)]));
     }

@@ -1,7 +1,11 @@
-//! One version of a model on this node: its record, its directory and its links.
+//! A copy, which is one version of a model on this node.
 //!
-//! A copy is the model directory `FOLDER/.copies/ID`, with the files in its folder `files`. A directory `FOLDER/NAME`
-//! that an earlier chart filled is a copy as well, with the files at its top.
+//! This module manages the copy's record, its directory and its links. "The chart" is the Helm chart that installs the
+//! driver.
+//!
+//! A copy is the model directory `FOLDER/.copies/ID`, and its files are in the subfolder `files`. A directory
+//! `FOLDER/NAME` that an earlier version of the chart filled is a copy as well, but its files are directly in that
+//! directory.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,42 +26,44 @@ use ossc_sys::file::{create_public_dirs, ignore_missing, replace};
 pub(super) const COPIES: &str = ".copies";
 const FILES: &str = "files";
 
-/// The stored description of a copy, `STATE_DIR/csi/DRIVER/ID.json`. Its modification time is that of the last use.
+/// The description of a copy, which is stored as `STATE_DIR/csi/DRIVER/ID.json`. The file's modification time is the
+/// time of the copy's last use.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Record {
-    /// The source, for people.
+    /// The URL of the source, as shown to users.
     pub(super) url: String,
     pub(super) content: Content,
     pub(super) folder: PathBuf,
     /// The model directory.
     pub(super) dir: PathBuf,
     pub(super) in_memory: bool,
-    /// For a model in memory: the directory of its copy on the disk.
+    /// For a model in memory: the directory in which the model is also saved on disk.
     pub(super) disk_dir: Option<PathBuf>,
-    /// The models of the chart of which this is the current version.
+    /// The names of the chart's models whose current version is this copy.
     pub(super) models: BTreeSet<String>,
-    /// The copy is or was a model of the chart, so containers may mount it by a host path.
+    /// Whether the copy is or was one of the chart's models. Containers may mount such a copy by a host path.
     pub(super) is_of_chart: bool,
-    /// Share of the bytes that were ready when its agent was last polled.
+    /// Percentage of the bytes that were downloaded when the copy's agent was last polled.
     pub(super) percent: u64,
-    /// Target paths of the volumes that mounted the copy. They mount it again after a reboot, unless their pod is gone.
+    /// Target paths of the volumes that have mounted the copy. These volumes mount the same copy again after a reboot,
+    /// unless their pod is gone.
     #[serde(default)]
     pub(super) volumes: BTreeSet<PathBuf>,
-    /// The namespaces whose budgets the copy counts towards, by the target paths of the volumes that use it or wait for
-    /// it.
+    /// The namespaces whose budgets the copy counts towards. The key is the target path of a volume that uses the copy
+    /// or waits for it.
     #[serde(default)]
     pub(super) namespaces: BTreeMap<PathBuf, String>,
 }
 
-/// The folder that contains the files, if this is the model directory of one of the driver's copies.
+/// Returns the name of the subfolder that contains the files, if `model_dir` is one of the driver's copies.
 #[must_use]
 pub fn subfolder_of(model_dir: &Path) -> Option<&'static str> {
     model_dir.parent()?.ends_with(COPIES).then_some(FILES)
 }
 
 impl Record {
-    /// The folder of the model directory that contains the files.
+    /// The name of the subfolder that contains the files, or `None` if the files are directly in the model directory.
     pub(super) fn subfolder(&self) -> Option<&'static str> {
         self.dir.starts_with(self.folder.join(COPIES)).then_some(FILES)
     }
@@ -67,12 +73,12 @@ impl Record {
         self.subfolder().map_or_else(|| self.dir.clone(), |folder| self.dir.join(folder))
     }
 
-    /// Its model directory, and that of its copy on the disk.
+    /// The model directory, followed by `disk_dir` if there is one.
     pub(super) fn directories(self) -> impl Iterator<Item = PathBuf> {
         [self.dir].into_iter().chain(self.disk_dir)
     }
 
-    /// Whether an agent has laid out the files. A reboot empties a copy in memory.
+    /// Whether an agent has created the copy's files. After a reboot, a copy in memory has no files.
     pub(super) fn is_laid_out(&self) -> bool {
         self.dir.join(STATE_DIR).exists()
     }
@@ -83,12 +89,13 @@ pub(super) struct ModelCopy {
     pub(super) id: String,
     record: RefCell<Record>,
     record_file: PathBuf,
-    /// In memory, so that the next driver continues the load at once, and no key is on a disk.
+    /// The file with the agent's settings and credentials. It lets the next driver continue the download at once. It is
+    /// in memory, so that no credentials reach a disk.
     source_file: PathBuf,
 }
 
 impl ModelCopy {
-    /// All recorded copies. A damaged record is logged and left out.
+    /// Opens all recorded copies. A damaged record is logged and left out.
     pub(super) fn open_all(settings: &Settings) -> Result<Vec<Self>, Error> {
         let mut copies = Vec::new();
         let entries = fs::read_dir(settings.state_dir()).map_err(Error::io("list", settings.state_dir()))?;
@@ -130,7 +137,8 @@ impl ModelCopy {
         self.record.borrow().clone()
     }
 
-    /// Its name in the chart, or else the end of its URL and the beginning of its id.
+    /// Returns the model's name in the chart. Any other copy is named by the last part of its URL and the beginning of
+    /// its id.
     pub(super) fn name(&self) -> String {
         let Record { mut models, url, .. } = self.record();
         let last = url.rsplit('/').find(|part| !part.is_empty()).unwrap_or_default();
@@ -161,12 +169,12 @@ impl ModelCopy {
         self.last_use().elapsed().unwrap_or_default()
     }
 
-    /// A failure only changes the order of evictions.
+    /// Sets the time of the last use. A failure is ignored, because it only changes the order of evictions.
     pub(super) fn set_last_use(&self, time: SystemTime) {
         File::open(&self.record_file).and_then(|file| file.set_modified(time)).ok();
     }
 
-    /// The source of its last agent since the node booted.
+    /// Returns the settings of the copy's last agent, or `None` if no agent has run since the node booted.
     pub(super) fn source(&self) -> Option<AgentSpec> {
         serde_json::from_slice(&fs::read(&self.source_file).ok()?).ok()
     }
@@ -175,19 +183,21 @@ impl ModelCopy {
         write_json(&self.source_file, source)
     }
 
-    /// The configuration file of its agent.
+    /// The configuration file of the copy's agent.
     pub(super) fn config_file(&self) -> PathBuf {
         self.source_file.with_extension("config")
     }
 
-    /// The file in which its agent leaves its fatal error.
+    /// The file to which the copy's agent writes its fatal error.
     pub(super) fn error_file(&self) -> PathBuf {
         self.source_file.with_extension("error")
     }
 
-    /// Links this path in the copy's folder, and the same path below /run/ossc, to the files. The second link leads
-    /// through the agent's link, so it works only while the files are visible. A directory with files is left
-    /// unchanged.
+    /// Creates two symbolic links to the copy's files: at `path`, which is in the copy's folder, and at the same path
+    /// below /run/ossc.
+    ///
+    /// The second link leads through a link that the agent creates, so it works only while the files are visible. If a
+    /// directory with files is in a link's place, that directory is left unchanged.
     pub(super) fn link(&self, path: &Path) -> Result<(), Error> {
         let record = self.record();
         let files = record.files();
@@ -196,7 +206,8 @@ impl ModelCopy {
         };
 
         for link in [path.to_owned(), in_run_dir(path)] {
-            // A container runtime creates an empty directory in place of a missing host path.
+            // A container runtime creates an empty directory in place of a missing host path. Remove such a directory.
+            // The call fails for anything else, as intended.
             fs::remove_dir(&link).ok();
             if fs::symlink_metadata(&link).is_ok_and(|found| !found.is_symlink()) {
                 break;
@@ -230,7 +241,8 @@ impl ModelCopy {
     }
 }
 
-/// Deletes a model directory with its tmpfs, its kernel lock and its link.
+/// Deletes a model directory together with its tmpfs, its link, and its kernel lock (the eBPF programs that guard
+/// incomplete files).
 pub(super) async fn remove_model_dir(directory: PathBuf) -> Result<(), Error> {
     let failed = Error::io("remove", directory.clone());
     let remove = move || {
@@ -245,24 +257,29 @@ pub(super) async fn remove_model_dir(directory: PathBuf) -> Result<(), Error> {
     tokio::task::spawn_blocking(remove).await.map_err(io::Error::from).flatten().map_err(failed)
 }
 
-/// Whether the kubelet still knows the volume with this target path. The kubelet removes the parent folder when the pod
-/// ends, even without a call.
+/// Whether the kubelet still knows the volume with this target path. The kubelet removes the target's parent folder
+/// when the pod ends, even if it does not call the driver.
 pub(super) fn has_pod(target: &Path) -> bool {
     target.parent().is_some_and(Path::exists)
 }
 
-/// Whether the pod of a volume is on this node. Unlike [`has_pod`], this holds after a failed call, when the kubelet
-/// has removed the volume's folder. A target is POD/volumes/kubernetes.io~csi/NAME/mount.
+/// Whether the pod of a volume is on this node.
+///
+/// Unlike [`has_pod`], this is still true after a failed call, when the kubelet has removed the volume's folder. A
+/// target path has the form POD/volumes/kubernetes.io~csi/NAME/mount, so the pod's folder is four levels up.
 pub(super) fn is_pod_on_node(target: &Path) -> bool {
     target.ancestors().nth(4).is_some_and(Path::exists)
 }
 
-/// The place of the link to a model directory.
+/// Returns the corresponding path below /run/ossc, where the link to a model directory is created.
 pub(super) fn in_run_dir(path: &Path) -> PathBuf {
     Path::new(RUN_DIR).join(path.strip_prefix("/").unwrap_or(path))
 }
 
-/// Replaces a file atomically. ext4 and btrfs store its data before the rename; a sync could wait for a whole load.
+/// Replaces a file atomically with the JSON of `value`.
+///
+/// The file is not synced, because a sync could wait for a whole model download. ext4 and btrfs write the file's data
+/// before the rename anyway.
 pub(super) fn write_json(path: &Path, value: &impl Serialize) -> Result<(), Error> {
     replace(path, |new| fs::write(new, serde_json::to_vec_pretty(value)?)).map_err(Error::io("write", path))
 }

@@ -1,8 +1,12 @@
-//! Reports the copies on the node's object, and finds peers on those of other nodes.
+//! Reports this node's copies of models to Kubernetes, and finds peers on other nodes.
 //!
-//! A node announces the address of an agent before it asks for the others. Of two nodes that start at once, at least
-//! one therefore finds the other, and gossip does the rest. In a large cluster, a node that finds enough others
-//! announces itself later (`pacing`). Without the API server, loads run without peers.
+//! Both use the labels and annotations of Node objects. A peer is an agent on another node that downloads the same
+//! model and shares its blocks. The seeds of an agent are the peers that it contacts first.
+//!
+//! A node announces the address of its agent before it looks for the agents of other nodes. If two nodes start at once,
+//! at least one of them therefore finds the other, and the agents' gossip does the rest. In a large cluster, a node
+//! that finds enough other nodes announces itself later (`pacing`). If the API server is down, downloads run without
+//! peers.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -19,27 +23,28 @@ use super::pacing::Pacing;
 use super::settings::Settings;
 use ossc_csi::{Api, ApiError, Metadata, PublishRequest};
 
-/// The first port of the agents' peers, which is also their default in the manual.
+/// The first port on which agents listen for peers. It is also the agent's documented default port.
 const FIRST_PORT: u16 = 7600;
 /// Age at which the node's labels are read again.
 const LABELS_MAX_AGE: Duration = Duration::from_secs(10);
 /// Age at which the number of nodes is read again.
 const SIZE_MAX_AGE: Duration = Duration::from_secs(60);
-/// Pause between two tries to remove the startup taints.
+/// Pause between two attempts to remove the startup taints.
 const TAINT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// The interval of polling for restored taints doubles up to this value, so the last poll is after about four minutes.
+/// Longest pause between two checks for taints that were restored. The pause doubles up to this value, so the last
+/// check happens after about four minutes.
 const MAX_TAINT_PAUSE: Duration = Duration::from_secs(256);
-/// Peers on so many other nodes are enough to join a load, although some of them may have exited.
+/// Number of other nodes with peers that is enough to join a download, even though some of these peers may have exited.
 const MIN_SEEDS: usize = 3;
 /// Longest name of a label (kubernetes.io/docs/concepts/overview/working-with-objects/labels).
 const MAX_NAME: usize = 63;
-/// The cluster autoscaler adds nodes to a pool with a taint only if its key begins like this (`StartupTaintPrefix` in
-/// cluster-autoscaler/utils/taints/taints.go).
+/// The prefix for startup taints. The cluster autoscaler adds nodes to a pool with a taint only if the taint's key has
+/// this prefix (`StartupTaintPrefix` in cluster-autoscaler/utils/taints/taints.go).
 const AUTOSCALER_TAINTS: &str = "startup-taint.cluster-autoscaler.kubernetes.io/";
-/// Longest reason of a failure in the annotation, in characters.
+/// Maximum length of a failure's reason in the annotation, in characters.
 const MAX_REASON: usize = 300;
 
-/// A copy in a report.
+/// The state of one copy, as it is reported.
 pub(super) struct CopyStatus {
     pub(super) record: Record,
     pub(super) pods: usize,
@@ -47,11 +52,13 @@ pub(super) struct CopyStatus {
     pub(super) failure: Option<String>,
 }
 
-/// The value of a model's label. The last variant wins: of two versions, a new pod mounts the one that is still
-/// loading.
+/// The value of a model's label.
+///
+/// If a node has several versions of the model, the later variant wins. `Loading` is last because a new pod mounts the
+/// version that is still downloading.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum State {
-    /// The files that the patterns of a volume select are complete.
+    /// The copy is complete, but contains only the files that a volume's patterns select.
     Partial,
     Complete,
     Loading,
@@ -70,12 +77,13 @@ impl State {
 /// The names of a driver's labels and annotations.
 pub(super) struct Keys {
     label_prefix: String,
-    /// Annotation with a text about all copies, which each node with a driver has.
+    /// The annotation with a text about all copies. Every node with a driver has this annotation.
     pub(super) models: String,
-    /// Annotation with pairs of a cluster of peers and an address, as JSON.
+    /// The annotation that lists the node's agents as JSON. Each entry is the name of a group of peers (a cluster) and
+    /// the agent's address.
     peers: String,
-    /// Taints that keep pods off a new node until the driver is registered. Without them, the kubelet would back off
-    /// for minutes.
+    /// Taints that keep pods off a new node until the driver is registered. Without the taints, the first mounts would
+    /// fail, and the kubelet would back off for minutes.
     taints: [String; 2],
 }
 
@@ -90,7 +98,8 @@ impl Keys {
         }
     }
 
-    /// The merge patch that gives a node these of the driver's labels and annotations, and no others.
+    /// Returns the merge patch that sets these labels and annotations on a node, and removes the driver's other labels
+    /// and annotations.
     pub(super) fn patch(&self, node: &Metadata, labels: &Labels, annotations: &Labels) -> Value {
         let changes =
             |present: &Labels, wanted: &Labels, is_own: &dyn Fn(&String) -> bool| -> Map<String, Value> {
@@ -107,7 +116,8 @@ impl Keys {
         })
     }
 
-    /// The labels of a node with these copies. An incomplete one without an agent has none.
+    /// Returns the labels of a node with these copies. A copy gets no label if it has failed, or if it is incomplete
+    /// and has no agent.
     fn labels_of(&self, copies: &[CopyStatus]) -> Labels {
         let mut states = BTreeMap::new();
         for CopyStatus { record, has_agent, failure, .. } in copies {
@@ -125,7 +135,8 @@ impl Keys {
         states.into_iter().map(|(label, state)| (label, state.as_str().to_owned())).collect()
     }
 
-    /// The label of a source or of a model's name: `hf://Qwen/Qwen3-8B` is `Qwen.Qwen3-8B`. A long one keeps its end.
+    /// Returns the label for a source's URL or a model's name. For example, `hf://Qwen/Qwen3-8B` becomes
+    /// `Qwen.Qwen3-8B`. A name that is too long is cut at its beginning.
     fn label(&self, url: &str) -> String {
         let path = url.split_once("://").map_or(url, |(_, path)| path);
         let valid = |c: char| if c.is_ascii_alphanumeric() || "-_".contains(c) { c } else { '.' };
@@ -146,7 +157,7 @@ struct Announcement {
     address: SocketAddr,
 }
 
-/// The object of this node.
+/// The driver's access to the Kubernetes object of this node.
 pub(super) struct NodeStatus {
     pub(super) api: Api,
     keys: Keys,
@@ -154,15 +165,15 @@ pub(super) struct NodeStatus {
     /// IP address of the driver's pod.
     address: IpAddr,
     daemon_set: (String, String),
-    /// The metadata from the last response, and its time. The lock keeps patches in order.
+    /// The node's metadata from the last response, and the time of that response. The lock keeps patches in order.
     known: Mutex<Option<(Metadata, Instant)>>,
     /// The labels and the text of the last report.
     reported: RefCell<Option<(Labels, String)>>,
-    /// By the ids of their copies.
+    /// The announced agents, by the ids of their copies.
     announced: RefCell<BTreeMap<String, Announcement>>,
     is_failing: Cell<bool>,
     pacing: RefCell<Pacing>,
-    /// When the number of nodes was read.
+    /// When the number of nodes in the cluster was last read.
     counted: Cell<Option<Instant>>,
 }
 
@@ -221,8 +232,9 @@ impl NodeStatus {
         known.as_ref().map(|(node, _)| node.labels.clone())
     }
 
-    /// Removes the startup taints, and retries until that succeeds. A provisioner may restore them while it registers
-    /// the node.
+    /// Removes the startup taints, and retries until that succeeds.
+    ///
+    /// It then checks again several times, because a provisioner may restore the taints while it registers the node.
     pub(super) async fn admit_pods(&self) {
         let mut pause = TAINT_RETRY_INTERVAL;
         while pause <= MAX_TAINT_PAUSE {
@@ -237,7 +249,8 @@ impl NodeStatus {
         }
     }
 
-    /// Whether the chart is uninstalled. A refusal counts, because uninstalling also deletes the driver's permissions.
+    /// Whether the Helm chart is uninstalled. A refused request also counts as uninstalled, because uninstalling
+    /// deletes the driver's permissions.
     pub(super) async fn is_uninstalled(&self) -> bool {
         match self.api.daemon_set_size(&self.daemon_set, "").await {
             Ok(size) => size.is_none(),
@@ -245,7 +258,7 @@ impl NodeStatus {
         }
     }
 
-    /// Reports the copies, and the URLs and errors of models that have none.
+    /// Reports the copies. `failures` has the URL and the error of each model that has no copy.
     pub(super) async fn report(&self, copies: &[CopyStatus], failures: &[(String, String)]) {
         self.reported.replace(Some((self.keys.labels_of(copies), text_of(copies, failures))));
         self.synchronize(false).await;
@@ -268,8 +281,9 @@ impl NodeStatus {
         }
     }
 
-    /// Assigns a port to the agent of a copy, and announces it to the other nodes. Returns the agent's settings for
-    /// peers, with the agents of the same version as seeds.
+    /// Assigns a port to the agent of a copy, and announces the agent to the other nodes.
+    ///
+    /// Returns the agent's settings for peers. Their seeds are the agents that download the same version.
     pub(super) async fn announce(&self, id: &str, record: &Record) -> Value {
         self.withdraw(id);
         let is_free =
@@ -284,7 +298,7 @@ impl NodeStatus {
         self.labels().await;
         let seeds = self.join(&own).await;
 
-        // A name of a peer is one DNS label.
+        // A peer's name must fit into one DNS label, so shorten the node's name.
         let node: String = self.name.chars().take(MAX_NAME / 2).collect();
         let node = format!("{node}-{}", short_hash(&[&self.name, id]));
         json!({"listen": address, "seeds": seeds, "cluster": own.cluster, "node": node})
@@ -295,7 +309,8 @@ impl NodeStatus {
         self.announced.borrow_mut().remove(id);
     }
 
-    /// The agents of this version, and whether enough of them are on other nodes.
+    /// Returns the addresses of the agents that download this version, and whether enough of these agents are on other
+    /// nodes.
     async fn seeds(&self, own: &Announcement) -> (Vec<SocketAddr>, bool) {
         let mut seeds = Vec::new();
         let mut others = 0;
@@ -311,9 +326,11 @@ impl NodeStatus {
         (seeds, others >= MIN_SEEDS)
     }
 
-    /// The seeds of a new agent, which is announced at once unless the cluster is large and has enough.
+    /// Returns the seeds of a new agent. The agent is announced at once, unless the cluster is large and enough other
+    /// agents are already announced.
     async fn join(&self, own: &Announcement) -> Vec<SocketAddr> {
         let delay = self.pacing.borrow().announcement_delay();
+        // In a large cluster, look for seeds twice before announcing: at once, and after the delay.
         for pause in delay.into_iter().flat_map(|delay| [Duration::ZERO, delay]) {
             tokio::time::sleep(pause).await;
             if let (seeds, true) = self.seeds(own).await {
@@ -325,13 +342,14 @@ impl NodeStatus {
         self.seeds(own).await.0
     }
 
-    /// Patches the node if it differs from the last report and the announcements. Writes only in the node's slot,
-    /// unless `is_forced` is set.
+    /// Patches the Node object if it differs from the last report and the announcements.
+    ///
+    /// The patch is sent only when `pacing` allows this node to write, unless `is_forced` is set.
     async fn synchronize(&self, is_forced: bool) {
         let mut known = self.known.lock().await;
         let Some((node, _)) = &*known else { return };
 
-        // Before the first report, the node keeps that of the earlier driver.
+        // Until this driver's first report, keep the labels and the text that the previous driver reported.
         let (mut labels, text) = self.reported.borrow().clone().unwrap_or_else(|| {
             (node.labels.clone(), node.annotations.get(&self.keys.models).cloned().unwrap_or_default())
         });
@@ -355,7 +373,7 @@ impl NodeStatus {
         }
     }
 
-    /// Logs the first failure of a series.
+    /// Converts the result of an API request to an `Option`. Of several failures in a row, only the first is logged.
     fn check<T>(&self, result: Result<T, ApiError>) -> Option<T> {
         let was_failing = self.is_failing.replace(result.is_err());
         if !was_failing && let Err(error) = &result {
@@ -365,7 +383,7 @@ impl NodeStatus {
     }
 }
 
-/// The annotation about these copies, and about the URLs and errors of models that have none.
+/// Returns the text of the annotation, which describes these copies and the failed models that have no copy.
 fn text_of(copies: &[CopyStatus], failures: &[(String, String)]) -> String {
     let failed = |url: &str, reason: &str| {
         format!("{url} failed: {}", with_pod_remedies(reason).chars().take(MAX_REASON).collect::<String>())
@@ -381,7 +399,7 @@ fn text_of(copies: &[CopyStatus], failures: &[(String, String)]) -> String {
     let texts =
         copies.iter().map(describe_copy).chain(failures.iter().map(|(url, reason)| (failed(url, reason), 0)));
 
-    // A pod chooses its URL, which must not read as a number of pods.
+    // A pod chooses its own URL. Escape the text, so that `reports_pods` cannot mistake a URL for a number of pods.
     let with_pods = |(text, pods): (String, usize)| {
         text.replace(" pod)", "%20pod)").replace(" pods)", "%20pods)") + &pods_text(pods)
     };
@@ -389,7 +407,7 @@ fn text_of(copies: &[CopyStatus], failures: &[(String, String)]) -> String {
     if texts.is_empty() { "none".to_owned() } else { texts.join(", ") }
 }
 
-/// The end of the text of a copy that pods use.
+/// Returns the suffix that says how many pods use a copy.
 fn pods_text(pods: usize) -> String {
     match pods {
         0 => String::new(),
@@ -398,12 +416,12 @@ fn pods_text(pods: usize) -> String {
     }
 }
 
-/// Whether the annotation of a node reports pods.
+/// Whether a node's annotation says that pods use one of its copies.
 pub(super) fn reports_pods(text: &str) -> bool {
     text.contains(" pod)") || text.contains(" pods)")
 }
 
-/// 16 hexadecimal digits that depend on all parts.
+/// Returns a hash of all parts, as 16 hexadecimal digits.
 pub(super) fn short_hash(parts: &[&str]) -> String {
     blake3::hash(json!(parts).to_string().as_bytes()).to_hex().chars().take(16).collect()
 }

@@ -1,21 +1,25 @@
 //! Limits the rate at which all drivers of a cluster write to the API server.
 //!
-//! Each patch stores the whole Node object again, and wakes all watchers of nodes. Each node therefore writes in one
-//! slot of a period that grows with the number of nodes.
+//! For each patch, the API server stores the whole Node object again, and wakes all watchers of nodes. So time is
+//! divided into periods, and each node writes once per period, in its own slot. The period grows with the number of
+//! nodes.
 
 use std::time::Duration;
 
-/// A node with GPUs has an object of about 30 KB, so all drivers together write 15 MB a minute.
+/// How much each node adds to the period. The object of a node with GPUs has about 30 KB, so all drivers together write
+/// 15 MB a minute.
 const PERIOD_PER_NODE: Duration = Duration::from_millis(120);
-/// The period of up to 50 nodes, which also write between their slots if a label changes.
+/// The period in a cluster of up to 50 nodes. In such a cluster, a node also writes between its slots if a label
+/// changes.
 const SHORTEST_PERIOD: Duration = Duration::from_secs(6);
-/// The first nodes of a load announce themselves within this part of a period.
+/// The period divided by this number is the longest time that a node waits before it announces a download to the other
+/// nodes.
 const ANNOUNCEMENTS_PER_PERIOD: u32 = 60;
 
-/// The slots of this node.
+/// Decides when this node may write.
 pub(super) struct Pacing {
     period: Duration,
-    /// Place of the slot in the period, from 0 to 1.
+    /// Position of this node's slot in the period, from 0 to 1.
     phase: f64,
     /// Unix time of the last call of [`Self::allows`].
     asked: Option<Duration>,
@@ -32,7 +36,8 @@ impl Pacing {
         self.period = SHORTEST_PERIOD.max(PERIOD_PER_NODE * nodes);
     }
 
-    /// Whether the node may write at this Unix time, because its slot began since the last call.
+    /// Whether the node may write at this Unix time. It may if its slot has begun since the last call, or if the change
+    /// is urgent and the cluster is small.
     pub(super) fn allows(&mut self, now: Duration, is_urgent: bool) -> bool {
         let period = self.period;
         let offset = period.mul_f64(self.phase);
@@ -42,8 +47,8 @@ impl Pacing {
         is_due || (is_urgent && period == SHORTEST_PERIOD)
     }
 
-    /// How long a node without peers waits for another node's announcement. `None` in a small cluster, where each node
-    /// announces itself.
+    /// How long a node that has found no peers waits for another node to announce its download. Returns `None` in a
+    /// small cluster, where each node announces itself at once.
     pub(super) fn announcement_delay(&self) -> Option<Duration> {
         (self.period > SHORTEST_PERIOD).then(|| (self.period / ANNOUNCEMENTS_PER_PERIOD).mul_f64(self.phase))
     }

@@ -1,7 +1,9 @@
-//! Loads the models of the chart ahead of their pods.
+//! Downloads the models that the Helm chart lists, before any pod asks for them.
 //!
-//! A driver lists each model once, so that all claims mount the version that was preloaded. It lists again when the
-//! keys change, or while the load fails.
+//! Pods mount such a model through a claim (a PersistentVolumeClaim). A copy is one version of a model on this node.
+//!
+//! A driver lists the files of each model only once, so that all claims mount the version that was preloaded. It lists
+//! the files again when the credentials change, or while the download fails.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -16,8 +18,8 @@ use super::node_status::Labels;
 use super::settings::{Model, Settings};
 use ossc_base::error_chain;
 
-/// Backoff after a failure, which doubles while the source stays the same. A hub limits the requests of all nodes
-/// together.
+/// The first pause after a failure. The pause doubles as long as the model's settings stay the same, because a hub
+/// limits the requests of all nodes together.
 const FIRST_PAUSE: Duration = Duration::from_secs(2);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 const LONGEST_PAUSE_OF_CLAIM: Duration = Duration::from_secs(4);
@@ -33,7 +35,7 @@ struct Failure {
 
 #[derive(Default)]
 struct State {
-    /// The version that claims mount, and the source that listed it.
+    /// The settings with which the model was listed, and the version that claims mount.
     chosen: Option<(AgentSpec, Content)>,
     failure: Option<Failure>,
     is_busy: bool,
@@ -43,12 +45,13 @@ struct State {
 pub(super) struct Preloader {
     settings: &'static Settings,
     cache: &'static Cache,
-    /// By the names of the models.
+    /// The state of each model, by its name.
     states: RefCell<BTreeMap<String, State>>,
 }
 
 impl Preloader {
-    /// Adopts the directories that agents of an earlier chart filled. They stay in place, because pods may use them.
+    /// Creates the preloader, and adopts the directories that agents of an earlier version of the chart have filled.
+    /// These directories stay in place, because pods may be using them.
     pub(super) fn new(settings: &'static Settings, cache: &'static Cache) -> Self {
         for model in &settings.models {
             if let Err(error) = adopt(model, settings, cache) {
@@ -63,7 +66,7 @@ impl Preloader {
         Self { settings, cache, states: RefCell::default() }
     }
 
-    /// Starts the loads of the models for a node with these labels.
+    /// Starts to download the models that are meant for a node with these labels.
     pub(super) fn update(&'static self, labels: &Labels) {
         let models: Vec<_> = self.settings.models.iter().filter(|model| model.is_for(labels)).collect();
         self.cache.set_wanted_models(models.iter().map(|model| model.name.clone()).collect());
@@ -88,12 +91,13 @@ impl Preloader {
         self.settings.models.iter().filter_map(failure).collect()
     }
 
-    /// The copy for a claim.
+    /// Returns the copy that a claim of this model mounts.
     pub(super) async fn acquire(&self, name: &str) -> Result<Lease, Error> {
         self.acquire_after(name, LONGEST_PAUSE_OF_CLAIM).await
     }
 
-    /// The copy of a model, or its last failure if the backoff has not elapsed.
+    /// Returns the copy of a model. During the pause after a failure, returns that failure instead of trying again.
+    /// `longest_pause` limits the pause.
     async fn acquire_after(&self, name: &str, longest_pause: Duration) -> Result<Lease, Error> {
         let model = self.settings.model(name)?;
         let source = AgentSpec::for_model(model, self.settings);
@@ -123,7 +127,8 @@ impl Preloader {
         result.map_err(|error| Error::Model(name.to_owned(), error))
     }
 
-    /// Acquires the copy of the chosen version, or else of the newest. Falls back to the node's cached copy.
+    /// Acquires the copy of the version that was chosen earlier, or else of the newest version. If the store is down or
+    /// the node has no room, falls back to the node's cached copy.
     async fn choose(&self, model: &Model, source: &AgentSpec) -> Result<Lease, Error> {
         let connected = source.connect()?;
         let acquire = async |content: &Content| {
@@ -188,7 +193,8 @@ impl Preloader {
         if !is_current || self.cache.is_failing(&model.name).await {
             self.with_state(&model, |state| state.chosen = None);
             if self.acquire_after(&model.name, LONGEST_PAUSE).await.is_ok() {
-                // An agent that fails again does not cause a listing at once.
+                // After replacing a failed agent, stay busy for a while, so that another failure does not cause another
+                // listing at once.
                 tokio::time::sleep(if is_current { LONGEST_PAUSE } else { Duration::ZERO }).await;
             }
         }

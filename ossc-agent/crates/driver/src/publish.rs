@@ -1,8 +1,11 @@
 //! Mounts and unmounts the volumes of pods, when the kubelet asks for that.
 //!
-//! The kubelet doubles its backoff after each failed call, up to 2 minutes. So only a failure with a new cause returns
-//! at once, to become an event of the pod. Otherwise the call stays open while the driver retries, and the pod starts
-//! as soon as it can.
+//! The kubelet doubles its backoff after each failed call, up to 2 minutes. So the driver returns a failure at once
+//! only if its cause is new, in order to make it visible as an event of the pod. If the same cause recurs, the call
+//! stays open while the driver retries, and the pod starts as soon as it can.
+//!
+//! A volume either names its source itself (inline), or is a claim of a model that the Helm chart lists. It mounts a
+//! copy, which is one version of the model on this node.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -35,14 +38,17 @@ use ossc_status::snapshot::LoadState;
 use ossc_sys::bind_mount::{self, Protection};
 use ossc_sys::file::ignore_missing;
 
-/// Timeout of a call. The kubelet gives up after 2 minutes (`csiTimeout` in pkg/volume/csi/csi_plugin.go).
+/// How long the driver keeps a call open. The kubelet gives up after 2 minutes (`csiTimeout` in
+/// pkg/volume/csi/csi_plugin.go).
 const CALL_TIMEOUT: Duration = Duration::from_secs(100);
-/// How long a refused secret is retried. A corrected secret only comes with the next call.
+/// How long the driver retries with a secret that was refused. The time is short because a corrected secret only
+/// arrives with the kubelet's next call.
 const SECRET_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause between retries, each of which lists the source. A claim only asks the preloader, which has its own backoff.
+/// Pause between two retries, each of which lists the source. A claim can retry faster, because it only asks the
+/// preloader, which has its own backoff.
 const RETRY_INTERVAL: Duration = Duration::from_secs(4);
 const CLAIM_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// How often to poll an agent, before and after its files become visible.
+/// How often to poll an agent. The first interval applies before its files become visible, and the second afterwards.
 const START_POLL: Duration = Duration::from_millis(20);
 const PROGRESS_POLL: Duration = Duration::from_millis(500);
 
@@ -57,16 +63,16 @@ pub(super) struct Publisher {
     mounts: Mounts,
     /// The answer to the readiness probe.
     is_ready: watch::Sender<bool>,
-    /// The volumes that this process has been asked for, by their target paths.
+    /// The volumes that the kubelet has requested from this process, by their target paths.
     volumes: RefCell<HashMap<PathBuf, Known>>,
 }
 
 /// State that is kept between the calls for a volume.
 #[derive(Default)]
 struct Known {
-    /// When its keys were last tried while it was mounted.
+    /// When the credentials of the mounted volume were last checked.
     refreshed: Option<Instant>,
-    /// Cause of the last failure that the kubelet was told.
+    /// The cause of the last failure that was returned to the kubelet.
     cause: Option<Cause>,
 }
 
@@ -143,7 +149,7 @@ impl Publisher {
         &self.mounts
     }
 
-    /// Parses the volume. Also passes a new token of the pod to the loads that use its identity.
+    /// Parses the volume. If the volume uses its pod's identity, also stores the pod's new token for the agents.
     async fn volume_of(&self, request: &PublishRequest) -> Result<Volume, Error> {
         let mut volume = Volume::parse(request, self.settings)?;
         if let Volume::Inline(inline) = &mut volume
@@ -220,7 +226,8 @@ impl Publisher {
         let fill = layout.map(|layout| || layout.write(target, content.commit_id()));
         let attach = |protection| attach(&lease.record(), target, protection, fill);
 
-        // With `readonly`, the kubelet mounts the volume read-only into the containers.
+        // If `readonly` is set, the kubelet itself mounts the volume read-only into the containers, so a plain flag is
+        // enough.
         let mut mounted = attach(if request.readonly { Protection::Flag } else { Protection::Locked });
         if mounted.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Unsupported)
             && !request.readonly
@@ -230,7 +237,7 @@ impl Publisher {
         }
         mounted.map_err(Error::io("mount the model at", target))?;
 
-        // An error does not matter: the next iteration of the driver's loop counts again.
+        // An error does not matter, because the driver's main loop counts the users again.
         self.cache.count_users().ok();
 
         self.report_mount(request, &lease, basis, &content);
@@ -263,8 +270,11 @@ impl Publisher {
         }
     }
 
-    /// Returns the copy for a volume, and the content that the volume listed. The copy may contain the same files from
-    /// another commit or pattern.
+    /// Returns a lease on the copy for a volume, why that version was chosen, and the content that was listed for the
+    /// volume.
+    ///
+    /// The content may differ from the copy's own record, because the copy may have got the same files from another
+    /// commit or other patterns.
     async fn acquire(
         &self,
         volume: &Volume,
@@ -293,17 +303,18 @@ impl Publisher {
     }
 }
 
-/// The state of a copy in which it is mounted.
+/// The state that a copy must reach before it is mounted.
 #[derive(Clone, Copy)]
 enum Ready {
-    /// Also with files that cannot be fetched, which the pods of a claim may not need.
+    /// The files are visible. Some of them may be impossible to fetch, because the pods of a claim may not need those
+    /// files.
     Visible,
-    /// Visible, and no file has failed.
+    /// The files are visible, and no file has failed.
     Loading,
     Complete,
 }
 
-/// Waits until a copy is ready.
+/// Waits until a copy has reached the state `ready`. Meanwhile, `state` describes the progress.
 async fn await_files(
     lease: &Lease,
     target: &Path,
@@ -332,7 +343,7 @@ async fn await_files(
             return Err(Error::Load { url: record.url, reason });
         }
 
-        // The kubelet treats the message as a format string, in which a percent sign has a meaning.
+        // Write "percent" as a word, because the kubelet treats the message as a format string.
         state.replace(format!("{} is {} percent complete", record.url, record.percent));
         sleep(PROGRESS_POLL).await;
     }
@@ -344,7 +355,7 @@ fn attach(
     protection: Protection,
     fill: Option<impl FnOnce() -> io::Result<()> + Send>,
 ) -> io::Result<()> {
-    // A call from before a restart of the kubelet may have been faster.
+    // The volume may be mounted already, by a call that the kubelet made before it restarted.
     if Usage::from_volume_mounts().map_err(io::Error::other)?.is_mount_point(target) {
         return Ok(());
     }
@@ -355,7 +366,8 @@ fn attach(
 
     fs::create_dir_all(target)?;
     bind_mount::mount_read_only(&record.files(), target, STATE_DIR, protection, fill).inspect_err(|_| {
-        // After a failed call, the kubelet does not ask to remove it.
+        // Remove the target, because the kubelet does not ask for that after a failed call. The mount's error is the
+        // one to report.
         fs::remove_dir(target).ok();
     })
 }

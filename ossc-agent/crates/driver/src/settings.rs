@@ -1,4 +1,4 @@
-//! Settings of the driver, which the chart writes, and the paths of its state.
+//! The driver's settings, which its Helm chart writes, and the paths of its state.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,17 +12,19 @@ use super::Error;
 use super::shares::Share;
 use ossc_base::ByteSize;
 
-/// Folder that a reboot empties, with the links to visible models.
+/// The folder with the links to models whose files are visible. A reboot empties this folder.
 pub(super) const RUN_DIR: &str = "/run/ossc";
 /// The state directory of agents.
 pub(super) const STATE_DIR: &str = "/var/lib/ossc";
-/// As in values.yaml, which `helm upgrade --reuse-values` does not read.
+/// Default for `key_grace_hours`. It repeats the default in values.yaml, because `helm upgrade --reuse-values` does not
+/// read that file.
 const KEY_GRACE_HOURS: u32 = 24;
 
-/// Variables of an environment.
+/// Environment variables, by name.
 pub(super) type Variables = BTreeMap<String, String>;
 
-/// The file `driver.json`. packaging/helm/ossc/values.yaml describes the values that it is made of.
+/// The content of the file `driver.json`. packaging/helm/ossc/values.yaml describes the values from which the chart
+/// generates it.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Settings {
@@ -31,38 +33,40 @@ pub struct Settings {
     /// Namespace and name of its DaemonSet.
     pub(super) daemon_set: (String, String),
     pub(super) kubelet_dir: PathBuf,
-    /// Folder and default endpoint of buckets, for the volumes that pods name.
+    /// The folder for volumes that name their own source. `endpoint` is the default endpoint of their buckets.
     pub(super) folder: PathBuf,
     pub(super) endpoint: String,
-    /// Configuration of the agents of these volumes.
+    /// Configuration of the agents of volumes that name their own source.
     pub config: Map<String, Value>,
     pub(super) disk_budget: Budget,
     pub(super) memory_budget: Budget,
-    /// Maximum bytes on the disk that the volumes of a namespace use, by its name or else `*`.
+    /// How much disk the volumes of a namespace may use, by the namespace's name. The entry `*` applies to all other
+    /// namespaces.
     pub(super) namespace_budgets: BTreeMap<String, Budget>,
-    /// Share of a disk of the kubelet that no copy may take.
+    /// The share of a disk that copies of models must leave free, if the kubelet watches that disk.
     pub(super) disk_reserve: Option<Budget>,
-    /// Namespaces whose pods may keep models in memory, or `*`; None = all.
+    /// Namespaces whose pods may keep models in memory. `None` and the entry `*` both allow all namespaces.
     pub(super) memory_namespaces: Option<Vec<String>>,
-    /// Further endpoints that pods may name.
+    /// Endpoints that pods may name, in addition to the public servers.
     pub(super) endpoints: Vec<String>,
     /// Directories of the nodes below which pods may name their sources.
     pub(super) directories: Vec<String>,
-    /// Those of them that the driver mounts itself.
+    /// The entries of `directories` that the driver mounts into its container itself.
     pub(super) shares: Vec<Share>,
     /// Namespaces whose pods use the driver's identity if they have no secret.
     pub(super) identity_namespaces: Vec<String>,
-    /// The clouds at which volumes can have the identity of their pods.
+    /// The clouds in which a volume can use the identity of its pod, by name.
     pub(super) federations: BTreeMap<String, Federation>,
-    /// How long accepted keys may mount a complete copy during an outage.
+    /// For how many hours after the store last accepted its credentials a volume may mount a complete copy during an
+    /// outage.
     pub(super) key_grace_hours: Option<u32>,
-    /// Certificates of further authorities, in PEM format.
+    /// Additional CA certificates, in PEM format.
     pub(super) ca_bundle: String,
-    /// Variables of all agents.
+    /// Environment variables for all agents.
     pub(super) env: Variables,
-    /// Folder with a file for each variable of the chart's credentials.
+    /// The folder with the chart's credentials. It has one file for each environment variable.
     pub(super) credentials_dir: PathBuf,
-    /// File with the key of the peers; None = nodes share no blocks.
+    /// The file with the key that peers share. If `None`, nodes do not share downloaded blocks.
     pub(super) psk_file: Option<PathBuf>,
     pub(super) metrics: bool,
     pub(super) models: Vec<Model>,
@@ -71,7 +75,7 @@ pub struct Settings {
     pub(super) text: Vec<u8>,
 }
 
-/// How a cloud knows this cluster.
+/// The settings with which a cloud trusts the service account tokens of this cluster.
 #[derive(Debug, Clone, Deserialize)]
 pub(super) struct Federation {
     /// Audience of the tokens that the cloud accepts.
@@ -88,9 +92,9 @@ pub(super) struct Model {
     node_selector: BTreeMap<String, String>,
     pub(super) folder: PathBuf,
     pub(super) in_memory: bool,
-    /// A model in memory has a copy on the disk.
+    /// Whether a model in memory is also saved on disk.
     pub(super) copy: bool,
-    /// Configuration of its agent, with `from`.
+    /// Configuration of the model's agent, including the source in `from`.
     pub(super) config: Map<String, Value>,
 }
 
@@ -108,7 +112,7 @@ impl Settings {
         self.state_dir().join("settings")
     }
 
-    /// The model of a claim.
+    /// Returns the model that a volume claims by this name.
     pub(super) fn model(&self, name: &str) -> Result<&Model, Error> {
         self.models.iter().find(|model| model.name == name).ok_or_else(|| {
             Error::Volume(format!(
@@ -117,7 +121,7 @@ impl Settings {
         })
     }
 
-    /// The folders of all models, some of them repeated.
+    /// Returns the folders of all models. A folder may appear more than once.
     pub(super) fn folders(&self) -> impl Iterator<Item = &Path> {
         self.models.iter().map(|model| model.folder.as_path()).chain([self.folder.as_path()])
     }
@@ -126,8 +130,9 @@ impl Settings {
         Duration::from_secs(3600) * self.key_grace_hours.unwrap_or(KEY_GRACE_HOURS)
     }
 
-    /// Writes the certificates to a file, and names it in all configurations. An earlier driver's file is left
-    /// unchanged.
+    /// Writes the CA certificates to a file, and sets that file in each agent configuration that has no `caFile` yet.
+    ///
+    /// The file's name contains a hash of its content, so that a different file of an earlier driver stays unchanged.
     pub(super) fn install_ca_bundle(&mut self) -> Result<(), Error> {
         if self.ca_bundle.trim().is_empty() {
             return Ok(());
@@ -144,7 +149,8 @@ impl Settings {
         Ok(())
     }
 
-    /// The chart's credentials at this moment. The kubelet replaces the files when their secret changes.
+    /// Reads the chart's current credentials. They are not cached, because the kubelet replaces the files when their
+    /// secret changes.
     pub(super) fn credentials(&self) -> Variables {
         let read = |entry: fs::DirEntry| {
             Some((entry.file_name().into_string().ok()?, fs::read_to_string(entry.path()).ok()?))
@@ -157,7 +163,7 @@ impl Settings {
         Path::new(STATE_DIR).join("csi").join(&self.name)
     }
 
-    /// Folder in memory with the source and the keys of each copy.
+    /// The folder in memory with the agent's settings and credentials for each copy.
     pub(super) fn run_dir(&self) -> PathBuf {
         Path::new(RUN_DIR).join(".csi").join(&self.name)
     }
@@ -168,23 +174,23 @@ impl Settings {
 }
 
 impl Model {
-    /// The path by which the chart's notes and claims with a host path name the files.
+    /// The path of the model's files, as the chart's notes and the claims with a host path name it.
     pub(super) fn path(&self) -> PathBuf {
         self.folder.join(format!("{}{}", self.name, if self.in_memory { ".memory" } else { "" }))
     }
 
-    /// Whether a node with these labels loads it.
+    /// Whether a node with these labels should download the model.
     pub(super) fn is_for(&self, labels: &BTreeMap<String, String>) -> bool {
         self.node_selector.iter().all(|(name, value)| labels.get(name) == Some(value))
     }
 }
 
-/// Maximum size of all copies in one place.
+/// Maximum total size of the copies on one disk, or in memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub(super) enum Budget {
     Bytes(u64),
-    /// Of the file system, or of the node's memory.
+    /// A percentage of the file system, or of the node's memory.
     Percent(u64),
 }
 
@@ -209,9 +215,10 @@ impl TryFrom<String> for Budget {
     fn try_from(text: String) -> Result<Self, String> {
         let budget = match text.trim().strip_suffix('%') {
             Some(percent) => percent.trim().parse().ok().filter(|percent| *percent <= 100).map(Self::Percent),
-            // Kubernetes writes `500Gi` and `1.5Ti`.
+            // Kubernetes writes sizes like `500Gi` and `1.5Ti`. A fraction needs a unit.
             None if text.contains('.') && !text.contains(char::is_alphabetic) => None,
             None => {
+                // Parse the size without its decimal point, and then divide by 10 for each digit after the point.
                 text.trim().trim_end_matches('i').replacen('.', "", 1).parse().ok().map(|ByteSize(bytes)| {
                     let decimals = text.chars().skip_while(|it| *it != '.').filter(char::is_ascii_digit);
                     Self::Bytes(decimals.fold(bytes, |bytes, _| bytes / 10))

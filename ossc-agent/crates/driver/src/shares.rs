@@ -1,7 +1,7 @@
-//! Mounts the directories of `volumes.directories` into the driver's container.
+//! Mounts the node's directories from the Helm value `volumes.directories` into the driver's container.
 //!
-//! As a `hostPath`, a directory that hangs would keep the pod from starting. Here it blocks only a thread, and the
-//! volumes that name it.
+//! Such a directory may be a network share that hangs. As a `hostPath`, it would then keep the driver's pod from
+//! starting. Mounted here, it blocks only one thread and the volumes that name the directory.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use super::Error;
 /// Pause after a failed mount.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A directory of the node, for which the container has an empty one.
+/// A directory of the node. Until it is mounted, the container has an empty directory at the same path.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(transparent)]
 pub(super) struct Share {
@@ -39,7 +39,7 @@ impl Share {
         thread::Builder::new().spawn(mount).map(drop).map_err(Error::io("mount", &self.path))
     }
 
-    /// Fails for a source in this share until that is mounted.
+    /// Fails if `source` is in this share, and the share is not mounted yet.
     pub(super) fn check(&self, source: &Path) -> Result<(), Error> {
         if source.starts_with(&self.path) && !self.is_mounted.load(Ordering::Acquire) {
             return Err(Error::Share(self.path.clone()));

@@ -1,4 +1,4 @@
-//! The steps of `helm uninstall` with `cleanUp`, which the chart's hooks run.
+//! The steps that the Helm chart's hooks run during `helm uninstall` with `cleanUp`.
 
 use std::fs;
 use std::path::Path;
@@ -14,16 +14,18 @@ use super::usage::Usage;
 use ossc_csi::{Api, Node};
 use ossc_sys::file::ignore_missing;
 
-/// Pods have 30 s to end by default (`terminationGracePeriodSeconds`).
+/// How long to wait for pods to end. By default, they have 30 s (`terminationGracePeriodSeconds`).
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(30);
-/// A node that is down counts as ready for up to 50 s (`--node-monitor-grace-period`). Helm waits 5 minutes for a hook.
+/// How long to wait for all nodes to delete their models. A node that is down still counts as ready for up to 50 s
+/// (`--node-monitor-grace-period`), and Helm waits 5 minutes for a hook.
 const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The drivers report an unmounted or a new volume within this time.
+/// Time within which the drivers report that a volume was mounted or unmounted.
 const REPORT_DELAY: Duration = Duration::from_secs(8);
 
-/// Fails if pods on running nodes still use volumes after a timeout. The kubelet could not remove them without the
-/// driver.
+/// Waits until no pod on a running node uses a volume of the driver, and fails after a timeout.
+///
+/// The kubelet could not remove such a pod once the driver is gone.
 pub async fn await_unused(settings: &Settings) -> Result<(), Error> {
     let is_in_use = |node: &Node, models: &str| node.is_ready() && reports_pods(models);
     let nodes = await_none(settings, UNUSED_TIMEOUT + REPORT_DELAY, is_in_use).await?;
@@ -33,7 +35,8 @@ pub async fn await_unused(settings: &Settings) -> Result<(), Error> {
     if texts.is_empty() { Ok(()) } else { Err(Error::InUse(texts.join("; "))) }
 }
 
-/// Waits until the running nodes have removed their annotation, and returns a sentence about the result.
+/// Waits until all running nodes have removed the driver's annotation, which shows that they have deleted their models.
+/// Returns a sentence about the result.
 pub async fn await_clean_up(settings: &Settings) -> Result<String, Error> {
     let nodes = await_none(settings, CLEAN_UP_TIMEOUT, |node, _| node.is_ready()).await?;
     let names: Vec<_> = nodes.iter().map(|(node, _)| node.metadata.name.as_str()).collect();
@@ -47,8 +50,8 @@ pub async fn await_clean_up(settings: &Settings) -> Result<String, Error> {
     ))
 }
 
-/// Polls until no node with the driver's annotation is pending, or until the timeout. Returns each annotated node with
-/// its annotation.
+/// Polls until `is_pending` is false for every node with the driver's annotation, or until the timeout. Returns each
+/// annotated node with its annotation.
 async fn await_none(
     settings: &Settings,
     timeout: Duration,
@@ -72,11 +75,12 @@ async fn await_none(
     }
 }
 
-/// Deletes the copies, the state and the labels of the driver from this node. Then waits for SIGTERM, because the
-/// kubelet would restart the container of a DaemonSet.
+/// Deletes the driver's copies of models, its state and its labels from this node.
 ///
-/// Deletes nothing while the driver is installed or a model is mounted: `kubectl apply` starts the hook of a rendered
-/// chart at once.
+/// It then waits for SIGTERM, because the kubelet would restart a DaemonSet's container that exits.
+///
+/// Deletes nothing while the driver is installed or a model is mounted. That check is needed because `kubectl apply` of
+/// a rendered chart starts the hook at once.
 pub async fn clean_up(settings: &Settings) -> Result<(), Error> {
     let api = Api::in_cluster()?;
     let name = node_name()?;
@@ -88,7 +92,8 @@ pub async fn clean_up(settings: &Settings) -> Result<(), Error> {
     super::create_folders(settings)?;
     let lock = super::lock(settings, || ()).await?;
 
-    // The keepers hide files and remove kernel locks when their pod ends.
+    // Wait for the keeper service to exit. When their pod ends, its keepers still work on the model directories: they
+    // hide incomplete files and remove the eBPF programs that guard them.
     let deadline = Instant::now() + UNUSED_TIMEOUT;
     while ossc_keeper::is_service_running() && Instant::now() < deadline {
         sleep(POLL_INTERVAL / 10).await;
@@ -98,7 +103,8 @@ pub async fn clean_up(settings: &Settings) -> Result<(), Error> {
     let model_dirs = settings.models.iter().flat_map(|model| {
         [model.folder.join(&model.name), model.folder.join(format!("{}.memory", model.name))]
     });
-    // This pod's own mount table has no volume. Without the driver, no new one appears.
+    // Search the mount tables of all processes, because this pod's own table shows no volumes. No new volume can appear
+    // after the check, because the driver is gone.
     let usage = Usage::from_node_mounts()?;
     for directory in copies.iter().flat_map(|copy| copy.record().directories()).chain(model_dirs.clone()) {
         if usage.users(&directory)?.pods > 0 {
@@ -124,7 +130,9 @@ pub async fn clean_up(settings: &Settings) -> Result<(), Error> {
     std::future::pending().await
 }
 
-/// Removes the files and folders that no other agent of the node needs. Each removal fails if one does.
+/// Removes the shared files and folders that no other agent of the node needs.
+///
+/// Errors are ignored, because removing a folder is meant to fail if another agent still has files in it.
 fn remove_shared_files(settings: &Settings) {
     let state_dir = Path::new(STATE_DIR);
     for record in fs::read_dir(state_dir.join("model-dirs")).into_iter().flatten().flatten() {

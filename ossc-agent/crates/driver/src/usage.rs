@@ -1,4 +1,4 @@
-//! Finds the pods that use a copy, from the mount tables of the node.
+//! Finds the pods that use a copy of a model, from the node's mount tables.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -10,23 +10,25 @@ use ossc_sys::procfs::{self, Mount, mount_id_in_table, parse_mounts};
 
 /// Mount tables at one moment.
 pub(super) struct Usage {
-    /// The driver's table, which lists each volume and `subPath` below the kubelet's `pods`.
+    /// The driver's own mount table. It lists each volume and each `subPath` below the kubelet's folder `pods`.
     own: String,
-    /// The tables of other mount namespaces. Only they show the containers that mount a copy by a host path.
+    /// The mount tables of other mount namespaces. Only these tables show the containers that mount a copy by a host
+    /// path.
     others: Vec<String>,
 }
 
 /// The users of a copy.
 #[derive(Debug, Default)]
 pub(super) struct Users {
-    /// Pods that mount it or a part of it. Without volumes, the containers with a host path.
+    /// Number of pods that mount the copy or a part of it. If no volume mounts the copy, this is the number of
+    /// containers that mount it by a host path.
     pub(super) pods: usize,
-    /// Target paths of its volumes.
+    /// Target paths of the volumes that mount the copy.
     pub(super) volumes: BTreeSet<PathBuf>,
 }
 
 impl Usage {
-    /// The volumes of the driver.
+    /// Reads the driver's own mount table, which shows the driver's volumes.
     pub(super) fn from_volume_mounts() -> Result<Self, Error> {
         Ok(Self {
             own: procfs::own_mount_table().map_err(Error::io("read", "the mount table"))?,
@@ -34,13 +36,14 @@ impl Usage {
         })
     }
 
-    /// The mounts of all processes of the node.
+    /// Reads the mount tables of all processes of the node.
     pub(super) fn from_node_mounts() -> Result<Self, Error> {
         let mut usage = Self::from_volume_mounts()?;
         let mut seen = BTreeSet::new();
 
         for pid in procfs::process_ids().map_err(Error::io("list", "/proc"))? {
-            // Reading a namespace's name needs more privileges than reading its table. The process may have exited.
+            // Read each namespace's table only once. If the namespace's name is not readable, which needs more
+            // privileges than its table, read the table anyway. Both reads fail if the process has exited.
             let name = fs::read_link(format!("/proc/{pid}/ns/mnt")).ok();
             if name.as_ref().is_none_or(|name| !seen.contains(name))
                 && let Ok(table) = procfs::mount_table_of(pid)
@@ -66,7 +69,8 @@ impl Usage {
         Ok(self.find(id, &directory.to_string_lossy().replace(' ', "\\040")))
     }
 
-    /// Finds the users of `directory`, which is in the mount with this id, and is escaped as in a mount table.
+    /// Finds the users of `directory`. `id` is the mount that contains the directory, and the path is escaped as in a
+    /// mount table.
     fn find(&self, id: u32, directory: &str) -> Users {
         let Some(above) = parse_mounts(&self.own).find(|mount| mount.id == id) else {
             return Users::default();
@@ -74,8 +78,8 @@ impl Usage {
         let Ok(below) = Path::new(directory).strip_prefix(above.mount_point) else { return Users::default() };
         let root = Path::new(above.root).join(below);
 
-        // The tmpfs of a model in memory propagates to other namespaces, where a symbolic link may give it another
-        // path.
+        // The tmpfs of a model in memory propagates to other namespaces. That mount is the copy itself, and no user of
+        // the copy. Only its last path component is compared, because a symbolic link may give it another path there.
         let is_itself = |mount: &Mount<'_>| {
             below.as_os_str().is_empty() && Path::new(mount.mount_point).ends_with(tail(directory))
         };
@@ -104,7 +108,7 @@ fn tail(directory: &str) -> &str {
     directory.rsplit('/').next().unwrap_or(directory)
 }
 
-/// The part of a volume's path that all volumes of its pod share.
+/// Returns the folder of a volume's pod, which is the part of the path that all volumes of that pod share.
 fn pod_of(mount_point: &str) -> &str {
     mount_point.rsplit_once("/volume").map_or(mount_point, |(pod, _)| pod)
 }
