@@ -1,7 +1,7 @@
-//! Routes of the status server.
+//! Answers the HTTP requests to the status server of a model's download.
 //!
-//! The TCP port only accepts queries. It rejects requests that name a foreign host, so that no web page can make a
-//! browser query the server (DNS rebinding).
+//! The TCP port accepts only queries, and no requests that change something. It also rejects requests that name a
+//! foreign host, so that no web page can make a browser query the server (DNS rebinding).
 
 use std::fs;
 use std::net::IpAddr;
@@ -26,22 +26,23 @@ use ossc_base::{FileId, with_palette};
 use ossc_fetch::FileState;
 use ossc_modeldir::{ControlSocket, EvictOutcome, File};
 
-/// Socket by which root queries and controls the agent.
+/// The socket through which root queries and controls the agent.
 pub(super) const CONTROL_SOCKET: ControlSocket = ControlSocket::stream("status");
-/// Maximum size of a request body in bytes, which exceeds the length of any path (PATH_MAX, limits.h).
+/// Maximum size of a request body in bytes. A body contains a path, and no path is this long (PATH_MAX, limits.h).
 const MAX_BODY: usize = 8 << 10;
 /// The status page, which needs no other files.
 const PAGE: &str = include_str!("page/page.html");
-/// The page may only run its own script and query its own server.
+/// The Content Security Policy of the page. The page may only run its own script and query its own server.
 const PAGE_CSP: &str = "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; \
      connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// The listener that accepted a request.
+/// Where a request came from, which decides what the client may do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Listener {
     /// A Unix socket, with a client that may control the load.
     Socket,
-    /// A Unix socket, with a client that did not prove that it may write to the model directory.
+    /// A Unix socket, with a client that may only query, because it did not prove that it may write to the model
+    /// directory.
     QuerySocket,
     /// The TCP port, which any user may reach.
     Tcp,
@@ -50,14 +51,14 @@ pub(super) enum Listener {
 /// State of the status server.
 #[derive(Debug)]
 pub struct ServerState {
-    /// Status of the load.
+    /// Collects the status of the load.
     pub view: Arc<StatusCollector>,
-    /// Cancels the load. `None` if the agent runs a PROGRAM, because the load ends when that exits. Also `None` for a
-    /// download, which is cancelled by a signal.
+    /// The channel that cancels the load. `None` if the agent runs a user's program, because the load then ends when
+    /// that program exits. Also `None` for an unprivileged download, which is cancelled by a signal.
     pub cancel: Option<UnboundedSender<()>>,
-    /// Evicts a file; `None` for a download.
+    /// The channel that asks the agent to evict a file. `None` for an unprivileged download.
     pub evict: Option<UnboundedSender<EvictRequest>>,
-    /// Host names that requests may use instead of an address.
+    /// Host names that requests may use instead of an IP address.
     pub hosts: Vec<String>,
 }
 
@@ -75,7 +76,7 @@ pub struct EvictRequest {
 pub struct EvictResult {
     /// Files that were evicted.
     pub files: u64,
-    /// Bytes that they freed.
+    /// Bytes that the eviction freed.
     pub freed_bytes: u64,
 }
 
@@ -130,7 +131,7 @@ where
     }
 }
 
-/// Handles an authorized POST to `/cancel`, `/evict` or `/prefetch`. For the last two, the body is a path.
+/// Handles an authorized POST to `/cancel`, `/evict` or `/prefetch`. For `/evict` and `/prefetch`, the body is a path.
 async fn control<B>(state: &ServerState, route: &str, body: B) -> Response<String>
 where
     B: Body,
@@ -180,7 +181,8 @@ fn cancel(state: &ServerState) -> Response<String> {
 
 fn prefetch(state: &ServerState, path: &str, files: &[&Arc<File>]) -> Response<String> {
     let mut done = PrefetchResult::default();
-    // Each call moves its file to the front of the plan, so iterate in reverse to keep the order of the files.
+    // Each call moves its file to the front of the download queue, so iterate in reverse to keep the order of the
+    // files.
     for file in files.iter().rev() {
         done.files += 1;
         done.missing_bytes += state.view.components().fetcher.plan_first(file.id());
@@ -229,7 +231,7 @@ async fn evict(state: &ServerState, path: &str, files: &[&Arc<File>]) -> Respons
 /// Asks the agent to evict one file. Returns the freed bytes, or why the file was kept.
 async fn evict_file(requests: &UnboundedSender<EvictRequest>, file: FileId) -> Result<u64, String> {
     let (reply, outcome) = oneshot::channel();
-    // If sending fails, `reply` is dropped, which the receiver below reports.
+    // If sending fails, `reply` is dropped, and the next line reports that.
     requests.send(EvictRequest { file, reply }).ok();
     let Ok(outcome) = outcome.await else { return Err("the load is ending".to_owned()) };
 
@@ -252,7 +254,7 @@ fn is_at_or_below(name: &str, path: &str) -> bool {
     Path::new(name).starts_with(path)
 }
 
-/// Whether the request names this machine by an address or a name that no foreign DNS server controls.
+/// Whether the request names this machine by an IP address, or by a name that no foreign DNS server controls.
 fn is_own_host(headers: &HeaderMap, own: &[String]) -> bool {
     // Require exactly one `Host` header.
     let mut hosts = headers.get_all(HOST).iter();
@@ -322,15 +324,16 @@ fn response(status: StatusCode, content_type: &'static str, body: String) -> Res
     reply
 }
 
-/// Names of this machine (hosts(5)).
+/// The file that lists the names of this machine (hosts(5)).
 const HOSTS: &str = "/etc/hosts";
-/// Domains in which the machine looks host names up (resolv.conf(5)).
+/// The file that lists the domains in which this machine looks up host names (resolv.conf(5)).
 const RESOLVER: &str = "/etc/resolv.conf";
 
 /// The names of this machine, short and fully qualified.
 ///
-/// They come from this machine's own configuration. A web page could make a browser ask for any other name, whose
-/// address its own DNS server then changes to that of the status server (DNS rebinding).
+/// The names come only from this machine's own configuration. Any other name could belong to a web page, whose DNS
+/// server then points the name at the status server, so that the page can query the server through the user's browser
+/// (DNS rebinding).
 #[must_use]
 pub fn own_host_names() -> Vec<String> {
     let read = |path| fs::read_to_string(path).unwrap_or_default();

@@ -1,4 +1,7 @@
-//! Client of the status server, over the socket of an agent or of a download.
+//! The client of the status server, which it reaches through a Unix socket.
+//!
+//! The server belongs to a load, which is the work of getting one model into its directory. A load is run either by the
+//! privileged agent or by an unprivileged download.
 
 use std::io;
 use std::os::fd::AsFd as _;
@@ -26,7 +29,7 @@ use ossc_sys::unix_socket;
 
 /// Timeout of a request. An agent normally responds within milliseconds, even on a busy machine.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum size of a response in bytes: a hundred times the status of a large model.
+/// Maximum size of a response in bytes. This is a hundred times the size of a large model's status.
 const MAX_REPLY: usize = 64 << 20;
 
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
@@ -62,7 +65,7 @@ pub enum Error {
     /// The agent rejected the request, for this reason.
     #[error("{}", .0.trim_end())]
     Rejected(String),
-    /// The signal cannot be sent.
+    /// The signal that cancels a download cannot be sent.
     #[error("cannot stop the download into {}; hint: run this command in its container", .0.display())]
     Signal(PathBuf, #[source] Errno),
     /// The agent uses another version of the status format.
@@ -85,7 +88,8 @@ pub struct Client {
 enum Target {
     /// The agent of the directory, once its files are visible.
     Agent,
-    /// The download into the directory, or else its agent, even while the agent unpacks layers.
+    /// The download into the directory, or else the directory's agent, even while that agent unpacks the layers of a
+    /// container image.
     AnyLoad,
     /// One load of this user.
     Address(Address),
@@ -94,7 +98,8 @@ enum Target {
 }
 
 impl Client {
-    /// Creates a client for the agent of this directory, which shows all files at once; nothing is sent yet.
+    /// Creates a client for the agent of this directory, without sending anything. The agent answers once it has made
+    /// the model's files visible.
     #[must_use]
     pub fn new(model_dir: &Path) -> Self {
         Self { model_dir: model_dir.to_owned(), target: Target::Agent }
@@ -106,7 +111,7 @@ impl Client {
         Self { model_dir: model_dir.to_owned(), target: Target::AnyLoad }
     }
 
-    /// Creates a client for the load of the process `pid`, if that process runs one.
+    /// Creates a client for the load of the process `pid`. Returns `None` if that process runs no load.
     #[must_use]
     pub fn of_process(pid: u32) -> Option<Self> {
         let address = discovery::of_process(pid).pop()?;
@@ -153,7 +158,8 @@ impl Client {
 
     /// Cancels the load, as SIGINT does.
     pub async fn cancel(&self) -> Result<(), Error> {
-        // A download is stopped by a signal, so that the kernel checks the permission and `run` exits as after Ctrl-C.
+        // A download is stopped by a signal and not by a request. That way the kernel checks the permission, and `run`
+        // exits as it does after Ctrl-C.
         if let Some(download) = self.discover(SocketKind::Download) {
             return interrupt_peer(&download).map_err(|errno| Error::Signal(self.model_dir.clone(), errno));
         }
@@ -162,14 +168,14 @@ impl Client {
         Ok(())
     }
 
-    /// Fetches a file, or all files below a directory, before everything that no reader waits for. `path` is relative
-    /// to the model directory.
+    /// Asks the load to fetch a file, or all files below a directory, next. Only bytes that a reader is waiting for
+    /// come earlier. `path` is relative to the model directory.
     pub async fn prefetch(&self, path: &str) -> Result<PrefetchResult, Error> {
         self.parse(&self.send(Method::POST, "/prefetch", path).await?)
     }
 
-    /// Evicts a file, or all files below a directory, unless a program has them open; they are fetched again for the
-    /// next reader. `path` is relative to the model directory.
+    /// Evicts a file, or all files below a directory, unless a program has them open. An evicted file is fetched again
+    /// for its next reader. `path` is relative to the model directory.
     pub async fn evict(&self, path: &str) -> Result<EvictResult, Error> {
         self.parse(&self.send(Method::POST, "/evict", path).await?)
     }
@@ -228,8 +234,8 @@ impl Client {
     async fn send(&self, method: Method, path: &str, body: &str) -> Result<Bytes, Error> {
         if let Some(socket) = self.discover(SocketKind::UnpackingAgent) {
             match self.exchange(socket, method.clone(), path, body).await {
-                // The agent just finished unpacking, or this process is not its administrator. Fall back to the other
-                // sockets.
+                // The agent has just finished unpacking, or it does not accept this process as its administrator. Fall
+                // back to the other sockets.
                 Err(Error::NoResponse(..)) => {}
                 result => return result,
             }
@@ -274,7 +280,8 @@ impl Client {
 fn interrupt_peer(socket: &UnixStream) -> Result<(), Errno> {
     let pid = unix_socket::peer_pid(socket.as_fd()).map_err(|_| Errno::ESRCH)?;
 
-    // The pid is 0 if the process is not visible in this pid namespace. kill(2) would take 0 for this process group.
+    // The pid is 0 if the process is not visible in this pid namespace. That value must not reach kill(2), which would
+    // signal our own process group.
     match i32::try_from(pid) {
         Ok(pid) if pid > 0 => kill(Pid::from_raw(pid), Signal::SIGINT),
         _ => Err(Errno::ESRCH),

@@ -1,7 +1,10 @@
 //! Collects the state of a running load into a [`Snapshot`].
 //!
-//! The collector reads counters and copies of the state, and changes nothing. The status server requests the snapshots,
-//! and triggers a sample of the speeds once per second.
+//! A load is the work of getting one model into its directory. The collector reads the load's counters and copies of
+//! its state, and changes nothing. The status server requests the snapshots, and triggers a sample of the speeds once
+//! per second.
+//!
+//! The gate is the agent's fanotify listener, which blocks ("holds") readers until their bytes have arrived.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -26,47 +29,49 @@ use ossc_sys::kernel_lock::LockState;
 use ossc_sys::procfs;
 use ossc_telemetry::metrics;
 
-/// Maximum number of refused files in the status. Programs that wait for the load compare the number of refused files
-/// with the number of missing files.
+/// Maximum number of refused files in the status. The limit is high because programs that wait for the load compare the
+/// number of refused files with the number of missing files.
 const MAX_REFUSED_FILES: usize = 1000;
 /// Interval between two samples of the speeds.
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of samples in the history: five minutes.
+/// Number of samples in the history, which covers five minutes.
 const MAX_SAMPLES: usize = 300;
-/// Number of samples over which the current speed is averaged. With fewer it jumps, and with more it lags.
+/// Number of samples over which the current speed is averaged. With fewer samples the speed jumps, and with more
+/// samples it lags.
 const SPEED_SAMPLES: usize = 5;
 /// Maximum number of other nodes in the status.
 const MAX_NODES: usize = 256;
-/// Maximum number of waiting readers, and of displaced files, in the status. The total of readers is always reported.
+/// Maximum length of two lists in the status: the waiting readers, and the files that other programs have changed. The
+/// total number of waiting readers is always reported.
 const MAX_LISTED: usize = 64;
-/// Maximum number of files in the status. A million entries once per second would be useless.
+/// Maximum number of files in the status. A list of a million entries, once per second, would be useless.
 const MAX_FILES: usize = 4096;
 
-/// Fixed facts about a load.
+/// Facts about a load that never change.
 #[derive(Debug)]
 pub struct LoadInfo {
     /// The kind of process that loads.
     pub kind: LoaderKind,
-    /// The model, as given in OSS_PATH.
+    /// The model's URL, as given in OSS_PATH.
     pub source: String,
-    /// Directory of its files.
+    /// The directory of the model's files.
     pub model_dir: String,
     /// Time without use after which complete files are evicted.
     pub expire: Option<Duration>,
-    /// Maximum memory that the files may take, in bytes.
+    /// Maximum memory that the files may use, in bytes.
     pub budget: Option<u64>,
 }
 
 /// The parts of a load whose state is collected.
 #[derive(Debug)]
 pub struct LoadComponents {
-    /// Files and their contents.
+    /// The model's files, and which of their blocks are downloaded.
     pub model: Arc<ModelFiles>,
-    /// Blocks in progress.
+    /// The fetcher, which knows the blocks that are being downloaded.
     pub fetcher: Fetcher,
     /// Requests to the store.
     pub requests: metrics::RequestMetrics,
-    /// Whether blocks were ready when readers accessed them.
+    /// Counts how often blocks were already downloaded when readers first accessed them.
     pub prefetch_hits: metrics::PrefetchMetrics,
     /// Evictions of complete files.
     pub evictions: metrics::EvictionMetrics,
@@ -97,7 +102,7 @@ impl LoadComponents {
 pub struct StatusCollector {
     about: LoadInfo,
     components: LoadComponents,
-    /// Bytes that were ready when the load began.
+    /// Bytes that were already downloaded when the load began.
     at_start: u64,
     /// When the agent started, by the wall clock.
     start_time: SystemTime,
@@ -106,12 +111,13 @@ pub struct StatusCollector {
     samples: Mutex<VecDeque<ThroughputSample>>,
     /// Empty until the load needs a gate.
     gate: OnceLock<GateInfo>,
-    /// The readers that wait at the gate, or in the preloaded library.
+    /// The readers that wait at the gate, or in the library that `ossc-agent run` preloads into a program.
     readers: OnceLock<ossc_gate::GateMetrics>,
     /// Progress of reading complete files into the page cache.
     warming: OnceLock<ossc_warm::ProgressHandle>,
-    /// Problems that slow the load down or keep it from completing.
+    /// Files that cannot be fetched, and so keep the load from completing.
     refused: Mutex<Vec<RefusedFile>>,
+    /// Set if the disk slows the load down.
     disk: Mutex<Option<DiskBottleneck>>,
 }
 
@@ -128,7 +134,7 @@ pub(super) enum Detail {
 struct GateInfo {
     /// How readers are held.
     mode: String,
-    /// State of the kernel lock of incomplete files.
+    /// State of the kernel lock, the eBPF programs that fail reads of incomplete files once no process can block them.
     lock: LockState,
 }
 
@@ -156,7 +162,7 @@ fn priority_counts(stats: PriorityStats) -> PriorityCounts {
     PriorityCounts { priority: priority.name().to_owned(), queued_blocks: queued, begun_blocks: started }
 }
 
-/// Bytes received so far, source by source.
+/// How many bytes each source had delivered at one moment.
 #[derive(Debug)]
 struct ThroughputSample {
     at: Instant,
@@ -169,14 +175,16 @@ impl ThroughputSample {
         self.received.get(index).copied().unwrap_or(0)
     }
 
-    /// Bytes per second of the source at `index`, from this sample until `end`, when its total was `bytes`.
+    /// Returns the bytes per second of the source at `index`, between this sample and `end`. `bytes` is the source's
+    /// total at `end`.
     fn speed_until(&self, end: Instant, index: usize, bytes: u64) -> u64 {
         per_second(bytes.saturating_sub(self.received_from(index)), end - self.at)
     }
 }
 
 impl StatusCollector {
-    /// Collects the status of a load whose agent started at `started`, when `at_start` bytes were ready.
+    /// Creates the collector. `started` is when the agent started, and `at_start` is how many bytes were already
+    /// downloaded then.
     #[must_use]
     pub fn new(about: LoadInfo, parts: LoadComponents, at_start: u64, started: Instant) -> Self {
         let start_time = SystemTime::now().checked_sub(started.elapsed()).unwrap_or(SystemTime::UNIX_EPOCH);
@@ -195,7 +203,7 @@ impl StatusCollector {
         }
     }
 
-    /// Sets the gate, once there is one.
+    /// Adds the gate to the status. The agent calls this when it has started the gate.
     pub fn set_gate(&self, mode: String, numbers: ossc_gate::GateMetrics, lock: LockState) {
         self.gate.get_or_init(|| GateInfo { mode, lock });
         self.set_readers(numbers);
@@ -210,7 +218,8 @@ impl StatusCollector {
         self.about.kind
     }
 
-    /// Whether the files are layers, and not yet those of the model.
+    /// Whether the load is still unpacking the layers of a container image. Its files are then the layers, and not yet
+    /// the model's files.
     pub(super) fn is_unpacking(&self) -> bool {
         self.components.model.is_streamed()
     }
@@ -257,7 +266,8 @@ impl StatusCollector {
         samples.push_back(ThroughputSample { at: Instant::now(), received });
     }
 
-    /// Bytes received from each source: first the NICs, then the peers, then the copy on a disk once it is in use.
+    /// Returns the bytes received from each source. The NICs come first, then the peers (other nodes), and then the
+    /// model's copy on a disk, once that copy is in use.
     fn received(&self) -> Vec<SourceTotal> {
         let nics = self.components.requests.received_by_nic();
         let mut totals: Vec<_> = nics
@@ -348,7 +358,7 @@ impl StatusCollector {
         }
     }
 
-    /// Returns the refused files and the disk bottleneck, both as of the same moment.
+    /// Returns the refused files and the disk bottleneck, which are read at the same moment.
     fn problems(&self) -> (Vec<RefusedFile>, Option<DiskBottleneck>) {
         let refused = lock(&self.refused);
         (refused.clone(), *lock(&self.disk))
@@ -557,7 +567,7 @@ fn mark_awaited(letters: &mut [u8], awaited: Range<u32>) {
     }
 }
 
-/// Bytes of the blocks that are ready.
+/// Returns the total size of the downloaded blocks. `blocks` has one letter for each block, from [`block_symbol`].
 fn ready_bytes(layout: Layout, blocks: &[u8]) -> u64 {
     let ready = (0..).map(BlockIndex).zip(blocks).filter(|(_, letter)| b"copd".contains(letter));
     ready.map(|(block, _)| layout.range_of(block).len()).sum()
@@ -569,7 +579,7 @@ fn run_length_encode(letters: &[u8]) -> String {
     runs.filter_map(|run| Some(format!("{}{}", char::from(*run.first()?), run.len()))).collect()
 }
 
-/// Name of a process's program, if the process runs and is visible in this pid namespace.
+/// Returns the name of a process, or an empty string if the process has exited or is not visible in this pid namespace.
 fn process_name(pid: u32) -> String {
     printable(&procfs::name_of(pid).unwrap_or_default())
 }

@@ -1,8 +1,8 @@
-//! Finds the running loads of this machine by their abstract Unix sockets.
+//! Finds the running model downloads (loads) on this machine by their abstract Unix sockets.
 //!
-//! An abstract socket needs no writable folder, and disappears with its process, even after a kill (unix(7)). Its name
-//! contains the device and inode of the model directory. Any process can bind such a name, so the name ends with a
-//! random suffix, and both sides check the user at the other end.
+//! An abstract socket needs no writable folder, and disappears with its process, even if the process is killed
+//! (unix(7)). The socket's name contains the device and the inode of the model directory. Any process could bind such a
+//! name first, so the name ends with a random suffix, and both sides check the user at the other end.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::os::fd::AsFd as _;
@@ -16,8 +16,8 @@ use nix::unistd::geteuid;
 
 use ossc_sys::unix_socket;
 
-/// Lists the Unix sockets of this network namespace. The name is the last word of a line, and begins with `@` if the
-/// socket is abstract (proc_net(5)).
+/// The file that lists the Unix sockets of this network namespace. A socket's name is the last word of its line, and
+/// begins with `@` if the socket is abstract (proc_net(5)).
 const SOCKET_TABLE: &str = "/proc/net/unix";
 const PREFIX: &str = "ossc-status/";
 
@@ -26,7 +26,7 @@ const PREFIX: &str = "ossc-status/";
 pub(super) enum SocketKind {
     /// An agent whose files are visible.
     Agent,
-    /// An agent that unpacks layers. It has no socket in its state directory yet.
+    /// An agent that is unpacking the layers of a container image. It has no socket in its state directory yet.
     UnpackingAgent,
     /// A download, which runs without an agent.
     Download,
@@ -43,7 +43,7 @@ pub(super) enum Owner {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Address(String);
 
-/// The common prefix of the socket names of all loads of this kind into this directory.
+/// Returns the prefix that all sockets of this kind share for this model directory.
 fn prefix_of(kind: SocketKind, model_dir: &Path) -> io::Result<String> {
     let directory = model_dir.metadata()?;
     Ok(format!("{PREFIX}{kind:?}/{:x}:{:x}/", directory.dev(), directory.ino()))
@@ -57,19 +57,19 @@ pub(super) fn listen(kind: SocketKind, model_dir: &Path) -> io::Result<UnixListe
     UnixListener::bind_addr(&SocketAddr::from_abstract_name(name)?)
 }
 
-/// The loads of all users.
+/// Returns the sockets of the loads of all users.
 pub(super) fn all() -> Vec<Address> {
     with_inode(|_| true)
 }
 
-/// The loads of a process.
+/// Returns the sockets of the loads that one process runs.
 pub(super) fn of_process(pid: u32) -> Vec<Address> {
     let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
     let files: Vec<_> = descriptors.filter_map(|entry| entry.path().read_link().ok()).collect();
     with_inode(|inode| files.contains(&format!("socket:[{inode}]").into()))
 }
 
-/// The loads whose socket's inode number satisfies `is_wanted`.
+/// Returns the sockets of loads whose inode number satisfies `is_wanted`.
 fn with_inode(is_wanted: impl Fn(&str) -> bool) -> Vec<Address> {
     let table = fs::read(SOCKET_TABLE).unwrap_or_default();
     let table = String::from_utf8_lossy(&table);
@@ -84,14 +84,14 @@ fn with_inode(is_wanted: impl Fn(&str) -> bool) -> Vec<Address> {
         }
     }
 
-    // The table lists each accepted connection under the listener's name, too.
+    // Remove duplicates, because the table also lists each accepted connection under the listener's name.
     addresses.sort();
     addresses.dedup();
     addresses
 }
 
-/// Connects to this user's load of this kind into this directory, if there is one. Root can connect to the downloads of
-/// all users.
+/// Connects to the load of this kind that fills this directory. The load must belong to this user, except that root can
+/// connect to the downloads of all users.
 pub(super) fn connect(kind: SocketKind, model_dir: &Path) -> Option<UnixStream> {
     let prefix = prefix_of(kind, model_dir).ok()?;
     let owner =

@@ -1,8 +1,11 @@
-//! Progress reporting and status server of a running load.
+//! Reports the progress of a running load, and serves its status.
 //!
-//! Progress goes to a terminal or a log. The server shows one snapshot as text, as JSON, as a web page and as metrics.
-//! This crate reads counters and changes nothing, except what an operator requests over a socket. An agent or a
-//! download drives it; `cli` queries the server of another process.
+//! A load is the work of getting one model into its directory. It is run either by the privileged agent or by an
+//! unprivileged download.
+//!
+//! Progress goes to a terminal or a log. The server shows the same snapshot as text, as JSON, as a web page and as
+//! metrics. This crate only reads counters, unless an operator requests a change over a socket. The process that runs
+//! the load starts the server, and `cli` queries that server from another process.
 
 mod answer;
 mod client;

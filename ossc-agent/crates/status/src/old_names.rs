@@ -1,11 +1,11 @@
-//! Old field names in the JSON of a load's status.
+//! Keeps the old field names in the status JSON.
 //!
-//! These names were released, so the JSON contains them beside the names that replaced them.
+//! Earlier releases used these names, so the JSON still contains them beside the names that replaced them.
 
 use serde_json::Value;
 
-/// Each entry is the path of an object (`*` stands for each element of a list), the current name of one of its fields,
-/// and the old name.
+/// The renamed fields. Each entry has three parts: the path of a JSON object, the current name of one of its fields,
+/// and that field's old name. In a path, `*` stands for each element of a list.
 const FIELDS: [(&str, &str, &str); 11] = [
     ("priorities/*", "priority", "lane"),
     ("", "priorities", "lanes"),
@@ -27,15 +27,16 @@ pub(super) fn add(status: &mut Value) {
     }
 }
 
-/// Adds the current names to the status of an agent that reports only the old ones.
+/// Adds the current names to the status of an older agent, which reports only the old names.
 pub(super) fn replace(status: &mut Value) {
-    // In reverse, because paths use current names: a parent must be copied before its fields.
+    // Go through `FIELDS` in reverse. The paths use current names, so a renamed parent must be copied before its
+    // fields.
     for (path, current, old) in FIELDS.into_iter().rev() {
         copy(status, path, old, current);
     }
 }
 
-/// Copies the field `from` of the objects at `path` to the field `to`, unless that field exists.
+/// In each object at `path`, copies the field `from` to the field `to`, unless `to` exists already.
 fn copy(value: &mut Value, path: &str, from: &str, to: &str) {
     let (name, rest) = path.split_once('/').unwrap_or((path, ""));
 

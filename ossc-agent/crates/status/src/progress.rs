@@ -1,7 +1,7 @@
-//! Progress reporter for the terminal and the log.
+//! Reports the progress of a download on the terminal or in the log.
 //!
-//! It draws a progress bar if standard error is a terminal, and otherwise logs a line periodically. The agent calls
-//! [`ProgressReporter::update`] on each tick and [`ProgressReporter::finish`] at the end.
+//! The reporter draws a progress bar if standard error is a terminal, and otherwise logs a line periodically. The agent
+//! calls [`ProgressReporter::update`] at regular intervals, and [`ProgressReporter::finish`] at the end.
 
 use std::time::{Duration, Instant};
 
@@ -12,9 +12,10 @@ use ossc_base::{ByteSize, per_second};
 use ossc_fetch::LoadProgress;
 use ossc_sys::standard_error;
 
-/// Interval between two log lines: short enough to see a stall, long enough for a journal.
+/// Interval between two log lines. It is short enough to reveal a stall, and long enough not to flood a journal.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
-/// Minimum progress for a log line. Less than this comes from the small files of a model, whose rate is meaningless.
+/// Minimum number of new bytes for a log line. Smaller amounts come from a model's small files, whose rate is
+/// meaningless.
 const LOG_STEP_BYTES: u64 = 1 << 20;
 
 /// Shows progress until it is finished.
@@ -24,12 +25,12 @@ pub struct ProgressReporter {
     last_line: Instant,
     last_received: u64,
     started_at: Instant,
-    /// Bytes that were ready when the load began.
+    /// Bytes that were already downloaded when the load began.
     ready_at_start: u64,
 }
 
 impl ProgressReporter {
-    /// Starts at the progress of a load that begins now.
+    /// Starts to report a load that begins now, with `progress` as its starting point.
     #[must_use]
     pub fn start(progress: &LoadProgress) -> Self {
         let bar = Terminal::show(progress.total);
@@ -65,7 +66,8 @@ impl ProgressReporter {
         }
     }
 
-    /// Logs the progress, if the load is incomplete and enough time and bytes passed since the last line.
+    /// Logs the progress if the load is incomplete, and if enough time has passed and enough bytes have arrived since
+    /// the last line.
     fn log_if_due(&mut self, progress: &LoadProgress) {
         let elapsed = self.last_line.elapsed();
         let received = progress.received().saturating_sub(self.last_received);
@@ -116,7 +118,8 @@ fn update_bar(bar: &ProgressBar, progress: &LoadProgress) {
     });
 }
 
-/// Estimates the remaining time from the mean rate since the start, which was `elapsed` ago with `initial` ready bytes.
+/// Estimates the remaining time from the average rate so far. The load started `elapsed` ago, with `initial` bytes
+/// already downloaded.
 fn time_left(progress: &LoadProgress, initial: u64, elapsed: Duration) -> Option<Duration> {
     let rate = per_second(progress.present().saturating_sub(initial), elapsed);
     if rate == 0 {

@@ -1,7 +1,8 @@
 //! Exports the metrics in the OpenMetrics text format, for Prometheus.
 //!
-//! The metrics are the numbers of a [`Snapshot`], plus labelled metrics and histograms of durations. Some are exported
-//! under an old name as well. docs/reference/monitoring.md lists all names, and marks the old ones.
+//! The metrics are the numbers of a [`Snapshot`], plus metrics with labels and histograms of durations. Some metrics
+//! are also exported under the name that an earlier release used. docs/reference/monitoring.md lists all names, and
+//! marks the old names.
 
 use std::fmt;
 

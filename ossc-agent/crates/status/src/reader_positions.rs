@@ -1,16 +1,18 @@
-//! Tracks the last positions of readers, for the status page.
+//! Tracks where in the model's files each process last read, for the status page.
 //!
-//! The threads of the gate and of the probes record each access, which takes a short lock and allocates nothing.
+//! The threads of the gate (the fanotify listener) and of the probes (the eBPF programs) record each access. Recording
+//! takes a lock for a short time, and allocates nothing.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use ossc_base::{Access, ByteRange, FileId, lock};
 
-/// Maximum number of positions, one per process and file. More would overlap on the status page.
+/// Maximum number of positions. There is one position for each pair of a process and a file. More positions would
+/// overlap on the status page.
 const MAX_POSITIONS: usize = 32;
 
-/// A reader without an access for this long is not reading at the moment.
+/// A position is recent if its last access is at most this old.
 const RECENT: Duration = Duration::from_secs(5);
 
 /// The last access of a process to a file.

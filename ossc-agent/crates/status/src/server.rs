@@ -1,14 +1,17 @@
-//! HTTP server for the status of a running load.
+//! The HTTP server that reports the status of a running model download (a load).
 //!
 //! The server listens on an abstract socket (`discovery`) and, if configured, on a TCP port that only answers queries.
 //!
-//! An agent also listens on a socket in its state directory, which tells other loads that all files are visible. The
-//! agent accepts changes only on that socket, and only from clients that may write to the directory. The socket does
-//! not exist while the agent unpacks layers; during that time, its administrator may cancel it on the abstract socket.
+//! The privileged agent also listens on a socket in its state directory. The existence of that socket tells other loads
+//! that all files are visible. The agent accepts changes only on that socket, and only from clients that may write to
+//! the directory.
 //!
-//! A separate thread without any privileges parses the requests, so that neither the load nor its readers depend on it.
-//! It limits the number of concurrent connections, serves one request per connection within a timeout, and accepts
-//! headers and bodies of a few KiB.
+//! The socket does not exist while the agent unpacks the layers of a container image. During that time, the agent's
+//! administrator may cancel the load through the abstract socket.
+//!
+//! A separate thread without any privileges parses the requests, so that neither the load nor its readers depend on the
+//! server. The server limits the number of concurrent connections, and serves one request per connection within a
+//! timeout. It accepts headers and bodies of only a few KiB.
 
 use std::convert::Infallible;
 use std::io;
@@ -42,10 +45,11 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of the request headers in bytes. hyper requires at least 8 KiB.
 const MAX_HEADER_BYTES: usize = 16 << 10;
-/// Delay before retrying a failed accept, whose most likely cause is that no descriptor is free.
+/// Delay before retrying a failed accept. The most likely cause of the failure is that no descriptor is free.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The server of one load. Dropping it removes the socket and stops the thread, which keeps files of the model open.
+/// The server of one load. Dropping it removes the socket and stops the server's thread. As long as that thread runs,
+/// it keeps the model's files open.
 #[derive(Debug)]
 pub struct Server {
     /// The model directory that contains the control socket; `None` if this load has no such socket.
@@ -56,8 +60,10 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts the server. Called when the files are visible or layers are unpacked, with the model directory locked. If
-    /// the socket cannot be created, this is only logged, because the load does not need it.
+    /// Starts the server.
+    ///
+    /// Call it with the model directory locked, once the files are visible or the unpacking of layers has begun. A
+    /// socket that cannot be created is only logged, because the load does not need it.
     ///
     /// # Errors
     /// If a thread cannot be started.
@@ -70,7 +76,8 @@ impl Server {
         let socket_dir = (kind == SocketKind::Agent).then_some(model_dir);
         let sockets = open_sockets(kind, model_dir, socket_dir);
 
-        // If the thread cannot start, dropping this runtime within the caller's runtime would panic.
+        // If the thread cannot start, its closure would drop this runtime inside the caller's runtime, which panics.
+        // `ManuallyDrop` leaks the runtime in that case.
         let runtime = ManuallyDrop::new(ossc_sys::wait::event_loop()?);
         let (shutdown, shutdown_requested) = oneshot::channel();
         let thread = privileges::spawn("ossc-status", privileges::NONE, move || {
@@ -120,7 +127,8 @@ impl Drop for Server {
     }
 }
 
-/// Returns what a client that runs as root or as this user may do, or `None` if it may do nothing.
+/// A function that returns what a client may do, or `None` if the client may do nothing. It is called only for clients
+/// that run as root or as this user.
 type Authorize = Box<dyn Fn(BorrowedFd<'_>) -> Option<Listener> + Send>;
 
 /// A listening Unix socket, with its access rule.
@@ -159,8 +167,10 @@ fn control_socket(model_dir: &Path) -> io::Result<Socket> {
     Ok(Socket { listener: CONTROL_SOCKET.listen(model_dir)?.into(), authorize: Box::new(authorize) })
 }
 
-/// Opens the abstract socket. Root in any container that shares the network namespace can connect to it, so an agent
-/// answers only its administrator there.
+/// Opens the abstract socket.
+///
+/// Root in any container that shares the network namespace can connect to this socket. So an agent answers only its own
+/// administrator there.
 fn abstract_socket(kind: SocketKind, model_dir: &Path) -> io::Result<Socket> {
     let authorize = move |client: BorrowedFd<'_>| match kind {
         SocketKind::Download => Some(Listener::Socket),
@@ -202,7 +212,8 @@ async fn serve(state: Arc<ServerState>, sockets: Vec<Socket>, port: Option<TcpLi
 
 /// Accepts connections on a Unix socket, and serves those of authorized clients.
 async fn accept_unix(state: Arc<ServerState>, socket: tokio::net::UnixListener, authorize: Authorize) {
-    // The limits are separate, so that a container cannot occupy the administrator's connections.
+    // Clients that may only query have their own limit, so that a container cannot use up the administrator's
+    // connections.
     let control_slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     let query_slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
 
@@ -216,7 +227,8 @@ async fn accept_unix(state: Arc<ServerState>, socket: tokio::net::UnixListener, 
                 None => {}
             },
             rejected => {
-                // Other users are expected on an abstract socket, because `status` tries those of all loads.
+                // Do not warn about other users on an abstract socket, because `ossc-agent status` tries the sockets of
+                // all loads.
                 let is_abstract = socket.local_addr().is_ok_and(|address| address.as_pathname().is_none());
                 if !is_abstract {
                     tracing::warn!(

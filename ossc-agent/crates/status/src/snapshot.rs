@@ -1,8 +1,16 @@
-//! Snapshot of a running load, for people and programs.
+//! A snapshot of a running load, for people and programs.
+//!
+//! These terms are used below:
+//! - A *load* is the work of getting one model from its *store* (a bucket or a hub) into its directory.
+//! - A *reader* is a process that reads the model's files. It is *held* while it is blocked, waiting for bytes.
+//! - The *gate* is the agent's fanotify listener, which holds readers.
+//! - The *keeper* is the process that keeps readers held while the agent restarts.
+//! - Bytes are *ready* once they are downloaded. A *peer* is another node that shares its blocks.
 //!
 //! The terminal output, the JSON, the web page and the metrics are all derived from this one value, so that they cannot
 //! contradict each other. docs/reference/monitoring.md describes the JSON, which also contains old field names
-//! (`old_names`). [`VERSION`] is incremented when a field is removed or changes its meaning, but not when one is added.
+//! (`old_names`). [`VERSION`] is incremented when a field is removed or changes its meaning, but not when a field is
+//! added.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,46 +22,48 @@ pub const VERSION: u32 = 1;
 /// The load at one moment.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Snapshot {
-    /// [`VERSION`].
+    /// The version of this format, which is [`VERSION`].
     pub version: u32,
-    /// The agent.
+    /// The process that runs the load.
     pub agent: AgentInfo,
-    /// The model, as given in OSS_PATH.
+    /// The model's URL, as given in OSS_PATH.
     pub source: String,
-    /// Directory of its files.
+    /// The directory of the model's files.
     pub model_dir: String,
     /// State of the load.
     pub state: LoadState,
-    /// Whether layers of a registry are being unpacked. The model has no files yet, and bytes, blocks and files are
-    /// those of the layers.
+    /// Whether the layers of a container image are being unpacked. The model then has no files yet, and the counts of
+    /// bytes, blocks and files refer to the layers.
     #[serde(default)]
     pub unpacking: bool,
-    /// How readers are held; `None` for a download, and if every file was complete at the start.
+    /// The mode in which the gate holds readers. `None` for an unprivileged download, and if every file was complete at
+    /// the start.
     pub gate: Option<String>,
     /// Whether the gate no longer receives events from the kernel; readers then wait until the agent is restarted.
     pub gate_broken: bool,
-    /// The lock that fails reads of incomplete files if agent and keeper are both killed; `None` while no file needs
-    /// it.
+    /// The state of the eBPF programs that fail reads of incomplete files if the agent and the keeper are both killed.
+    /// `None` while no file needs them.
     pub kernel_lock: Option<KernelLock>,
     /// Bytes of all files.
     pub bytes: ByteProgress,
     /// Blocks of all files.
     pub blocks: BlockProgress,
-    /// Complete files.
+    /// Number of complete files.
     pub files_complete: u64,
-    /// Files that were complete and are evicted now.
+    /// Number of files that were complete and have since been evicted.
     #[serde(default)]
     pub files_evicted: u64,
-    /// Existing files that are being compared with their objects.
+    /// Number of files that existed already, and are being compared with the objects in the store.
     #[serde(default)]
     pub files_comparing: u64,
-    /// Complete files whose store provides no checksum to compare them with.
+    /// Number of complete files that could not be verified, because the store provides no checksum.
     #[serde(default)]
     pub files_unverified: u64,
-    /// Files that only the programs of `run` can read, because the model directory contains placeholders for them.
+    /// Number of files that exist only in memory. Only the programs that `ossc-agent run` started can read them,
+    /// because the model directory contains only placeholder links for them.
     #[serde(default)]
     pub files_in_memory: u64,
-    /// Files of the model.
+    /// Number of files in the model.
     pub files_total: u64,
     /// Files that other programs deleted, replaced or truncated while the agent runs. A long list is cut off.
     #[serde(default)]
@@ -63,17 +73,18 @@ pub struct Snapshot {
     pub refused: Vec<RefusedFile>,
     /// Set if the disk, rather than the network, limits the speed of the load.
     pub disk: Option<DiskBottleneck>,
-    /// Names of files in the model directory that do not belong to the model; the first hundred.
+    /// Names of files in the model directory that do not belong to the model. Only the first hundred are listed.
     #[serde(default)]
     pub others: Vec<String>,
     /// Evictions of complete files.
     #[serde(default)]
     pub eviction: EvictionStats,
-    /// Complete files that are read from the disk ahead of readers; `None` if there were none, or if this is disabled.
+    /// Progress of reading complete files from the disk ahead of their readers. `None` if no file was complete, or if
+    /// reading ahead is disabled.
     pub warming: Option<WarmupStats>,
     /// Time until the load is complete, at the speed of the last few seconds; `None` if that speed is too low.
     pub eta_seconds: Option<f64>,
-    /// Sources of the bytes: each NIC, then the peers and the copy on a disk, if there are any.
+    /// The sources of the bytes: each NIC, followed by the peers and the model's copy on a disk, if these are used.
     pub sources: Vec<SourceStats>,
     /// Exchange of blocks with other nodes; `None` if it is disabled.
     pub peers: Option<PeerSharing>,
@@ -86,15 +97,15 @@ pub struct Snapshot {
     pub priorities: Vec<PriorityCounts>,
     /// Programs that read files of the model.
     pub readers: Readers,
-    /// First accesses of readers to blocks.
+    /// How often a block was ready when a reader first accessed it.
     pub prefetch: PrefetchStats,
-    /// Speeds of the last minutes.
+    /// Download speeds during the last minutes.
     pub history: ThroughputHistory,
     /// The files in the order of their names. A long list is cut off.
     pub files: Vec<FileStatus>,
 }
 
-/// The lock of incomplete files in the kernel.
+/// The state of the kernel lock: the eBPF programs that fail reads of incomplete files when nothing holds readers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KernelLock {
     /// Whether the lock is attached.
@@ -110,7 +121,8 @@ pub enum LoaderKind {
     /// The privileged agent, which makes all files visible at once.
     #[default]
     Agent,
-    /// `download`, or a downloader of `run`. It makes each file visible once the file is complete.
+    /// The command `download`, or the unprivileged process that downloads for `run`. It makes each file visible once
+    /// the file is complete.
     Download,
 }
 
@@ -124,7 +136,7 @@ pub struct AgentInfo {
     pub version: String,
     /// Its process id.
     pub pid: u32,
-    /// When it was started, RFC 3339.
+    /// When it was started, in the format of RFC 3339.
     pub started: String,
     /// How long it has run.
     pub uptime_seconds: f64,
@@ -167,11 +179,11 @@ pub struct RefusedFile {
 /// A disk that is slower than the network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskBottleneck {
-    /// Bytes per second that it writes.
+    /// Bytes per second that the disk writes.
     pub bytes_per_second: u64,
     /// Seconds until everything is written, at this speed.
     pub left_seconds: u64,
-    /// Seconds that the whole load would take in memory, at the speed of the network.
+    /// Seconds that the whole load would take if the model were kept in memory, at the speed of the network.
     pub in_memory_seconds: u64,
 }
 
@@ -203,18 +215,18 @@ pub struct WarmupStats {
     pub waits_for_memory: bool,
 }
 
-/// Limits of the files' memory, and evictions.
+/// The limits on the memory that files may use, and the evictions so far.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EvictionStats {
     /// Seconds without use after which a file is evicted; `None` if there is no such limit.
     pub expire_seconds: Option<u64>,
     /// Maximum memory that files may take, in bytes; `None` without a limit.
     pub budget_bytes: Option<u64>,
-    /// Bytes of memory that files take; `None` if nothing limits them.
+    /// Bytes of memory that the files use; `None` if there is no limit.
     pub memory_bytes: Option<u64>,
     /// Evictions in this run.
     pub evictions: u64,
-    /// Bytes that they freed.
+    /// Bytes that these evictions freed.
     pub freed_bytes: u64,
 }
 
@@ -230,9 +242,9 @@ pub struct BlockProgress {
 /// A source of bytes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct SourceStats {
-    /// `oss`, `peer` or `copy`.
+    /// `oss` for any store, `peer` for other nodes, or `copy` for the model's copy on a disk.
     pub source: String,
-    /// The NIC as configured; `routes` if none is; `None` for peers and the copy.
+    /// The NIC as it was configured, or `routes` if no NIC is configured. `None` for peers and for the copy on a disk.
     pub nic: Option<String>,
     /// Bytes of objects received in this run.
     pub received_bytes: u64,
@@ -255,7 +267,7 @@ pub struct PeerSharing {
     pub bytes: PeerBytes,
     /// Requests to peers, and their answers.
     pub requests: PeerRequests,
-    /// Addresses at which other nodes answer under the name of this one. No blocks are shared with them.
+    /// Addresses of other nodes that use the same name as this node. No blocks are shared with these nodes.
     #[serde(default)]
     pub same_name: Vec<String>,
     /// The other nodes. A long list is cut off, and keeps the nodes that exchanged the most bytes.
@@ -277,7 +289,8 @@ pub struct Connections {
 pub struct RequestStats {
     /// Completed requests.
     pub total: u64,
-    /// Requests without a response, or with a status of 400 or higher that is not the expected answer to a HEAD.
+    /// Requests that got no response, or a status of 400 or higher. An expected answer to a HEAD request does not
+    /// count.
     pub failed: u64,
     /// Requests that the agent cancelled, usually because they stalled and the remainder was requested on another
     /// connection.
@@ -286,7 +299,7 @@ pub struct RequestStats {
     pub retries: u64,
     /// Responses that asked for fewer requests.
     pub throttled: u64,
-    /// Blocks that failed after all retries; a reader that needs one causes another attempt.
+    /// Blocks that failed after all retries. Such a block is tried again when a reader needs it.
     pub blocks_lost: u64,
 }
 
@@ -304,15 +317,15 @@ pub struct PriorityCounts {
 /// Programs that read files of the model.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Readers {
-    /// Readers held now.
+    /// Number of readers that are held now.
     pub held: u64,
-    /// Readers held so far, including these.
+    /// Number of readers that were held so far, including the readers that are held now.
     pub held_total: u64,
     /// Calls that returned an error instead of data.
     pub denied_total: u64,
-    /// Longest time that a reader held now has waited, in seconds.
+    /// The longest wait so far among the readers that are held now, in seconds.
     pub longest_hold_seconds: f64,
-    /// The readers held now that have waited longest.
+    /// The readers that are held now, longest wait first. A long list is cut off.
     pub waiting: Vec<WaitingReader>,
     /// Last positions of readers.
     pub positions: Vec<ReaderPosition>,
@@ -321,15 +334,15 @@ pub struct Readers {
 /// A reader that is held.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct WaitingReader {
-    /// Its process.
+    /// The reader's process id.
     pub pid: u32,
     /// Name of its program; empty if it is unknown.
     pub program: String,
     /// The file.
     pub file: String,
-    /// First byte it waits for.
+    /// Offset of the first byte that the reader waits for.
     pub start: u64,
-    /// The byte after the last.
+    /// Offset just past the last byte that the reader waits for.
     pub end: u64,
     /// How long it has waited.
     pub seconds: f64,
@@ -338,19 +351,19 @@ pub struct WaitingReader {
 /// The last position of a reader.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ReaderPosition {
-    /// Its process.
+    /// The reader's process id.
     pub pid: u32,
     /// The file.
     pub file: String,
-    /// First byte of its last access.
+    /// Offset of the first byte of the reader's last access.
     pub start: u64,
-    /// The byte after the last.
+    /// Offset just past the last byte of that access.
     pub end: u64,
     /// Seconds since this access.
     pub seconds_ago: f64,
 }
 
-/// First accesses of readers to blocks.
+/// How often a block was ready when a reader first accessed it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PrefetchStats {
     /// Accesses to blocks that were ready.
@@ -359,12 +372,12 @@ pub struct PrefetchStats {
     pub misses: u64,
 }
 
-/// Speeds of the last minutes.
+/// Download speeds during the last minutes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct ThroughputHistory {
     /// Seconds between two samples.
     pub every_seconds: f64,
-    /// Bytes per second of each of [`Snapshot::sources`], the oldest sample first.
+    /// One list for each entry of [`Snapshot::sources`], with its speeds in bytes per second, oldest first.
     pub bytes_per_second: Vec<Vec<u64>>,
 }
 
@@ -394,7 +407,7 @@ pub struct FileStatus {
 }
 
 impl Snapshot {
-    /// Whether all files are complete, and some of them only in memory.
+    /// Whether all files are complete, and at least one of them exists only in memory.
     #[must_use]
     pub fn is_whole_in_memory(&self) -> bool {
         self.state == LoadState::Complete && self.files_in_memory > 0

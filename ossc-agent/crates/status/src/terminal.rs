@@ -1,4 +1,4 @@
-//! The progress bar on standard error, and a log writer that keeps it intact.
+//! The progress bar on standard error, and a log writer that does not disturb it.
 //!
 //! There is only one bar per process. `cli` passes the writer to tracing, and [`super::ProgressReporter`] draws the
 //! bar.
@@ -14,18 +14,20 @@ use ossc_sys::standard_error;
 static BAR: OnceLock<ProgressBar> = OnceLock::new();
 static IS_SHARED: AtomicBool = AtomicBool::new(false);
 
-/// Writer to standard error, which hides the bar while it writes. The bar exists only if standard error is a terminal.
+/// A writer to standard error that hides the progress bar while it writes. The bar exists only if standard error is a
+/// terminal.
 #[derive(Debug)]
 pub struct Terminal;
 
 impl Terminal {
-    /// Sets whether another program writes to the terminal. A bar would overwrite its lines, so progress is logged
-    /// instead.
+    /// Sets whether another program writes to the same terminal. If so, progress is logged instead of drawn, because a
+    /// bar would overwrite that program's lines.
     pub fn set_shared(is_shared: bool) {
         IS_SHARED.store(is_shared, Ordering::Relaxed);
     }
 
-    /// Shows a bar of `total` bytes, unless standard error is not a terminal.
+    /// Shows a bar for `total` bytes. Returns `None` if standard error is not a terminal, or is shared with another
+    /// program.
     pub(super) fn show(total: u64) -> Option<&'static ProgressBar> {
         if !stderr().is_terminal() || IS_SHARED.load(Ordering::Relaxed) {
             return None;

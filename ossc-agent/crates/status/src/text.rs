@@ -18,8 +18,8 @@ const MAX_REFUSED: usize = 10;
 /// Width of a progress bar in characters.
 const BAR_WIDTH: usize = 24;
 
-/// Formats the status as text. With `is_whole`, it lists every file; otherwise only as many incomplete files as fit on
-/// a screen.
+/// Formats the status as text. If `is_whole` is set, the text lists every file. Otherwise it lists only incomplete
+/// files, and only as many as fit on a screen.
 #[must_use]
 pub fn text(snapshot: &Snapshot, is_whole: bool) -> String {
     format_status(snapshot, is_whole, max_files(is_whole))
@@ -255,7 +255,8 @@ fn write_evictions(out: &mut String, stats: &EvictionStats) -> fmt::Result {
 fn write_readers(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
     let readers = &snapshot.readers;
     if readers.held == 0 {
-        // A download does not count the clients that wait at the locks of a hub's cache.
+        // Only an agent can say that no reader waits. An unprivileged download does not count the programs that wait
+        // for the file locks in huggingface_hub's cache.
         if snapshot.agent.kind == LoaderKind::Agent {
             writeln!(out, "\nno reader waits")?;
         }
@@ -276,7 +277,7 @@ fn write_readers(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
     Ok(())
 }
 
-/// The files that are listed: all, or the incomplete ones.
+/// Returns the files to list: all files if `is_whole` is set, and otherwise the incomplete files.
 fn listed_files(snapshot: &Snapshot, is_whole: bool) -> impl Iterator<Item = &FileStatus> {
     snapshot.files.iter().filter(move |file| is_whole || file.state != LoadState::Complete)
 }
