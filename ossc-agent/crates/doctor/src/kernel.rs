@@ -1,4 +1,9 @@
-//! Checks the kernel and the privileges of this process. This includes the mechanism that holds readers, and eBPF.
+//! Checks the kernel's features and the privileges of this process.
+//!
+//! The checks cover three parts of the agent:
+//! - The gate is the fanotify listener that blocks ("holds") readers until their bytes have arrived.
+//! - The kernel lock is a set of eBPF programs that fail reads of incomplete files once nothing can block them.
+//! - The probes are the eBPF programs that observe the order of reads.
 
 use std::os::fd::AsFd;
 use std::path::Path;
@@ -14,18 +19,19 @@ use ossc_gate::{HiddenReaders, Mode, RangeAccuracy};
 use ossc_sys::privileges::Capability;
 use ossc_sys::{privileges, procfs};
 
-/// Capabilities without which a load offers fewer features, each with its purpose.
+/// The capabilities that the agent can do without, each with the feature that needs it.
 const OPTIONAL_CAPABILITIES: [(Capability, &str); 4] = [
     (Capability::CAP_BPF, "eBPF programs"),
     (Capability::CAP_PERFMON, "eBPF programs that read kernel memory"),
     (Capability::CAP_DAC_OVERRIDE, "files of other users"),
     (Capability::CAP_SYS_PTRACE, "single reads that wait"),
 ];
-/// Descriptors that a load of a large model with many held readers needs.
+/// A limit of open files that is enough for a large model with many blocked readers.
 const GOOD_OPEN_FILES: u64 = 65_536;
 const BTF: &str = "/sys/kernel/btf/vmlinux";
 
-/// `dir` is on the file system of the model directory, if that is known.
+/// Returns the checks of the kernel. `dir` is a directory on the same file system as the model directory, or `None` if
+/// the model directory is not known.
 pub(super) fn checks(dir: Option<&Path>) -> Vec<Check> {
     let mut checks = vec![release(), privileges()];
     if let Some(dir) = dir {
@@ -73,7 +79,8 @@ fn privileges() -> Check {
     Check::warn("privileges", format!("missing: {}", missing.join(", ")), advice)
 }
 
-/// Whether readers stay held when a virus scanner stops. `None` if that cannot be tried, which `gate` reports.
+/// Checks whether readers stay blocked when another fanotify user, such as a virus scanner, stops. Returns `None` if
+/// the test cannot run. The check `gate` then reports the reason.
 fn mark_removal(dir: &Path) -> Option<Check> {
     let name = "other fanotify marks";
     if !ossc_gate::drops_events_on_unmark(dir).ok()? {
@@ -143,7 +150,7 @@ fn btf() -> Check {
     }
 }
 
-/// Attaches a lock without files, and removes it.
+/// Tests the kernel lock by attaching a lock that covers no files, and removing it again.
 fn kernel_lock(dir: &Path) -> Check {
     let advice = "readers get zeros instead of errors if agent and keeper are killed at the same moment; see \
         docs/reference/readers.md";
@@ -174,7 +181,8 @@ fn probes() -> Vec<Check> {
     let mut checks = vec![Check::ok("eBPF", attached)];
     checks.extend(summary.missing.into_iter().map(missing_feature));
 
-    // Scripts look for a probe by its name. People need only the common cause, such as `BTF` or `tracefs`.
+    // Report each untried probe in the JSON only. Scripts look for a probe by its name, but people need only the common
+    // cause, such as `BTF` or `tracefs`.
     checks.extend(summary.untried.into_iter().map(|probe| missing_feature(probe).only_in_json()));
     checks
 }

@@ -1,11 +1,12 @@
-//! `ossc-agent doctor`: checks everything that a load depends on, before it starts.
+//! `ossc-agent doctor` checks everything that loading a model depends on, before the load starts.
 //!
-//! For each item it reports whether it is in order, what was found, and what to do. `cli` calls [`run_checks`] with the
-//! configuration of the load and prints the [`Report`].
+//! For each item, the doctor reports whether the item is in order, what was found, and what to do. `cli` calls
+//! [`run_checks`] with the configuration of the load, and prints the [`Report`].
 //!
-//! The only change that the checks make is to remove kernel locks that protect no file. Scratch files are unnamed,
-//! probes are detached again, and the few megabytes of the model that are read are discarded. A check is skipped if it
-//! needs a result that an earlier check did not find.
+//! The checks change only one thing: they remove leftover kernel locks (eBPF programs that guard incomplete files)
+//! which no longer protect any file. Otherwise they leave nothing behind. Scratch files are unnamed, test programs for
+//! eBPF are detached again, and the bytes that are read from the model are discarded. A check is skipped if it needs a
+//! result that an earlier check could not get.
 
 mod kernel;
 mod memory;
@@ -25,10 +26,12 @@ pub use self::report::{Check, Report, Verdict};
 use ossc_base::{Object, error_chain, total_size};
 use ossc_config::Config;
 
-/// Checks this machine, the model directory and the connections to the stores for the load that `config` describes. An
-/// invalid configuration is the first finding, and everything that does not depend on it is still checked.
+/// Checks this machine, the model directory, and the connections to the buckets or hubs that `config` names.
 ///
-/// `measure_time` is how long the throughput of each source and of the disk is measured. Zero skips both measurements.
+/// An invalid configuration is reported first. Everything that does not depend on the configuration is still checked.
+///
+/// `measure_time` is how long to measure the throughput of each network source, and of the disk. Zero skips both
+/// measurements.
 pub async fn run_checks(config: Result<&Config, &dyn std::error::Error>, measure_time: Duration) -> Report {
     let mut report = Report::default();
     let config = match config {
@@ -62,7 +65,8 @@ pub async fn run_checks(config: Result<&Config, &dyn std::error::Error>, measure
     report
 }
 
-/// Checks only whether these peers answer and accept this node, which needs neither a model nor privileges.
+/// Checks only whether the peers (other nodes that share downloaded blocks) answer and accept this node. This needs
+/// neither a model nor privileges.
 pub async fn check_peers(peers: &ossc_peer::Config) -> Report {
     let mut report = Report::default();
     report.add("peers", peers::checks(peers).await);
@@ -138,7 +142,8 @@ async fn check_source(config: &Config, source: &ossc_origin::Config, measure_tim
     }
 }
 
-/// The directory itself, or the nearest existing one above, in which it will be created.
+/// Returns the directory itself if it exists. Otherwise returns its nearest existing ancestor, in which it will be
+/// created.
 fn nearest_existing_dir(dir: &Path) -> PathBuf {
     let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
     dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("/")).to_owned()

@@ -1,6 +1,7 @@
 //! Checks whether the model fits into memory.
 //!
-//! Readers find the model in the page cache, which is charged to the agent's cgroup, because the agent fills it.
+//! Programs read the model from the page cache. That memory is charged to the agent's cgroup, because the agent writes
+//! the files.
 
 use std::path::PathBuf;
 
@@ -8,10 +9,11 @@ use super::report::Check;
 use ossc_base::{ByteSize, Object, total_size};
 use ossc_sys::memory;
 
-/// A dirty limit that a disk of 1 GB/s writes out in a few seconds.
+/// The smallest dirty limit that causes no warning. A disk of 1 GB/s writes this much out within a few seconds.
 const GOOD_DIRTY_BYTES: u64 = 1 << 30;
 
-/// Without a listing, only reports the available memory.
+/// Returns the checks of the memory. If the model's objects could not be listed, the checks report the limits without
+/// comparing them to the model.
 pub(super) fn checks(objects: Option<&[Object]>) -> Vec<Check> {
     let model = objects.map(total_size);
 

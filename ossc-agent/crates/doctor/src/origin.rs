@@ -1,4 +1,7 @@
-//! Checks the connection to the store: name resolution, clock skew, permissions, and each source address.
+//! Checks the connection to the store, the bucket or hub that has the model.
+//!
+//! The checks cover name resolution, clock skew, permissions, and the throughput of each local address or NIC (a
+//! "source" in the functions that measure).
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -14,15 +17,15 @@ use ossc_config::Config;
 use ossc_hub_cache::HubFiles;
 use ossc_origin::{AddressingStyle, Client, Error, Kind, Listing, OSS, S3};
 
-/// OSS and S3 reject signatures if the clock skew exceeds this (`RequestTimeTooSkewed`, 15 minutes).
+/// The clock skew above which OSS and S3 reject signatures (`RequestTimeTooSkewed`, 15 minutes).
 const REFUSED_SKEW_SECONDS: i64 = 15 * 60;
-/// A larger skew is a warning: times in logs do not match, and the skew may grow.
+/// The clock skew above which the check warns. Times in logs then do not match, and the skew may grow further.
 const WARN_SKEW_SECONDS: i64 = 60;
-/// Bytes of one request of the measurement: the size of a large block.
+/// Size in bytes of each request while measuring the throughput. It equals the size of a large download block.
 const REQUEST_BYTES: u64 = 8 << 20;
 /// Bytes that are read to check whether reading is allowed.
 const SAMPLE_BYTES: u64 = 4096;
-/// Longest wait for one request beyond the end of a measurement.
+/// How long to wait for a running request after the time for a measurement is over.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Results of the checks of the connection to a store.
@@ -31,11 +34,11 @@ pub(super) struct OriginReport {
     pub(super) checks: Vec<Check>,
     /// The listed objects.
     pub(super) objects: Option<Vec<Object>>,
-    /// Bytes per second, if they were measured.
+    /// The measured throughput in bytes per second, or `None` if it was not measured.
     pub(super) speed: Option<u64>,
 }
 
-/// What one connection of a measurement received.
+/// What one connection received while the throughput was measured.
 struct ReadOutcome {
     bytes: u64,
     /// Why the connection stopped early.
@@ -125,7 +128,7 @@ async fn check_server(
     Ok(())
 }
 
-/// An empty `name` means the endpoint of AWS.
+/// Reports that the endpoint has answered. An empty `name` stands for the default endpoint of AWS.
 fn endpoint(name: &str, addresses: &[SocketAddr], took: Duration) -> Check {
     let shown: Vec<String> = addresses.iter().take(4).map(ToString::to_string).collect();
     let name = if name.is_empty() { "S3 of AWS" } else { name };
@@ -148,14 +151,15 @@ fn clock(ahead_seconds: Option<i64>, kind: &Kind) -> Check {
 
     let advice = "set the clock (chrony or systemd-timesyncd)";
     match ahead.saturating_abs() {
-        // Requests to a hub are not signed.
+        // Clock skew is no failure for a hub, because requests to a hub are not signed.
         skew if skew > REFUSED_SKEW_SECONDS && kind.hub.is_none() => Check::fail("clock", seen, advice),
         skew if skew > WARN_SKEW_SECONDS => Check::warn("clock", seen, advice),
         _ => Check::ok("clock", seen),
     }
 }
 
-/// A warning if the bucket of S3 is not in the region of the settings. Each connection then begins with a refusal.
+/// Returns a warning if an S3 bucket is not in the configured region. S3 then refuses the first request of each
+/// connection.
 fn region(config: &ossc_origin::Config, found: Option<&str>) -> Option<Check> {
     let given = config.region.as_deref()?;
     let found = found?;
@@ -181,7 +185,7 @@ async fn list(
 
     match listing {
         Ok(mut listing) => {
-            // The selection sends no request after a listing, so it cannot fail.
+            // Ignore the result: selecting the files sends no request once the listing exists, so it cannot fail.
             drop(HubFiles::select(config, client, &mut listing).await);
 
             let objects = &listing.objects;
@@ -200,7 +204,8 @@ async fn list(
     }
 }
 
-/// Advises another addressing style, if the store lists the objects with that style.
+/// Tries the other addressing styles of S3. Returns advice to use a style if the store lists the objects with that
+/// style.
 async fn working_addressing(config: &ossc_origin::Config, error: &Error) -> Option<String> {
     let is_about_keys = error.service().is_some_and(|service| service.is_about_keys());
     let is_cname = config.addressing == Some(AddressingStyle::Cname);
@@ -219,7 +224,8 @@ async fn working_addressing(config: &ossc_origin::Config, error: &Error) -> Opti
     None
 }
 
-/// Buckets can allow real-time access of archived objects. Reading one of them shows whether this bucket does.
+/// Checks whether archived objects can be read, by reading one of them. A bucket can be configured to allow real-time
+/// access to archived objects.
 async fn check_archived_read(client: &Client, first: &Object, count: usize) -> Check {
     let seen = format!("{count} objects are archived, such as {}", first.key);
     match read_first_bytes(client, first).await {
@@ -260,16 +266,17 @@ async fn read_first_bytes(client: &Client, object: &Object) -> Result<(), Error>
     Ok(())
 }
 
-/// What to do about the error of a listing or of a read.
+/// Returns advice for an error. `is_listing` says whether a listing failed, as opposed to a read.
 fn advice(error: &Error, source: &ossc_origin::Config, is_listing: bool) -> String {
     (source.kind.advice)(error, source, is_listing)
         .unwrap_or_else(|| "correct the cause of this error, then run doctor again".to_owned())
 }
 
-/// Measures the throughput of each source, or of the default route. Sources are measured one after another, so that
-/// they do not compete for the store.
+/// Measures the throughput of each configured NIC, or of the default route. The NICs are measured one after another, so
+/// that they do not compete for the store's bandwidth.
 ///
-/// Returns the checks, including the time that the model will take, and the total rate in bytes per second.
+/// Returns the checks and the total rate in bytes per second. The last check estimates how long the whole download will
+/// take.
 fn measure_sources(
     config: &Config,
     client: &Client,
@@ -309,8 +316,11 @@ fn measure_sources(
     (checks, sum)
 }
 
-/// Measures the bytes per second that arrive from `source` with as many threads and connections as in a load. Fails
-/// only if no bytes arrive. It may block, because nothing else runs in the meantime.
+/// Measures the bytes per second that arrive through `source`, with as many threads and connections as a real download
+/// uses.
+///
+/// Fails only if no bytes arrive. This function blocks the async runtime, which is harmless because nothing else runs
+/// meanwhile.
 fn measure_source(
     client: &Client,
     sample: &Object,
@@ -340,7 +350,7 @@ fn measure_source(
     }
 }
 
-/// Reads over the connections with these numbers. Returns the result of each.
+/// Reads on the current thread over the connections with these numbers. Returns the result of each connection.
 fn read_by_thread(
     client: &Client,
     sample: &Object,
@@ -405,7 +415,7 @@ async fn read_until(
     let time_limit = until.saturating_duration_since(Instant::now()) + REQUEST_TIMEOUT;
     let error = match tokio::time::timeout(time_limit, read).await {
         Ok(Err(error)) => Some(error),
-        // A timeout ends the measurement like the deadline does.
+        // A timeout is no error. It ends the measurement, just as the deadline does.
         Ok(Ok(())) | Err(_) => None,
     };
     ReadOutcome { bytes, error }

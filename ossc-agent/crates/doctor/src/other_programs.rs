@@ -1,7 +1,7 @@
-//! Checks what other programs mean for a load: scanners, other users, killed agents.
+//! Checks how other programs affect a download: virus scanners, other users, and killed agents.
 //!
-//! Virus scanners receive descriptors of opened files through fanotify(7). Reads through such a descriptor are not
-//! held, so an incomplete model file looks like zeros to these programs.
+//! Virus scanners receive descriptors of opened files through fanotify(7). The agent cannot block reads through such a
+//! descriptor, so a scanner sees zeros in an incomplete model file.
 
 use std::io::{self, Read, Write};
 use std::os::unix::process::CommandExt;
@@ -18,9 +18,11 @@ use ossc_sys::privileges;
 use ossc_sys::procfs::{self, FanotifyGroup, FanotifyMark, MarkedObject};
 
 const SCANNERS: &str = "scanners";
-/// `FAN_REPORT_FID`, `FAN_REPORT_DIR_FID` and `FAN_REPORT_NAME`: events without a descriptor.
+/// The flags `FAN_REPORT_FID`, `FAN_REPORT_DIR_FID` and `FAN_REPORT_NAME`. A group with one of these flags receives
+/// events without descriptors.
 const FID_FLAGS: u32 = 0xe00;
-/// `FAN_EVENT_ON_CHILD`: the mark of a directory also applies to its files. The agent marks only single files.
+/// The flag that extends the mark of a directory to the directory's files. The agent never sets it, because the agent
+/// marks only single files.
 const FAN_EVENT_ON_CHILD: u64 = 0x0800_0000;
 
 fn scanners() -> Check {
@@ -34,7 +36,7 @@ fn scanners() -> Check {
     Check::warn(SCANNERS, format!("programs with fanotify marks: {}", found.join(", ")), advice)
 }
 
-/// Names and pids of the processes with a fanotify group that [`reports_descriptors`].
+/// Returns the name and pid of each process that has a fanotify group for which [`reports_descriptors`] is true.
 fn processes_with_groups() -> Vec<String> {
     let processes = procfs::process_ids().unwrap_or_default().into_iter();
     let found = processes.filter(|pid| procfs::fanotify_groups(*pid).iter().any(reports_descriptors));
@@ -54,11 +56,14 @@ const OTHER_USERS: &str = "other users";
 /// User and group `nobody` (`overflowuid` in proc_sys_kernel(5)).
 const NOBODY: u32 = 65534;
 
-/// Checks whether the agent sees the system calls of other users. Returns `None` if the readers of all users are
-/// hidden, which the checks of the privileges and of the gate report.
+/// Checks whether the agent can see the system calls of other users' processes.
 ///
-/// It inspects a process of another user, on a thread with the gate's capabilities. The packaged unit and a pod may not
-/// change their user, so there it falls back to a process that already runs on the machine.
+/// Returns `None` if it cannot see the system calls of any process. The checks `privileges` and `gate` report that
+/// case.
+///
+/// The check inspects a process of another user, on a thread that has the same capabilities as the agent's fanotify
+/// thread. It tries to start such a process first. The packaged systemd unit and a pod may not switch users, so there
+/// the check falls back to a process that already runs on the machine.
 fn other_users() -> Option<Check> {
     if matches!(HiddenReaders::find(), Some(HiddenReaders::NoCapability | HiddenReaders::Yama)) {
         return None;
@@ -83,7 +88,8 @@ fn other_users() -> Option<Check> {
     Some(found.unwrap_or_else(not_tried))
 }
 
-/// Starts cat(1), and waits for its first answer: a process becomes visible to its user late in execve(2).
+/// Starts cat(1) as the user `nobody`, and waits until it has echoed a byte. The wait is needed because a process shows
+/// up as its new user only late in execve(2).
 fn start_as_nobody() -> io::Result<Child> {
     let mut command = Command::new("cat");
     command.env_clear().uid(NOBODY).gid(NOBODY).stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -92,13 +98,14 @@ fn start_as_nobody() -> io::Result<Child> {
     if let Some(input) = &mut child.stdin
         && let Some(output) = &mut child.stdout
     {
-        // If the child does not answer, it has exited, and `inspect` skips it.
+        // Ignore a failure. If the child does not answer, it has exited, and `inspect` skips it.
         drop(input.write_all(b"?").and_then(|()| output.read_exact(&mut [0])));
     }
     Ok(child)
 }
 
-/// Tries to read the system call of a process. Returns `None` if the process belongs to this user or root, or exited.
+/// Tries to read the current system call of a process. Returns `None` if the process belongs to this user or to root,
+/// or if it has exited.
 fn inspect(pid: u32) -> Option<Check> {
     let user = procfs::user_of(pid).ok()?;
     if [0, geteuid().as_raw()].contains(&user) {
@@ -155,7 +162,7 @@ fn leftover_locks() -> Check {
     }
 }
 
-/// The checks of this group.
+/// Returns all checks about other programs.
 pub(super) fn checks() -> Vec<Check> {
     let mut checks = vec![scanners()];
     if let Some(check) = other_users() {

@@ -1,4 +1,6 @@
-//! Checks whether the configured seeds answer and accept this node.
+//! Checks whether the configured peers answer and accept this node.
+//!
+//! Peers are other nodes that share downloaded blocks. The configured peers are called seeds.
 
 use std::net::SocketAddr;
 
@@ -7,7 +9,8 @@ use ossc_base::error_chain;
 use ossc_peer::Config;
 use ossc_peer::probe::{ProbeOutcome, SeedProbe, probe_seeds};
 
-/// Checks each seed. An unreachable peer is only a warning: a load works without it, and it may start later.
+/// Checks each seed. An unreachable peer causes only a warning, because a download works without that peer, and the
+/// peer may start later.
 pub(super) async fn checks(config: &Config) -> Vec<Check> {
     match probe_seeds(config).await {
         Ok(seeds) => seeds.iter().flat_map(check_seed).collect(),

@@ -1,4 +1,4 @@
-//! Report of the checks, as text for people and as JSON for programs.
+//! The report of the checks, as text for people and as JSON for programs.
 //!
 //! The JSON carries a version number. Within one version, fields are only added, never renamed or removed.
 
@@ -18,9 +18,9 @@ const VERSION: u32 = 1;
 pub enum Verdict {
     /// Everything is in order.
     Ok,
-    /// A load works, but slower or with fewer features than possible.
+    /// Loading a model works, but more slowly or with fewer features than possible.
     Warn,
-    /// A load does not work, or not correctly.
+    /// Loading a model does not work, or not correctly.
     Fail,
 }
 
@@ -36,7 +36,7 @@ pub struct Check {
     /// What to do; `None` if everything is in order.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub advice: Option<String>,
-    /// The text leaves it out, because another check reports its cause.
+    /// Whether the text report omits this check, because another check already reports its cause.
     #[serde(skip)]
     pub is_only_in_json: bool,
 }
@@ -93,13 +93,13 @@ impl Report {
         }
     }
 
-    /// The worst result.
+    /// Returns the worst verdict of all checks.
     #[must_use]
     pub fn verdict(&self) -> Verdict {
         self.checks().map(|(_, check)| check.verdict).max().unwrap_or(Verdict::Ok)
     }
 
-    /// For programs: `{"version":1,"verdict":...,"checks":[{"group","name","verdict","seen","advice"}]}`.
+    /// Returns the report as JSON: `{"version":1,"verdict":...,"checks":[{"group","name","verdict","seen","advice"}]}`.
     pub fn json(&self) -> serde_json::Result<String> {
         let checks = self.checks().map(|(group, check)| JsonCheck { group, check }).collect();
         serde_json::to_string_pretty(&JsonReport { version: VERSION, verdict: self.verdict(), checks })

@@ -1,7 +1,7 @@
-//! Checks whether packets from a source address leave through the NIC that owns it.
+//! Checks whether packets from a local address leave through the NIC that owns the address.
 //!
-//! Without a rule for each address, the kernel routes by destination alone. Then every connection leaves through the
-//! first NIC, whatever address it is bound to. docs/reference/network.md lists the rules.
+//! Without a routing rule for each address, the kernel routes by destination alone. Every connection then leaves
+//! through the first NIC, whatever address the connection is bound to. docs/reference/network.md lists the rules.
 
 use std::net::{IpAddr, SocketAddr};
 use std::process::Command;
@@ -12,7 +12,8 @@ use ossc_sys::interfaces::{interface_of, speed};
 use super::report::Check;
 use ossc_base::Nic;
 
-/// Checks the route of a source. A connection that is bound to an interface always uses it, so it only has to exist.
+/// Checks the route of a configured address or interface. A connection that is bound to an interface always uses that
+/// interface, so an interface only has to exist and be up.
 pub(super) fn check(source: &Nic, endpoint: &[SocketAddr]) -> Check {
     let name = format!("source {source}");
     match source {
@@ -30,7 +31,8 @@ pub(super) fn check(source: &Nic, endpoint: &[SocketAddr]) -> Check {
     }
 }
 
-/// Checks the route from `source` to an address of the endpoint, if there is one of the same family.
+/// Checks the route from `source` to `target`. `target` is an address of the endpoint, or `None` if the endpoint has no
+/// address of the same family.
 fn route(name: String, source: IpAddr, target: Option<IpAddr>) -> Check {
     let Some(owner) = interface_of(source) else {
         let advice = "use an address that `ip address` shows";
@@ -69,7 +71,7 @@ fn outgoing_interface(source: IpAddr, target: IpAddr) -> io::Result<String> {
 }
 
 fn check_interface(name: String, owner: &str, leaves_by: &str, speed: &str) -> Check {
-    // Addresses of this machine itself are always reached through lo.
+    // If the endpoint is on this machine, packets always go through `lo`, which is fine.
     if leaves_by == owner || leaves_by == "lo" {
         return Check::ok(name, format!("leaves by {owner}{speed}"));
     }

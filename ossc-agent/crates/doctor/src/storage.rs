@@ -10,7 +10,8 @@ use ossc_config::Config;
 use ossc_sys::file::{self, FileSystem, FreeSpace};
 use ossc_sys::memory;
 
-/// A warning is shown if less than 1/50 of the missing bytes stays free: many file systems then slow down.
+/// The check warns if the space that stays free is less than the missing bytes divided by this number. Many file
+/// systems slow down when they are that full.
 const RESERVE_SHARE: u64 = 50;
 
 /// Whether a directory is on a disk.
@@ -18,7 +19,8 @@ pub(super) fn is_on_disk(dir: &Path) -> bool {
     File::open(dir).and_then(FileSystem::of).is_ok_and(FileSystem::is_disk)
 }
 
-/// `dir` is the model directory, or the one in which it will be created.
+/// Returns the checks of the storage. `dir` is the model directory, or the directory in which the model directory will
+/// be created.
 pub(super) fn checks(config: &Config, dir: &Path, objects: Option<&[Object]>) -> Vec<Check> {
     let model_dir = &config.files.model_dir;
     let opened = match File::open(dir) {
@@ -74,7 +76,8 @@ fn file_system(opened: &File) -> Check {
     }
 }
 
-/// Bytes of the model that earlier loads have not fetched. Complete files are recorded in the state directory.
+/// Returns how many bytes of the model earlier downloads have not fetched. Only complete files count as fetched, and
+/// the state directory records which files those are.
 fn missing_bytes(model_dir: &Path, objects: &[Object]) -> u64 {
     let recorded = ossc_modeldir::recorded_objects(model_dir).unwrap_or_default();
     let is_there = |object: &&Object| {
@@ -99,10 +102,10 @@ fn free_space(space: FreeSpace, missing: u64) -> Check {
     Check::ok("free space", seen)
 }
 
-/// One part in this many of the memory is left to other programs.
+/// The available memory divided by this number is left to other programs.
 const RESERVE_DIVISOR: u64 = 20;
 
-/// The measurements that are compared.
+/// The measurements from which `recommend` decides between the disk and memory.
 #[derive(Debug, Clone, Copy)]
 struct Measurements {
     /// Bytes of the model.
@@ -113,11 +116,12 @@ struct Measurements {
     disk: u64,
     /// Bytes that the page cache accepts before writers wait for the disk.
     dirty_limit: u64,
-    /// Most bytes of a model in memory.
+    /// Maximum size in bytes of a model that fits into memory.
     memory: u64,
 }
 
-/// Measures the disk for this time, and compares it with `network` (bytes per second).
+/// Measures the disk's write speed for `time`, and compares it with the speed of the network. `model` is in bytes, and
+/// `network` in bytes per second.
 pub(super) fn disk_speed(dir: &Path, model: u64, network: u64, time: Duration) -> Check {
     let disk = match file::measure_write_speed(dir, time) {
         Ok(disk) => disk,

@@ -1,16 +1,18 @@
-//! Runs the doctor with the settings and privileges of a systemd unit.
+//! Runs `ossc-agent doctor` with the settings and privileges of a systemd unit.
 //!
-//! `cli` calls [`run_as`] for `--unit`. systemd starts a copy of the unit whose program is the doctor. The copy exists
-//! in /run until the doctor exits, and the unit itself is neither changed nor stopped.
+//! `cli` calls [`run_as`] for `--unit`. This module writes a copy of the unit that runs the doctor instead of the
+//! agent, and asks systemd to start the copy. The copy exists in /run until the doctor exits. The unit itself is
+//! neither changed nor stopped.
 
 use std::path::PathBuf;
 use std::process::{self, Command};
 use std::{fs, io};
 
-/// Where systemd looks for units that are gone after a reboot (systemd.unit(5)).
+/// The folder for systemd units that exist only until the next reboot (systemd.unit(5)).
 const RUNTIME_UNITS: &str = "/run/systemd/system";
 
-/// Runs the doctor as this unit with these arguments. Returns what it printed, and whether no check failed.
+/// Runs the doctor as this unit, with these arguments. Returns what the doctor printed, and whether it succeeded, which
+/// means that no check failed.
 ///
 /// # Errors
 /// There is no such unit, or systemd cannot start its copy.
@@ -31,7 +33,8 @@ pub fn run_as(unit: &str, arguments: &str) -> io::Result<(String, bool)> {
     fs::write(&unit_file, copy)?;
     let started = Command::new("systemctl").args(["start", "--quiet", "--", &name]).output();
 
-    // Clean up before checking the start. The output is missing if the copy did not run.
+    // Clean up before checking whether the copy has started. If it did not run, the output file is missing, and those
+    // errors are ignored.
     fs::remove_file(&unit_file)?;
     let report = fs::read_to_string(&output).unwrap_or_default();
     fs::remove_file(&output).ok();
@@ -44,14 +47,16 @@ pub fn run_as(unit: &str, arguments: &str) -> io::Result<(String, bool)> {
     Ok((report, started.status.success()))
 }
 
-/// A name for the copy, with the instance of the unit, which its settings may use (`%i`).
+/// Returns a name for the copy. The name keeps the unit's instance, because the unit's settings may refer to the
+/// instance (`%i`).
 fn copy_name(unit: &str) -> String {
     let unit = unit.strip_suffix(".service").unwrap_or(unit);
     let instance = unit.split_once('@').map(|(_, instance)| format!("@{instance}")).unwrap_or_default();
     format!("ossc-doctor-{}{instance}.service", process::id())
 }
 
-/// The settings of the unit, with the doctor in place of the agent. `None` if the unit starts no program.
+/// Returns the unit's settings, changed to run the doctor instead of the agent. Returns `None` if the unit starts no
+/// program.
 fn copy_of(settings: &str, arguments: &str, output: &str) -> Option<String> {
     let settings = settings.replace("\\\n", " ");
     let mut commands = settings.lines().filter_map(|line| line.strip_prefix("ExecStart="));
