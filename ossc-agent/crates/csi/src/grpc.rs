@@ -66,6 +66,7 @@ where
         socket.write_all(&connection.take_output()).await?;
         tokio::select! {
             length = socket.read(&mut buffer) => {
+                // A read of no bytes means that the client has closed the connection.
                 let Some(bytes @ [_, ..]) = buffer.get(..length?) else { return Ok(()) };
                 for Request { stream, path, body } in connection.receive(bytes).map_err(io::Error::other)? {
                     // A gRPC message starts with a compression flag, which must be 0 here, and four bytes of length.
@@ -86,7 +87,8 @@ where
 }
 
 fn respond(connection: &mut Connection, stream: u32, result: Result<Vec<u8>, Status>) {
-    connection.send_headers(stream, &[(":status", "200"), ("content-type", "application/grpc")], false);
+    let is_last = false;
+    connection.send_headers(stream, &[(":status", "200"), ("content-type", "application/grpc")], is_last);
 
     let (code, message) = match result {
         Ok(message) => {
@@ -99,5 +101,10 @@ fn respond(connection: &mut Connection, stream: u32, result: Result<Vec<u8>, Sta
     };
 
     let message = percent_encoding::utf8_percent_encode(&message, ENCODED).to_string();
-    connection.send_headers(stream, &[("grpc-status", &code.to_string()), ("grpc-message", &message)], true);
+    let is_last = true;
+    connection.send_headers(
+        stream,
+        &[("grpc-status", &code.to_string()), ("grpc-message", &message)],
+        is_last,
+    );
 }

@@ -96,7 +96,7 @@ fn merge(agents: &[(String, String)]) -> String {
                     None => format!("}}{rest}"),
                 };
                 // Writing to a String cannot fail.
-                writeln!(samples, "{metric}{{{label}{rest}").unwrap_or_default();
+                writeln!(samples, "{metric}{{{label}{rest}").ok();
             }
         }
     }

@@ -178,7 +178,8 @@ impl Connection {
     pub(crate) fn send_headers(&mut self, stream: u32, headers: &[(&str, &str)], is_last: bool) {
         let block =
             self.encoder.encode(headers.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes())));
-        self.send(HEADERS, END_HEADERS | if is_last { END_STREAM } else { 0 }, stream, &block);
+        let flags = if is_last { END_HEADERS | END_STREAM } else { END_HEADERS };
+        self.send(HEADERS, flags, stream, &block);
     }
 
     pub(crate) fn send_data(&mut self, stream: u32, data: &[u8]) {
@@ -205,6 +206,7 @@ fn unpadded(flags: u8, payload: &[u8]) -> Result<&[u8], &'static str> {
         return Ok(payload);
     }
 
+    // The first byte of a padded frame is the length of the padding at its end (6.1).
     let content = payload
         .split_first()
         .and_then(|(padding, rest)| rest.get(..rest.len().checked_sub((*padding).into())?));
