@@ -178,7 +178,8 @@ impl Admission {
         let grant_of_keys = inline.keys().map(|keys| (GrantId::new(source, Some(&keys)), Some(grace)));
         let complete = |version: &String| {
             let fits = |record: &Record| {
-                (&record.content.origin, &record.content.version) == (&source.origin, version)
+                record.content.origin == source.origin
+                    && record.content.version == *version
                     && record.in_memory == inline.in_memory
                     && record.percent == 100
             };
@@ -188,7 +189,8 @@ impl Admission {
         // Try the grant of the volume's keys first, and then the anonymous grant, which never expires.
         grant_of_keys.into_iter().chain([(GrantId::new(source, None), None)]).find_map(|(id, max_age)| {
             let versions = self.grants.versions(&id, max_age)?;
-            pinned.map_or(versions, |record| vec![record.content.version.clone()]).iter().find_map(complete)
+            let allowed_versions = pinned.map_or(versions, |record| vec![record.content.version.clone()]);
+            allowed_versions.iter().find_map(complete)
         })
     }
 }

@@ -103,7 +103,11 @@ impl AgentProcess {
 
     /// Whether the agent cannot start, or cannot fetch some files.
     pub(super) async fn is_failing(&self) -> bool {
-        !self.status().await.is_ok_and(|status| status.is_none_or(|status| status.refused.is_empty()))
+        match self.status().await {
+            Ok(Some(status)) => !status.refused.is_empty(),
+            Ok(None) => false,
+            Err(_) => true,
+        }
     }
 
     /// Asks the agent to exit. Its blocked readers wait for the next agent.
@@ -132,7 +136,9 @@ impl Launch {
             // `loading`, which attracts further pods.
             self.node.withdraw(&self.copy.id);
 
-            if tokio::time::timeout(pause, stopped.wait_for(|is_stopped| *is_stopped)).await.is_ok() {
+            let was_stopped_during_pause =
+                tokio::time::timeout(pause, stopped.wait_for(|is_stopped| *is_stopped)).await.is_ok();
+            if was_stopped_during_pause {
                 break;
             }
             pause = LONGEST_PAUSE.min(pause * 2);

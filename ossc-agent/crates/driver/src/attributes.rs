@@ -205,7 +205,9 @@ fn source(secret: &Variables, may_use_identity: bool, settings: &Settings) -> Re
     let mut config = settings.config.clone();
     let mut env = settings.env.clone();
     config.retain(|key, _| {
-        !MODEL_KEYS.contains(&key.as_str()) && (has_identity || !IDENTITY_KEYS.contains(&key.as_str()))
+        let selects_files = MODEL_KEYS.contains(&key.as_str());
+        let selects_credentials = IDENTITY_KEYS.contains(&key.as_str());
+        !selects_files && (has_identity || !selects_credentials)
     });
     env.extend(
         settings
@@ -214,7 +216,8 @@ fn source(secret: &Variables, may_use_identity: bool, settings: &Settings) -> Re
             .filter(|(name, _)| has_identity || name == env_vars::OSSC_ORIGIN_PROXY),
     );
 
-    if !secret.is_empty() && !secret.keys().any(|name| is_key(name)) {
+    let has_store_key = secret.keys().any(|name| is_key(name));
+    if !secret.is_empty() && !has_store_key {
         return Err(Error::Volume(
             "the volume's secret has no key for a store; hint: name its entries OSS_ACCESS_KEY_ID and \
              OSS_ACCESS_KEY_SECRET, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, GOOGLE_SERVICE_ACCOUNT_KEY, \

@@ -93,10 +93,13 @@ impl Space {
     pub(super) fn evictions(self, kept: u64, unused: &[u64], needed: u64) -> usize {
         let is_enough = |count: &usize| {
             let (gone, left) = unused.split_at(*count);
-            sum(&[kept, sum(left), needed]) <= self.budget
-                && self.available.saturating_add(sum(gone)) >= needed.saturating_add(self.reserve)
+            let is_within_budget = sum(&[kept, sum(left), needed]) <= self.budget;
+            let leaves_reserve =
+                self.available.saturating_add(sum(gone)) >= needed.saturating_add(self.reserve);
+            is_within_budget && leaves_reserve
         };
-        (unused.len().saturating_sub(MAX_UNUSED)..unused.len()).find(is_enough).unwrap_or(unused.len())
+        let min_evictions = unused.len().saturating_sub(MAX_UNUSED);
+        (min_evictions..unused.len()).find(is_enough).unwrap_or(unused.len())
     }
 }
 

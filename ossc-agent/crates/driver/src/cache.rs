@@ -157,7 +157,8 @@ impl Cache {
             if let Some(model) = &wanted.model {
                 self.assign(&lease.0, model)?;
             }
-            self.offer(&lease.0, wanted.source, wanted.model.is_some()).await?;
+            let is_renewal = wanted.model.is_some();
+            self.offer(&lease.0, wanted.source, is_renewal).await?;
             Ok(lease)
         });
 
@@ -529,7 +530,8 @@ impl Cache {
         let Occupancy { space, kept, unused, unused_sizes } = self.expected_occupancy(&place, replaced)?;
 
         let needed = wanted.content.bytes;
-        let room = space.room(kept, &unused_sizes, wanted.model.is_none());
+        let has_budget = wanted.model.is_none();
+        let room = space.room(kept, &unused_sizes, has_budget);
         if needed > room {
             return Err(Error::NoRoom {
                 url: wanted.url.clone(),
@@ -579,11 +581,11 @@ impl Cache {
             let Occupancy { space, kept, unused: entries, unused_sizes: sizes } = self.occupancy(&place)?;
             // Spare a copy that was used recently, because the pod that replaces its last pod may be just starting. But
             // if the kubelet is about to evict pods, evict the copies first.
-            let needed = entries
+            let to_evict = entries
                 .iter()
                 .take(space.evictions(kept, &sizes, 0))
                 .filter(|entry| space.is_under_pressure() || entry.copy.idle_time() >= LINGER);
-            self.evict(needed).await?;
+            self.evict(to_evict).await?;
         }
 
         let is_dropped = |entry: &&Rc<Entry>| {

@@ -21,7 +21,7 @@ pub enum Error {
     Io { action: &'static str, path: PathBuf, source: io::Error },
     #[error("{} is invalid; hint: correct the chart's values", .0.display())]
     Settings(PathBuf, #[source] serde_json::Error),
-    #[error("{0} in the values of the chart is invalid")]
+    #[error("the Helm chart has an invalid value in {0}")]
     Value(&'static str, #[source] Box<Self>),
     #[error("{0} is not set or invalid; hint: the chart sets it for the driver's pod")]
     Variable(&'static str),
@@ -50,7 +50,8 @@ pub enum Error {
     OverBudget { url: String, needed: ByteSize, room: ByteSize },
     #[error("the store of {url} has not answered within {STORE_TIMEOUT:?}")]
     NoAnswer { url: String },
-    #[error("the directory {} of the node does not answer; hint: check its server, its mount and the driver's log", .0.display())]
+    #[error("the CSI driver could not mount the node's directory {} yet; hint: check the file server, the mount on the \
+         node, and the log of the driver's pod", .0.display())]
     Share(PathBuf),
     /// The fatal error of an agent, or the reason why its download cannot be completed.
     #[error("{url}: {reason}")]

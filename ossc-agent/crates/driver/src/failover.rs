@@ -85,7 +85,8 @@ impl Failover {
         }
 
         connected.list_in_time().await?;
-        if self.cache.replace_source(copy, refused, source.clone()).await? {
+        let has_restarted = self.cache.replace_source(copy, refused, source.clone()).await?;
+        if has_restarted {
             tracing::info!(
                 event = "keys_replaced",
                 model = copy.name(),

@@ -106,7 +106,13 @@ impl Grants {
     /// Forgets keys that the store refused.
     pub(super) fn revoke(&self, id: &GrantId) {
         let mut grants = self.by_id.borrow_mut();
-        if grants.remove(id).is_some() && write_json(&self.file, &*grants).is_err() {
+        let removed = grants.remove(id);
+        if removed.is_none() {
+            return;
+        }
+
+        let saved = write_json(&self.file, &*grants);
+        if saved.is_err() {
             // As a last resort, delete all saved grants, so that the revoked grant does not return after a restart.
             fs::remove_file(&self.file).ok();
         }

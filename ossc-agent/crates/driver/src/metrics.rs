@@ -78,6 +78,6 @@ fn text(cache: &Cache, mounts: &Mounts) -> String {
 
     let mut text = String::new();
     // Writing to a String cannot fail.
-    encode(&mut text, &registry).unwrap_or_default();
+    encode(&mut text, &registry).ok();
     text
 }

@@ -261,7 +261,8 @@ impl NodeStatus {
     /// Reports the copies. `failures` has the URL and the error of each model that has no copy.
     pub(super) async fn report(&self, copies: &[CopyStatus], failures: &[(String, String)]) {
         self.reported.replace(Some((self.keys.labels_of(copies), text_of(copies, failures))));
-        self.synchronize(false).await;
+        let is_forced = false;
+        self.synchronize(is_forced).await;
     }
 
     /// Adds an event to the pod of a volume.
@@ -333,12 +334,14 @@ impl NodeStatus {
         // In a large cluster, look for seeds twice before announcing: at once, and after the delay.
         for pause in delay.into_iter().flat_map(|delay| [Duration::ZERO, delay]) {
             tokio::time::sleep(pause).await;
-            if let (seeds, true) = self.seeds(own).await {
+            let (seeds, are_enough) = self.seeds(own).await;
+            if are_enough {
                 return seeds;
             }
         }
 
-        self.synchronize(true).await;
+        let is_forced = true;
+        self.synchronize(is_forced).await;
         self.seeds(own).await.0
     }
 
@@ -365,8 +368,9 @@ impl NodeStatus {
         let is_urgent = patch["labels"] != json!({}) || patch["annotations"].get(&self.keys.peers).is_some();
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let is_allowed = self.pacing.borrow_mut().allows(now, is_urgent) || is_forced;
+        let has_changes = is_urgent || patch["annotations"] != json!({});
         if is_allowed
-            && (is_urgent || patch["annotations"] != json!({}))
+            && has_changes
             && let Some(node) = self.check(self.api.patch_node(&self.name, patch).await)
         {
             *known = Some((node, Instant::now()));

@@ -43,7 +43,8 @@ impl Pacing {
         let offset = period.mul_f64(self.phase);
         let slot = |time: Duration| (time + offset).as_millis() / period.as_millis();
 
-        let is_due = self.asked.replace(now).is_some_and(|asked| slot(asked) != slot(now));
+        let last_asked = self.asked.replace(now);
+        let is_due = last_asked.is_some_and(|asked| slot(asked) != slot(now));
         is_due || (is_urgent && period == SHORTEST_PERIOD)
     }
 

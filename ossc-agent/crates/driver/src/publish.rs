@@ -191,10 +191,14 @@ impl Publisher {
 
             let limit =
                 if request.secrets.is_empty() || error.is_outage() { CALL_TIMEOUT } else { SECRET_TIMEOUT };
-            if matches!(error, Error::Volume(_) | Error::Forbidden(_))
-                || self.with_volume(target, |known| known.cause.replace(error.cause()) != Some(error.cause()))
-                || began.elapsed() + pause >= limit
-            {
+            if matches!(error, Error::Volume(_) | Error::Forbidden(_)) {
+                return Err(error);
+            }
+
+            let previous_cause = self.with_volume(target, |known| known.cause.replace(error.cause()));
+            let is_new_cause = previous_cause != Some(error.cause());
+            let is_out_of_time = began.elapsed() + pause >= limit;
+            if is_new_cause || is_out_of_time {
                 return Err(error);
             }
 
@@ -229,9 +233,8 @@ impl Publisher {
         // If `readonly` is set, the kubelet itself mounts the volume read-only into the containers, so a plain flag is
         // enough.
         let mut mounted = attach(if request.readonly { Protection::Flag } else { Protection::Locked });
-        if mounted.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Unsupported)
-            && !request.readonly
-        {
+        let is_unsupported = mounted.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Unsupported);
+        if is_unsupported && !request.readonly {
             await_files(&lease, target, Ready::Complete, state).await?;
             mounted = attach(Protection::Overlay);
         }

@@ -143,9 +143,9 @@ fn remove_shared_files(settings: &Settings) {
         }
     }
 
-    let is_gone = |name: &str| ignore_missing(fs::remove_dir(state_dir.join(name))).is_ok();
-    let is_csi_gone = is_gone("csi");
-    let are_records_gone = is_gone("model-dirs");
+    let remove_if_empty = |name: &str| ignore_missing(fs::remove_dir(state_dir.join(name))).is_ok();
+    let is_csi_gone = remove_if_empty("csi");
+    let are_records_gone = remove_if_empty("model-dirs");
     if is_csi_gone && are_records_gone {
         fs::remove_dir_all(state_dir.join("orders")).ok();
     }

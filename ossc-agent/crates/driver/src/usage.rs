@@ -45,9 +45,8 @@ impl Usage {
             // Read each namespace's table only once. If the namespace's name is not readable, which needs more
             // privileges than its table, read the table anyway. Both reads fail if the process has exited.
             let name = fs::read_link(format!("/proc/{pid}/ns/mnt")).ok();
-            if name.as_ref().is_none_or(|name| !seen.contains(name))
-                && let Ok(table) = procfs::mount_table_of(pid)
-            {
+            let was_seen = name.as_ref().is_some_and(|name| seen.contains(name));
+            if !was_seen && let Ok(table) = procfs::mount_table_of(pid) {
                 usage.others.push(table);
                 seen.extend(name);
             }
