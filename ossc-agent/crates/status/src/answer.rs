@@ -169,9 +169,10 @@ where
 }
 
 fn cancel(state: &ServerState) -> Response<String> {
-    match &state.cancel {
-        Some(cancel) if cancel.send(()).is_ok() => text_response(StatusCode::ACCEPTED, "The load is ending."),
-        Some(_) => text_response(StatusCode::CONFLICT, "The load is already ending."),
+    let sent = state.cancel.as_ref().map(|cancel| cancel.send(()));
+    match sent {
+        Some(Ok(())) => text_response(StatusCode::ACCEPTED, "The load is ending."),
+        Some(Err(_)) => text_response(StatusCode::CONFLICT, "The load is already ending."),
         None => text_response(
             StatusCode::CONFLICT,
             "The agent runs until the command that it started exits; hint: stop that command instead",

@@ -569,7 +569,8 @@ fn mark_awaited(letters: &mut [u8], awaited: Range<u32>) {
 
 /// Returns the total size of the downloaded blocks. `blocks` has one letter for each block, from [`block_symbol`].
 fn ready_bytes(layout: Layout, blocks: &[u8]) -> u64 {
-    let ready = (0..).map(BlockIndex).zip(blocks).filter(|(_, letter)| b"copd".contains(letter));
+    let ready_letters = b"copd";
+    let ready = (0..).map(BlockIndex).zip(blocks).filter(|(_, letter)| ready_letters.contains(letter));
     ready.map(|(block, _)| layout.range_of(block).len()).sum()
 }
 

@@ -33,7 +33,7 @@ fn max_files(is_whole: bool) -> usize {
 fn format_status(snapshot: &Snapshot, is_whole: bool, max_files: usize) -> String {
     let mut text = String::new();
     // Writing to a String cannot fail.
-    write(&mut text, snapshot, is_whole, max_files).unwrap_or_default();
+    write(&mut text, snapshot, is_whole, max_files).ok();
     text
 }
 
