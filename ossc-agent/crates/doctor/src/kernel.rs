@@ -83,7 +83,8 @@ fn privileges() -> Check {
 /// the test cannot run. The check `gate` then reports the reason.
 fn mark_removal(dir: &Path) -> Option<Check> {
     let name = "other fanotify marks";
-    if !ossc_gate::drops_events_on_unmark(dir).ok()? {
+    let has_kernel_bug = ossc_gate::drops_events_on_unmark(dir).ok()?;
+    if !has_kernel_bug {
         return Some(Check::ok(name, "readers keep waiting after other programs remove their marks"));
     }
 

@@ -43,7 +43,8 @@ fn available_memory(available: u64, model: Option<u64>) -> Check {
 
 fn dirty_limit(limit: u64, model: Option<u64>) -> Check {
     let seen = format!("up to {} may wait to be written to disk", ByteSize(limit));
-    if model.is_some_and(|model| model > limit) && limit < GOOD_DIRTY_BYTES {
+    let is_model_larger = model.is_some_and(|model| model > limit);
+    if is_model_larger && limit < GOOD_DIRTY_BYTES {
         return Check::warn(
             "dirty limit",
             seen,

@@ -195,9 +195,10 @@ async fn list(
             Ok((listing, Check::ok("list", seen)))
         }
         Err(error) => {
+            let is_listing = true;
             let advice = match working_addressing(source, &error).await {
                 Some(advice) => advice,
-                None => advice(&error, source, true),
+                None => advice(&error, source, is_listing),
             };
             Err(Check::fail("list", error_chain(&error), advice))
         }
@@ -247,7 +248,8 @@ async fn check_read(client: &Client, source: &ossc_origin::Config, object: &Obje
             Check::warn("read", error_chain(&error), advice)
         }
         Err(error) => {
-            let advice = advice(&error, source, false);
+            let is_listing = false;
+            let advice = advice(&error, source, is_listing);
             Check::fail("read", error_chain(&error), advice)
         }
     }

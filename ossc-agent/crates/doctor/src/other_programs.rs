@@ -49,7 +49,8 @@ fn reports_descriptors(group: &FanotifyGroup) -> bool {
         matches!(mark.object, MarkedObject::Mount | MarkedObject::FileSystem)
             || mark.mask & FAN_EVENT_ON_CHILD != 0
     };
-    group.flags & FID_FLAGS == 0 && group.marks.iter().any(is_wide)
+    let receives_descriptors = group.flags & FID_FLAGS == 0;
+    receives_descriptors && group.marks.iter().any(is_wide)
 }
 
 const OTHER_USERS: &str = "other users";
@@ -108,7 +109,8 @@ fn start_as_nobody() -> io::Result<Child> {
 /// or if it has exited.
 fn inspect(pid: u32) -> Option<Check> {
     let user = procfs::user_of(pid).ok()?;
-    if [0, geteuid().as_raw()].contains(&user) {
+    let is_root = user == 0;
+    if is_root || user == geteuid().as_raw() {
         return None;
     }
 

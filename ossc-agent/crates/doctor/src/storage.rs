@@ -154,7 +154,9 @@ fn recommend(measurements: Measurements) -> Check {
     }
 
     let seen = format!("{disk}; {in_memory} s in memory");
-    if on_disk > in_memory + in_memory / 5 + 1 {
+    // Recommend memory only if the disk is clearly slower: by more than a fifth, plus a second.
+    let is_disk_clearly_slower = on_disk > in_memory + in_memory / 5 + 1;
+    if is_disk_clearly_slower {
         return Check::warn("place", seen, "use --in-memory to keep the model in memory");
     }
     Check::ok("place", seen)
