@@ -1,7 +1,7 @@
 //! Anonymous in-memory files, which need no mount (memfd_create(2)).
 //!
-//! The kernel charges the cgroup that fills such a file, and frees the file when its last descriptor or mapping is
-//! gone.
+//! The kernel charges the memory of such a file to the cgroup of the process that fills it. The kernel frees the file
+//! when its last descriptor or mapping is gone.
 
 use std::fs::File;
 use std::io;
@@ -30,8 +30,8 @@ pub fn create(name: &str, size: u64) -> io::Result<File> {
     created.set_len(size)?;
     fcntl(&created, FcntlArg::F_ADD_SEALS(SealFlag::F_SEAL_SHRINK | SealFlag::F_SEAL_GROW))?;
 
-    // Reopen the file: the kernel does not count the first open file description as a writer, and would refuse a lease
-    // on it.
+    // Reopen the file, because the kernel does not count the first open file description as a writer, and would refuse
+    // a lease on that description.
     File::options().read(true).write(true).open(fd_path(&created))
 }
 

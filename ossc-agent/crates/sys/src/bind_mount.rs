@@ -1,7 +1,8 @@
 //! Read-only bind mounts that a container runtime cannot make writable.
 //!
-//! The CSI driver mounts its volumes with these. Each tree of mounts is built in a private mount namespace and then
-//! attached as a whole (open_tree(2), Linux 5.2), so that no step propagates to the source, and no pod sees half of it.
+//! The CSI driver uses these functions to mount its volumes. Each tree of mounts is built in a private mount namespace
+//! and then attached as a whole (open_tree(2), Linux 5.2). As a result, no step propagates to the source, and no pod
+//! sees a half-built tree.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -30,17 +31,17 @@ const NONE: Option<&str> = None;
 pub enum Protection {
     /// Relies on the mount's read-only flag, which is enough if the runtime also mounts the volume read-only.
     Flag,
-    /// Also resists a runtime that clears the flag, as runc does from version 1.2
-    /// (github.com/opencontainers/runc/issues/4824). The top level is a read-only file system of symbolic links. They
-    /// point into a mount of the source whose flag is locked.
+    /// Stays read-only even if the runtime clears the flag, as runc does from version 1.2
+    /// (github.com/opencontainers/runc/issues/4824). The top level is a read-only file system of symbolic links. The
+    /// links point into a mount of the source, and the read-only flag of that mount is locked.
     Locked,
-    /// Resists such a runtime without a user namespace, by mounting an overlay with no upper layer. The mount table
-    /// shows the path of the files as the overlay's source. The files must not change afterwards
-    /// (Documentation/filesystems/overlayfs.rst, "Changes to underlying filesystems").
+    /// Also stays read-only if the runtime clears the flag, but needs no user namespace: the mount is an overlay with
+    /// no upper layer. The mount table shows the path of the files as the overlay's source. The files must not change
+    /// afterwards (Documentation/filesystems/overlayfs.rst, "Changes to underlying filesystems").
     Overlay,
 }
 
-/// Mounts `source` read-only at `target`, with an empty folder in place of its entry `masked`.
+/// Mounts `source` read-only at `target`, and hides the entry `masked` of the source behind an empty folder.
 ///
 /// If `fill` is given, the source is mounted in the folder [`DATA`], and `fill` writes the other entries of the
 /// read-only top level.
@@ -72,8 +73,8 @@ pub fn mount_read_only(
         }
         mount_files(source, &target.join(DATA), masked)?;
 
-        // The super block stays read-only. The flag of this mount is cleared: if it were locked, runc would refuse the
-        // container.
+        // Make the super block read-only, and then clear the read-only flag of this mount. If that flag were set and
+        // locked, runc would refuse the container.
         mount(NONE, target, NONE, MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY, NONE)?;
         mount(NONE, target, NONE, MsFlags::MS_REMOUNT | MsFlags::MS_BIND, NONE)?;
 
@@ -81,10 +82,10 @@ pub fn mount_read_only(
     })
 }
 
-/// Mounts a directory of process 1 read-only at the same path in this namespace.
+/// Makes a directory of the host (the mount namespace of process 1) available read-only at the same path.
 ///
-/// Creates the directory on the host if it is missing. Later mounts below it propagate to this namespace. Blocks while
-/// its file system does not respond.
+/// Creates the directory on the host if it is missing. Mounts that the host later makes below the directory propagate
+/// to this namespace. The call blocks while the directory's file system does not respond.
 pub fn mount_from_host(path: &Path) -> io::Result<()> {
     attach(path, || {
         unshare(CloneFlags::CLONE_FS)?;
@@ -96,8 +97,8 @@ pub fn mount_from_host(path: &Path) -> io::Result<()> {
     Ok(mount(NONE, path, NONE, MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY, NONE)?)
 }
 
-/// Runs `prepare` on a new thread, which it moves to another mount namespace. Then attaches that thread's mounts at
-/// `target` to the same path in this namespace.
+/// Runs `prepare` on a new thread. `prepare` must move that thread to another mount namespace. The mounts that the
+/// thread then sees at `target` are attached to the same path in the caller's namespace.
 fn attach(target: &Path, prepare: impl FnOnce() -> io::Result<()> + Send) -> io::Result<()> {
     let build = || prepare().and_then(|()| clone_tree(target));
     let built = std::thread::scope(|scope| {
@@ -132,8 +133,8 @@ fn mask(source: &Path, target: &Path, masked: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Mounts a new file system. Under SELinux, all its files share one label, so that the kubelet does not ask for
-/// another.
+/// Mounts a new file system. Under SELinux, all its files carry the label that every container may read, so that the
+/// kubelet does not ask for another label.
 fn mount_new(source: &Path, target: &Path, kind: &str, flags: MsFlags, options: &str) -> io::Result<()> {
     let mount_with = |options: &str| mount(Some(source), target, Some(kind), flags, Some(options));
 
@@ -148,7 +149,8 @@ fn overlay(source: &Path, target: &Path, masked: &str) -> io::Result<()> {
     // An overlay needs two layers, so an empty tmpfs serves as the second.
     mount_new(source, target, "tmpfs", MsFlags::MS_RDONLY, "mode=0555")?;
 
-    // Name the layers by descriptor, because those paths contain no commas or colons.
+    // Name the layers by their paths in /proc/self/fd, because these paths contain no commas or colons, which are
+    // separators in the mount options.
     let files = File::open(source)?;
     let empty = File::open(target)?;
     let layers = format!("lowerdir=/proc/self/fd/{}:/proc/self/fd/{}", files.as_raw_fd(), empty.as_raw_fd());
@@ -172,7 +174,7 @@ fn link_entries(source: &Path, target: &Path, masked: &str) -> io::Result<()> {
 fn lock_flags() -> io::Result<()> {
     let (mut reader, writer) = io::pipe()?;
 
-    // A process with several threads cannot create a user namespace.
+    // A process with several threads cannot create a user namespace, so a forked child creates it.
     // SAFETY: the child only calls unshare(2), write(2) and pause(2), and allocates nothing.
     let ForkResult::Parent { child } = unsafe { fork() }? else {
         let errno = unshare(CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNS)

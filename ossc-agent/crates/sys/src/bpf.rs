@@ -1,6 +1,7 @@
 //! Loads, attaches and pins eBPF programs of the kinds that aya does not support (bpf(2)).
 //!
-//! Used by `ossc-bpf` for the lock of incomplete files. Everything else about eBPF is done with aya.
+//! `ossc-bpf` uses this module for the kernel lock: the eBPF programs that refuse reads of incomplete files when no
+//! process is left to block their readers. All other work with eBPF is done with the crate aya.
 
 use std::ffi::{CStr, CString};
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
@@ -20,7 +21,7 @@ const BPF_PROG_TYPE_LSM: u32 = 29;
 const BPF_TRACE_FENTRY: u32 = 24;
 const BPF_MODIFY_RETURN: u32 = 26;
 const BPF_LSM_MAC: u32 = 27;
-/// Space for the verifier's explanation of a rejected program.
+/// Size of the buffer in which the kernel's verifier explains why it rejected a program.
 const LOG_BYTES: usize = 1 << 18;
 
 /// Where a program runs. A function is identified by its id in the kernel's BTF.
@@ -47,7 +48,8 @@ pub struct LoadError {
     pub source: io::Error,
 }
 
-/// `union bpf_attr` of `BPF_PROG_LOAD`, up to the last member that is used. The kernel takes the rest as zeros.
+/// The arguments of `BPF_PROG_LOAD` (`union bpf_attr`), up to the last member that this module uses. The kernel treats
+/// the remaining members as zeros.
 #[repr(C)]
 #[derive(Default)]
 struct LoadAttributes {
@@ -134,7 +136,8 @@ pub fn load(
     }
 }
 
-/// Attaches a program. It is detached when the returned link and all its pins are gone.
+/// Attaches a program, and returns its link. The kernel detaches the program when the link is closed and all pins of
+/// the link are removed.
 ///
 /// # Errors
 /// There is no such tracepoint, or too many programs are attached to the function.

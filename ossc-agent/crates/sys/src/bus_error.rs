@@ -1,8 +1,8 @@
 //! Lets a thread read a mapped file that another program may shorten.
 //!
-//! Accessing a page that is no longer in the file raises SIGBUS (mmap(2)), which kills the process. So does defective
-//! memory. The handler in this module replaces the missing pages with zeros, so that the thread continues, and
-//! [`guard`] reports the loss. Any other bus error is left to the previous signal action.
+//! Accessing a page that is no longer in the file raises SIGBUS (mmap(2)), which kills the process. Defective memory
+//! also raises SIGBUS. The handler in this module replaces the missing pages with zeros, so that the thread continues,
+//! and [`guard`] reports the loss. Any other bus error is left to the previous signal action.
 
 use std::ffi::{c_int, c_void};
 use std::num::NonZeroUsize;
@@ -19,7 +19,7 @@ use super::pages::page_size;
 thread_local! {
     /// Start and exclusive end of the addresses that this thread is reading.
     static GUARDED: [AtomicUsize; 2] = const { [AtomicUsize::new(0), AtomicUsize::new(0)] };
-    /// Whether any page in that range was missing.
+    /// Whether any page that this thread read under [`guard`] was missing.
     static WAS_LOST: AtomicBool = const { AtomicBool::new(false) };
 }
 
@@ -50,7 +50,8 @@ pub(crate) unsafe fn guard<R>(addresses: Range<usize>, read: impl FnOnce() -> R)
     if was_lost { None } else { Some(result) }
 }
 
-/// The fences keep the compiler from moving reads of the mapping across the change, which only the handler sees.
+/// Sets the addresses that this thread is reading. Only the signal handler looks at them, so without the fences the
+/// compiler could move reads of the mapping across this change.
 fn set_guarded(addresses: [usize; 2]) {
     compiler_fence(Ordering::SeqCst);
     GUARDED.with(|guarded| {

@@ -1,8 +1,10 @@
 //! Runs the program given after `--` as a child process.
 //!
-//! The program is paused before its first instruction until the probes watch it. The agent then forwards signals to it
-//! and waits for it to exit. Used by `agent`, which starts the program once the files are visible, and by `trace`. The
-//! caller reports the error if the program cannot be started.
+//! The program is paused before its first instruction, until the probes (the eBPF programs that record its file
+//! accesses) watch it. The agent then forwards signals to the program and waits for it to exit.
+//!
+//! Used by `agent`, which starts the program once the files are visible, and by `trace`. If the program cannot be
+//! started, the caller reports the error.
 
 use std::ffi::OsString;
 use std::io;
@@ -39,8 +41,8 @@ pub fn exit_status(code: u8) -> ExitStatus {
 pub enum OnParentDeath {
     /// The program keeps running.
     Continue,
-    /// The program is killed too, because the caller treats this process as the program. For the same reason, the less
-    /// common signals are also forwarded. Only the main thread may start such a program.
+    /// The program is killed too, because whoever started this process treats it as the program. For the same reason,
+    /// the less common signals are also forwarded. Only the main thread may start a program with this setting.
     Kill,
 }
 
@@ -62,8 +64,10 @@ pub struct ChildProcess {
 }
 
 impl ChildProcess {
-    /// Starts the program in `words`, if there is one. Sets the environment variables in `variables`, and removes those
-    /// in `without`. Calls `watch` with the pid before the program runs.
+    /// Starts the program whose command line is `words`. Returns `None` if `words` is empty.
+    ///
+    /// The program's environment includes `variables`, and lacks the variables named in `without`. `watch` is called
+    /// with the pid before the program runs.
     ///
     /// # Errors
     /// If [`spawn_paused`] fails, or a thread cannot be started.
@@ -93,7 +97,7 @@ impl ChildProcess {
         Ok(Some(Self { other_signals, ..child }))
     }
 
-    /// Takes over a child that this process started, possibly before it re-executed itself.
+    /// Takes over a child that this process started. The child may date from before this process re-executed itself.
     ///
     /// # Errors
     /// If a thread cannot be started.
@@ -103,7 +107,8 @@ impl ChildProcess {
         Ok(Self { other_signals, ..child })
     }
 
-    /// Tracks a process whose exit `wait` reports. `wait` runs on its own thread.
+    /// Tracks the process `pid`. The function `wait` runs on its own thread, and returns the exit status of the
+    /// process.
     ///
     /// # Errors
     /// If a thread cannot be started.
@@ -151,8 +156,8 @@ impl ChildProcess {
         status
     }
 
-    /// Waits until the program exits, and forwards signals to it meanwhile. Also returns whether any of them was a
-    /// shutdown signal.
+    /// Waits until the program exits, and forwards signals to it meanwhile. Returns the exit status, and whether any
+    /// forwarded signal was a shutdown signal.
     pub async fn wait_forwarding(&mut self, signals: &mut Signals) -> (ExitStatus, bool) {
         let mut is_stopped = false;
         loop {
@@ -190,7 +195,7 @@ impl ChildProcess {
     }
 }
 
-/// Waits for a child, which the standard library may not know.
+/// Waits for a child by its pid, because the standard library may have no handle for this child.
 fn wait_for_pid(pid: Pid) -> io::Result<ExitStatus> {
     let mut status = 0;
     loop {

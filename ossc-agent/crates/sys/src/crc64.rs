@@ -1,16 +1,19 @@
 //! CRC-64, the checksum that object stores keep for each object.
 //!
-//! Every byte of a load passes through it. The crate crc-fast computes it, but only 128 bits at a time on CPUs that can
-//! multiply 256 bits at a time and lack AVX-512 (AMD's Zen 3, Intel's without AVX-512, many virtual machines). On those
-//! CPUs, `fold` does most of the work, twice as fast: it folds the input into a few bytes that leave the same
-//! remainder, and crc-fast continues from there. Delete `fold` when crc-fast supports these CPUs
+//! Every downloaded byte passes through this checksum. The crate crc-fast computes it. Some CPUs can multiply 256 bits
+//! at a time but lack AVX-512: AMD's Zen 3, Intel's CPUs without AVX-512, and many virtual machines. There, crc-fast
+//! processes only 128 bits at a time.
+//!
+//! On these CPUs, the module `fold` does most of the work, twice as fast. It folds the input into a few bytes that
+//! leave the same remainder, and crc-fast continues from there. Delete `fold` when crc-fast supports these CPUs
 //! (<https://github.com/awesomized/crc-fast-rust/pull/56>).
 //!
 //! Used by `fetch`, and by all modules that re-read models.
 
 #[cfg(target_arch = "x86_64")]
 mod fold;
-/// crc-fast is as fast as 64-bit Arm allows: 31 instructions for 128 bytes, of which 16 are the multiplications.
+/// Other architectures do not fold, because crc-fast is already as fast as 64-bit Arm allows. It takes 31 instructions
+/// for 128 bytes, of which 16 are the multiplications.
 #[cfg(not(target_arch = "x86_64"))]
 mod fold {
     pub(super) fn most(_: ossc_base::Polynomial, _: u64, _: &[u8]) -> Option<([u8; 0], &[u8])> {
@@ -35,7 +38,7 @@ impl Default for Crc64 {
 }
 
 impl Crc64 {
-    /// The checksum of no bytes.
+    /// Starts a checksum to which no bytes have been added.
     #[must_use]
     pub fn new(polynomial: Polynomial) -> Self {
         Self { polynomial, digest: Digest::new(algorithm(polynomial)) }
@@ -52,7 +55,7 @@ impl Crc64 {
         }
     }
 
-    /// The checksum of all bytes so far, as a store sends it.
+    /// The checksum of all bytes so far, in the form in which an object store reports it.
     #[must_use]
     pub fn value(&self) -> u64 {
         self.digest.finalize()

@@ -1,12 +1,16 @@
 //! fanotify groups: marks on inodes, permission events, and responses to them (fanotify(7)).
 //!
-//! Used by `gate`. Several threads can use one `Group`, because the kernel serialises marks, reads and responses. Reads
-//! never block. Each `PermissionEvent` stands for a reader that waits in the kernel until `allow` or `deny` is called
+//! Used by `gate`, the listener that blocks the readers of a file until their bytes have arrived. Several threads can
+//! use one `Group`, because the kernel serialises marks, reads and responses. Reading events never blocks.
+//!
+//! Each `PermissionEvent` stands for a reader: a process that waits in the kernel until `allow` or `deny` is called
 //! with that event. If an event is dropped without a response, its reader keeps waiting, which is the safe outcome.
 //!
-//! When the last descriptor of a group is closed, the kernel lets every waiting and later reader through
-//! (`fanotify_release`, fs/notify/fanotify/fanotify_user.c), and the readers see zeros if the file is incomplete. So
-//! the owner of a `Group` decides when this may happen. `record` parses the bytes of a read.
+//! When the last descriptor of a group is closed, the kernel lets all waiting and future readers continue
+//! (`fanotify_release`, fs/notify/fanotify/fanotify_user.c). These readers see zeros if the file is incomplete, so the
+//! owner of a `Group` must decide when closing it is safe.
+//!
+//! The submodule `record` parses the bytes that a read from a group returns.
 
 #[cfg(any(test, fuzzing))]
 #[path = "../../../../tests/fuzz/targets/fanotify.rs"]
@@ -33,14 +37,15 @@ use record::{EventRecords, RANGE_RECORD_LEN};
 
 /// `FAN_PRE_ACCESS` of include/uapi/linux/fanotify.h (Linux 6.14); not in libc yet.
 const FAN_PRE_ACCESS: u64 = 0x0010_0000;
-/// Events that an earlier version of the agent may have requested instead of `FAN_OPEN_PERM`, in a group taken over
-/// from it.
+/// The events that an earlier version of the agent may have requested instead of `FAN_OPEN_PERM`. A group that was
+/// taken over from such an agent may still have marks for them.
 const LEGACY_MASK: u64 = libc::FAN_ACCESS_PERM | libc::FAN_OPEN_EXEC_PERM;
 /// Where `FAN_DENY_ERRNO` puts the errno in a response (include/uapi/linux/fanotify.h, `FAN_ERRNO_SHIFT`).
 const FAN_ERRNO_SHIFT: u32 = 24;
-/// `FAN_ERRNO_MASK`: an errno has eight bits.
+/// The bits that an errno may use in a response (`FAN_ERRNO_MASK`).
 const FAN_ERRNO_MASK: u32 = 0xff;
-/// Maximum number of events per read(2). It amortizes the cost of the call, and needs a buffer of 3 KiB.
+/// Maximum number of events per read(2). A batch of this size amortizes the cost of the call, and needs a buffer of 3
+/// KiB.
 pub const MAX_BATCH_EVENTS: usize = 64;
 /// Bytes of a buffer for [`MAX_BATCH_EVENTS`] events.
 pub const MAX_BATCH_BYTES: usize = MAX_BATCH_EVENTS * RANGE_RECORD_LEN;
@@ -52,7 +57,7 @@ pub enum Mark {
     PreAccess,
     /// Each open(2) (`FAN_OPEN_PERM`).
     Open,
-    /// Both.
+    /// Each open(2), and each access to the contents.
     OpenAndPreAccess,
     /// Each read, before it happens, without its range (`FAN_ACCESS_PERM`). Mappings send no events.
     Access,
@@ -86,8 +91,10 @@ pub struct PermissionEvent {
     pub is_open: bool,
 }
 
-/// A group in the pre-content class. Only this class supports `FAN_PRE_ACCESS`, and its denials may carry an errno for
-/// `FAN_OPEN_PERM`, too (seen on 6.18). Kernels before 6.14 have the class as well.
+/// A fanotify group in the pre-content class.
+///
+/// Only this class supports `FAN_PRE_ACCESS`. In this class, the denial of a `FAN_OPEN_PERM` event may carry an errno,
+/// too (seen on Linux 6.18). The class also exists in kernels before 6.14.
 #[derive(Debug)]
 pub struct Group {
     fd: OwnedFd,
@@ -123,7 +130,7 @@ impl Group {
         Self::with_flags(libc::FAN_CLASS_NOTIF, libc::O_RDONLY)
     }
 
-    /// The kernel opens the descriptor of each event with `event_flags`.
+    /// Creates a group with these `flags`. The kernel opens the descriptor of each event with `event_flags`.
     fn with_flags(flags: libc::c_uint, event_flags: libc::c_int) -> io::Result<Self> {
         let flags = flags | libc::FAN_CLOEXEC | libc::FAN_NONBLOCK;
         let event_flags = (event_flags | libc::O_LARGEFILE | libc::O_CLOEXEC).cast_unsigned();
@@ -142,9 +149,10 @@ impl Group {
         Self { fd }
     }
 
-    /// Whether the group holds any mark. The kernel removes the mark of a deleted file when the last reference to the
-    /// file is gone: a descriptor, even one with `O_PATH`, or a mount in any namespace (`dentry_unlink_inode`,
-    /// fs/dcache.c).
+    /// Whether the group holds any mark.
+    ///
+    /// The kernel removes the mark of a deleted file when the last reference to the file is gone. A descriptor counts
+    /// as a reference, even with `O_PATH`, and so does a mount in any namespace (`dentry_unlink_inode`, fs/dcache.c).
     pub fn has_marks(&self) -> io::Result<bool> {
         let group = FanotifyGroup::parse(&fd_info(self)?);
         Ok(group.is_some_and(|group| !group.marks.is_empty()))
@@ -196,12 +204,14 @@ impl Group {
         Ok(())
     }
 
-    /// Reads up to `most` waiting events, at most `MAX_BATCH_EVENTS`; `WouldBlock` if there is none.
+    /// Reads up to `most` waiting events, and never more than `MAX_BATCH_EVENTS`. Returns `WouldBlock` if no event
+    /// waits.
     ///
-    /// For each event the kernel opens a descriptor. If it cannot (`EMFILE`), it denies the event by itself, so `most`
-    /// must not exceed the number of free descriptors. `mark` is the kind of mark that the group is used with, and
-    /// determines the length of a record. A pre-content record without a range is half as long, so there may be up to
-    /// twice `most` events.
+    /// The kernel opens a descriptor for each event. If that fails (`EMFILE`), the kernel denies the event by itself,
+    /// so `most` must not exceed the number of free descriptors.
+    ///
+    /// `mark` is the kind of mark that the group is used with, and determines the length of a record. A pre-content
+    /// record without a range is half as long as one with a range, so the call may return up to twice `most` events.
     ///
     /// The caller must consume all events. Otherwise the descriptors of the remaining events leak.
     pub fn read<'b>(
@@ -214,8 +224,8 @@ impl Group {
             Mark::PreAccess | Mark::OpenAndPreAccess => RANGE_RECORD_LEN,
             Mark::Open | Mark::Access | Mark::OpenAndAccess => record::METADATA_LEN,
         };
-        // An earlier agent may have left marks whose events have ranges, and the kernel returns no event that does not
-        // fit.
+        // Always leave room for one record with a range. An earlier agent may have left marks whose events have ranges,
+        // and the kernel does not return an event that does not fit into the buffer.
         let len = (most.min(MAX_BATCH_EVENTS) * record_len).clamp(RANGE_RECORD_LEN, MAX_BATCH_BYTES);
         let filled = buffer.fill(&self.fd, len)?.min(len);
 
@@ -235,16 +245,16 @@ impl Group {
 
     /// Fails the reader's call, with `errno` if the kernel supports it.
     ///
-    /// Linux >= 6.14 accepts EPERM, EIO, EBUSY, ETXTBSY, EAGAIN, ENOSPC and EDQUOT (`process_access_response`); others
-    /// become EIO, and older kernels return EPERM for all.
+    /// Linux 6.14 and later accept EPERM, EIO, EBUSY, ETXTBSY, EAGAIN, ENOSPC and EDQUOT (`process_access_response`).
+    /// This function replaces any other errno with EIO. On older kernels, the reader always receives EPERM.
     pub fn deny(&self, event: &PermissionEvent, errno: Errno) -> io::Result<()> {
         self.deny_fd(event.fd.as_raw_fd(), errno)
     }
 
     /// Like [`Self::deny`], for an event that is known only by its descriptor number in the process that read it.
     ///
-    /// The kernel compares nothing else (`process_access_response`), so the number must not belong to a newer event.
-    /// Returns `NotFound` if no reader waits for this number.
+    /// The kernel identifies the event by this number alone (`process_access_response`), so the number must not have
+    /// been reused for a newer event. Returns `NotFound` if no reader waits for this number.
     pub fn deny_fd(&self, number: RawFd, errno: Errno) -> io::Result<()> {
         let deny_with = |errno: Errno| {
             let code = (errno as i32).cast_unsigned() & FAN_ERRNO_MASK;
@@ -281,10 +291,11 @@ pub fn map_and_unmap(file: BorrowedFd<'_>, range: ByteRange) -> io::Result<()> {
     Mapping::new(file, range, ProtFlags::PROT_READ).map(drop)
 }
 
-/// Buffer for one batch of records, private to this process or in shared memory for a later process.
+/// Buffer for one batch of event records. The records can also be kept in shared memory, where a later process finds
+/// them.
 ///
-/// The kernel writes a record before it counts the event as read (`fanotify_read`), so no record in shared memory is
-/// lost, whenever this process is killed. The records stay there until `clear`.
+/// The kernel writes a record before it counts the event as read (`fanotify_read`). So no record in shared memory is
+/// lost, no matter when this process is killed. The records stay there until `clear` is called.
 #[derive(Debug)]
 pub struct EventBuffer {
     bytes: Box<[u8]>,
@@ -307,7 +318,8 @@ impl EventBuffer {
         Self { bytes: vec![0; MAX_BATCH_BYTES].into_boxed_slice(), batch_area: None }
     }
 
-    /// An empty buffer whose records pass through [`MAX_BATCH_BYTES`] of `memory` from word `at` on.
+    /// An empty buffer whose records the kernel first writes into `memory`. The records take up to [`MAX_BATCH_BYTES`]
+    /// there, starting at the word with index `at`.
     #[must_use]
     pub fn shared(memory: Arc<SharedMemory>, at: usize) -> Self {
         Self { batch_area: Some(SharedBatchArea { memory, first_word: at, used_words: 0 }), ..Self::new() }
@@ -356,9 +368,11 @@ pub fn unanswered_events(memory: &SharedMemory, at: usize) -> Vec<EventRecord> {
 /// Creates descriptors that send no fanotify events.
 ///
 /// Before Linux 6.14, `FAN_ACCESS_PERM` also reports reads through descriptors that were opened before the mark. An
-/// agent that reads its own files would wait for its own response, and would hang forever once its gate stops. The
-/// kernel creates silent descriptors only for fanotify events, so `silence` opens the file itself and takes the
-/// descriptor of the resulting event.
+/// agent that reads its own files would therefore wait for its own response, and would hang forever once its gate
+/// stops.
+///
+/// The only silent descriptors are those that the kernel creates for fanotify events. So `silence` opens the file to
+/// cause an event, and takes the descriptor of that event.
 #[derive(Debug)]
 pub struct Silencer {
     group: Group,
@@ -366,7 +380,7 @@ pub struct Silencer {
 }
 
 impl Silencer {
-    /// Creates its fanotify group.
+    /// Creates a silencer with a fanotify group of its own.
     pub fn new() -> io::Result<Self> {
         Ok(Self {
             group: Group::with_flags(libc::FAN_CLASS_NOTIF, libc::O_RDWR)?,
@@ -374,8 +388,8 @@ impl Silencer {
         })
     }
 
-    /// Replaces the descriptor with a silent one for the same file, open for reading and writing. This opens the file,
-    /// so call it before the file is marked in a group with permission events.
+    /// Replaces `file` with a silent descriptor of the same file, open for reading and writing. This function opens the
+    /// file, so call it before the file is marked in a group with permission events.
     pub fn silence(&mut self, file: BorrowedFd<'_>) -> io::Result<()> {
         // Errors of the open and the read are checked only after the mark is removed again.
         self.group.change_mark(libc::FAN_MARK_ADD, libc::FAN_OPEN, file)?;

@@ -1,8 +1,13 @@
 //! Operations on files and file systems that the standard library lacks.
 //!
-//! They open files without ever leaving a directory, report the type and the free space of a file system, allocate and
-//! free the disk blocks and the page cache of a file, and set the attribute that marks a file as the agent's own. Every
-//! function returns the kernel's error unchanged; the caller adds the name of the file and what to do.
+//! These functions:
+//!
+//! - open files without ever leaving a directory,
+//! - report the type and the free space of a file system,
+//! - allocate and free the disk blocks and the page cache of a file,
+//! - set the attribute that marks a file as the agent's own.
+//!
+//! Every function returns the kernel's error unchanged. The caller adds the name of the file, and advice for the user.
 
 mod device;
 mod write_speed;
@@ -32,17 +37,17 @@ pub use device::{device_instance, disk_stat_path};
 use ossc_base::ByteRange;
 pub use write_speed::measure_write_speed;
 
-/// Extended attribute of every file that the agent creates. Only a process with CAP_SYS_ADMIN can set or read
-/// attributes in the `trusted` namespace (xattr(7)), so no reader can pass off its own file as the agent's.
+/// The extended attribute that the agent sets on every file that it creates. Only a process with CAP_SYS_ADMIN can set
+/// or read attributes in the `trusted` namespace (xattr(7)), so no reader can pass off its own file as the agent's.
 const OWNER_XATTR: &CStr = c"trusted.ossc";
-/// Longest value of this attribute that the agent writes, in bytes.
+/// Maximum length in bytes of a value that the agent writes to [`OWNER_XATTR`].
 const OWNER_XATTR_MAX: usize = 64;
 /// File with the boot id, which changes at each boot (random(4)).
 pub const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 /// Unit of st_blocks, whatever the block size of the file system (stat(3type)).
 const STAT_BLOCK_BYTES: u64 = 512;
 
-/// The file systems on which the store is tested, and any other by name.
+/// The type of a file system. Each type on which the model directory is tested has a variant of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileSystem {
     /// ext2, ext3 and ext4 share one magic number.
@@ -53,12 +58,12 @@ pub enum FileSystem {
     Btrfs,
     /// tmpfs: data lives in memory and is gone after a reboot.
     Tmpfs,
-    /// A file system that the store does not support.
+    /// A file system that is not supported for a model directory, with its name.
     Other(&'static str),
 }
 
-/// Unsupported file systems by magic number (statfs(2), include/uapi/linux/magic.h), to name them in errors; nix lacks
-/// some.
+/// The magic numbers of unsupported file systems, with the names that errors show (statfs(2),
+/// include/uapi/linux/magic.h). Some numbers are written out, because nix has no constants for them.
 const UNSUPPORTED_MAGICS: [(FsType, &str); 17] = [
     (statfs::OVERLAYFS_SUPER_MAGIC, "overlayfs"),
     (statfs::NFS_SUPER_MAGIC, "nfs"),
@@ -74,7 +79,8 @@ const UNSUPPORTED_MAGICS: [(FsType, &str); 17] = [
     (FsType(0x00c3_6400), "ceph"),
     (FsType(0x2fc1_2fc1), "zfs"),
     (FsType(0x8584_58f6), "ramfs"),
-    // The kernel's tree lacks these. Their numbers are in src/stat.c of GNU coreutils, which calls BeeGFS fhgfs.
+    // The following file systems are not in the kernel's source tree. Their numbers are in src/stat.c of GNU coreutils,
+    // which lists BeeGFS as "fhgfs".
     (FsType(0x0bd0_0bd0), "lustre"),
     (FsType(0x4750_4653), "gpfs"),
     (FsType(0x1983_0326), "beegfs"),
@@ -116,8 +122,8 @@ impl FileSystem {
         matches!(self, Self::Ext4 | Self::Xfs | Self::Btrfs)
     }
 
-    /// Whether other machines can mount the same files. FUSE counts, because the clients of many such file systems use
-    /// it.
+    /// Whether other machines can mount the same files. FUSE counts as shared, because the clients of many network file
+    /// systems use FUSE.
     #[must_use]
     pub fn is_shared(self) -> bool {
         matches!(self, Self::Other("nfs" | "smb" | "cifs" | "ceph" | "lustre" | "gpfs" | "beegfs" | "fuse"))
@@ -171,7 +177,7 @@ pub struct FileStat {
     pub dev: u64,
     /// Inode number.
     pub ino: u64,
-    /// Bytes.
+    /// Size in bytes.
     pub size: u64,
     /// Bytes for which the file system has allocated blocks.
     pub allocated: u64,
@@ -183,7 +189,7 @@ pub struct FileStat {
     pub uid: u32,
     /// Last change of the contents.
     pub modified: SystemTime,
-    /// Creation of the inode, which no program can set; `None` if the file system does not record it.
+    /// When the inode was created. No program can set this time. It is `None` if the file system does not record it.
     pub created: Option<SystemTime>,
     /// Whether it is a regular file.
     pub is_file: bool,
@@ -239,7 +245,7 @@ pub fn open_beneath(dir: BorrowedFd<'_>, path: &Path, flags: OFlag, mode: Mode) 
 }
 
 /// Creates a directory and its missing parents, so that every user can enter them whatever the umask is. Calls
-/// `on_created` for each new one.
+/// `on_created` for each new directory.
 pub fn create_public_dirs(path: &Path, mut on_created: impl FnMut(&Path)) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     let missing: Vec<_> = path.ancestors().take_while(|ancestor| !ancestor.exists()).collect();
@@ -251,17 +257,18 @@ pub fn create_public_dirs(path: &Path, mut on_created: impl FnMut(&Path)) -> io:
             Err(error) => return Err(error),
         }
 
-        // Do not follow links: the owner of the parent may have replaced the new directory with one.
+        // Do not follow links, because the owner of the parent may have replaced the new directory with a link.
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         let created = File::from(open(directory, flags, Mode::empty())?);
 
-        // A team's directory passes on its set-group-ID bit, and with it the right to write (inode(7)).
+        // A directory that a group shares passes on its set-group-ID bit (inode(7)), so pass on the group's right to
+        // write as well. Such a directory is set-group-ID (0o2000) and group-writable (0o020), but not sticky (0o1000).
         let is_team_directory =
             |parent: &Path| parent.metadata().is_ok_and(|it| it.mode() & 0o3020 == 0o2020);
         let is_shared = !geteuid().is_root() && directory.parent().is_some_and(is_team_directory);
         let mode = if is_shared { 0o2775 } else { 0o755 };
         match fchmod(&created, Mode::from_bits_truncate(mode)) {
-            // The mount options of a share may dictate all modes.
+            // The mount options of a network file system may dictate all modes, so a refused change is not an error.
             Ok(()) | Err(Errno::EPERM | Errno::EACCES | Errno::EOPNOTSUPP | Errno::ENOSYS) => {}
             Err(error) => return Err(error.into()),
         }
@@ -269,8 +276,8 @@ pub fn create_public_dirs(path: &Path, mut on_created: impl FnMut(&Path)) -> io:
     Ok(())
 }
 
-/// Reserves space for the first `bytes` of a file. `false` if the file system does not support this; the file is then
-/// sparse.
+/// Reserves space for the first `bytes` of a file. Returns `false` if the file system does not support this. The file
+/// is then sparse.
 pub fn preallocate(file: &File, bytes: u64) -> io::Result<bool> {
     let len = i64::try_from(bytes).map_err(|_| Errno::EFBIG)?;
     match uninterrupted(|| fallocate(file, FallocateFlags::empty(), 0, len)) {
@@ -282,9 +289,10 @@ pub fn preallocate(file: &File, bytes: u64) -> io::Result<bool> {
 
 /// Checks whether writing any byte of this file to disk failed.
 ///
-/// Reports errors since the file was opened or last checked, and earlier errors that no process has received yet. Waits
-/// only for the first page, whereas fsync(2) would wait for all pages and flush the disk's cache. That is enough,
-/// because file_fdatawait_range() in mm/filemap.c checks the whole file whatever the range.
+/// Reports errors since the file was opened or last checked, and earlier errors that no process has received yet.
+///
+/// The call waits only for the first page, whereas fsync(2) would wait for all pages and flush the disk's cache. One
+/// page is enough, because file_fdatawait_range() in mm/filemap.c checks the whole file for errors, whatever the range.
 pub fn check_writeback(file: &File) -> io::Result<()> {
     // SAFETY: plain numbers and a descriptor that `file` keeps open; no memory is touched.
     let outcome = unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 1, libc::SYNC_FILE_RANGE_WAIT_BEFORE) };
@@ -323,14 +331,16 @@ pub fn set_owner_xattr(file: &File, value: &[u8]) -> io::Result<()> {
     Ok(fsetxattr(file, OWNER_XATTR, value, XattrFlags::empty())?)
 }
 
-/// Reads the owner attribute of a file; `None` if the file has none, or one too long to be the agent's. An `O_PATH`
-/// descriptor is enough, so that the file need not be opened and no fanotify watch sees an event.
+/// Reads the attribute that marks a file as the agent's own.
+///
+/// Returns `None` if the attribute is missing, or is too long to be the agent's. An `O_PATH` descriptor is enough, so
+/// the caller need not open the file, and no fanotify group receives an event.
 pub fn owner_xattr(file: &impl AsFd) -> io::Result<Option<Vec<u8>>> {
     use rustix::io::Errno;
 
     let mut value = [0u8; OWNER_XATTR_MAX];
 
-    // getxattr on the magic link reaches the inode itself (open(2), O_PATH).
+    // Use the descriptor's link in /proc, through which getxattr reaches the inode itself (open(2), O_PATH).
     match getxattr(fd_path(file), OWNER_XATTR, &mut value) {
         Ok(len) => Ok(value.get(..len).map(<[u8]>::to_vec)),
         Err(Errno::NODATA | Errno::RANGE | Errno::OPNOTSUPP) => Ok(None),
@@ -348,7 +358,7 @@ pub fn open_with_flags(path: &Path, flags: OFlag) -> io::Result<File> {
     File::options().read(true).custom_flags(flags.bits()).open(path)
 }
 
-/// Opens the file behind a descriptor again, for reads that bypass the page cache. They need an [`AlignedBuffer`].
+/// Reopens the file behind a descriptor, for reads that bypass the page cache. Such reads need an [`AlignedBuffer`].
 ///
 /// # Errors
 /// `EINVAL` if the file system does not support O_DIRECT.
@@ -356,13 +366,14 @@ pub fn reopen_direct(file: BorrowedFd<'_>) -> io::Result<File> {
     open_with_flags(&fd_path(file), OFlag::O_DIRECT)
 }
 
-/// Alignment in memory, and of offsets and lengths in a file, that every disk accepts for O_DIRECT (open(2)).
+/// The alignment that every disk accepts for O_DIRECT (open(2)). It applies to buffers, file offsets and lengths.
 pub const ALIGNMENT: usize = 4096;
 
 /// Memory that begins at a multiple of [`ALIGNMENT`]. Pages that are never used take no memory.
 ///
-/// malloc(3) returns large blocks 16 bytes after the start of a page. The kernel copies into the buffer with
-/// `rep movsb`, which is three times as fast on AMD's CPUs if the address is a multiple of 64.
+/// Alignment also speeds up ordinary reads. The kernel copies into the buffer with `rep movsb`, which is three times as
+/// fast on AMD's CPUs if the address is a multiple of 64. A plain allocation misses that, because malloc(3) returns
+/// large blocks 16 bytes after the start of a page.
 #[derive(Debug, Default)]
 pub struct AlignedBuffer {
     bytes: Vec<u8>,
@@ -394,11 +405,12 @@ impl DerefMut for AlignedBuffer {
     }
 }
 
-/// cachestat(2), Linux 6.5. The number is the same on all architectures (include/uapi/asm-generic/unistd.h), but libc
-/// defines it for some of them only.
+/// The system call number of cachestat(2), from Linux 6.5. The number is the same on all architectures
+/// (include/uapi/asm-generic/unistd.h), but libc defines it only for some of them.
 const SYS_CACHESTAT: libc::c_long = 451;
 
-/// At least as large as the blocks and pages of every file system.
+/// The multiple to which [`punch_hole`] rounds its range up. It is at least as large as the blocks and pages of every
+/// file system.
 const PUNCH_ALIGNMENT: u64 = 1 << 20;
 
 /// `struct cachestat_range` of include/uapi/linux/mman.h; all zeros mean the whole file.
@@ -446,7 +458,8 @@ pub fn drop_page_cache(file: &File) -> io::Result<()> {
 /// Frees all space of the file, on the disk or in memory. The file keeps its size and reads as zeros (fallocate(2),
 /// `FALLOC_FL_PUNCH_HOLE`), also through existing descriptors and mappings.
 pub fn punch_hole(file: &File, size: u64) -> io::Result<()> {
-    // Rounded up beyond the end: the kernel frees whole blocks only, and zeroes those that the range covers in part.
+    // Round the range up beyond the end of the file. The kernel frees only whole blocks, and merely zeroes a block that
+    // the range covers in part.
     let size = i64::try_from(size.next_multiple_of(PUNCH_ALIGNMENT)).map_err(|_| Errno::EFBIG)?;
     let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
     if size == 0 {
@@ -459,7 +472,7 @@ pub fn punch_hole(file: &File, size: u64) -> io::Result<()> {
 /// The following constants and layouts come from linux/fiemap.h and linux/fs.h.
 const FS_IOC_FIEMAP: u32 = 0xc020_660b;
 const FIEMAP_EXTENT_SHARED: u32 = 0x2000;
-/// Extents that one call returns.
+/// Maximum number of extents that one FIEMAP call returns.
 const BATCH: usize = 64;
 
 #[repr(C)]
@@ -532,7 +545,7 @@ pub fn replace(path: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> io:
 
     let result = create(&temporary).and_then(|()| fs::rename(&temporary, path));
     if result.is_err() {
-        // The first error is the one to report.
+        // Ignore a failed cleanup, because the error in `result` is the one to report.
         fs::remove_file(&temporary).ok();
     }
     result

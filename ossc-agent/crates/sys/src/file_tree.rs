@@ -32,7 +32,7 @@ impl FileTree {
         self.limit.is_some_and(|limit| self.files.len() > limit)
     }
 
-    /// Adds a file, or all files below a directory except where `is_skipped` is true for a name.
+    /// Adds a file, or all files below a directory. Skips each entry for whose name `is_skipped` returns true.
     ///
     /// # Errors
     /// If a path cannot be read. Returns that path, too.

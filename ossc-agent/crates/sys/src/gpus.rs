@@ -10,11 +10,11 @@ use nix::unistd::{AccessFlags, access};
 /// NVIDIA's vendor id, and the prefix of the classes of display controllers (pci.ids).
 const NVIDIA: &str = "0x10de";
 const DISPLAY_CLASS: &str = "0x03";
-/// Prefixes of the ids of NVIDIA's devices with unified memory: Jetson Thor is 2b00, and DGX Spark is 2e12 (pci.ids).
-/// The GPU of an earlier Jetson is not a PCI device.
+/// Prefixes of the PCI ids of NVIDIA's devices with unified memory: Jetson Thor is 2b00, and DGX Spark is 2e12
+/// (pci.ids). Earlier Jetsons need no entry, because their GPU is not a PCI device.
 const UNIFIED_DEVICES: [&str; 2] = ["0x2b0", "0x2e"];
 
-/// The number of such GPUs that this process may open.
+/// The number of GPUs with dedicated memory that this process may open.
 #[must_use]
 pub fn count_discrete() -> usize {
     count_below(Path::new("/"))
@@ -23,7 +23,8 @@ pub fn count_discrete() -> usize {
 fn count_below(root: &Path) -> usize {
     let entries = |folder| fs::read_dir(root.join(folder)).into_iter().flatten().flatten();
 
-    // /sys shows the devices of the whole machine, even in a container. access(2) also checks the device cgroup.
+    // Count the device nodes that this process may access, because /sys shows the devices of the whole machine, even in
+    // a container. access(2) also checks the device cgroup.
     let devices = |folder, prefix| {
         let number = move |name: &str| name.strip_prefix(prefix)?.parse::<u32>().ok();
         entries(folder)
@@ -34,7 +35,8 @@ fn count_below(root: &Path) -> usize {
     let cards = entries("sys/bus/pci/devices").filter(|entry| is_discrete_nvidia(&entry.path()));
     let nvidia = devices("dev", "nvidia").zip(cards);
 
-    // An APU, such as Strix Halo, lacks this file (`amdgpu_board_attrs_is_visible` in amdgpu_device.c).
+    // Only a discrete card has the file `board_info`. An integrated GPU, such as Strix Halo, lacks it
+    // (`amdgpu_board_attrs_is_visible` in amdgpu_device.c).
     let amd = devices("dev/dri", "renderD")
         .filter(|node| root.join("sys/class/drm").join(node.file_name()).join("device/board_info").exists());
 

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 
-/// Drivers of the NICs of virtual machines, whose speed is a constant or a setting of the host.
+/// The drivers of virtual machines' NICs. The speed that they report is only a constant or a setting of the host.
 const VIRTUAL_DRIVERS: [&str; 5] = ["virtio_net", "vmxnet3", "hv_netvsc", "vif", "e1000"];
 
 /// Each IP address, with the name of its interface.
@@ -43,8 +43,8 @@ fn speed_at(interface: &Path) -> Option<u32> {
     speed.filter(|mbits| (1..u32::MAX).contains(mbits) && is_physical(interface))
 }
 
-/// Whether an interface is hardware, or a bond or VLAN of hardware. The kernel nests at most 8 of them
-/// (`MAX_NEST_DEV`).
+/// Whether an interface is hardware, or a bond or VLAN on top of hardware. The recursion is bounded, because the kernel
+/// nests at most 8 interfaces (`MAX_NEST_DEV`).
 fn is_physical(interface: &Path) -> bool {
     if let Ok(driver) = fs::read_link(interface.join("device/driver")) {
         return !VIRTUAL_DRIVERS.iter().any(|name| driver.ends_with(name));

@@ -1,7 +1,7 @@
 //! I/O priority of a thread (ioprio_set(2)).
 //!
-//! The disk scheduler `mq-deadline`, the default for disks with one queue, respects the priority since Linux 5.14. BFQ
-//! always does. NVMe drives usually have no scheduler and need none.
+//! The disk scheduler `mq-deadline`, which is the default for disks with one queue, respects the priority since Linux
+//! 5.14. The scheduler BFQ respects it in every version. NVMe drives usually have no scheduler and do not need one.
 
 use std::io;
 

@@ -1,11 +1,15 @@
 //! Finds, queries and removes the kernel locks of incomplete files.
 //!
-//! `ossc-bpf` builds the locks from eBPF programs. The agent, the keeper and the commands use this module.
+//! A kernel lock is a set of eBPF programs that refuse reads of incomplete files when no process is left to block their
+//! readers. `ossc-bpf` builds the locks. This module is used by the agent, by the commands, and by the keeper (the
+//! process that keeps readers blocked while the agent restarts).
 //!
-//! A lock is a directory in the bpf file system. It works as long as it exists, whatever happens to the processes that
-//! created it. Its name contains the device and inode number of the model directory. The names of its entries begin
-//! with the lock's id. Every request must carry that id, so only root can read the directory. All releases use this
-//! layout.
+//! A lock is pinned as a directory in the bpf file system. The lock works as long as that directory exists, whatever
+//! happens to the processes that created it. The directory's name contains the device and inode number of the model
+//! directory.
+//!
+//! The names of the directory's entries begin with the lock's id. Every request to the lock must carry that id, and
+//! only root can read the directory to learn it. All releases use this layout.
 
 mod search;
 
@@ -27,16 +31,18 @@ use ossc_common::{LOCK_DISABLE, LOCK_DONE, LOCK_EXEMPT, LOCK_IS_ABANDONED, LOCK_
 
 /// The bpf file system, with the locks of all model directories.
 const ROOT: &str = "/sys/fs/bpf";
-/// Maximum number of locks per model directory. There are two while an agent replaces one.
+/// Maximum number of locks per model directory. Two locks exist while an agent replaces an old lock.
 const MAX_LOCKS: u32 = 64;
 /// How long to wait for another process that is creating a lock. Attaching the programs takes a fraction of this time.
 const EXCLUSION_TIMEOUT: Duration = Duration::from_secs(5);
-/// How many times to send a request that no program answers. A preemptive kernel may skip programs.
+/// How many times to send a request if no eBPF program answers it. A retry can help, because a preemptive kernel may
+/// skip programs.
 const ATTEMPTS: u32 = 4;
 /// Pause between two attempts.
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// The state of an agent's lock: whether the kernel accepted it, or why not. It is `None` while no file needs a lock.
+/// The state of an agent's lock: whether the kernel accepted the lock, or why not. The state is `None` while no file
+/// needs a lock.
 #[derive(Debug, Clone, Default)]
 pub struct LockState(Arc<Mutex<Option<Result<(), String>>>>);
 
@@ -65,7 +71,8 @@ pub fn has_file_system() -> io::Result<bool> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PinnedLock {
     path: PathBuf,
-    /// 0 if the directory is empty, because its agent was killed while it made or removed the lock.
+    /// The lock's id. It is 0 if the directory is empty, because an agent was killed while it created or removed the
+    /// lock.
     id: u64,
     model_dir: DirectoryId,
     is_own: bool,
@@ -140,7 +147,7 @@ impl PinnedLock {
         self.path.join(format!("{:016x}-{name}", self.id))
     }
 
-    /// The names of its entries.
+    /// The names of the entries in the lock's directory, without the id.
     ///
     /// # Errors
     /// The lock was removed.
@@ -161,8 +168,8 @@ impl PinnedLock {
     /// The lock does not answer (ENOTTY), or did not carry out the request (ENOSPC).
     pub fn request(&self, fd: BorrowedFd<'_>, request: u32) -> io::Result<()> {
         for _ in 0..ATTEMPTS {
-            // SAFETY: the argument is a number, and no file system takes it for an address, because none knows the
-            // request.
+            // SAFETY: the argument is a number. No file system treats it as an address, because no file system knows
+            // this request.
             match unsafe { libc::ioctl(fd.as_raw_fd(), libc::c_ulong::from(request), self.id) } {
                 -1 if Errno::last_raw() == LOCK_DONE => return Ok(()),
                 -1 if Errno::last() != Errno::ENOTTY => return Err(io::Error::last_os_error()),
@@ -172,10 +179,10 @@ impl PinnedLock {
         Err(Errno::ENOTTY.into())
     }
 
-    /// Whether no fanotify group holds the readers of the lock's files.
+    /// Whether the lock is abandoned, which means that no fanotify group blocks the readers of its files.
     ///
-    /// Returns `None` if the lock does not answer, because a process is creating or removing it, or was killed while
-    /// doing so. Such a lock covers no files.
+    /// Returns `None` if the lock does not answer. That happens while a process is creating or removing the lock, or if
+    /// the process was killed while doing so. Such a lock covers no files.
     ///
     /// # Errors
     /// The bpf file system cannot be opened.
@@ -186,8 +193,10 @@ impl PinnedLock {
         })
     }
 
-    /// Removes the lock, unless another process already did. Its files are no longer refused afterwards. Its programs
-    /// are unloaded with the last lock that uses them.
+    /// Removes the lock, unless another process already did.
+    ///
+    /// Afterwards, the kernel no longer refuses access to the lock's files. The eBPF programs are unloaded together
+    /// with the last lock that uses them.
     ///
     /// # Errors
     /// The bpf file system is read-only, or the caller is not root.
@@ -216,7 +225,7 @@ fn model_dir_in_name(lock: &Path) -> Option<DirectoryId> {
     Some(DirectoryId { device: next()?, inode: next()? })
 }
 
-/// Keeps other processes from creating locks, and from removing unfinished ones, until the result is dropped. Returns
+/// Keeps other processes from creating locks, and from removing unfinished locks, until the result is dropped. Returns
 /// `None` if waiting for another process times out.
 #[must_use]
 pub fn exclude_others() -> Option<File> {
@@ -267,8 +276,8 @@ fn unless_absent<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 
 /// Lets this process open and read the files that earlier agents locked in this model directory.
 ///
-/// Other processes are still refused. Removes any lock that does not answer: its agent was killed before it locked a
-/// file. A failure is only logged, because the load may still succeed.
+/// Other processes are still refused. A lock that does not answer is removed, because its agent was killed before it
+/// locked any file. A failure is only logged, because loading the model may still succeed.
 pub fn exempt(model_dir: &Path) {
     if let Err(error) = try_exempt(model_dir) {
         tracing::warn!(
@@ -301,8 +310,8 @@ fn remove_unfinished(lock: &PinnedLock) -> io::Result<()> {
 
 /// Removes the locks of this model directory that belong to this fanotify group.
 ///
-/// The last process that holds the group calls this, once the incomplete files are hidden and none of them is open. An
-/// agent that just started keeps its own lock.
+/// The last process that has the group open calls this function, once the incomplete files are hidden (moved out of the
+/// readers' view) and no process has them open. The lock of an agent that just started stays in place.
 ///
 /// # Errors
 /// As for [`find`] and [`PinnedLock::remove`].
@@ -317,8 +326,8 @@ pub fn remove_guarded_by(model_dir: &Path, group: BorrowedFd<'_>) -> io::Result<
 
 /// Removes the locks that killed agents left behind, and returns whether all of them are gone.
 ///
-/// The locks stay if a process has one of their files open, because it would read zeros. Call this after [`exempt`],
-/// once the incomplete files are in the directory `hidden`.
+/// The locks stay if a process has one of their files open, because that process would otherwise read zeros. Call this
+/// function after [`exempt`], once the incomplete files are in the directory `hidden`.
 ///
 /// # Errors
 /// As for [`find`] and [`PinnedLock::remove`], or a hidden file cannot be opened.

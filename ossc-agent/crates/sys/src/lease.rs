@@ -1,12 +1,15 @@
 //! Checks whether a file is open elsewhere, by requesting a lease (fcntl(2), `F_SETLEASE`).
 //!
-//! Used by `keeper` when no agent is left, and by `modeldir` before it empties a file.
+//! Used by `modeldir` before it empties a file. Also used by the keeper (the process that keeps readers blocked while
+//! the agent restarts) when no agent is left.
 //!
-//! The kernel grants a write lease only while no other open file description of the inode exists, and a mapping keeps
-//! its description (`check_conflicting_open`, fs/locks.c). The lease is given back at once. Descriptors opened with
-//! `O_PATH` do not count. A process inside open(2) counts even before the kernel queries a fanotify group and decides
-//! whether the descriptor is watched (`do_dentry_open`, fs/open.c). So if the file was marked before this check found
-//! no other opener, all later openers are watched.
+//! The kernel grants a write lease only while no other open file description of the inode exists. A mapping keeps its
+//! description open (`check_conflicting_open`, fs/locks.c), and descriptors opened with `O_PATH` do not count. This
+//! module releases the lease at once.
+//!
+//! A process inside open(2) counts even before the kernel queries a fanotify group and decides whether the descriptor
+//! is watched (`do_dentry_open`, fs/open.c). So if a file has a fanotify mark, and this check then finds no other
+//! process that has it open, every process that opens the file later is watched.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};

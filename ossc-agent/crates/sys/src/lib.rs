@@ -61,7 +61,7 @@ pub struct Error {
 }
 
 impl Error {
-    /// For `map_err`: `what` completes the sentence "cannot ...".
+    /// Returns a function for `map_err` that wraps an error. `what` completes the sentence "cannot ...".
     pub fn context<E: Into<io::Error>>(what: &'static str) -> impl FnOnce(E) -> Self {
         move |source| Self { what, source: source.into() }
     }

@@ -1,9 +1,13 @@
 //! Append-only log file that supports log rotation. Used for the log and the audit log.
 //!
-//! The file is opened with O_APPEND, so after it is copied and truncated (logrotate(8), `copytruncate`), writing
-//! continues at its start without a hole. A renamed file is released by [`LogFile::reopen`], which the agent calls on
-//! SIGHUP. A process that receives no signal reopens it automatically ([`LogFile::open_auto_reopen`]). Each write
-//! consists of whole lines and goes to a single file, so a rotation neither tears nor loses a line.
+//! A log can be rotated in two ways:
+//!
+//! - The file is copied and truncated (logrotate(8), `copytruncate`). Because the file is opened with O_APPEND, writing
+//!   continues at its start without a hole.
+//! - The file is renamed. The agent then calls [`LogFile::reopen`] on SIGHUP. A process that receives no signal uses
+//!   [`LogFile::open_auto_reopen`] instead.
+//!
+//! Each write consists of whole lines and goes to a single file, so a rotation neither splits nor loses a line.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -14,7 +18,7 @@ use std::sync::Mutex;
 
 use ossc_base::lock;
 
-/// Permissions of a new file: a log names objects and processes.
+/// Permissions of a new log file. Only the owner may read it, because a log names objects and processes.
 const MODE: u32 = 0o600;
 
 /// A log file that several threads write to.
@@ -29,7 +33,7 @@ pub struct LogFile {
 #[derive(Debug)]
 struct OpenFile {
     file: File,
-    /// Whether a write failed within a line, so that the next one must begin a new line.
+    /// Whether a write failed in the middle of a line, so that the next write must begin a new line.
     has_partial_line: bool,
 }
 
@@ -37,12 +41,13 @@ impl LogFile {
     /// Opens the file, or creates it and its missing folders.
     ///
     /// # Errors
-    /// Those of mkdir(2) and open(2).
+    /// Returns the errors of mkdir(2) and open(2).
     pub fn open(path: &Path) -> io::Result<Self> {
         // The working directory may change before the file is reopened.
         let path = std::path::absolute(path)?;
 
-        // The OSS Connector's config.json names files in /var/log/oss-connector, which only its own package creates.
+        // Create the folder. The config.json of Alibaba Cloud's OSS Connector names files in /var/log/oss-connector,
+        // and only the Connector's own package creates that folder.
         if let Some(parent) = path.parent() {
             fs::create_dir_all(parent)?;
         }
@@ -54,7 +59,7 @@ impl LogFile {
     /// Like [`Self::open`], for a process that writes little and receives no signal when the file is renamed.
     ///
     /// # Errors
-    /// Those of open(2).
+    /// Returns the errors of open(2).
     pub fn open_auto_reopen(path: &Path) -> io::Result<Self> {
         Ok(Self { auto_reopen: true, ..Self::open(path)? })
     }
@@ -68,9 +73,9 @@ impl LogFile {
     /// Switches to the file that is currently at the path, or creates one. If this fails, the old file stays in use.
     ///
     /// # Errors
-    /// Those of open(2).
+    /// Returns the errors of open(2).
     pub fn reopen(&self) -> io::Result<()> {
-        // Opened before the lock is taken, so that writers do not wait for the disk.
+        // Open the file before taking the lock, so that writers do not wait for the disk.
         let file = open_append(&self.path)?;
         *lock(&self.open) = OpenFile { file, has_partial_line: false };
         Ok(())
@@ -79,7 +84,7 @@ impl LogFile {
     /// Appends whole lines.
     ///
     /// # Errors
-    /// Those of write(2). All or some of the lines are then missing.
+    /// Returns the errors of write(2). All or some of the lines are then missing.
     pub fn append(&self, lines: &[u8]) -> io::Result<()> {
         if self.auto_reopen && !self.is_at_path() {
             self.reopen()?;
@@ -117,8 +122,8 @@ impl Write for &LogFile {
 }
 
 fn open_append(path: &Path) -> io::Result<File> {
-    // Duplicate the standard streams. Reopening them would create a separate offset, and would need their owner's
-    // permission.
+    // Duplicate a standard stream instead of opening its path. Reopening the stream would create a separate file
+    // offset, and would need the permission of the stream's owner.
     let inherited = match path.to_str() {
         Some("/dev/stdout") => io::stdout().as_fd().try_clone_to_owned(),
         Some("/dev/stderr") => io::stderr().as_fd().try_clone_to_owned(),

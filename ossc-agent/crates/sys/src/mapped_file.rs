@@ -1,9 +1,10 @@
 //! A file that several threads write at the same time, through a shared mapping.
 //!
-//! The call pwrite(2) locks the inode, so it lets one thread at a time into a file. A page fault does not. The bytes
-//! are written by recv(2) or process_vm_writev(2). If the file system is full, or another program has shortened the
-//! file, these calls write less, while an access by this process itself would raise SIGBUS (mmap(2)). Only the checksum
-//! reads the mapping itself, protected by `bus_error`.
+//! pwrite(2) locks the inode, so only one thread at a time can write a file that way. A page fault takes no such lock.
+//!
+//! The kernel writes the bytes into the mapping, in recv(2) or process_vm_writev(2). If the file system is full, or
+//! another program has shortened the file, these calls just write fewer bytes. A direct access to the mapping would
+//! raise SIGBUS instead (mmap(2)). Only the checksum reads the mapping directly, and `bus_error` protects that read.
 
 use std::fs::File;
 use std::io::{self, IoSlice};
@@ -30,8 +31,8 @@ const MADV_COLLAPSE: libc::c_int = 25;
 #[derive(Debug)]
 pub struct MappedFile {
     mapping: Mapping,
-    /// Set when parts of the file were missing. Private memory may have replaced them, so the mapping must not be used
-    /// again.
+    /// Whether parts of the file were found missing. Private memory may have replaced these parts, so the mapping must
+    /// not be used again.
     is_lost: AtomicBool,
 }
 
@@ -39,14 +40,15 @@ impl MappedFile {
     /// Maps the first `len` bytes of a file that is open for reading and writing.
     ///
     /// # Errors
-    /// Those of mmap(2).
+    /// Returns the errors of mmap(2).
     pub fn new(file: &File, len: u64) -> io::Result<Self> {
         let access = ProtFlags::PROT_READ | ProtFlags::PROT_WRITE;
         let mapping = Mapping::aligned(file, len, PIECE_SIZE, access)?;
         Ok(Self { mapping, is_lost: AtomicBool::new(false) })
     }
 
-    /// Writes bytes at this offset. Returns false if some were not written; pwrite(2) then gives the reason.
+    /// Writes bytes at this offset. Returns false if some bytes were not written. The caller can then repeat the write
+    /// with pwrite(2) to learn the reason.
     #[must_use]
     pub fn write_at(&self, bytes: &[u8], offset: u64) -> bool {
         let Some(base) = self.address_of(offset, bytes.len()) else { return false };
@@ -57,8 +59,8 @@ impl MappedFile {
     /// Receives at most `len` bytes from a socket to this offset, without waiting.
     ///
     /// # Errors
-    /// Those of recv(2). EFAULT means that the file did not accept the bytes, which remain in the socket. pwrite(2)
-    /// then gives the reason.
+    /// Returns the errors of recv(2). EFAULT means that the file did not accept the bytes, which remain in the socket.
+    /// The caller can then write them with pwrite(2) to learn the reason.
     pub fn receive_at(&self, socket: BorrowedFd<'_>, offset: u64, len: usize) -> io::Result<usize> {
         let address = self.address_of(offset, len).ok_or(Errno::EFAULT)?;
         let target = ptr::with_exposed_provenance_mut(address);
@@ -87,8 +89,8 @@ impl MappedFile {
         is_complete
     }
 
-    /// Removes the pages of a range from the mapping, so that they do not count as memory of this process. The file
-    /// keeps them.
+    /// Removes the pages of a range from the mapping, so that they do not count as memory of this process. The contents
+    /// stay in the file.
     pub fn release(&self, range: ByteRange) {
         // After a failure, the pages merely stay mapped.
         self.advise(range, libc::MADV_DONTNEED).ok();
@@ -134,9 +136,9 @@ impl MappedFile {
 
 /// The offset of the page to fault in first for the huge page with this index.
 ///
-/// The huge page is allocated on the NUMA node of that page, and the kernel interleaves by a page's index in the file
-/// (`shmem_get_pgoff_policy`). So the page is chosen such that its index equals the huge page's index, modulo every
-/// common number of nodes.
+/// The kernel allocates the huge page on the NUMA node of that first page. It interleaves pages over the nodes by their
+/// index in the file (`shmem_get_pgoff_policy`). To interleave the huge pages too, this function chooses a page whose
+/// index equals the huge page's index, modulo every usual number of nodes.
 fn seed_offset(huge_page: u64) -> u64 {
     const MULTIPLE_OF_NODES: u64 = 240;
     let pages = PIECE_SIZE / page_size() as u64;

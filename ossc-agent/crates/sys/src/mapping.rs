@@ -20,7 +20,7 @@ pub(crate) struct Mapping {
     len: NonZeroUsize,
 }
 
-// SAFETY: an address and a length, which belong to no thread.
+// SAFETY: a `Mapping` is only an address and a length, which belong to no thread.
 unsafe impl Send for Mapping {}
 // SAFETY: as above.
 unsafe impl Sync for Mapping {}

@@ -3,8 +3,8 @@
 //! The memory is a memfd that is mapped shared and accessed as 64-bit words.
 //!
 //! Used by `keeper::PendingEvents`, which defines what the words mean. A process that maps the memory later sees the
-//! stores in the order in which they were made, whenever the writing process was killed. A word out of range reads as
-//! 0, and a store to it is ignored.
+//! stores in the order in which they were made, no matter when the writing process was killed. A word out of range
+//! reads as 0, and a store to such a word is ignored.
 
 use std::ffi::CStr;
 use std::io;
@@ -25,7 +25,7 @@ pub const WORD_BYTES: usize = size_of::<u64>();
 #[derive(Debug)]
 pub struct SharedMemory {
     fd: OwnedFd,
-    /// The memory is only reached through atomics and by the kernel.
+    /// The mapping. This process accesses it only through atomics and system calls.
     memory: Mapping,
 }
 
@@ -51,7 +51,7 @@ impl SharedMemory {
         self.memory.len() / WORD_BYTES
     }
 
-    /// Loads one word, together with all stores made before it.
+    /// Loads one word. All stores that were made before the store of this word are visible afterwards.
     #[must_use]
     pub fn load(&self, at: usize) -> u64 {
         self.word(at).map_or(0, |word| word.load(Ordering::Acquire))

@@ -1,7 +1,8 @@
 //! Locks the code of this process in memory.
 //!
-//! A load fills the page cache, so the kernel evicts other pages, including the agent's code. The page fault that reads
-//! the code back then waits behind the load's writes, and so do all held readers.
+//! Loading a model fills the page cache, so the kernel evicts other pages, including the agent's code. The page fault
+//! that reads the code back then waits behind the writes of the model. Meanwhile, every process that waits for the
+//! agent to deliver its bytes stays blocked.
 
 use std::io;
 
@@ -11,8 +12,8 @@ use super::procfs::file_mappings;
 
 /// Locks each page of the program and its libraries when it is first used.
 ///
-/// The call itself reads nothing (`MLOCK_ONFAULT`, mlock(2)). Call it before other files are mapped. It avoids
-/// mlockall(2), because a locked stack cannot grow beyond `RLIMIT_MEMLOCK` once the capabilities are dropped.
+/// The call itself reads no pages (`MLOCK_ONFAULT`, mlock(2)). Call it before other files are mapped. This function
+/// avoids mlockall(2), because a locked stack cannot grow beyond `RLIMIT_MEMLOCK` once the capabilities are dropped.
 ///
 /// # Errors
 /// ENOMEM or EPERM if the process has neither CAP_IPC_LOCK nor a sufficient `RLIMIT_MEMLOCK`.

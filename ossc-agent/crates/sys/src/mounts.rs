@@ -1,9 +1,10 @@
 //! Finds the mount through which a file was opened.
 //!
-//! Used by `gate`. An overlay opens the files of its layers through private mounts, which are in no mount table
-//! (`clone_private_mount`, fs/namespace.c). The tables are read from /proc, which needs neither a privilege nor a
-//! system call that containers forbid. Listing the mount namespaces by ioctl_nsfs(2) works in the initial pid namespace
-//! only.
+//! Used by `gate` (the fanotify listener that blocks readers) to recognise reads through an overlay. An overlay opens
+//! the files of its layers through private mounts, which are in no mount table (`clone_private_mount`, fs/namespace.c).
+//!
+//! This module reads the tables from /proc, because that needs neither a privilege nor a system call that containers
+//! forbid. The alternative, listing the mount namespaces with ioctl_nsfs(2), works only in the initial pid namespace.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -30,7 +31,8 @@ pub fn unique_mount_id(file: BorrowedFd<'_>) -> io::Result<u64> {
 pub fn is_in_mount_table(file: BorrowedFd<'_>, pid: u32) -> io::Result<bool> {
     let mount = procfs::mount_id_in_table(file)?;
     let is_in = |table: &str| procfs::parse_mounts(table).any(|known| Some(known.id) == mount);
-    // The table of a process in a chroot lacks the mount that contains its root.
+    // Also check this process's table, because the table of a process in a chroot lacks the mount that contains its
+    // root.
     Ok(is_in(&procfs::mount_table_of(pid)?) || is_in(&procfs::own_mount_table()?))
 }
 

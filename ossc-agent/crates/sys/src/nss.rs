@@ -3,9 +3,10 @@
 //! In such builds, for example the packages (`cargo xtask dist`), the C library is part of the program and cannot load
 //! the machine's NSS plugins. `cli` calls this module before the first look-up.
 
-/// Restricts look-ups of hosts, users and groups to the files in /etc and DNS. Everything else in /etc/nsswitch.conf is
-/// a plugin of the machine's C library, which crashes a statically linked one. In a dynamically linked program, nothing
-/// changes.
+/// Restricts look-ups of hosts, users and groups to DNS and the files in /etc.
+///
+/// Every other service in /etc/nsswitch.conf is a plugin of the machine's C library, and such a plugin crashes a
+/// statically linked C library. In a dynamically linked program, this function does nothing.
 pub fn disable_nss_modules() {
     #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
     {

@@ -26,8 +26,8 @@ pub struct Nodes(BTreeSet<usize>);
 impl Nodes {
     /// Chooses the nodes for a model. Returns `None` on a machine with one node.
     ///
-    /// Prefers the list `named`, then this process's memory policy, then the nodes of its CPUs. The last choice leaves
-    /// out the memory of GPUs and CXL devices.
+    /// The first choice is the list `named`, and the second is this process's memory policy. The third choice is the
+    /// nodes of this process's CPUs, which leaves out the memory of GPUs and CXL devices.
     #[must_use]
     pub fn for_model(named: Option<&str>) -> Option<Self> {
         let list_in = |file: &str| parse_list(&fs::read_to_string(format!("{NODES_DIR}/{file}")).ok()?);
@@ -66,8 +66,8 @@ impl Nodes {
         self.0.iter().map(free_on_node).sum()
     }
 
-    /// Spreads the future pages of a file in memory over these nodes, whoever writes them. Other nodes take what does
-    /// not fit (mbind(2)).
+    /// Spreads the future pages of an in-memory file over these nodes, whichever process writes the pages. Pages that
+    /// do not fit go to other nodes (mbind(2)).
     ///
     /// # Errors
     /// EPERM in a container whose seccomp profile reserves the call for `CAP_SYS_NICE`.

@@ -1,7 +1,9 @@
-//! Watches when files are opened and closed, to find unused ones (inotify(7)). Used by `agent`.
+//! Watches when files are opened and closed, to find unused files (inotify(7)).
 //!
-//! A file that stays open for hours raises no event in that time, so the caller also checks whether it is open now
-//! (`lease`). Descriptors of fanotify events raise no events here.
+//! Used by `agent`.
+//!
+//! A file that stays open for hours raises no event in that time, so the caller also uses `lease` to check whether the
+//! file is open now. The descriptors that come with fanotify events raise no inotify events.
 
 use std::collections::HashMap;
 use std::io;
@@ -33,7 +35,8 @@ impl OpenWatch {
         Ok(())
     }
 
-    /// Returns the files that were opened or closed since the last call, or all files if the kernel's queue overflowed.
+    /// Returns the numbers of the files that were opened or closed since the last call. If the kernel's queue
+    /// overflowed, returns the numbers of all files.
     pub fn drain(&self) -> Vec<usize> {
         let mut used = Vec::new();
         loop {

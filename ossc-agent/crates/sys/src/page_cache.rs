@@ -1,8 +1,9 @@
 //! Reads ranges of files into the page cache. Nothing is copied to this process.
 //!
 //! Since Linux 5.18, a page fault in a mapping with `MADV_HUGEPAGE` reads a whole huge page (`do_sync_mmap_readahead`
-//! in mm/filemap.c). Where the file system supports large folios (XFS since Linux 5.18, ext4 since 6.16), this takes
-//! far less CPU time than single pages, and programs map the file with few page faults.
+//! in mm/filemap.c). Some file systems support large folios: XFS since Linux 5.18, and ext4 since 6.16. There, reading
+//! a huge page takes far less CPU time than reading single pages, and programs can later map the file with few page
+//! faults.
 //!
 //! On older kernels, posix_fadvise(2) with `POSIX_FADV_WILLNEED` starts the reads and returns. Each call reads at most
 //! one disk request (`force_page_cache_ra` in mm/readahead.c), whose size is the larger of `max_sectors_kb` and
@@ -26,9 +27,10 @@ use crate::procfs::fd_path;
 use crate::wait::uninterrupted;
 use ossc_base::ByteRange;
 
-/// Smallest request that this module assumes: the default of `read_ahead_kb`.
+/// The smallest size of a disk request that this module assumes. It is the default of `read_ahead_kb`.
 pub const MIN_READAHEAD: u64 = 128 << 10;
-/// Largest request. A larger one is no faster, and page faults of readers would wait behind it.
+/// The largest size of a disk request. A larger request is no faster, and the page faults of readers would wait behind
+/// it.
 const MAX_READAHEAD: u64 = 1 << 20;
 
 /// Bytes of this file that the kernel reads with one request; a power of two.
@@ -52,8 +54,9 @@ pub fn readahead_size(file: &impl AsFd) -> u64 {
 fn map_huge_pages(file: BorrowedFd<'_>, range: ByteRange) -> Option<Mapping> {
     let mapping = Mapping::new(file, range, ProtFlags::PROT_READ).ok()?;
 
-    // Without `MADV_RANDOM`, the kernel reads the next huge page as well. Larger huge pages would be read far beyond
-    // the range, and with larger pages there are fewer page faults anyway.
+    // Without `MADV_RANDOM`, the kernel reads the next huge page as well. Huge pages above `PIECE_SIZE` are not used,
+    // because the kernel would read far beyond the range. Such a kernel also has larger normal pages, and so fewer page
+    // faults anyway.
     let use_huge_pages = huge_page_size(page_size() as u64) <= PIECE_SIZE;
     let advise = |advice| {
         // SAFETY: exactly the mapping just made; the advice changes neither memory nor file.
@@ -78,7 +81,7 @@ fn populate_page(mapping: &Mapping, offset: usize) -> nix::Result<()> {
 /// Reads a range into the page cache and returns when it is there. `request` is the result of [`readahead_size`].
 ///
 /// # Errors
-/// Those of pread(2), such as an I/O error of the disk.
+/// Returns the errors of pread(2), such as an I/O error of the disk.
 pub fn populate(file: &impl AsFd, range: ByteRange, request: u64) -> io::Result<()> {
     if range.is_empty() {
         return Ok(());
@@ -95,7 +98,8 @@ pub fn populate(file: &impl AsFd, range: ByteRange, request: u64) -> io::Result<
     let len = offset(request)?;
     let step = usize::try_from(request).unwrap_or(usize::MAX).max(1);
 
-    // The kernel skips what the page fault already read: everything, or a single page on an old kernel.
+    // Request the whole range. The kernel skips what the page fault above already read, which is everything on a new
+    // kernel and a single page on an old kernel.
     for at in (range.start()..range.end()).step_by(step) {
         // If the file system does not support this (ESPIPE, EINVAL), only the page of the read below is loaded.
         posix_fadvise(file, offset(at)?, len, PosixFadviseAdvice::POSIX_FADV_WILLNEED).ok();
@@ -111,8 +115,10 @@ pub fn populate(file: &impl AsFd, range: ByteRange, request: u64) -> io::Result<
     Ok(())
 }
 
-/// Opens a regular file with allocated blocks, and returns it with its size. This excludes FIFOs, devices, and the
-/// files of /proc and /sys. Never waits for a lease.
+/// Opens a regular file that has allocated blocks, and returns it with its size.
+///
+/// Returns `None` for FIFOs, devices, and the files of /proc and /sys. Never waits for another process to release a
+/// lease.
 pub fn open_stored(path: &Path) -> Option<(fs::File, u64)> {
     let open = |path: &Path, flags| fs::File::options().read(true).custom_flags(flags).open(path).ok();
     let found = open(path, libc::O_PATH)?;
@@ -125,8 +131,9 @@ pub fn open_stored(path: &Path) -> Option<(fs::File, u64)> {
     Some((file, metadata.len()))
 }
 
-/// Reads a short range of a file that [`open_stored`] accepts into the page cache. Returns the range's length once it
-/// is cached. Raises no `IN_ACCESS` (inotify(7)).
+/// Reads a short range of a file into the page cache, and returns the range's length once it is cached.
+///
+/// The file must be one that [`open_stored`] accepts. The call raises no `IN_ACCESS` event (inotify(7)).
 pub fn read_ahead(path: &Path, start: u64, length: u64) -> Option<u64> {
     let (file, size) = open_stored(path)?;
     let length = length.min(size.checked_sub(start + 1)? + 1);
@@ -162,8 +169,8 @@ pub fn cached_bytes(file: &impl AsFd, range: ByteRange) -> Option<u64> {
 /// Like [`cached_bytes`], but uses mincore(2), for kernels before 6.5 and for files of other users.
 ///
 /// The range must start on a page boundary. If this process may not write the file, the kernel reports every page as
-/// resident (`can_do_mincore`, mm/mincore.c), and the result is `None`. To detect that case, this probes a page far
-/// past the end of the file, which is never cached.
+/// resident (`can_do_mincore`, mm/mincore.c), so this function returns `None`. It detects that case by asking about a
+/// page far past the end of the file, because such a page is never cached.
 fn resident_bytes(file: BorrowedFd<'_>, range: ByteRange) -> Option<u64> {
     let size = fstat(file).ok()?.st_size.cast_unsigned();
     let past_end = size.next_multiple_of(PIECE_SIZE) + PIECE_SIZE;

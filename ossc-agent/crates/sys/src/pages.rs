@@ -9,11 +9,11 @@ use std::sync::OnceLock;
 
 use nix::unistd::{SysconfVar, sysconf};
 
-/// Bytes that are moved at once into memory with huge pages: one huge page of the most common size. Larger huge pages
-/// are filled in several pieces.
+/// The number of bytes that are moved at once into memory with huge pages. This is the most common size of a huge page.
+/// Larger huge pages are filled in several pieces.
 pub const PIECE_SIZE: u64 = 2 << 20;
 
-/// The smallest page of any Linux.
+/// The smallest page size of any Linux kernel.
 const MIN_SIZE: usize = 4096;
 
 /// Size of a page in bytes, a power of two. After the first call, signal handlers may call it, too.

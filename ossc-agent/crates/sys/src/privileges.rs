@@ -1,13 +1,19 @@
 //! Drops capabilities that are no longer needed, and hides secrets of the process.
 //!
-//! Each process or thread gives up its capabilities as soon as possible (capabilities(7)), and other users can see
-//! little of the process.
+//! Each process or thread gives up its capabilities as soon as possible (capabilities(7)). This module also limits what
+//! other users can see of the process.
 //!
 //! Called by `cli`, `agent` and `keeper`, and by every module that starts a thread. Capabilities belong to a thread,
-//! and a new thread inherits those of the thread that started it. So [`spawn`] starts each long-lived thread with those
-//! that it needs, and the main threads call [`retain_capabilities`] when their set-up is done.
-//! docs/reference/privileges.md explains what each capability is for. A capability that cannot be dropped is only
-//! logged, since the program works the same with it.
+//! and a new thread inherits the capabilities of the thread that started it. So [`spawn`] starts each long-lived thread
+//! with only the capabilities that it needs, and the main threads call [`retain_capabilities`] when their set-up is
+//! done.
+//!
+//! docs/reference/privileges.md explains what each capability is for. If a capability cannot be dropped, that is only
+//! logged, because the program works the same with the capability.
+//!
+//! Below, the gate is the fanotify listener that blocks readers until their bytes have arrived. The keeper is the
+//! process that keeps readers blocked while the agent restarts. The probes are the eBPF programs that record file
+//! accesses.
 
 use std::ffi::{CStr, CString};
 use std::thread::{self, JoinHandle};
@@ -21,7 +27,7 @@ use rustix::thread::{Gid, Uid, set_thread_groups, set_thread_res_gid, set_thread
 
 use super::process::disable_core_files;
 
-/// The capabilities that the agent keeps once readers are held.
+/// The capabilities that the agent keeps once the gate is running.
 ///
 /// - `SYS_ADMIN`: it marks its own files with a `trusted.` attribute (xattr(7)).
 /// - `DAC_OVERRIDE`, `FOWNER`: the model directory may belong to another user.
@@ -44,7 +50,8 @@ pub const AGENT: &[Capability] = &[
     Capability::CAP_SYS_PTRACE,
     Capability::CAP_SYS_RESOURCE,
 ];
-/// The keeper, which hides files, checks whether they are in use, and leaves them to the user of a hub's cache.
+/// The capabilities of the keeper. It hides files, checks whether they are in use, and changes their owner to the user
+/// who owns a model hub's cache.
 pub const KEEPER: &[Capability] = &[
     Capability::CAP_SYS_ADMIN,
     Capability::CAP_DAC_OVERRIDE,
@@ -52,19 +59,22 @@ pub const KEEPER: &[Capability] = &[
     Capability::CAP_CHOWN,
     Capability::CAP_LEASE,
 ];
-/// A thread that reads ahead in files of any user. Without this capability, mincore(2) does not report which of their
-/// pages are cached.
+/// The capability of a thread that reads ahead in files of any user. Without it, mincore(2) does not report which pages
+/// of these files are cached.
 pub const WARMUP: &[Capability] = &[Capability::CAP_FOWNER];
-/// A thread that uses the network: credentials files may belong to another user.
+/// The capability of a thread that uses the network. The thread reads credentials files, which may belong to another
+/// user.
 pub const FETCH: &[Capability] = &[Capability::CAP_DAC_READ_SEARCH];
-/// The thread that reads the probes' records.
+/// The capability of the thread that reads the probes' records.
 pub const PROBES: &[Capability] = &[Capability::CAP_BPF];
-/// A thread that only uses descriptors that are already open.
+/// No capabilities, for a thread that only uses descriptors that are already open.
 pub const NONE: &[Capability] = &[];
 
-/// The gate, which tells a mapping from a read by /proc/PID/syscall. That file needs the right to trace the reader
-/// (proc_pid_syscall(5)), and has mode 0400 and the reader as its owner (fs/proc/base.c). `DAC_OVERRIDE`, which
-/// container runtimes grant by default, is kept only in place of the smaller `DAC_READ_SEARCH`.
+/// The capabilities of the gate, which reads /proc/PID/syscall to tell whether a reader maps or reads a file.
+///
+/// Reading /proc/PID/syscall needs the right to trace the reader (proc_pid_syscall(5)). The file also has mode 0400 and
+/// belongs to the reader (fs/proc/base.c), so the gate needs `DAC_READ_SEARCH`. If that is missing, the gate keeps the
+/// broader `DAC_OVERRIDE`, which container runtimes grant by default.
 #[must_use]
 pub fn caller_inspection() -> &'static [Capability] {
     if has(Capability::CAP_DAC_READ_SEARCH) {
@@ -87,8 +97,8 @@ pub fn may_gain(capability: Capability) -> bool {
         && caps::has_cap(None, CapSet::Bounding, capability).unwrap_or(false)
 }
 
-/// Drops all capabilities of this thread except `kept`. The threads and programs that it starts cannot gain others,
-/// whatever their user or file capabilities are (`PR_SET_NO_NEW_PRIVS`).
+/// Drops all capabilities of this thread except `kept`. The threads and programs that this thread starts cannot gain
+/// other capabilities, whatever their user or file capabilities are (`PR_SET_NO_NEW_PRIVS`).
 pub fn retain_capabilities(kept: &[Capability]) {
     if let Err(error) = try_retain_capabilities(kept) {
         tracing::warn!(
@@ -112,13 +122,13 @@ fn try_retain_capabilities(kept: &[Capability]) -> Result<(), caps::errors::Caps
     let left: CapsHashSet =
         kept.iter().copied().filter(|capability| permitted.contains(capability)).collect();
 
-    // Effective capabilities must be permitted at every step.
+    // Reduce the effective set first, because it must be a subset of the permitted set at every step.
     caps::set(None, CapSet::Effective, &left)?;
     caps::set(None, CapSet::Permitted, &left)?;
     caps::clear(None, CapSet::Inheritable)
 }
 
-/// Starts a thread that has only these of the caller's capabilities.
+/// Starts a thread that drops all of the caller's capabilities except `kept`.
 pub fn spawn<T: Send + 'static>(
     name: &str,
     kept: &'static [Capability],
@@ -132,8 +142,9 @@ pub fn spawn<T: Send + 'static>(
 
 /// Makes this thread, and the threads that it starts, access files as `user`, with that user's supplementary groups.
 ///
-/// With `all_ids`, the real and the saved ids change, too. A FUSE mount without `allow_other` needs that
-/// (`fuse_allow_current_process()` in fs/fuse/dir.c), but it lets the user send signals to this process (kill(2)).
+/// With `all_ids`, the real and the saved ids change, too. Access to a FUSE mount without `allow_other` requires this
+/// (`fuse_allow_current_process()` in fs/fuse/dir.c). The drawback is that the user can then send signals to this
+/// process (kill(2)).
 pub fn access_files_as(user: u32, group: u32, all_ids: bool) -> io::Result<()> {
     let groups =
         groups_of_ancestor(user).unwrap_or_else(|| groups_of_account(user, group).unwrap_or_default());
@@ -176,8 +187,10 @@ fn groups_of_ancestor(user: u32) -> Option<Vec<libc::gid_t>> {
     }
 }
 
-/// Hides the memory of this process, and most of what /proc shows of it, from all users but root, and disables core
-/// files, because the memory contains keys. Programs that it starts are not affected.
+/// Hides the memory of this process from all users but root, because the memory contains keys.
+///
+/// This also hides most of what /proc shows of the process, and disables core files. Programs that this process starts
+/// are not affected.
 pub fn set_nondumpable() -> io::Result<()> {
     prctl::set_dumpable(false)?;
     disable_core_files()

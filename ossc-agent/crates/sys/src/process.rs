@@ -21,11 +21,14 @@ pub fn find_program(name: &Path, folders: &std::ffi::OsStr, directory: &Path) ->
     std::path::absolute(paths.find(|path| path.is_file())?).ok()
 }
 
-/// Maximum number of descriptors that the agent opens. This is the kernel's default limit (`fs.nr_open`), and also the
-/// number of slots in the record of unanswered events, which holds one per descriptor.
+/// Maximum number of descriptors that the agent opens.
+///
+/// This is the kernel's default limit (`fs.nr_open`). It is also the number of slots in the record of unanswered
+/// fanotify events, which has one slot per descriptor.
 pub const MAX_OPEN_FILES: usize = 1 << 20;
 
-/// Descriptors for 1,280 connections and some thousand files. Their table takes 64 KiB.
+/// The number of descriptors for which the kernel's table is grown in advance. It is enough for 1,280 connections and
+/// some thousand files, and the table then takes 64 KiB.
 const RESERVED_FDS: u16 = 8192;
 
 /// A soft limit that this process changes for itself. The programs that it starts inherit the initial value.
@@ -55,9 +58,10 @@ impl OwnLimit {
     }
 }
 
-/// Raises the soft limit of open descriptors (`RLIMIT_NOFILE`) to the hard limit, or to [`MAX_OPEN_FILES`], and returns
-/// it. Each held reader, file and connection takes one descriptor. The usual soft limit of 1024 protects programs that
-/// use select(2), which the agent does not.
+/// Raises the soft limit of open descriptors (`RLIMIT_NOFILE`), and returns the new limit.
+///
+/// The new limit is the hard limit, but at most [`MAX_OPEN_FILES`]. Each blocked reader, file and connection takes one
+/// descriptor. The usual soft limit of 1024 protects programs that use select(2), and the agent does not use that call.
 pub fn raise_nofile_limit() -> io::Result<u64> {
     OPEN_FILES.set(MAX_OPEN_FILES as u64)
 }
@@ -65,9 +69,9 @@ pub fn raise_nofile_limit() -> io::Result<u64> {
 /// Grows the kernel's table of descriptors to [`RESERVED_FDS`], or to the hard limit. Call it before the first thread
 /// starts.
 ///
-/// The table doubles from 64 entries on. In a process with threads, each doubling waits for an RCU grace period of 10
-/// ms or more, and so does every thread that opens a file or a socket meanwhile (`expand_fdtable` in Linux's
-/// `fs/file.c`). A failure costs only that time.
+/// The table starts with 64 entries, and doubles whenever it is full. In a process with threads, each doubling waits
+/// for an RCU grace period of 10 ms or more. Every thread that opens a file or a socket meanwhile waits too
+/// (`expand_fdtable` in Linux's `fs/file.c`). If this function fails, the only cost is that delay.
 pub fn reserve_fd_table() {
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return };
     let size = hard.min(RESERVED_FDS.into());
@@ -83,9 +87,10 @@ pub(crate) fn disable_core_files() -> io::Result<()> {
     CORE_BYTES.set(0).map(drop)
 }
 
-/// Restores the soft limits of open descriptors and core files in a program that is about to start: one that uses
-/// select(2) breaks on descriptors from 1024 on. Calls only getrlimit(2) and setrlimit(2), so it may run between fork
-/// and exec.
+/// Restores the soft limits of open descriptors and core files in a program that is about to start.
+///
+/// A program that uses select(2) breaks on descriptors from 1024 on. This function calls only getrlimit(2) and
+/// setrlimit(2), so it may run between fork and exec.
 pub(crate) fn restore_limits() -> io::Result<()> {
     OPEN_FILES.restore()?;
     CORE_BYTES.restore()
@@ -115,7 +120,7 @@ pub fn end_by_signal(number: i32) {
     unsafe { libc::raise(number) };
 }
 
-/// A duplicate of a descriptor with the lowest free number that is not below `least`.
+/// Duplicates a descriptor. The duplicate has the lowest free number that is at least `least`.
 pub fn duplicate_fd_from(fd: impl AsFd, least: RawFd) -> io::Result<OwnedFd> {
     let number = fcntl(fd, FcntlArg::F_DUPFD_CLOEXEC(least))?;
     // SAFETY: the call succeeded, so `number` is a new descriptor that nothing else owns.
@@ -125,14 +130,14 @@ pub fn duplicate_fd_from(fd: impl AsFd, least: RawFd) -> io::Result<OwnedFd> {
 /// Takes ownership of descriptors that this process inherited, by their numbers.
 ///
 /// # Errors
-/// `EBADF` if one is not open.
+/// `EBADF` if one of the descriptors is not open.
 pub fn take_inherited_fds(numbers: &[RawFd]) -> io::Result<Vec<OwnedFd>> {
     let take = |number: &RawFd| {
         // SAFETY: fcntl only reads the number, and fails if it is not open.
         let flags = unsafe { libc::fcntl(*number, libc::F_GETFD) };
         Errno::result(flags)?;
-        // SAFETY: it is open, the parent passed it to this process (its environment said so), and nothing else here
-        // uses it.
+        // SAFETY: the descriptor is open, the parent passed it to this process (as the environment says), and no other
+        // code here uses it.
         Ok(unsafe { OwnedFd::from_raw_fd(*number) })
     };
     numbers.iter().map(take).collect()
@@ -165,8 +170,8 @@ pub fn reexec<'v>(set: impl IntoIterator<Item = (&'v str, &'v str)>, unset: &[&s
     command.args(arguments).envs(set).exec()
 }
 
-/// `CLOCK_MONOTONIC` in nanoseconds. This is also the clock of `bpf_ktime_get_ns`, so accesses reported by the gate and
-/// by the probes can be put in one order.
+/// `CLOCK_MONOTONIC` in nanoseconds. eBPF programs use the same clock (`bpf_ktime_get_ns`), so file accesses that
+/// fanotify reports and file accesses that eBPF programs report can be put in one order.
 #[must_use]
 pub fn monotonic_ns() -> u64 {
     let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
@@ -178,9 +183,9 @@ pub fn monotonic_ns() -> u64 {
 
 /// Lowers the CPU priority of this process.
 ///
-/// Call it only in a process with its own session, which the scheduler may treat as one group (sched(7), "The autogroup
-/// feature"), and before starting threads. The process must still be dumpable, because its files in /proc otherwise
-/// belong to root (proc_pid(5)).
+/// Call this function before starting threads, and only in a process with its own session, because the scheduler may
+/// treat a session as one group (sched(7), "The autogroup feature"). The process must still be dumpable, because its
+/// files in /proc otherwise belong to root (proc_pid(5)).
 pub fn lower_priority() {
     // Fails only if the priority is already lower.
     setpriority_process(None, 10).ok();

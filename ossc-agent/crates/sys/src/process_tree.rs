@@ -8,7 +8,7 @@ use crate::procfs;
 #[derive(Debug)]
 pub struct ProcessTree {
     members: BTreeSet<u32>,
-    /// All processes whose parent was looked up.
+    /// The processes whose parent an earlier poll already looked up.
     examined: HashSet<u32>,
 }
 

@@ -2,8 +2,8 @@
 
 use std::sync::LazyLock;
 
-/// Limits are fixed up to this many CPUs. Clouds give such a machine about 25 Gbit/s, and larger ones proportionally
-/// more.
+/// The number of CPUs above which the limits start to grow. Clouds give a machine of this size about 25 Gbit/s, and
+/// larger machines proportionally more.
 const BASE: u32 = 48;
 
 /// The number of CPUs that this process may use, according to its affinity and its cgroup's quota.

@@ -1,7 +1,7 @@
 //! Labels files so that containers may read them under SELinux.
 //!
-//! A container runtime relabels no read-only volume (`Managed` in the kubelet's csi_mounter.go), so the CSI driver does
-//! it.
+//! A container runtime does not relabel read-only volumes (`Managed` in the kubelet's csi_mounter.go), so the CSI
+//! driver labels the files itself.
 
 use std::ffi::CStr;
 use std::path::Path;
@@ -9,7 +9,8 @@ use std::{fs, io};
 
 use rustix::fs::{XattrFlags, lgetxattr, lsetxattr};
 
-/// Every container may read such a file, because the label has no categories (container_selinux(8)).
+/// The label of shared files. Every container may read a file with this label, because the label has no categories
+/// (container_selinux(8)).
 pub(crate) const SHARED_LABEL: &str = "system_u:object_r:container_file_t:s0";
 const XATTR: &CStr = c"security.selinux";
 
@@ -19,11 +20,12 @@ pub fn share_with_containers(directory: &Path) -> io::Result<()> {
     if label(directory).is_none_or(|label| label == SHARED_LABEL) { Ok(()) } else { relabel(directory) }
 }
 
-/// Labels the root last, so that an interrupted call is repeated.
+/// Labels a tree. The root is labelled last, so that after an interruption the next call still sees the old label there
+/// and starts again.
 fn relabel(path: &Path) -> io::Result<()> {
     if fs::symlink_metadata(path)?.is_dir() {
         for entry in fs::read_dir(path)? {
-            // A running load may rename its temporary files meanwhile.
+            // Ignore missing files, because a running download may rename its temporary files meanwhile.
             crate::file::ignore_missing(relabel(&entry?.path()))?;
         }
     }

@@ -1,7 +1,8 @@
 //! SHA-256 of files, with vector code for CPUs that lack the SHA extensions.
 //!
-//! Skylake and Cascade Lake Xeons lack them, and there the hash is the largest cost of a load from a hub. All other
-//! CPUs use ring. Keys and signatures never pass through this module.
+//! Skylake and Cascade Lake Xeons lack these extensions. On such CPUs, hashing is the largest cost of a download from a
+//! model hub such as Hugging Face. All other CPUs use the crate ring. Keys and signatures never pass through this
+//! module.
 
 #[cfg(target_arch = "x86_64")]
 mod avx512;

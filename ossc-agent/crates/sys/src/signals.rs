@@ -11,7 +11,7 @@ use std::task::Poll;
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, raise, sigaction};
 use tokio::signal::unix::{Signal as Listener, SignalKind, signal};
 
-/// The signals of Ctrl-C and Ctrl-\, each with whether the terminal sent its latest instance.
+/// The signals of Ctrl-C and Ctrl-\. The flag of each signal says whether its latest delivery came from the terminal.
 static KEYS: [(libc::c_int, AtomicBool); 2] =
     [(libc::SIGINT, AtomicBool::new(false)), (libc::SIGQUIT, AtomicBool::new(false))];
 
@@ -32,7 +32,8 @@ pub fn unblock() -> io::Result<()> {
     Ok(())
 }
 
-/// Lets SIGINT take effect only after `work`, which waits for a program that has to restore the terminal first.
+/// Runs `work`, and defers any SIGINT until it returns. `work` waits for a program that must restore the terminal
+/// before this process exits.
 ///
 /// # Errors
 /// Those of `work`, and of sigaction(2).
@@ -109,8 +110,8 @@ impl Signals {
     }
 }
 
-/// Receives the remaining signals that would kill a process, but only if another process sent them. This process also
-/// causes SIGPIPE, SIGIO and SIGXFSZ itself.
+/// Receives the signals that would kill a process and that [`Signals`] does not cover. A signal counts only if another
+/// process sent it, because this process also causes SIGPIPE, SIGIO and SIGXFSZ itself.
 #[derive(Debug)]
 pub(super) struct OtherSignals(Vec<CountedSignal>);
 

@@ -1,6 +1,6 @@
 //! Reads small files whole: configuration, credentials, keys, certificates.
 //!
-//! A size limit rejects a wrong path, such as one to a model or to `/dev/zero`, at once.
+//! Each read has a size limit, so that a wrong path, such as the path of a model or `/dev/zero`, fails at once.
 
 use std::fs::File;
 use std::io::{self, Read as _};

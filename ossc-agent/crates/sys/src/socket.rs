@@ -29,9 +29,10 @@ const _: () = assert!(size_of::<libc::c_int>() == INT_LEN as usize);
 /// An unconnected, non-blocking TCP socket for `remote`. If `source` is given, the socket is bound to its address, or
 /// to the interface itself (`SO_BINDTODEVICE`, socket(7)), which then carries all of its packets.
 ///
-/// connect(2) chooses the port (`IP_BIND_ADDRESS_NO_PORT`, ip(7)), so that the ephemeral ports are counted per
-/// destination and many connections from one source do not run out of them. `TCP_NODELAY` is set, because a request is
-/// one small write, and then the agent waits for the response.
+/// The port is chosen by connect(2), not by bind(2) (`IP_BIND_ADDRESS_NO_PORT`, ip(7)). The kernel then counts
+/// ephemeral ports per destination, so many connections from one source address do not run out of ports.
+///
+/// `TCP_NODELAY` is set, because a request is one small write, after which the agent waits for the response.
 fn tcp_socket(remote: SocketAddr, source: Option<&Nic>) -> io::Result<TcpStream> {
     let socket = Socket::new(Domain::for_address(remote), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_nonblocking(true)?;
@@ -60,9 +61,12 @@ pub fn readable_bytes(socket: &impl AsFd) -> io::Result<usize> {
     Ok(usize::try_from(count).unwrap_or(0))
 }
 
-/// Makes poll(2) and epoll(7) report the socket as readable only from this many bytes on (`SO_RCVLOWAT`, socket(7)).
-/// The kernel also reports it when the connection ends or the receive buffer is full (`tcp_epollin_ready()` in
-/// net/ipv4/tcp_input.c), and checks again with each call (`tcp_set_rcvlowat()`).
+/// Makes poll(2) and epoll(7) report the socket as readable only once this many bytes have arrived (`SO_RCVLOWAT`,
+/// socket(7)).
+///
+/// The kernel also reports the socket as readable when the connection ends or the receive buffer is full
+/// (`tcp_epollin_ready()` in net/ipv4/tcp_input.c). Each call of this function makes the kernel check the condition
+/// again (`tcp_set_rcvlowat()`).
 pub fn set_low_watermark(socket: &impl AsFd, bytes: usize) -> io::Result<()> {
     let bytes = bytes.max(1).try_into().unwrap_or(libc::c_int::MAX);
     set_int(socket, libc::SOL_SOCKET, libc::SO_RCVLOWAT, bytes)
@@ -71,7 +75,7 @@ pub fn set_low_watermark(socket: &impl AsFd, bytes: usize) -> io::Result<()> {
 /// Bounds the window that the socket advertises (`TCP_WINDOW_CLAMP`, tcp(7)). Older kernels only keep the window from
 /// growing.
 pub fn clamp_window(socket: &impl AsFd, bytes: u32) -> io::Result<()> {
-    /// RFC 7323, 2.3.
+    /// The largest window that TCP can advertise (RFC 7323, 2.3).
     const MAX_WINDOW: u32 = 65_535 << 14;
     set_int(socket, libc::IPPROTO_TCP, libc::TCP_WINDOW_CLAMP, bytes.min(MAX_WINDOW).cast_signed())
 }
@@ -90,7 +94,7 @@ pub struct TcpSampler {
     segments: u32,
     out_of_order: u32,
     in_order_bytes: u64,
-    /// Bytes that were reported, and are not in order yet.
+    /// Bytes that earlier samples already reported, but that the kernel has not yet counted as received in order.
     ahead: u64,
 }
 
@@ -102,8 +106,8 @@ impl TcpSampler {
     }
 
     fn record(&mut self, info: &libc::tcp_info) -> TcpSample {
-        // A packet that the host of a virtio NIC coalesced counts as one segment (`tcp_segs_in()` in
-        // include/net/tcp.h).
+        // Use the mean segment size if it exceeds the MSS. The host of a virtio NIC may coalesce packets, and a
+        // coalesced packet counts as one segment (`tcp_segs_in()` in include/net/tcp.h).
         let mean = info.tcpi_bytes_received / u64::from(info.tcpi_data_segs_in.max(1));
         let segment = mean.min(MAX_PACKET_BYTES).max(info.tcpi_rcv_mss.into());
         let bytes_since = |last: &mut u32, count: u32| {
@@ -117,7 +121,8 @@ impl TcpSampler {
         let in_order = info.tcpi_bytes_received.saturating_sub(self.in_order_bytes);
         self.in_order_bytes = info.tcpi_bytes_received;
 
-        // Segments may be shorter than the maximum, and the bytes in order jump when a lost segment arrives.
+        // Neither count is exact. `at_most` is too high if segments are shorter than the maximum, and `in_order` jumps
+        // when a lost segment finally arrives.
         let bytes = if out_of_order_bytes == 0 {
             at_most.clamp(in_order.saturating_sub(self.ahead), in_order)
         } else {

@@ -1,7 +1,7 @@
 //! Spawns a program that is paused before its first instruction, or detached from this process.
 //!
-//! The probes receive the program's pid during the pause. A program that cannot be executed fails with the usual spawn
-//! error.
+//! During the pause, the caller passes the program's pid to the probes (the eBPF programs that record its file
+//! accesses). A program that cannot be executed fails with the usual spawn error.
 
 use std::ffi::CString;
 use std::fs::File;
@@ -51,9 +51,11 @@ pub fn spawn_paused(command: &mut Command, on_pid: impl FnOnce(u32) + Send) -> i
             }
         });
 
-        // Returns only after the child's execve, for which `releaser` must release the child.
+        // This call returns only after the child's execve. The child reaches execve only once `releaser` has released
+        // it.
         let child = command.spawn();
-        // Wakes the releaser if no child did. Otherwise the releaser has closed its end, and this write fails.
+        // If no child sent its pid, this write wakes the releaser. Otherwise the releaser has closed its end of the
+        // pipe, and the write fails harmlessly.
         end.write_all(&SPAWN_FAILED.to_ne_bytes()).ok();
 
         match releaser.join() {
@@ -95,19 +97,20 @@ pub fn spawn_detached(command: &mut Command) -> io::Result<()> {
     // SAFETY: the closure only makes system calls, and allocates nothing.
     unsafe { command.pre_exec(detach) };
 
-    // Fails if SIGCHLD is ignored, which leaves no zombie either.
+    // Reap the intermediate child. The wait fails if SIGCHLD is ignored, but then there is no zombie to reap.
     command.spawn()?.wait().ok();
     Ok(())
 }
 
-/// Like [`spawn_detached`], for process 1 of a pid namespace, which adopts every orphan.
+/// Like [`spawn_detached`], but for a caller that is process 1 of a pid namespace, and would therefore adopt the daemon
+/// as an orphan.
 ///
-/// The program's parent is an intermediate child without an exit signal, which wait(2) does not see (`__WCLONE`). That
-/// child sleeps until the namespace ends, so it never becomes a zombie. Standard output is /dev/null, and so is
-/// standard input by default. A failure of execve(2) goes unnoticed.
+/// The program's parent is an intermediate child without an exit signal, so the caller's wait(2) does not see it
+/// (`__WCLONE`). The intermediate child sleeps until the namespace ends, so it never becomes a zombie. Standard output
+/// is /dev/null. Standard input is `input`, or else /dev/null. A failure of execve(2) goes unnoticed.
 ///
 /// # Errors
-/// Those of clone(2).
+/// Returns the errors of clone(2).
 pub fn spawn_detached_from_init(
     arguments: &[CString],
     environment: &[CString],
@@ -150,8 +153,8 @@ pub fn spawn_detached_from_init(
 /// Like fork(2), with a custom exit signal. Returns true in the child, which may only make system calls, and must not
 /// return.
 fn clone_process(exit_signal: libc::c_int) -> io::Result<bool> {
-    // SAFETY: without flags and a stack, the child has a copy of the memory. The C library does not know of it, so the
-    // only caller allocates nothing and takes no lock there.
+    // SAFETY: without flags and a stack, the child has a copy of the memory. The C library does not know about the
+    // child, so the only caller allocates nothing and takes no lock in the child.
     let pid = unsafe {
         libc::syscall(libc::SYS_clone, libc::c_long::from(exit_signal), 0_usize, 0_usize, 0_usize, 0_usize)
     };

@@ -1,7 +1,8 @@
 //! Writes log lines to standard error, without waiting for a stalled reader.
 //!
-//! A pipe that no program reads, or a terminal after Ctrl-S, would otherwise stop the agent in the middle of a load,
-//! and with it the readers of the model. Lines that cannot be written for a second are dropped and counted.
+//! Writing to a pipe that no program reads, or to a terminal after Ctrl-S, blocks. That would stop the agent in the
+//! middle of a download, and with it all processes that wait for the model's bytes. So a line that cannot be written
+//! for a second is dropped and counted.
 
 use std::fs;
 use std::io::{self, Write as _, stderr};
@@ -32,8 +33,8 @@ pub fn is_writable() -> bool {
     is_writable
 }
 
-/// Whether standard error is this stream, given as `DEVICE:INODE`. systemd sets `JOURNAL_STREAM` in that form for a
-/// service whose output goes to the journal (systemd.exec(5)).
+/// Whether standard error is the stream that `id` names in the form `DEVICE:INODE`. systemd sets `JOURNAL_STREAM` in
+/// that form for a service whose output goes to the journal (systemd.exec(5)).
 #[must_use]
 pub fn is_stream(id: &str) -> bool {
     fstat(stderr()).is_ok_and(|stat| id == format!("{}:{}", stat.st_dev, stat.st_ino))
@@ -47,7 +48,8 @@ pub fn close() {
     }
 }
 
-/// Whether standard error is a pipe or socket that only processes of this program still use as output.
+/// Whether standard error is a pipe or socket that no other program uses as its output. Other processes with the same
+/// name as this process do not count.
 #[must_use]
 pub fn is_last_writer() -> bool {
     let target = |pid, fd| fs::read_link(format!("/proc/{pid}/fd/{fd}")).ok();
@@ -64,7 +66,7 @@ pub fn is_last_writer() -> bool {
 /// Writes a line, or drops it.
 ///
 /// # Errors
-/// Those of write(2).
+/// Returns the errors of write(2).
 pub fn write(line: &[u8]) -> io::Result<usize> {
     if is_writable() {
         return stderr().write(line);
@@ -73,7 +75,7 @@ pub fn write(line: &[u8]) -> io::Result<usize> {
     Ok(line.len())
 }
 
-/// Number of dropped lines since the last call, once lines can be written again.
+/// Returns the number of dropped lines, and resets the count. Returns 0 while standard error is still not writable.
 pub fn take_dropped_lines() -> u64 {
     let has_dropped = DROPPED_LINES.load(Ordering::Relaxed) > 0;
     if has_dropped && is_writable() { DROPPED_LINES.swap(0, Ordering::Relaxed) } else { 0 }

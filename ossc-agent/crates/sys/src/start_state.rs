@@ -1,7 +1,7 @@
 //! The signal state and limits with which this process was started.
 //!
-//! They are restored for each program that the agent starts, as if the agent were not there. Ignored and blocked
-//! signals survive execve(2) (signal(7)): nohup(1) and systemd rely on that.
+//! This state is restored for each program that the agent starts, as if the agent were not there. Ignored and blocked
+//! signals survive execve(2) (signal(7)), and nohup(1) and systemd rely on that.
 
 use std::mem::MaybeUninit;
 use std::os::unix::process::CommandExt;
@@ -17,7 +17,7 @@ static SIGNALS: OnceLock<(SigSet, SigSet)> = OnceLock::new();
 /// The handlers that [`suspend_handlers`] has removed.
 static SUSPENDED: Mutex<Vec<(Signal, SigAction)>> = Mutex::new(Vec::new());
 
-/// Runs before `main`, because Rust's runtime ignores SIGPIPE.
+/// Records the signal state before `main` runs, because Rust's runtime changes it by ignoring SIGPIPE.
 #[used]
 // SAFETY: the C library calls each function in this section once, before other threads exist (elf(5)).
 #[unsafe(link_section = ".init_array")]

@@ -1,8 +1,9 @@
 //! Interface to systemd: service notifications, watchdog and file descriptor store.
 //!
-//! The agent reports its progress, and that it is alive. The service manager also keeps copies of descriptors while
-//! neither the agent nor the keeper is running (sd_notify(3), sd_listen_fds(3), "File Descriptor Store" in systemd's
-//! documentation).
+//! The agent reports its progress to systemd, the service manager, and tells it that it is alive. The service manager
+//! also keeps copies of descriptors while neither the agent nor its keeper is running. The keeper is the process that
+//! keeps readers blocked while the agent restarts. See sd_notify(3), sd_listen_fds(3), and "File Descriptor Store" in
+//! systemd's documentation.
 //!
 //! Used by `agent`, which decides what is reported when, and which descriptors are kept under which names. Without a
 //! service manager every call does nothing. The agent never waits for an answer of the manager and does not depend on
@@ -41,7 +42,7 @@ pub fn ready(status: &str) {
 
 /// Sets the text that `systemctl status` shows.
 pub fn status(status: &str) {
-    // A line break would start another assignment of the protocol.
+    // Escape the text, because the protocol would read a line break as the start of another assignment.
     notify(&[NotifyState::Status(&escape_control(status))]);
 }
 
@@ -69,7 +70,8 @@ pub fn watchdog_timeout() -> Option<Duration> {
 /// Stores a copy of this descriptor in the manager, which passes it to the next process of the service. The manager
 /// does not store the same descriptor twice (`service_add_fd_store`, systemd `src/core/service.c`).
 pub fn store_fd(name: &str, descriptor: BorrowedFd<'_>) {
-    // Without polling, because none of these descriptors ever hangs up (FDPOLL=0, systemd 246).
+    // Tell the manager not to poll the descriptor, because none of the stored descriptors ever hangs up (FDPOLL=0,
+    // systemd 246).
     let state = [NotifyState::FdStore, NotifyState::FdName(name), NotifyState::Custom("FDPOLL=0")];
     if let Err(error) = sd_notify::notify_with_fds(&state, &[descriptor]) {
         tracing::warn!(
@@ -97,8 +99,8 @@ pub fn listen_fds() -> std::io::Result<Vec<(RawFd, String)>> {
 
 /// Whether the machine is shutting down or rebooting.
 ///
-/// systemd writes that to no file, so this runs `systemctl`. A timeout of one second keeps an unresponsive manager from
-/// delaying the shutdown.
+/// systemd records this state in no file, so this function runs `systemctl`. A timeout of one second keeps an
+/// unresponsive manager from delaying the shutdown.
 #[must_use]
 pub fn is_system_stopping() -> bool {
     if procfs::name_of(1).is_ok_and(|name| name == SHUTDOWN_PROGRAM) {

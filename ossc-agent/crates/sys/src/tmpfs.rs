@@ -1,7 +1,7 @@
 //! Mounts, resizes and unmounts a tmpfs with huge pages.
 //!
-//! Used by `agent`, for models in memory. The agent recognises a tmpfs that it mounted by the source in the mount
-//! table; any other belongs to the administrator.
+//! Used by `agent`, for models in memory. The agent recognises its own tmpfs mounts by their source in the mount table.
+//! Any other tmpfs belongs to the administrator.
 
 use std::path::Path;
 use std::{fs, io};
@@ -13,9 +13,9 @@ use super::numa::Nodes;
 use super::pages::{PIECE_SIZE, huge_page_size, page_size};
 use super::procfs::{Mount, own_mount_table, parse_mounts};
 
-/// Source of the agent's mounts in the mount table, where disks have their device.
+/// The source of the agent's mounts. The mount table shows it in the column where a disk's mount shows the device.
 const SOURCE: &str = "ossc";
-/// Not `noexec`: a model may come with code that its engine maps.
+/// The flags of the mount. They omit `noexec`, because a model may come with code that the inference engine maps.
 const FLAGS: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV);
 
 /// Mounts a tmpfs of at most `size` bytes, and returns its mount options.
@@ -23,8 +23,8 @@ const FLAGS: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV);
 /// If the kernel rejects the options, this retries without the optional ones, dropping the last one first: `noswap`
 /// needs Linux 6.4, and huge pages need CONFIG_TRANSPARENT_HUGEPAGE (tmpfs(5)).
 pub fn mount(at: &Path, size: u64, nodes: Option<&Nodes>) -> io::Result<String> {
-    // Programs read one huge page at a time (`st_blksize`). With pages of 64 KiB, Python would read 512 MiB for the
-    // header of a file.
+    // Use huge pages only if they are small, because programs read one huge page at a time (`st_blksize`). On a kernel
+    // with pages of 64 KiB, Python would read 512 MiB for the header of a file.
     let has_small_pages = huge_page_size(page_size() as u64) <= PIECE_SIZE;
     let mut optional = if has_small_pages { vec!["huge=within_size"] } else { Vec::new() };
     let policy = nodes.map(|nodes| format!("mpol=interleave:{nodes}"));
@@ -76,7 +76,8 @@ pub fn is_visible_to_host(at: &Path) -> io::Result<bool> {
     };
 
     let has_tag = |prefix: &str| parent.propagation.split(' ').any(|tag| tag.starts_with(prefix));
-    // If the parent is also a slave, mounts propagate from its master, but not back to it.
+    // A new mount propagates to the host if its parent mount is shared. That is not enough if the parent is also a
+    // slave, because mounts propagate from the master to the slave, but not back.
     Ok(has_tag("shared:") && !has_tag("master:"))
 }
 

@@ -2,9 +2,12 @@
 //!
 //! Messages are sent whole, with descriptors attached (unix(7), `SOCK_SEQPACKET` and `SCM_RIGHTS`).
 //!
-//! Used by `keeper`, and by `modeldir` for named sockets. A listening socket has a name in a directory that is given by
-//! its descriptor, so that the length of the path never matters (`sun_path` has 108 bytes). The caller decides what a
-//! message means and which peer to trust. Errors are those of the kernel.
+//! Used by the keeper (the process that keeps readers blocked while the agent restarts), and by `modeldir` for named
+//! sockets.
+//!
+//! The caller passes the directory of a listening socket as a descriptor, so the length of the directory's path never
+//! matters (`sun_path` has only 108 bytes). The caller also decides what a message means and which peer to trust. The
+//! functions return the kernel's errors.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
@@ -23,7 +26,8 @@ use crate::wait::uninterrupted;
 
 /// Maximum number of descriptors per message. The kernel accepts 253 (`SCM_MAX_FD`).
 pub const MAX_DESCRIPTORS: usize = 250;
-/// Connections that may wait to be accepted: there are few, and each is accepted soon.
+/// Maximum number of connections that may wait to be accepted. This is enough, because there are few connections, and
+/// each is accepted soon.
 const BACKLOG: i32 = 64;
 
 /// Two connected sockets.
@@ -72,7 +76,7 @@ pub fn set_timeout(socket: BorrowedFd<'_>, timeout: Duration) -> io::Result<()> 
 }
 
 /// Sends one message with duplicates of up to [`MAX_DESCRIPTORS`] descriptors. If the queue of the other end is full,
-/// the call blocks with `wait`, and returns `WouldBlock` without.
+/// the call blocks if `wait` is true, and otherwise returns `WouldBlock`.
 pub fn send(
     socket: BorrowedFd<'_>,
     bytes: &[u8],
@@ -144,7 +148,7 @@ fn new_socket(kind: SockType) -> io::Result<OwnedFd> {
     Ok(socket(AddressFamily::Unix, kind, SockFlag::SOCK_CLOEXEC, None)?)
 }
 
-/// Path of `name` in `dir`; short, however deep `dir` is.
+/// A path of `name` in `dir` that is short, however deep `dir` is.
 #[must_use]
 pub fn path_in(dir: BorrowedFd<'_>, name: &str) -> String {
     format!("/proc/self/fd/{}/{name}", dir.as_raw_fd())

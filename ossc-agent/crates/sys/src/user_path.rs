@@ -1,9 +1,11 @@
 //! Lets root safely open paths that another user may change.
 //!
-//! Such paths are in home directories: the cache and the token of a hub's client, or the files of the AWS command line.
-//! Their owner can replace a file with a FIFO, whose open(2) never returns, or with a link to a device or to a secret
-//! of root. So the path is resolved once, to an `O_PATH` descriptor that opens nothing, and all checks apply to that
-//! descriptor.
+//! Such paths are in home directories. Examples are the cache and the token of a model hub's client, and the files of
+//! the AWS CLI. The owner of such a path can replace the file with a FIFO, on which open(2) never returns. The owner
+//! can also replace the file with a link to a device, or to a secret of root.
+//!
+//! So this module resolves the path only once, to an `O_PATH` descriptor, which does not open the file. All checks
+//! apply to that descriptor.
 
 use std::fs::{self, File};
 use std::io;
@@ -37,8 +39,9 @@ pub fn open(path: &Path) -> io::Result<File> {
     File::open(fd_path(&found))
 }
 
-/// The user other than root whose link may have led from `path` to `found`. `None` for a process that is not root,
-/// because the kernel checks each of its accesses.
+/// The user, other than root, whose symbolic link may have redirected `path` to the file `found`.
+///
+/// Returns `None` if this process is not root, because the kernel then checks each of its accesses.
 pub fn redirecting_user(path: &Path, found: &File) -> io::Result<Option<u32>> {
     if !geteuid().is_root() {
         return Ok(None);
@@ -60,7 +63,8 @@ pub fn redirecting_user(path: &Path, found: &File) -> io::Result<Option<u32>> {
     }
     let Some((user, entry)) = topmost else { return Ok(None) };
 
-    // Compare with where the path leads if only root's links are followed.
+    // Work out where the path leads if only root's links are followed. If `found` is elsewhere, a link of the user
+    // redirected the path.
     let parent = entry.parent().unwrap_or(entry);
     let direct = fs::canonicalize(parent)?.join(path.strip_prefix(parent).unwrap_or(&path));
     Ok((found != direct).then_some(user))

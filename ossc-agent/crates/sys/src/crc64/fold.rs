@@ -7,24 +7,25 @@ use std::arch::x86_64::{
 
 use ossc_base::Polynomial;
 
-/// Bytes per step. A step covers eight vectors, because a multiplication takes several cycles and the CPU starts two
-/// per cycle.
+/// The number of bytes that one step of the loop folds. A step covers eight vectors, because a multiplication takes
+/// several cycles and the CPU starts two multiplications per cycle.
 const STEP: usize = LANES * LANE;
 const LANES: usize = 8;
 const LANE: usize = 32;
 
-/// The factors that carry the remainder across one step, which multiplies it by x^(8 * STEP). The first applies to the
-/// earlier 64 bits of each 128, and the second to the later 64. The exponents are reduced by one, because the product
-/// of two reflected factors is one bit short.
+/// The two factors that carry the remainder across one step, which multiplies the remainder by x^(8 * STEP).
+///
+/// The first factor applies to the earlier 64 bits of each 128, and the second factor to the later 64. The exponents
+/// are reduced by one, because the product of two reflected factors is one bit short.
 const fn factors(polynomial: Polynomial) -> [i64; 2] {
     let bits = 8 * STEP as u64;
     [polynomial.power(bits + 64 - 1).cast_signed(), polynomial.power(bits - 1).cast_signed()]
 }
 
-/// Folds most of `bytes` into one step, and returns that step and the rest of `bytes`.
+/// Folds most of `bytes` into `STEP` bytes, and returns these folded bytes and the rest of `bytes`.
 ///
-/// Starting from a state of zero, the step leaves the same remainder as the original bytes do starting from `state`.
-/// Returns `None` if folding would not be faster.
+/// A CRC of the folded bytes that starts from zero has the same remainder as a CRC of the original bytes that starts
+/// from `state`. Returns `None` if folding would not be faster.
 pub(super) fn most(polynomial: Polynomial, state: u64, bytes: &[u8]) -> Option<([u8; STEP], &[u8])> {
     let (steps, rest) = bytes.as_chunks();
     let (first, others) = steps.split_first().filter(|(_, others)| !others.is_empty())?;
@@ -43,7 +44,8 @@ pub(super) fn most(polynomial: Polynomial, state: u64, bytes: &[u8]) -> Option<(
     Some((folded, rest))
 }
 
-/// "Fast CRC Computation for Generic Polynomials Using PCLMULQDQ Instruction" (Intel, 2009), with wider vectors.
+/// Implements "Fast CRC Computation for Generic Polynomials Using PCLMULQDQ Instruction" (Intel, 2009), with wider
+/// vectors.
 #[target_feature(enable = "avx2,vpclmulqdq")]
 fn fold([earlier, later]: [i64; 2], state: u64, first: &[u8; STEP], others: &[[u8; STEP]]) -> [u8; STEP] {
     let factors = _mm256_setr_epi64x(earlier, later, earlier, later);

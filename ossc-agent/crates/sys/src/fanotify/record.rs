@@ -1,9 +1,11 @@
 //! Parser for the records that a read from a fanotify group returns (include/uapi/linux/fanotify.h).
 //!
-//! Any input yields a finite list of records and errors, never a panic. A record whose optional part cannot be parsed
-//! still stands for a waiting reader, so it is yielded without a range, and callers assume the whole file. The list
-//! ends after a record with an impossible length: the bytes after it cannot be interpreted, and guessing could close
-//! unrelated descriptors.
+//! Any input yields a finite list of records and errors, never a panic. If the optional part of a record cannot be
+//! parsed, a reader is still waiting for a response. Such a record is yielded without a range, and callers assume that
+//! the reader needs the whole file.
+//!
+//! The list ends after a record with an impossible length. The bytes after that record cannot be interpreted, and a
+//! guess could make the caller close unrelated descriptors.
 
 use std::os::fd::RawFd;
 
@@ -13,7 +15,7 @@ pub(super) const METADATA_LEN: usize = 24;
 const RANGE_INFO_LEN: usize = 24;
 /// Length of a permission event with its range.
 pub(super) const RANGE_RECORD_LEN: usize = METADATA_LEN + RANGE_INFO_LEN;
-/// `FANOTIFY_METADATA_VERSION`: since Linux 2.6.37.
+/// The version of the record format (`FANOTIFY_METADATA_VERSION`), which is unchanged since Linux 2.6.37.
 const VERSION: u8 = 3;
 /// `FAN_EVENT_INFO_TYPE_RANGE`; not in libc yet.
 const INFO_RANGE: u8 = 6;
@@ -60,7 +62,7 @@ pub struct EventRecord {
     pub fd: RawFd,
     /// The process or thread that waits.
     pub pid: u32,
-    /// The bytes that it accesses, if the kernel names them.
+    /// The bytes that the waiting process accesses, if the kernel reports them.
     pub range: Option<EventRange>,
     pub(super) mask: u64,
 }

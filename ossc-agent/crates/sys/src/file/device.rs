@@ -1,10 +1,12 @@
 //! Identifies the instance of the device on which a file is stored.
 //!
-//! Written but unsynced bytes survive only as long as this boot and this attachment of the device. A crash-consistent
-//! copy of the disk, attached in the same boot, has the same files with holes where the unsynced bytes were; the
-//! kernel's disk sequence number tells the copy from the original. A file system that was shut down after an I/O error
-//! and then mounted again, from the same device in the same boot, has lost its unsynced bytes, too; the inode number of
-//! its directory in sysfs shows this, because each mount creates that directory anew.
+//! Bytes that were written but not synced survive only until the machine reboots or the device is detached. Even within
+//! one boot, they can be lost in two ways:
+//!
+//! - A crash-consistent copy of the disk is attached. The copy has the same files, with holes where the unsynced bytes
+//!   were. The kernel's disk sequence number tells the copy from the original.
+//! - The file system is shut down after an I/O error, and then mounted again from the same device. The inode number of
+//!   the file system's directory in sysfs reveals this, because each mount creates that directory anew.
 
 use std::fs::{self, File};
 use std::io;
@@ -18,9 +20,9 @@ use crate::procfs;
 
 /// Describes the instance of the device that stores `file`.
 ///
-/// The result starts with the device number. Two more numbers follow if the kernel provides them: the disk sequence
-/// number (Linux 5.17), which is never reused within a boot (Documentation/ABI/testing/sysfs-block, `diskseq`), and the
-/// number of this mount of the file system, which is the same in all mount namespaces.
+/// The result starts with the device number. Two more numbers follow if the kernel provides them. The first is the disk
+/// sequence number (Linux 5.17), which is never reused within a boot (Documentation/ABI/testing/sysfs-block,
+/// `diskseq`). The second identifies this mount of the file system, and is the same in all mount namespaces.
 pub fn device_instance(file: &File) -> io::Result<String> {
     let dev = file.metadata()?.dev();
     let name = format!("{}:{}", major(dev), minor(dev));
@@ -40,15 +42,17 @@ pub fn disk_stat_path(file: &File) -> io::Result<Option<PathBuf>> {
     Ok(path.exists().then_some(path))
 }
 
-/// The inode number of the file system's directory in sysfs. ext4, xfs and btrfs create this directory at the first
-/// mount and remove it at the last unmount, and kernfs uses no number twice in a boot (`__kernfs_new_node` in
-/// fs/kernfs/dir.c: cyclic, with a generation above).
+/// A number that identifies this mount: the inode number of the file system's directory in sysfs.
+///
+/// ext4, xfs and btrfs create this directory at the first mount and remove it at the last unmount. kernfs uses no inode
+/// number twice in a boot, because it assigns them cyclically, with a generation in the upper bits (`__kernfs_new_node`
+/// in fs/kernfs/dir.c).
 fn mount_number(dev: u64) -> Option<u64> {
     let device = fs::canonicalize(in_sysfs(dev)).ok()?;
     let name = device.file_name()?;
 
-    // ext4_register_sysfs and xfs_mountfs name it after the device; btrfs names it after its UUID and lists its devices
-    // there.
+    // ext4 and xfs name the directory after the device (ext4_register_sysfs, xfs_mountfs). btrfs names the directory
+    // after the file system's UUID, and lists the devices inside it.
     let by_device = ["/sys/fs/ext4", "/sys/fs/xfs"].map(|parent| Path::new(parent).join(name));
     let by_uuid = fs::read_dir("/sys/fs/btrfs")
         .into_iter()

@@ -16,7 +16,7 @@ const WRITE_BYTES: usize = 1 << 20;
 /// Largest size of the file; later writes overwrite it from the start.
 const MAX_FILE_BYTES: u64 = 256 << 20;
 
-/// Writes into `directory` for this time, and returns the speed in bytes per second.
+/// Writes into `directory` for the duration `time`, and returns the speed in bytes per second.
 ///
 /// # Errors
 /// If the file system does not support O_DIRECT or O_TMPFILE, or is full.
@@ -29,7 +29,7 @@ pub fn measure_write_speed(directory: &Path, time: Duration) -> io::Result<u64> 
     let began = Instant::now();
     let write = || -> io::Result<()> {
         let mut piece = AlignedBuffer::new(WRITE_BYTES);
-        // Random bytes, because some disks compress.
+        // Write random bytes, because some disks compress their data.
         fastrand::fill(&mut piece);
 
         while began.elapsed() < time {

@@ -1,7 +1,8 @@
 //! Searches the machine for the model directory of a lock, by device and inode number.
 //!
-//! No system call finds an inode by its number on all file systems. So the search walks the mounts of that device, in
-//! the mount namespaces of all processes (proc_pid_root(5)).
+//! A kernel lock (see the parent module) records only these two numbers of its model directory. No system call finds an
+//! inode by its number on all file systems. So the search walks the mounts of the device, in the mount namespaces of
+//! all processes (proc_pid_root(5)).
 
 use std::collections::{HashSet, VecDeque};
 use std::fs::{self, File};
@@ -33,11 +34,13 @@ impl DirectoryId {
         Ok(Self { device: metadata.dev(), inode: metadata.ino() })
     }
 
-    /// Whether no process can reach this directory, and none has a locked file of its file system open. Inode numbers
-    /// are reused, so only a directory that contains the entry `marker` counts.
+    /// Whether this directory is gone: no process can reach it, and no process has a locked file of its file system
+    /// open.
+    ///
+    /// Inode numbers are reused, so a directory with the right number counts only if it contains the entry `marker`.
     ///
     /// # Errors
-    /// This process cannot see all others, or the deadline has passed.
+    /// This process cannot see all other processes, or the deadline has passed.
     pub fn is_gone(self, marker: &str, deadline: Instant) -> io::Result<bool> {
         if !procfs::is_initial_pid_namespace() {
             return Err(io::Error::other("this pid namespace hides processes"));
@@ -103,7 +106,7 @@ impl DirectoryId {
         Ok(false)
     }
 
-    /// Whether another process holds an open file on this device that no path leads to, and that a lock refuses.
+    /// Whether another process has a file on this device open that is locked and no longer has a path.
     fn has_refused_open_file(self, is_mounted: bool) -> io::Result<bool> {
         let is_refused = |descriptor: &Path| -> io::Result<bool> {
             let target = fs::read_link(descriptor)?;
@@ -129,7 +132,7 @@ impl DirectoryId {
     }
 }
 
-/// A thread for each pair of mount namespace and root directory, the oldest first.
+/// One thread for each distinct pair of mount namespace and root directory. The oldest threads come first.
 fn one_thread_of_each_view() -> io::Result<Vec<u32>> {
     let mut views = HashSet::new();
     let mut threads = Vec::new();
@@ -146,7 +149,8 @@ fn one_thread_of_each_view() -> io::Result<Vec<u32>> {
         }
     }
 
-    // `ProtectProc=` of systemd and `hidepid=` leave processes out of the list.
+    // If process 1 is missing, the list is incomplete: `ProtectProc=` of systemd and the mount option `hidepid=` hide
+    // processes.
     if threads.first() == Some(&1) { Ok(threads) } else { Err(io::Error::other("/proc hides processes")) }
 }
 

@@ -37,12 +37,13 @@ pub fn open_files(pid: u32) -> Vec<OpenFile> {
     links.filter_map(|link| Some(OpenFile { target: fs::read_link(&link).ok()?, link })).collect()
 }
 
-/// The listening TCP sockets in the network namespace of a process: the target of their links in /proc/PID/fd, and
-/// their address.
+/// The listening TCP sockets in the network namespace of a process. Each item is the target of the socket's link in
+/// /proc/PID/fd, and the socket's address.
 pub fn tcp_listeners(pid: u32) -> impl Iterator<Item = (PathBuf, SocketAddr)> {
     let tables =
         ["tcp", "tcp6"].into_iter().flat_map(move |name| File::open(format!("/proc/{pid}/net/{name}")));
-    // Listeners come before the connections (Documentation/networking/proc_net_tcp.rst).
+    // Stop at the first line that is not a listener, because the tables show listeners before connections
+    // (Documentation/networking/proc_net_tcp.rst).
     tables
         .flat_map(|table| BufReader::new(table).lines().skip(1).map_while(|line| parse_listener(&line.ok()?)))
 }

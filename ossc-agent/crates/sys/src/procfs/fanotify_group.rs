@@ -5,7 +5,7 @@
 use std::fs;
 use std::path::Path;
 
-/// Target of a link in /proc/PID/fd that is a group.
+/// The target that a link in /proc/PID/fd has if the descriptor is a fanotify group.
 const GROUP_LINK: &str = "anon_inode:[fanotify]";
 
 /// A fanotify group and its marks.

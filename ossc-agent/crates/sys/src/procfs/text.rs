@@ -4,11 +4,12 @@ use std::fmt::Display;
 use std::os::fd::{AsFd, AsRawFd as _};
 use std::{fs, io};
 
-/// Stands for this process where a process id is expected, also if /proc belongs to another pid namespace.
+/// The name in /proc that stands for this process. Unlike a pid, it also works if /proc belongs to another pid
+/// namespace.
 pub(super) const OWN: &str = "self";
 
-/// Reads a file about a process or thread. Invalid UTF-8 is replaced: the name of a process may contain any bytes,
-/// because the kernel truncates it after the 15th.
+/// Reads a file about a process or thread, and replaces invalid UTF-8. The name of a process may be invalid UTF-8,
+/// because the kernel truncates it after 15 bytes.
 pub(crate) fn read(process: impl Display, file: &str) -> io::Result<String> {
     let bytes = fs::read(format!("/proc/{process}/{file}"))?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())

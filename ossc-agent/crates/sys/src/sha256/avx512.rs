@@ -89,15 +89,15 @@ impl Sha256 {
     }
 }
 
-/// The first 32 bits of the fractional parts of a root of the first primes.
+/// For each of the first `N` primes, the first 32 bits of the fractional part of its `root`.
 #[expect(clippy::cast_possible_truncation, reason = "only these bits are wanted")]
 fn fractions_of_primes<const N: usize>(root: fn(f64) -> f64) -> [i32; N] {
     let mut primes = (2..u32::MAX).filter(|number| (2..*number).all(|divisor| number % divisor != 0));
     array::from_fn(|_| primes.next().map_or(0, |prime| (root(prime.into()) * 2_f64.powi(32)) as i64 as i32))
 }
 
-/// The hash computation (6.2.2). The caller provides the scratch space `words`, because this function would clear it
-/// with 512-bit vectors.
+/// The hash computation (6.2.2). The caller provides the scratch space `words`, because if it were a local variable
+/// here, the compiler would clear it with 512-bit vectors.
 #[target_feature(enable = "avx512f,avx512vl")]
 fn compress(state: &mut [i32; 8], blocks: &[Block], words: &mut [Words; ROUNDS]) {
     let pair = |at: usize| _mm_setr_epi32(state[at + 4], state[at], 0, 0);
@@ -154,11 +154,12 @@ fn small_sigma<const I: i32, const J: i32, const SHIFT: i32>(x: __m256i) -> __m2
 
 /// Adds one block of a batch to the state `[(e, a), (f, b), (g, c), (h, d)]`.
 ///
-/// The lane of `a` runs two rounds behind that of `e`, so that neither waits for the other. It therefore takes its
-/// first two values from the state, and needs two more rounds at the end.
+/// The lane of `a` runs two rounds behind the lane of `e`, so that neither waits for the other. The lane of `a`
+/// therefore takes its first two values from the state, and needs two more rounds at the end.
 #[target_feature(enable = "avx512f,avx512vl")]
 fn rounds(state: [__m128i; 4], words: &[Words; ROUNDS], block: usize) -> [__m128i; 4] {
-    // The compiler would replace each constant mask by a further instruction.
+    // Hide the masks from the compiler, which would otherwise replace each constant mask with an additional
+    // instruction.
     let lanes = black_box([LANE_E, LANE_A]);
     let next = |latest, t: usize| round(latest, words[t].0[block], lanes);
     let join = |e, a| _mm_mask_blend_epi32(LANE_A, e, a);
@@ -170,7 +171,7 @@ fn rounds(state: [__m128i; 4], words: &[Words; ROUNDS], block: usize) -> [__m128
     }
 
     latest = next(next(latest, 2), 3);
-    // After four rounds each vector is in its register again.
+    // Do four rounds per iteration, because after four rounds each vector is back in its original register.
     for t in (4..ROUNDS).step_by(4) {
         latest = next(next(next(next(latest, t), t + 1), t + 2), t + 3);
     }
@@ -187,7 +188,8 @@ fn rounds(state: [__m128i; 4], words: &[Words; ROUNDS], block: usize) -> [__m128
 /// new a = Σ0(a) + Maj(a, b, c) - d        + new e
 /// ```
 ///
-/// Because of the lag, the last term of each line is in the other lane of the second vector.
+/// Because the lane of `a` runs two rounds behind, the last term of each line is in the other lane of the second
+/// vector.
 #[target_feature(enable = "avx512f,avx512vl")]
 #[inline]
 fn round([ea, fb, gc, hd]: [__m128i; 4], word: i32, [lane_e, lane_a]: [u8; 2]) -> [__m128i; 4] {

@@ -2,10 +2,12 @@
 //!
 //! The agent opens all its TCP connections here, for `http` and `peer`.
 //!
-//! Each address is tried 250 ms after the previous one, or as soon as that attempt fails, and the first connection
-//! wins. Addresses that worked are remembered and tried first. They are used round-robin, which spreads connections
-//! over the servers. An address that accepts a connection and then leaves a request unanswered is tried last, until it
-//! answers a request.
+//! Each address is tried 250 ms after the previous address, or as soon as the previous attempt fails. The first
+//! connection that succeeds is used. Addresses that worked are remembered and tried first. They are used round-robin,
+//! which spreads connections over the servers.
+//!
+//! An address is called silent if it accepts a connection and then leaves a request unanswered. A silent address is
+//! tried last, until it answers a request.
 
 use std::collections::HashMap;
 use std::io;
@@ -43,8 +45,8 @@ enum Outcome {
     Connected,
     /// It did not accept a connection in time.
     Unreachable,
-    /// It accepted a connection, but did not answer on it. This is the worst outcome, because only a timeout reveals
-    /// it.
+    /// The address accepted a connection, but did not answer on that connection. This is the worst outcome, because
+    /// only a timeout reveals it.
     Silent,
 }
 
@@ -62,7 +64,7 @@ impl Outcomes {
         outcomes.retain(|_, (_, at)| at.elapsed() < OUTCOME_TTL);
 
         match (outcomes.get(&address).map(|(known, _)| known), outcome) {
-            // Attempts to connect say nothing about answers.
+            // Keep the known outcome, because an attempt to connect does not show whether the address answers requests.
             (Some(Outcome::Silent), Outcome::Connected | Outcome::Unreachable)
             | (Some(Outcome::Answered), Outcome::Connected) => {}
             _ => {
@@ -72,7 +74,8 @@ impl Outcomes {
     }
 }
 
-/// The address of a connection. The dialer learns through it whether that address answers.
+/// The remote address of a connection. The connection's user reports through this type whether the address answers
+/// requests.
 #[derive(Debug)]
 pub struct Remote {
     address: SocketAddr,
@@ -86,8 +89,10 @@ impl Remote {
         self.address
     }
 
-    /// Waits for a `response` of the address; `is_answer` says whether the result shows that the address works. If the
-    /// caller gives up by dropping the future, and the address has answered no request meanwhile, it counts as silent.
+    /// Waits for a `response` from the address. `is_answer` says whether the result shows that the address works.
+    ///
+    /// The caller may give up by dropping the future. The address then counts as silent, unless it has answered another
+    /// request meanwhile.
     pub async fn watch<T>(&self, response: impl Future<Output = T>, is_answer: impl FnOnce(&T) -> bool) -> T {
         let mut wait = Wait { remote: self, since: Some(Instant::now()) };
         let result = response.await;
@@ -177,7 +182,8 @@ impl HappyEyeballs {
                 }
                 Ok(_) => break,
                 Err(_) => {
-                    // The attempt keeps running, and may still win.
+                    // Record the slow address as unreachable. Its attempt keeps running, and may still be the first to
+                    // connect.
                     if let Some(address) = latest {
                         self.outcomes.record(address, Outcome::Unreachable);
                     }
@@ -199,8 +205,9 @@ impl HappyEyeballs {
 
     /// Orders the addresses that `source` can reach.
     ///
-    /// Working addresses and untried ones of the same family come first, and unreachable and silent ones last. Within
-    /// each rank the families alternate, beginning with the one that the resolver prefers.
+    /// Working addresses come first, together with untried addresses of the same family (IPv4 or IPv6). Unreachable and
+    /// silent addresses come last. Within each rank the families alternate, beginning with the family that the resolver
+    /// prefers.
     fn order(&self, addresses: &[SocketAddr], source: Option<&Nic>) -> Vec<SocketAddr> {
         let usable = |address: &&SocketAddr| source.is_none_or(|source| source.can_connect_to(address.ip()));
         let usable: Vec<SocketAddr> = addresses.iter().filter(usable).copied().collect();
