@@ -180,6 +180,7 @@ fn lock_flags() -> io::Result<()> {
         let errno = unshare(CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNS)
             .err()
             .map_or(0, |errno| errno as i32);
+        // The child has no other way to report a failure of this write.
         write(&writer, &errno.to_ne_bytes()).ok();
         loop {
             pause();

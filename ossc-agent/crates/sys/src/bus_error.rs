@@ -69,9 +69,12 @@ extern "C" fn on_bus_error(_: c_int, info: *mut libc::siginfo_t, _: *mut c_void)
     let address = info.map_or(0, |info| unsafe { info.si_addr() }.addr());
 
     let [start, end] = GUARDED.with(|guarded| guarded.each_ref().map(|slot| slot.load(Ordering::Relaxed)));
-    if (start..end).contains(&address) && replace_with_zeros(address) {
-        WAS_LOST.with(|lost| lost.store(true, Ordering::Relaxed));
-        return;
+    if (start..end).contains(&address) {
+        let was_replaced = replace_with_zeros(address);
+        if was_replaced {
+            WAS_LOST.with(|lost| lost.store(true, Ordering::Relaxed));
+            return;
+        }
     }
 
     let default = || SigAction::new(SigHandler::SigDfl, SaFlags::empty(), SigSet::empty());

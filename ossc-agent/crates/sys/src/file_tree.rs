@@ -43,7 +43,8 @@ impl FileTree {
 
         let fail = |source| (path.to_owned(), source);
         let metadata = fs::metadata(path).map_err(fail)?;
-        if !self.visited.insert((metadata.dev(), metadata.ino())) {
+        let is_new = self.visited.insert((metadata.dev(), metadata.ino()));
+        if !is_new {
             return Ok(());
         }
 

@@ -33,6 +33,7 @@ fn count_below(root: &Path) -> usize {
     };
 
     let cards = entries("sys/bus/pci/devices").filter(|entry| is_discrete_nvidia(&entry.path()));
+    // Zipping yields the smaller of the two counts: accessible device nodes, and discrete cards.
     let nvidia = devices("dev", "nvidia").zip(cards);
 
     // Only a discrete card has the file `board_info`. An integrated GPU, such as Strix Halo, lacks it

@@ -171,6 +171,7 @@ impl PinnedLock {
             // SAFETY: the argument is a number. No file system treats it as an address, because no file system knows
             // this request.
             match unsafe { libc::ioctl(fd.as_raw_fd(), libc::c_ulong::from(request), self.id) } {
+                // The lock reports success as the error number `LOCK_DONE`. ENOTTY means that no program answered.
                 -1 if Errno::last_raw() == LOCK_DONE => return Ok(()),
                 -1 if Errno::last() != Errno::ENOTTY => return Err(io::Error::last_os_error()),
                 _ => thread::sleep(PAUSE),
@@ -203,7 +204,7 @@ impl PinnedLock {
     pub fn remove(&self) -> io::Result<()> {
         let remove = || {
             // Ignore a failure: a lock that lacks some of its programs does not answer, and covers no files.
-            self.request(File::open(&self.path)?.as_fd(), LOCK_DISABLE).unwrap_or_default();
+            self.request(File::open(&self.path)?.as_fd(), LOCK_DISABLE).ok();
 
             // Remove the entries by id, because a new lock may already use the same directory.
             for name in &self.entry_names()? {

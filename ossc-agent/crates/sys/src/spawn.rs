@@ -71,6 +71,7 @@ pub(super) fn kill_with_parent(command: &mut Command) {
     let parent = getpid();
     let arm = move || {
         set_pdeathsig(Signal::SIGKILL)?;
+        // If the parent exited before the call above, the signal would never arrive.
         if getppid() == parent { Ok(()) } else { Err(Errno::ESRCH.into()) }
     };
     // SAFETY: the closure only makes system calls, and allocates nothing.
@@ -122,10 +123,13 @@ pub fn spawn_detached_from_init(
     let environment: Vec<_> = pointers(environment);
     let null = File::options().read(true).write(true).open("/dev/null")?;
 
-    if !clone_process(0)? {
+    let no_exit_signal = 0;
+    let is_child = clone_process(no_exit_signal)?;
+    if !is_child {
         return Ok(());
     }
 
+    // Only the intermediate child runs from here on. It must not return, so it cannot report errors.
     setsid().ok();
     dup2_stdin(input.as_ref().map_or(null.as_fd(), AsFd::as_fd)).and(dup2_stdout(&null)).ok();
     // SAFETY: this child never returns, so it uses none of the descriptors again. Before Linux 5.9 the call fails.

@@ -28,7 +28,9 @@ pub fn is_writable() -> bool {
     let mut fds = [PollFd::new(stderr.as_fd(), PollFlags::POLLOUT)];
     let ready = uninterrupted(|| poll(&mut fds, timeout));
 
-    let is_writable = ready != Ok(0);
+    // Only a timeout means that the reader has stalled. If poll(2) itself fails, the write is attempted anyway.
+    let timed_out = ready == Ok(0);
+    let is_writable = !timed_out;
     IS_STALLED.store(!is_writable, Ordering::Relaxed);
     is_writable
 }
@@ -59,8 +61,13 @@ pub fn is_last_writer() -> bool {
         |pid| (target(pid, 1) == own || target(pid, 2) == own) && procfs::name_of(pid).ok() != name;
 
     // The links of pipes and sockets look like relative paths: `pipe:[INODE]` and `socket:[INODE]` (proc_pid_fd(5)).
-    own.as_ref().is_some_and(|link| link.is_relative())
-        && !procfs::process_ids().into_iter().flatten().any(is_other_writer)
+    let is_pipe_or_socket = own.as_ref().is_some_and(|link| link.is_relative());
+    if !is_pipe_or_socket {
+        return false;
+    }
+
+    let has_other_writer = procfs::process_ids().into_iter().flatten().any(is_other_writer);
+    !has_other_writer
 }
 
 /// Writes a line, or drops it.

@@ -38,7 +38,9 @@ pub fn mount(at: &Path, size: u64, nodes: Option<&Nodes>) -> io::Result<String> 
             optional.iter().fold(format!("mode=0755,size={size}"), |all, option| all + "," + option);
         match mount_call(Some(SOURCE), at, Some("tmpfs"), FLAGS, Some(options.as_str())) {
             Ok(()) => return Ok(options),
-            Err(Errno::EINVAL) if optional.pop().is_some() => {}
+            Err(Errno::EINVAL) if !optional.is_empty() => {
+                optional.pop();
+            }
             Err(errno) => return Err(errno.into()),
         }
     }

@@ -32,7 +32,9 @@ pub fn open(path: &Path) -> io::Result<File> {
         let reason = format!("a link of user {user} leads to a private file of another user");
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
     }
-    if !metadata.is_file() && (user.is_some() || ![0, geteuid().as_raw()].contains(&metadata.uid())) {
+    let has_trusted_owner = metadata.uid() == 0 || metadata.uid() == geteuid().as_raw();
+    let is_from_other_user = user.is_some() || !has_trusted_owner;
+    if is_from_other_user && !metadata.is_file() {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "it is not a regular file"));
     }
 

@@ -60,7 +60,8 @@ impl DirectoryId {
                 // Each btrfs subvolume uses its own anonymous device, which no mount table shows.
                 let may_be_subvolume = mount.file_system == "btrfs" && major(self.device) == 0;
                 let subtree = (mount.device, mount.root.to_owned());
-                if !(is_device || may_be_subvolume) || walked.contains(&subtree) {
+                let may_contain_directory = is_device || may_be_subvolume;
+                if !may_contain_directory || walked.contains(&subtree) {
                     continue;
                 }
 
@@ -141,9 +142,10 @@ fn one_thread_of_each_view() -> io::Result<Vec<u32>> {
             let link = |name| unless_gone(fs::read_link(format!("/proc/{thread}/{name}")));
             let namespace = link("ns/mnt")?;
             let root = link("root")?;
-            if let Some(view) = namespace.zip(root)
-                && views.insert(view)
-            {
+            let Some(view) = namespace.zip(root) else { continue };
+
+            let is_new = views.insert(view);
+            if is_new {
                 threads.push(thread);
             }
         }

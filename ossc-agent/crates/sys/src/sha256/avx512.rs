@@ -73,7 +73,8 @@ impl Sha256 {
 
     /// Pads the message (5.1.1), and returns its digest.
     pub(super) fn finish(mut self) -> Vec<u8> {
-        let (mut last, bits) = (std::mem::take(&mut self.pending), (self.length << 3).to_be_bytes());
+        let mut last = std::mem::take(&mut self.pending);
+        let bits = (self.length << 3).to_be_bytes();
         last.push(0x80);
         last.resize((last.len() + bits.len()).next_multiple_of(BLOCK_BYTES) - bits.len(), 0);
         last.extend(bits);
