@@ -1,11 +1,19 @@
 //! Identifies changed files by their checksums.
 //!
-//! A file whose size, modification time or inode differs from its record is read, and its bytes are compared with
-//! the version that was loaded and with the listed object.
+//! A file's size, modification time or inode may differ from what was recorded. Such a file is read, and its bytes are
+//! compared with the version that was loaded and with the object that the source lists.
 //!
-//! `open/scan.rs` calls this once for all such files, and it runs at the speed of the disk. The checksums are
-//! recorded meanwhile ([`Reading`]), so that the next start continues if this one is killed. Large files that
-//! most likely are the listed objects need not hold up the start: `File::compare` reads them later.
+//! `open/scan.rs` calls this module once for all such files, and the comparison runs at the speed of the disk. The
+//! checksums are recorded meanwhile ([`Reading`]), so that the next start can continue if this process is killed. A
+//! large file that is most likely the listed object need not delay the start, because `File::compare` can read it
+//! later.
+//!
+//! Terms:
+//!
+//! - A start is the first step of loading a model, in which `ModelFiles::open` prepares the model directory.
+//! - A ready file is the per-file record of which blocks are downloaded.
+//! - A cache epoch is one boot and one mount of the disk. Bytes that are not synced last only that long.
+//! - The gate is the fanotify listener that blocks readers until their bytes have arrived.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -31,12 +39,13 @@ use ossc_sys::file::FileStat;
 
 /// Interval between two log lines about the progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// From this size on, a comparison is always recorded, and a start does not wait for it. A disk needs some tenths
-/// of a second to read such a file, and people edit only smaller ones.
+/// The size from which a file counts as large. The comparison of a large file is always recorded, and a start need not
+/// wait for it. A disk needs some tenths of a second to read such a file, and people edit only smaller files.
 const LARGE_FILE: u64 = 64 << 20;
-/// Smaller files are read about as fast as their record would be.
+/// The minimum size of a file whose checksums are recorded. Reading a smaller file again is about as fast as reading
+/// its record.
 const MIN_RECORDED_FILE: u64 = 1 << 20;
-/// Files that are open at the same time: a quarter of the usual limit of descriptors.
+/// Maximum number of files that are open at the same time. This is a quarter of the usual limit of descriptors.
 const MAX_OPEN_FILES: usize = 256;
 
 /// A file that only its checksum can identify.
@@ -47,20 +56,20 @@ pub(super) struct UnidentifiedFile {
     pub(super) object: Option<Object>,
     pub(super) known: VersionRecords,
     pub(super) entry: Entry,
-    /// Block size if it were a new file.
+    /// The block size to use if no record gives the file's block size.
     pub(super) block_size: BlockSize,
 }
 
 /// Result of comparing a file.
 #[derive(Debug)]
 pub(super) enum CompareOutcome {
-    /// It is the listed object.
+    /// The file has the bytes of the listed object.
     ListedObject(Box<ReadyRecord>),
-    /// It is an earlier version, or cannot be told from one.
+    /// The file is an earlier version, or cannot be distinguished from an earlier version.
     EarlierVersion,
-    /// It was changed since it was loaded.
+    /// The file was changed since it was loaded.
     Edited,
-    /// No agent made it, and it is not the listed object; this text says what it is.
+    /// No agent created the file, and it is not the listed object. The text describes the file for an error message.
     Foreign(&'static str),
 }
 
@@ -71,7 +80,7 @@ pub(super) struct FileChecksums {
     pub(super) block_crcs: Vec<u64>,
     /// The checksum of the whole file.
     pub(super) file_crc64: u64,
-    /// Its digest of another kind, if one was wanted.
+    /// The file's digest of another algorithm, such as SHA-256, if the caller asked for it.
     digest: Option<Digest>,
 }
 
@@ -93,7 +102,7 @@ pub(super) fn compare_files(
     Ok(outcomes)
 }
 
-/// `names` counts the names of each inode among the files of all batches.
+/// Compares one batch of files. `names` maps each inode number to how many files of all batches are hard links to it.
 fn compare_batch(
     directories: &Directories,
     unidentified: Vec<UnidentifiedFile>,
@@ -164,7 +173,7 @@ fn read_with_progress(reading: &Reading<'_>, count: usize) -> Vec<io::Result<Fil
     })
 }
 
-/// The object in the record of a file that is not identified.
+/// A dummy object, without key or ETag, for the record of a file that is not identified yet.
 fn unnamed_object(name: &ObjectPath, stat: &FileStat, polynomial: Polynomial) -> Object {
     Object {
         key: String::new(),
@@ -234,7 +243,7 @@ impl FileChecksums {
 }
 
 impl UnidentifiedFile {
-    /// Its division into blocks; `None` if no known version has its size.
+    /// The file's division into blocks. Returns `None` if no known version has the file's size.
     fn layout(&self) -> Option<Layout> {
         let size = self.entry.stat.size;
         let known = self.known.complete_records(&self.entry.stat).find(|record| record.object.size == size);
@@ -255,7 +264,7 @@ impl UnidentifiedFile {
         listed.or_else(loaded).map_or_else(Polynomial::default, |object| object.polynomial)
     }
 
-    /// The digest of the object, if the checksums of the blocks cannot tell whether the file has it.
+    /// The object's digest, if the checksums of the blocks are not enough to tell whether the file matches the object.
     fn wanted_digest(&self) -> Option<&Digest> {
         let stat = &self.entry.stat;
         let object = self.object.as_ref().filter(|object| object.size == stat.size)?;
@@ -286,16 +295,16 @@ impl UnidentifiedFile {
         Some(FileChecksums::new(polynomial, record.layout, record.crcs.clone(), digest.clone()))
     }
 
-    /// Number of names of the file.
+    /// The number of hard links to the file.
     fn links(&self, directories: &Directories) -> u64 {
         fs::symlink_metadata(directories.model.path_of(&self.name)).map_or(1, |meta| meta.nlink())
     }
 
     /// Describes the file for a comparison while readers wait, if it is large and most likely the listed object.
     ///
-    /// The file must have the object's size, and no other version of its name may be known: an earlier version can
-    /// have the same size, as fine-tuned models do. Its CRC-64 must be known, because any other digest leaves a fast
-    /// disk idle while readers wait.
+    /// The file must have the object's size. No other version with this name may be known, because an earlier version
+    /// can have the same size, as fine-tuned models do. The object's CRC-64 must be known, because computing any other
+    /// digest leaves a fast disk idle while readers wait.
     pub(super) fn to_unproven(
         &self,
         directories: &Directories,
@@ -308,7 +317,8 @@ impl UnidentifiedFile {
 
         let loaded = self.known.complete_records(stat).next();
         let is_plausible = self.known.complete_records(stat).all(|record| is_same_version(record, object))
-            // The gate holds the readers of an inode for one file only, and the names of a layer's file share theirs.
+            // The gate can block the readers of an inode on behalf of only one file, so the inode must not be shared. A
+            // file from a registry's layer may have several names with the same inode.
             && (self.entry.is_ours && !object.is_unpacked() || self.links(directories) == 1)
             && self.recorded_checksums(cache_epoch, compared).is_none();
         let crc64 = object.crc64().or_else(|| loaded.map(ReadyRecord::file_crc64))?;
@@ -358,8 +368,8 @@ impl UnidentifiedFile {
         }
 
         let own_record = known.for_inode(&entry.stat);
-        // A file that was not synced when the machine went down is damaged, not edited.
-        // Its ready file may be lost, too.
+        // A file that was not synced when the machine went down is damaged, not edited. The crash may also have lost
+        // its ready file.
         let is_damaged = own_record.map_or(entry.is_ours && known.current.is_none(), |record| {
             record.cache_epoch != cache_epoch
                 && record.completion.is_some_and(|completion| !completion.durable)
@@ -384,7 +394,8 @@ impl UnidentifiedFile {
     }
 }
 
-/// How much work a killed agent may lose. A shorter comparison records only the large files.
+/// Interval between two writes of a file's checksums, which limits the work that a killed agent loses. A comparison
+/// that takes less time records only the large files.
 const RECORD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A file whose checksums are needed.
@@ -394,14 +405,14 @@ pub(super) struct FileToRead<'a> {
     pub(super) stat: &'a FileStat,
     pub(super) polynomial: Polynomial,
     pub(super) layout: Layout,
-    /// A digest of this kind is needed, too.
+    /// If this is set, a digest of the same algorithm is computed, too.
     pub(super) digest: Option<&'a Digest>,
 }
 
 /// A resumable read of the blocks of several files, in the order of the files.
 ///
-/// The record of an unfinished file holds the checksums of the blocks that were read, so the next start in the same
-/// cache epoch reads only the others.
+/// The record of an unfinished file holds the checksums of the blocks that were read. The next start in the same cache
+/// epoch therefore reads only the remaining blocks.
 pub(super) struct Reading<'a> {
     directories: &'a Directories,
     cache_epoch: &'a str,
@@ -411,7 +422,7 @@ pub(super) struct Reading<'a> {
 
 type ReadFile<'a> = (FileToRead<'a>, Mutex<Progress>);
 
-/// What is known of one file.
+/// The progress of reading one file.
 struct Progress {
     block_crcs: Vec<Option<u64>>,
     missing: usize,
@@ -499,7 +510,8 @@ impl<'a> Reading<'a> {
         self.files.iter().map(take_result).collect()
     }
 
-    /// Reads the missing blocks. With `expected`, which requires a single file, also returns a digest of that kind.
+    /// Reads the missing blocks. If `expected` is given, `files` must be a single file, and the result is its digest of
+    /// the same algorithm.
     fn read(&self, files: &[&ReadFile<'a>], expected: Option<&Digest>) -> Option<Digest> {
         let blocks = Self::missing_blocks(files.iter().copied());
         let pieces = blocks

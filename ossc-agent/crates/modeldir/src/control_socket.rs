@@ -1,14 +1,21 @@
 //! Control socket in the state directory of a model.
 //!
-//! Other processes of root use it to reach the agent or keeper of that model. The socket is closed to other users,
-//! and each side also checks the user at the other end.
+//! Other processes of root use the socket to reach the agent or keeper of that model. Other users have no permission to
+//! connect, and each side also checks the user at the other end.
 //!
-//! Root in a container can connect through a read-only mount, too, so control requires proof that the client may
-//! write in the directory. The client binds to a random address, and links the socket under a name that contains the
-//! hash of this address. The server removes the link, so each proof is valid once. This works across all namespaces,
-//! and needs no message in either protocol.
+//! Root in a container can connect even through a read-only mount. So a client that wants to control the server must
+//! prove that it may write in the directory:
+//!
+//! 1. The client binds its own socket to a random address.
+//! 2. The client creates a hard link to the server's socket, with the hash of that address in its name.
+//! 3. The server removes the link, so each proof is valid only once.
+//!
+//! This works across all namespaces, and needs no additional message.
 //!
 //! Used by `keeper` and `status`, each with its own socket name and its own protocol.
+//!
+//! The keeper is the process that keeps readers blocked while the agent restarts. The preloaded library is the
+//! `LD_PRELOAD` library that makes a program wait for incomplete files.
 
 use std::fs::{self, Permissions};
 use std::io::{self, Read as _};
@@ -26,7 +33,7 @@ use super::dir::{remove_if_exists, state_dir};
 use ossc_base::text::hex;
 use ossc_sys::{procfs, unix_socket};
 
-/// Random bytes in the address of a client: too many to guess.
+/// The number of random bytes in a client's address. It is large enough that the address cannot be guessed.
 const ADDRESS_BYTES: usize = 16;
 
 /// Name and type of a control socket. Each model directory has its own socket of that name.
@@ -89,7 +96,7 @@ impl ControlSocket {
         ConnectOutcome::of(state_dir(model_dir).and_then(|dir| self.connect_with_proof(&dir)))
     }
 
-    /// Connects without that proof, for requests that change nothing.
+    /// Connects without proving write access, for requests that change nothing.
     pub fn connect_to_query(self, model_dir: &Path) -> io::Result<ConnectOutcome> {
         let connect = |dir: fs::File| unix_socket::connect_in(dir.as_fd(), self.name, self.kind);
         ConnectOutcome::of(state_dir(model_dir).and_then(connect))
@@ -104,7 +111,7 @@ impl ControlSocket {
         let client = socket::socket(AddressFamily::Unix, self.kind, SockFlag::SOCK_CLOEXEC, None)?;
         let server = UnixAddr::new(unix_socket::path_in(dir.as_fd(), self.name).as_str())?;
 
-        // A link needs no inode, so it works on a full disk.
+        // Create the proof. A hard link needs no new inode, so this works on a full disk.
         let linked = linkat(dir, self.name, dir, proof.as_str(), AtFlags::empty());
         let connected = socket::bind(client.as_raw_fd(), &UnixAddr::new_abstract(address.as_bytes())?)
             .and_then(|()| socket::connect(client.as_raw_fd(), &server));
@@ -114,16 +121,17 @@ impl ControlSocket {
                 Err(errno.into())
             }
             (Ok(()), Err(Errno::EROFS)) => Err(Errno::EROFS.into()),
-            // Without the link, the server may still know this process as an administrator.
+            // Continue even if the link is missing, because the server may still accept this process as an
+            // administrator.
             (Ok(()), _) => Ok(client),
         }
     }
 
-    /// Returns a check of whether the client of an accepted connection may control this process. The server calls it
-    /// once for each connection, and needs no capability for that.
+    /// Returns a function that checks whether the client of an accepted connection may control this process. The server
+    /// calls the function once for each connection. The check needs no capability.
     ///
-    /// Clients of earlier versions bring no proof. They pass if they have `CAP_SYS_ADMIN` in the pid namespace of the
-    /// server, where they could send it any signal.
+    /// Clients of earlier releases create no proof. They are accepted if they have `CAP_SYS_ADMIN` in the server's pid
+    /// namespace, because they could then send any signal to the server anyway.
     pub fn authorizer(self, model_dir: &Path) -> io::Result<impl Fn(BorrowedFd<'_>) -> bool + Send + use<>> {
         let dir = state_dir(model_dir)?;
         Ok(move |client: BorrowedFd<'_>| {
@@ -141,7 +149,8 @@ impl ControlSocket {
         })
     }
 
-    /// Name of the link of the client with this address. A listing of the directory does not reveal the address.
+    /// The name of the proof link for the client with this address. The name contains only a hash, so that listing the
+    /// directory does not reveal the address.
     fn proof_name(self, address: &[u8]) -> String {
         format!("{}.{}", self.name, hex(&Sha256::digest(address)))
     }
@@ -151,7 +160,7 @@ impl ControlSocket {
         self.unlink_in(state_dir(model_dir)?.as_fd())
     }
 
-    /// Also removes the links of clients that no server has accepted.
+    /// Removes the socket, and the proof links of clients that no server has accepted.
     fn unlink_in(self, dir: BorrowedFd<'_>) -> io::Result<()> {
         remove_if_exists(dir, self.name)?;
 

@@ -1,14 +1,22 @@
 //! A model file that is filled block by block.
 //!
-//! Fetched bytes are written to it, blocks are committed, and the complete file is finalized. Workers of `fetch`
-//! write and commit from many threads, the gate reads the ready map, and `ModelFiles` publishes, persists and hides
-//! the file. The descriptor is opened when the file is created, before any fanotify mark exists, so that the agent's
-//! own gate never holds an operation of this module. After a failed write the block is not ready, and `fetch`
-//! retries it or gives up; nothing is retried here.
+//! Workers of `fetch` write bytes and commit blocks from many threads. The gate reads the map of ready blocks.
+//! `ModelFiles` publishes, persists and hides the file.
+//!
+//! The file's descriptor is opened when the file is created, before any fanotify mark exists. So the agent's own gate
+//! never blocks an operation of this module. After a failed write, the block is not ready, and `fetch` retries it or
+//! gives up. This module retries nothing.
 //!
 //! `blocks` tracks which blocks are ready, `write` stores their bytes, `verification` compares the checksums, and
 //! `on_disk` saves the state for the next run. `anonymous` lets a file in memory stand in for a hidden file, and
 //! `streamed` passes the blocks to one reader without storing them.
+//!
+//! Terms:
+//!
+//! - A file is full when all its blocks are written. It is complete once `File::finalize` has also checked it.
+//! - A ready file is the per-file record of which blocks are downloaded.
+//! - The gate is the fanotify listener that blocks readers until their bytes have arrived.
+//! - A hidden file is kept in the state directory `.ossc`. Publishing moves it to its visible name.
 
 mod anonymous;
 mod blocks;
@@ -57,11 +65,11 @@ pub struct Inode {
 /// A change of a visible file by another program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExternalChange {
-    /// No file has its name.
+    /// The file's path no longer exists.
     Deleted,
-    /// Another file has its name.
+    /// The file's path leads to another file.
     Replaced,
-    /// Its size has changed.
+    /// The file's size has changed.
     Resized,
 }
 
@@ -85,7 +93,8 @@ pub struct File {
     /// Same as `DiskState::completion.is_some()`, without waiting for the lock.
     complete: AtomicBool,
     comparison: PendingComparison,
-    /// Whether the file has its visible name. Changes with `disk` locked, and turns false before the file is renamed.
+    /// Whether the file has its visible name. The flag changes only while `disk` is locked, and becomes false before
+    /// the file is hidden.
     visible: AtomicBool,
     /// See [`File::set_moved`].
     is_moved: AtomicBool,
@@ -98,11 +107,11 @@ pub struct File {
     cache_epoch: Arc<str>,
 }
 
-/// State that changes rarely, and only together with the disk. Its lock is held during the disk operation, and is
-/// taken before the locks of `Blocks`.
+/// State that changes rarely, and only together with an operation on the disk. Its lock is held during that operation,
+/// and must be taken before the locks of `Blocks`.
 #[derive(Debug)]
 struct DiskState {
-    /// The file that has the visible name until this one is published.
+    /// The file of an earlier version that occupies the visible name until this file is published.
     former: Option<VisibleFile>,
     completion: Option<Completion>,
 }
@@ -177,7 +186,7 @@ impl File {
         self.id
     }
 
-    /// The object it is filled from.
+    /// The object from which the file is filled.
     #[must_use]
     pub fn object(&self) -> &Object {
         &self.object
@@ -204,7 +213,7 @@ impl File {
         self.layout
     }
 
-    /// The visible path, absolute. The file has it from `ModelFiles::publish` on.
+    /// The absolute visible path. The file is at this path once `ModelFiles::publish` has been called.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
@@ -242,20 +251,23 @@ impl File {
         self.is_moved.store(is_moved, Ordering::Release);
     }
 
-    /// Identity of the inode, which stays the same from layout to completion.
+    /// The identity of the inode, which stays the same from the file's creation to its completion.
     #[must_use]
     pub fn inode(&self) -> Inode {
         Inode { dev: self.stat.dev, ino: self.stat.ino }
     }
 
-    /// The agent's own descriptor, for reading and writing, opened before any fanotify mark exists. Not for a load with
-    /// [`StartOptions::descriptors`](crate::StartOptions::descriptors).
+    /// The agent's own descriptor, which was opened for reading and writing before any fanotify mark existed.
+    ///
+    /// Do not call this if [`StartOptions::descriptors`](crate::StartOptions::descriptors) is set, because the file may
+    /// then have no open descriptor.
     #[must_use]
     pub fn fd(&self) -> BorrowedFd<'_> {
         self.kept().as_fd()
     }
 
-    /// Whether several threads can write at the same time. On a disk, the kernel lets one at a time into a file.
+    /// Whether several threads can write to the file at the same time. On a disk, the kernel allows only one writer at
+    /// a time.
     #[must_use]
     pub fn has_parallel_writes(&self) -> bool {
         !self.is_on_disk() && self.keeps_descriptor()
@@ -296,15 +308,15 @@ impl File {
         self.try_write_record(&disk);
     }
 
-    /// Marks blocks as not ready that peers may have sent with wrong bytes. The file must not be complete, and none of
-    /// these blocks may be in flight.
+    /// Marks these blocks as not ready, because other nodes may have sent wrong bytes for them. The file must not be
+    /// complete, and none of these blocks may be in flight.
     pub fn invalidate_blocks(&self, blocks: &[BlockIndex]) {
         let mut disk = self.lock();
         self.invalidate_locked(&mut disk, Some(blocks));
         self.try_write_record(&disk);
     }
 
-    /// Marks these blocks as not ready, or all.
+    /// Marks `blocks` as not ready, or all blocks if it is `None`.
     fn invalidate_locked(&self, disk: &mut DiskState, blocks: Option<&[BlockIndex]>) {
         let exclusive = self.blocks.lock_exclusive();
         self.try_truncate_journal();
@@ -314,8 +326,10 @@ impl File {
         self.record.set_dirty(true);
     }
 
-    /// Sets the object's modification time, and returns it as the file system stores it. A thread that may not do so,
-    /// because the file belongs to another user, leaves that to [`Self::persist`].
+    /// Sets the file's modification time to that of the object, and returns the time as the file system stores it.
+    ///
+    /// If the file belongs to another user, this thread may lack the permission. [`Self::persist`] then sets the time
+    /// later.
     pub(super) fn set_modified(&self) -> Result<std::time::SystemTime> {
         let set = || {
             let file = self.open()?;
@@ -340,7 +354,8 @@ impl File {
         matches!(self.descriptor, Descriptor::Kept(_))
     }
 
-    /// The descriptor that an agent keeps open. Falls back to the model directory's, on which file operations fail.
+    /// The descriptor that an agent keeps open. For a file without such a descriptor, returns the model directory's
+    /// descriptor, on which file operations fail.
     fn kept(&self) -> &fs::File {
         match &self.descriptor {
             Descriptor::Kept(file) => file,
@@ -361,7 +376,7 @@ impl File {
 
         let model = &self.directories.model;
         let state = &self.directories.state;
-        // A download shows only complete files.
+        // Only a download opens files on demand. Its visible files are complete, so they need no write access.
         let opened = if self.is_visible() {
             model.open_read_only(&self.name)
         } else if self.is_unchangeable {
@@ -379,16 +394,16 @@ impl File {
     }
 }
 
-/// The size of one read, small enough to stay in the CPU cache.
+/// The size of one read. It is small enough that the bytes stay in the CPU cache.
 const READ_SIZE: usize = 128 << 10;
 
-/// How a file is accessed. An agent keeps all descriptors open, because its own gate would hold an open(2).
-/// A download may have more files than descriptors.
+/// How a file is accessed. An agent keeps all descriptors open, because its own gate would block an open(2). A
+/// download, which has no gate, may have more files than it can keep open.
 #[derive(Debug)]
 pub(crate) enum Descriptor {
     Kept(Arc<fs::File>),
-    /// Threads share it while any of them uses it.
+    /// The file is opened when needed. Threads share the descriptor for as long as any of them uses it.
     OnDemand(Mutex<Weak<fs::File>>),
-    /// The file has no inode.
+    /// The file is never stored. Its blocks only pass through memory.
     Streamed(StreamedBlocks),
 }

@@ -2,6 +2,9 @@
 //!
 //! No lookup follows a symlink, leaves the directory, or crosses a mount, even if another process creates one at the
 //! same time (openat2(2)).
+//!
+//! A placeholder is a symbolic link that takes the name of an incomplete file and fails every access. The keeper is the
+//! process that keeps readers blocked while the agent restarts.
 
 use std::fs::{self, File};
 use std::io;
@@ -20,7 +23,8 @@ use super::object_path::STATE_DIR;
 use ossc_sys::file::{self, FileStat};
 use ossc_sys::procfs::fd_path;
 
-/// A placeholder leads to its own name with this suffix, so a path through it fails with ELOOP.
+/// The suffix of a placeholder's target. The target is the placeholder's own name with this suffix, so a path through
+/// the placeholder fails with ELOOP.
 pub(super) const PLACEHOLDER_SUFFIX: &str = "/ossc-load-was-interrupted";
 
 /// Opens an entry that exists.
@@ -28,7 +32,7 @@ pub(super) fn open_in(dir: &File, path: impl AsRef<Path>, flags: OFlag) -> io::R
     create_in(dir, path, flags, Mode::empty())
 }
 
-/// Opens an entry, which `O_CREAT` creates with this mode.
+/// Opens an entry. If `O_CREAT` creates the entry, it receives this mode.
 pub(super) fn create_in(dir: &File, path: impl AsRef<Path>, flags: OFlag, mode: Mode) -> io::Result<File> {
     file::open_beneath(dir.as_fd(), path.as_ref(), flags, mode)
 }
@@ -42,7 +46,7 @@ pub(super) fn open_path(dir: &File, path: impl AsRef<Path>) -> io::Result<File> 
     open_in(dir, path, OFlag::O_PATH | OFlag::O_NOFOLLOW)
 }
 
-/// Opens a file for reading, and does not wait for the writer of a FIFO in its place.
+/// Opens a file for reading. If the entry is a FIFO, the call does not wait for a writer.
 pub(super) fn open_for_reading(dir: &File, path: impl AsRef<Path>) -> io::Result<File> {
     open_in(dir, path, OFlag::O_RDONLY | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK)
 }
@@ -50,7 +54,7 @@ pub(super) fn open_for_reading(dir: &File, path: impl AsRef<Path>) -> io::Result
 /// Opens the state directory of a model directory, for modules that have a socket there.
 ///
 /// # Errors
-/// Those of open(2); `NotFound` if no agent has used the model directory yet.
+/// Returns the errors of open(2); `NotFound` if no agent has used the model directory yet.
 pub fn state_dir(model_dir: &Path) -> io::Result<File> {
     let root = file::open_with_flags(model_dir, OFlag::O_DIRECTORY)?;
     open_in(&root, STATE_DIR, OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW)
@@ -63,13 +67,14 @@ pub(super) fn is_placeholder(at: &File, name: &str) -> bool {
         .is_ok_and(|target| suffixes.iter().any(|suffix| target.as_bytes().ends_with(suffix.as_bytes())))
 }
 
-/// Opens a data file for reading and writing. Its mode refuses that to an owner without privileges, who may change the
-/// mode for a moment.
+/// Opens a data file for reading and writing. The file's mode denies this to an owner without privileges, so the
+/// function changes the mode for a moment if necessary.
 pub(super) fn open_read_write(dir: &File, path: &Path) -> io::Result<File> {
     let open = |flags| open_in(dir, path, flags | OFlag::O_NOFOLLOW);
     match open(OFlag::O_RDWR) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            // A keeper leaves a hidden file without any permission, and fchmod(2) takes no `O_PATH` descriptor.
+            // Change the mode by the path in /proc. A keeper leaves a hidden file without any permission, so only
+            // `O_PATH` can open it, and fchmod(2) does not accept such a descriptor.
             let found = open(OFlag::O_PATH)?;
             let stat = FileStat::of(&found)?;
             if !stat.is_file {
@@ -87,8 +92,8 @@ pub(super) fn open_read_write(dir: &File, path: &Path) -> io::Result<File> {
     }
 }
 
-/// Filters the result of a mode change. A network share or a Windows file system may take all modes from its mount
-/// options and refuse the change, which is an error only if the change `is_required`.
+/// Ignores a refused change of mode, unless the change `is_required`. A network share or a Windows file system may take
+/// all modes from its mount options, and refuse to change them.
 pub(super) fn unless_dictated(result: nix::Result<()>, is_required: bool) -> io::Result<()> {
     match result {
         Err(error) if !is_required && is_unsupported(error) => Ok(()),

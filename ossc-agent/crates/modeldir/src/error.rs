@@ -1,7 +1,13 @@
 //! Errors of `ModelFiles`, with messages that tell an operator what to do.
 //!
-//! Names and paths are printed quoted and escaped, because object keys are untrusted input. No message repeats its
-//! source; callers print the chain.
+//! Names and paths are printed quoted and escaped, because object keys are untrusted input. A message does not repeat
+//! the text of its underlying error (`source`), because callers print the whole chain of errors.
+//!
+//! Terms:
+//!
+//! - A ready file is the per-file record of which blocks are downloaded.
+//! - The keeper is the process that keeps readers blocked while the agent restarts.
+//! - A layer is an archive of files in a container registry.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -21,7 +27,7 @@ pub enum Error {
          hint: rename the object, or choose a path without it"
     )]
     InvalidName { key: String, problem: InvalidObjectName },
-    /// Two objects have the same name, or one is a file where the other needs a directory.
+    /// Two objects have the same name, or one object is a file where the other needs a directory.
     #[error(
         "objects {first:?} and {second:?} conflict: both have the same path on this file system, or one is \
          a file where the other needs a directory; hint: rename one of them"
@@ -52,10 +58,10 @@ pub enum Error {
         /// Bytes that must be free, reserve included.
         need: u64,
         have: u64,
-        /// The rest of a layer may need more.
+        /// Whether `need` is only a lower bound, because the remaining files of a layer are not known yet.
         is_minimum: bool,
     },
-    /// The new version fits only in the space of files whose removal would not free it.
+    /// The new version would fit if the old files released their space, but removing them may not release it.
     #[error(
         "not enough space for the new version in {path:?}: {} needed, {} free, and removing the old \
          version may not free {name:?}, which is open in a program, has a hard link or a clone, or belongs \
@@ -64,12 +70,12 @@ pub enum Error {
     )]
     SpaceInUse {
         path: PathBuf,
-        /// One of these files.
+        /// The largest of the old files that may keep their space.
         name: String,
         need: u64,
         have: u64,
     },
-    /// Another process fills the directory although this one has its lock.
+    /// Another process writes to the model directory, although this process holds the directory's lock.
     #[error(
         "another process replaced {path:?} during the load: the lock of the model directory was removed, \
          or is not visible to that process; hint: start the load again when the other one has finished"
@@ -87,7 +93,7 @@ pub enum Error {
         /// Bytes that must be available, reserve included.
         need: u64,
         have: u64,
-        /// The rest of a layer may need more.
+        /// Whether `need` is only a lower bound, because the remaining files of a layer are not known yet.
         is_minimum: bool,
     },
     /// The file system has too few inodes left.
@@ -108,13 +114,14 @@ pub enum Error {
         /// The other agent, if its pid could be read.
         pid: Option<u32>,
     },
-    /// A foreign file, or an entry of another kind, has the path of a file or directory of the model.
+    /// A path that the model needs is taken. Either no agent created the file there, or the entry has the wrong type,
+    /// such as a directory where the model has a file.
     #[error(
         "{path:?} is in the way of the model: it is {what}, which ossc-agent does not replace; \
          hint: move it away or use another model directory"
     )]
     PathOccupied { path: PathBuf, what: &'static str },
-    /// Several such paths.
+    /// Like `PathOccupied`, for several paths.
     #[error(
         "{} paths are in the way of the model, and ossc-agent does not replace them: {}; \
          hint: move them away or use another model directory",
@@ -124,7 +131,8 @@ pub enum Error {
         /// Each path that is taken, and its kind.
         obstacles: Vec<(PathBuf, &'static str)>,
     },
-    /// Only an agent can continue this load before the keeper's deadline.
+    /// A keeper is still blocking readers. Until its deadline, only an agent can continue the load. A plain download
+    /// cannot, because it does not serve blocked readers.
     #[error(
         "an agent has exited, and its keeper still holds readers in {path:?}; \
          hint: start that agent again, or wait for its --takeover-deadline"
@@ -133,13 +141,13 @@ pub enum Error {
     /// Another user could have prepared the state directory.
     #[error("state directory {path:?} cannot be trusted: {problem}; hint: remove it and start again")]
     UntrustedStateDir { path: PathBuf, problem: &'static str },
-    /// A member of a team has closed the state directory to the others.
+    /// A group shares the model directory, but the state directory belongs to one member and is not group-writable.
     #[error(
         "state directory {path:?} belongs to another member of the group (user {owner}), and the group may \
          not write in it; hint: ask that user or root to run: chmod -R g+rwX {}", path.parent().unwrap_or(path).display()
     )]
     StateDirNotShared { path: PathBuf, owner: u32 },
-    /// A ready file is damaged, and there is no listing to replace it.
+    /// A ready file is damaged. It cannot be rebuilt, because the source's objects are not listed in offline mode.
     #[error(
         "ready file {path:?} is damaged, so the model cannot be started offline; \
          hint: start without --offline"
@@ -164,7 +172,7 @@ pub enum Error {
     },
 }
 
-/// Turns the result of a system call into one of this crate.
+/// Converts the error of a system call into this crate's [`Error`].
 pub(crate) trait Context<T> {
     /// Names the operation and the file, as [`Error::io`] does.
     fn context(self, action: &'static str, path: &Path) -> Result<T>;
@@ -176,7 +184,7 @@ impl<T, E: Into<io::Error>> Context<T> for Result<T, E> {
     }
 }
 
-/// Lists the obstacles: the first ones with path and kind, the others as a number.
+/// Lists the obstacles for a message. The first 50 appear with their path and kind, and the rest are only counted.
 fn listed(obstacles: &[(PathBuf, &'static str)]) -> String {
     const MAX_NAMES: usize = 50;
     let named = obstacles.iter().take(MAX_NAMES).map(|(path, what)| format!("{path:?} is {what}"));

@@ -1,7 +1,8 @@
 //! Derives the role of a file in a checkpoint from its name.
 //!
-//! Engines read the configuration first, and take the names of the shards from the index. An update renames the files
-//! in such an order that an engine misses one of these two, and so does not mistake the remaining files for the model.
+//! Inference engines, such as vLLM, read the configuration first, and take the names of the shards from the index. An
+//! update renames the files in such an order that, until the model is whole, an engine fails to find the configuration
+//! or a shard that the index names. So the engine does not mistake the remaining files for the model.
 //!
 //! `model.safetensors`, `model.safetensors.index.json` and `model-00001-of-00002.safetensors` all stand for
 //! `model.safetensors`. If a folder contains both forms, transformers reads the single file, and vLLM the shards of
@@ -10,14 +11,14 @@
 /// The files that transformers, diffusers, Mistral's programs and `torch.distributed.checkpoint` read first.
 const CONFIGURATIONS: [&str; 4] = ["config.json", "model_index.json", "params.json", ".metadata"];
 
-/// The roles, in the order in which files are published. They are withdrawn in the reverse order.
+/// The role of a file. Files are made visible in the order of these variants, and are hidden in the reverse order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FileRole {
     /// Names the shards, as `model.safetensors.index.json` does.
     Index,
     /// Weights, and all other files.
     Data,
-    /// An engine does not start without it.
+    /// A file without which an engine does not start.
     Configuration,
 }
 
@@ -54,7 +55,7 @@ const WEIGHTS: [&str; 16] = [
 ];
 /// Parts of the names under which trainers save their own state beside the weights.
 const TRAINING_STATE: [&str; 3] = ["optimizer", "rng_state", "training_args"];
-/// From this size on, a file of any other format counts as weights. The largest tokenizers are half as large.
+/// The size from which a file of any other format counts as weights. The largest tokenizers are half as large.
 const MIN_UNKNOWN_WEIGHT_BYTES: u64 = 64 << 20;
 
 /// The folder of a path with its last slash, and the name of the file.

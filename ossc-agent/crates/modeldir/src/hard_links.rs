@@ -1,7 +1,9 @@
 //! Shares the unchanged files of a model with the directory of its next version.
 //!
-//! Hard links take neither time nor space. A complete file never changes: a repair creates a new one, and an eviction
-//! skips it.
+//! Hard links take neither time nor space. Sharing is safe, because a complete file never changes: a repair creates a
+//! new file, and an eviction skips a file that has another hard link.
+//!
+//! A ready file is the per-file record of which blocks are downloaded.
 
 use std::collections::HashMap;
 use std::fs;
@@ -15,8 +17,10 @@ use super::rollback::Rollback;
 use super::state_dir::{self, StateDir};
 use ossc_base::{Object, total_size};
 
-/// Links the complete files of these objects from the `others` into an empty model directory, with their ready files.
-/// The load checks them like any file of an earlier load. Returns the bytes that it still has to fetch.
+/// Links the complete files of these objects from the directories `others` into an empty model directory.
+///
+/// Their ready files are copied, too. The load then checks the linked files like any file of an earlier load. Returns
+/// the number of bytes that the load still has to fetch.
 pub fn link_equal_files(model_dir: &Path, objects: &[Object], others: &[PathBuf]) -> Result<u64> {
     let mut missing: HashMap<&str, &Object> = objects.iter().map(|it| (it.name.as_str(), it)).collect();
     let model = ModelDir::open_existing(model_dir)?;
@@ -34,7 +38,7 @@ pub fn link_equal_files(model_dir: &Path, objects: &[Object], others: &[PathBuf]
 
             let mut folders = Rollback::default();
             model.make_directories(name, false, &mut folders)?;
-            // Some file systems have no hard links.
+            // Skip the file if linking fails, because some file systems have no hard links.
             if fs::hard_link(other.path_of(name), model.path_of(name)).is_ok() {
                 folders.disarm();
                 state.write_record_as(&name.hash(), record, false, true)?;
@@ -45,8 +49,8 @@ pub fn link_equal_files(model_dir: &Path, objects: &[Object], others: &[PathBuf]
     Ok(total_size(missing.into_values()))
 }
 
-/// Copies the files of these objects from `other`, where they are complete, into a model directory that cannot link
-/// them. The load checks them like the files of a copied directory.
+/// Copies the complete files of these objects from the directory `other`, for a model directory in which hard links to
+/// them are impossible. The load then checks the copies like the files of a copied directory.
 pub fn copy_equal_files(model_dir: &Path, objects: &[Object], other: &Path) -> Result<()> {
     let model = ModelDir::open_existing(model_dir)?;
     let mut rollback = Rollback::default();
@@ -65,7 +69,7 @@ pub fn copy_equal_files(model_dir: &Path, objects: &[Object], other: &Path) -> R
         let mut folders = Rollback::default();
         model.make_directories(name, false, &mut folders)?;
         if fs::copy(other.path_of(name), model.path_of(name)).is_err() {
-            // The load fetches the file, and reports the cause if it meets it again.
+            // Remove the partial copy. The load fetches the file instead, and reports the error if it occurs again.
             fs::remove_file(model.path_of(name)).ok();
             continue;
         }
@@ -75,7 +79,8 @@ pub fn copy_equal_files(model_dir: &Path, objects: &[Object], other: &Path) -> R
     Ok(())
 }
 
-/// Counts how often each inode number occurs. A file with more links than that has a name outside of the model.
+/// Counts how often each inode number occurs. If a file has more hard links than its count, it also has a name outside
+/// of the model.
 pub(super) fn count_names(inodes: impl Iterator<Item = u64>) -> HashMap<u64, u64> {
     let mut names = HashMap::new();
     for ino in inodes {

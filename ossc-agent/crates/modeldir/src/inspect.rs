@@ -1,10 +1,13 @@
 //! Inspects a model directory for `ossc-agent verify`.
 //!
 //! The inspection needs no lock, so it works with or without a running agent. It checks the ready files against the
-//! inodes on disk, and reads the bytes again. It writes nothing but the mark of a corrupt file.
+//! inodes on disk, and reads the bytes again. The only thing that it writes is a mark for a corrupt file.
 //!
-//! While an agent is running, the result for each file is that of one moment. `recover` applies the same rules when an
+//! While an agent is running, the result for each file is only a snapshot. `recover` applies the same rules when an
 //! agent starts.
+//!
+//! A ready file is the per-file record of which blocks are downloaded. A hidden file is kept in the state directory
+//! `.ossc`, where programs do not see it.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -25,7 +28,8 @@ use ossc_sys::file::FileStat;
 /// The state of a model directory, compared with a listing.
 #[derive(Debug, Default)]
 pub struct Inspection {
-    /// For each file of the listing, in natural order of the names: the listed object, and its file or why it has none.
+    /// One entry for each listed object, in natural order of the names. The entry holds the object, and either its file
+    /// or the reason why it has no valid file.
     pub files: Vec<(Object, Result<InspectedFile, InvalidReason>)>,
     /// Files of objects that the listing does not have.
     pub unlisted: Vec<InspectedFile>,
@@ -36,7 +40,7 @@ pub struct Inspection {
 /// A file that an agent made, as its ready file describes it.
 #[derive(Debug)]
 pub struct InspectedFile {
-    /// The object version that the file has; with the checksum of the store, if that is known.
+    /// The version of the object that the file holds. It includes the store's checksum, if that is known.
     pub object: Object,
     /// Its visible path, even if the file is hidden.
     pub path: PathBuf,
@@ -74,13 +78,13 @@ pub enum InvalidReason {
     /// The ready file is damaged.
     #[error("its ready file {path:?} cannot be used: {reason}")]
     DamagedReadyFile { path: PathBuf, reason: String },
-    /// A file that no agent made has the name.
+    /// The path is taken by a file that no agent created.
     #[error("{path:?} is {what} that ossc-agent did not create")]
     ForeignFile { path: PathBuf, what: &'static str },
     /// The ready file exists, but its file does not.
     #[error("its file is gone")]
     FileMissing,
-    /// Another inode than the one recorded.
+    /// The file's inode differs from the recorded inode.
     #[error("its file was replaced by another one after it was loaded")]
     InodeChanged,
     /// The size has changed.
@@ -89,7 +93,7 @@ pub enum InvalidReason {
     /// The modification time is not the object's.
     #[error("its file was written to, or its modification time was changed, after it was loaded")]
     Modified,
-    /// Recorded in another boot or mount, and not synced.
+    /// The file was written in another boot or mount, and was not synced.
     #[error("its file was not synced to disk before the machine went down or the file system was unmounted")]
     Unsynced,
     /// See [`InspectedFile::mark_wrong`].
@@ -223,13 +227,13 @@ impl InspectedFile {
         (self.record.ready_bytes() == self.object.size).then(|| self.record.file_crc64())
     }
 
-    /// Whether its load has concluded that its ETag is not an MD5.
+    /// Whether the load that fetched the file concluded that the object's ETag is not an MD5.
     #[must_use]
     pub fn ignores_md5(&self) -> bool {
         self.record.ignores_md5
     }
 
-    /// Whether it has its visible name. If not, an earlier version may have that name.
+    /// Whether the file is at its visible path. If it is hidden, an earlier version may be at that path.
     #[must_use]
     pub fn is_visible(&self) -> bool {
         self.relative_path == self.record.name.as_path()

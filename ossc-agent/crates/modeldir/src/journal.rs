@@ -1,7 +1,7 @@
 //! Append-only journal of the blocks committed since a ready file was written.
 //!
-//! Each block is one small append, so that an agent that is killed loses only the blocks in flight. The format of
-//! `MODEL_DIR/.ossc/ready/<hash of the name>.journal` is:
+//! Each block takes one small append, so an agent that is killed loses only the blocks in flight. An entry of
+//! `MODEL_DIR/.ossc/ready/<hash of the name>.journal` has this format:
 //!
 //! ```text
 //! u64 LE   index of the block
@@ -9,11 +9,15 @@
 //! u64 LE   CRC-64/XZ of the journal key and the 16 bytes before
 //! ```
 //!
-//! The key ([`JournalKey`]) is computed from the contents of the ready file: object, version, inode, cache epoch and
-//! block size. An entry with another key, or one that is torn or damaged, does not match its checksum and is ignored.
-//! So the journal of another file or version does no harm, and parsing cannot fail. Nothing is synced: the page cache
-//! and the journal are lost together, and the next cache epoch has another key. This module is pure; `state_dir` reads
-//! and writes the file.
+//! The key ([`JournalKey`]) is computed from these contents of the ready file: object, version, inode, cache epoch and
+//! block size. An entry that has another key, or that is torn or damaged, does not match its checksum and is ignored.
+//! So the journal of another file or version does no harm, and parsing cannot fail.
+//!
+//! The journal is never synced. If the page cache is lost, the next cache epoch has another key, so the old entries are
+//! ignored. This module does no I/O. `state_dir` reads and writes the file.
+//!
+//! A ready file is the per-file record of which blocks are downloaded. A cache epoch is one boot and one mount of the
+//! disk. Bytes that are not synced last only that long.
 
 use crc_fast::{CrcAlgorithm, checksum};
 
@@ -71,7 +75,7 @@ impl JournalKey {
 }
 
 impl ReadyRecord {
-    /// Adds the blocks of a journal. Only incomplete files have one.
+    /// Marks the blocks that a journal lists as ready. Only incomplete files have a journal.
     pub(super) fn replay(&mut self, journal: &[u8]) {
         let blocks = self.layout.block_count();
         let entries = JournalKey::of(self).decode_entries(journal);

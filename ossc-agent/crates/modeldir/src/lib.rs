@@ -1,23 +1,30 @@
-//! Stores the model files in `MODEL_DIR` and tracks which blocks are ready. The map of ready blocks is kept in memory
-//! and on disk.
+//! Stores the model files in `MODEL_DIR`, and tracks which blocks are ready.
 //!
-//! `ModelFiles::open` creates the objects as hidden files of full size, or resumes the files of an earlier run. The
-//! agent lets the gate mark the files, and then publishes them. Workers write and commit blocks, the gate queries the
-//! ready map, and a complete file is finalized: its checksum is compared with that of the object. `persist`, called
-//! periodically and at the end, saves to disk what the next run needs. Between these calls a journal records each
-//! committed block, so that an agent that is killed loses only the blocks in flight. The state is in
-//! `MODEL_DIR/.ossc`: `incoming/` holds the hidden files, `ready/` the ready files and journals.
+//! A block is ready once its bytes are in the file. The map of ready blocks is kept in memory, and on disk in one ready
+//! file per model file.
+//!
+//! A load goes through these steps:
+//!
+//! 1. `ModelFiles::open` creates a hidden file of full size for each object, or resumes the files of an earlier run.
+//! 2. The gate, a fanotify listener that blocks readers until their bytes have arrived, marks the files.
+//! 3. The agent publishes the files, which gives them their visible names.
+//! 4. Workers write and commit blocks, while the gate queries the map of ready blocks.
+//! 5. A file with all its blocks is finalized: its checksum is compared with the object's. It is then complete.
+//!
+//! `persist` is called periodically and at the end, and saves to disk what the next run needs. Between these calls, a
+//! journal records each committed block, so an agent that is killed loses only the blocks in flight. The state is in
+//! `MODEL_DIR/.ossc`, where `incoming/` holds the hidden files, and `ready/` holds the ready files and journals.
 //!
 //! Invariants:
 //!
 //! - A ready bit is set only after the bytes are in the file.
-//! - A visible file is complete, or was published behind a gate that has held its readers ever since.
-//! - The agent changes files only inside the model directory, and only those that an agent created or that contain
-//!   the bytes of the object.
-//! - A complete file is removed only when the new version of the model is complete and on the disk, or needs the
-//!   space. After a much smaller version it stays until the next update.
+//! - A visible file is complete, or a gate has guarded it ever since it was published.
+//! - The agent changes files only inside the model directory. It changes only files that an agent created or that
+//!   contain the bytes of the object.
+//! - A complete file is removed only when the new version of the model is complete and on the disk, or when the new
+//!   version needs the space. If the new version is much smaller, the old file stays until the next update.
 //!
-//! Other modules hold readers (`gate`), choose what to fetch (`fetch`), and decide when to persist and how to handle a
+//! Other modules block readers (`gate`), choose what to fetch (`fetch`), and decide when to persist and how to handle a
 //! lost file (`agent`).
 
 mod compare;

@@ -1,6 +1,9 @@
 //! Reports which files a model directory shows, and where they were loaded from.
 //!
 //! A directory may contain the files of several URLs. `scope` decides which of them a load may remove.
+//!
+//! A ready file is the per-file record of which blocks are downloaded. The gate is the fanotify listener that blocks
+//! readers until their bytes have arrived.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -18,11 +21,12 @@ use ossc_base::{Object, SourceId};
 pub struct Location {
     /// Name of the bucket or repository, without a revision. It is stored in the ready files.
     pub bucket: String,
-    /// The folder or the object in it.
+    /// The folder or the single object, within the bucket.
     pub prefix: String,
     /// The whole URL, with its tag, digest or revision and without a final slash. It is stored in the ready files.
     pub url: String,
-    /// Bucket and prefix do not identify the version, so a ready file without a URL may belong to another version.
+    /// Whether bucket and prefix are not enough to identify the version. A ready file without a URL may then belong to
+    /// another version.
     pub needs_url: bool,
 }
 
@@ -36,8 +40,8 @@ impl Location {
 
     /// Whether a load from this location, at any revision, created the file of a record.
     ///
-    /// If the record names no bucket, a folder's name is proof enough. The top of a bucket is not, because all
-    /// repositories of a hub share it.
+    /// If the record names no bucket, a matching folder name is proof enough. An empty prefix proves nothing, because
+    /// all repositories of a model hub have an empty prefix.
     pub(super) fn has_made(&self, record: &ReadyRecord) -> bool {
         let bucket = record.loaded_from.bucket.as_ref();
         self.contains(record) && bucket.map_or(!self.prefix.is_empty(), |bucket| *bucket == self.bucket)
@@ -56,13 +60,15 @@ impl Location {
 
 /// The objects that the ready files of a model directory describe, in name order.
 ///
-/// Omits those that the last listing lacked. For a start without access to the store; the caller then requires each
-/// file to be complete. Fails if a ready file is damaged, because a model that lacks a file is worse than none.
+/// Omits the objects that the last listing lacked. This serves a load without access to the store, and the caller then
+/// requires each file to be complete. Fails if a ready file is damaged, because a model that lacks a file is worse than
+/// no model.
 pub fn recorded_objects(model_dir: &Path) -> Result<Vec<Object>> {
     Ok(listed_records(model_dir)?.into_iter().map(|record| record.object).collect())
 }
 
-/// The [`recorded_objects`] of the URLs of these locations, each with the `SourceId` of its location.
+/// The [`recorded_objects`] that were loaded from the URLs of these locations. Each object receives the `SourceId` of
+/// its location.
 pub fn objects_loaded_from(model_dir: &Path, locations: &[Location]) -> Result<Vec<Object>> {
     let with_source = |record: ReadyRecord| {
         let (_, index) = locations.iter().zip(0..).find(|(location, _)| location.is_url_of(&record))?;
@@ -91,8 +97,8 @@ fn listed_records(model_dir: &Path) -> Result<Vec<ReadyRecord>> {
 
 /// Compares the visible files with their objects, without a lock and without a write.
 ///
-/// Reads the files that no ready file proves. Returns the number of files that were not compared with a checksum of
-/// their source, or `None` if a file is missing or differs.
+/// Reads each file whose contents no valid ready file confirms. Returns the number of files that were not compared with
+/// a checksum of their source, or `None` if a file is missing or differs.
 #[must_use]
 pub fn compare_read_only(model_dir: &Path, objects: &[Object]) -> Option<usize> {
     let model = ModelDir::open_existing(model_dir).ok()?;
@@ -104,7 +110,7 @@ pub fn compare_read_only(model_dir: &Path, objects: &[Object]) -> Option<usize> 
         let stat = model.find(&name).ok()??.stat;
         let record = records.by_hash.get(&name.hash());
 
-        // A gate may hold the reader of an incomplete file.
+        // Do not open an incomplete file, because a gate may block this process.
         if !stat.is_file || stat.size != object.size || record.is_some_and(|it| it.completion.is_none()) {
             return None;
         }

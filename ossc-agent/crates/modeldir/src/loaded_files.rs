@@ -1,7 +1,7 @@
 //! Lists the complete files that a load may replace or remove.
 //!
-//! Callers use this before a start, to learn which files it may replace or remove. `scope` decides which files belong
-//! to the same model.
+//! Callers use this module before they start a load, to learn which files the load may replace or remove. `scope`
+//! decides which files belong to the same model.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -21,22 +21,23 @@ use ossc_base::Object;
 pub struct LoadedFile {
     /// The object, at the version that was loaded.
     pub object: Object,
-    /// The visible file is known to have the bytes of that object.
+    /// Whether the visible file is known to have the bytes of that object.
     pub is_intact: bool,
-    /// A download removes the file unless it lists it.
+    /// Whether a download (a load that shows only complete files) removes this file if the source no longer lists it.
     pub is_in_scope: bool,
-    /// The file belongs to another model, so an agent keeps it, too.
+    /// Whether the file belongs to another model. Even an agent, which removes more files than a download, keeps such a
+    /// file.
     pub is_other_model: bool,
-    /// The file is in the scope of a download, and belongs to the version of another URL.
+    /// Whether the file is in scope (see `is_in_scope`), and was loaded from another URL.
     pub is_superseded: bool,
-    /// An unfinished update would return to this file, which may be hidden.
+    /// Whether the rollback of an unfinished update would restore this file, which may be hidden now.
     pub is_previous: bool,
 }
 
 /// The files that a load of `objects` from `locations` may replace or remove.
 ///
-/// During an update, these are the files of the previous version, and otherwise the complete files that programs see.
-/// Needs no lock, and opens none of them.
+/// During an update, these are the files of the previous version. Otherwise they are the complete files that programs
+/// see. This function needs no lock, and opens none of the files.
 pub fn loaded_files(model_dir: &Path, locations: &[Location], objects: &[Object]) -> Result<Vec<LoadedFile>> {
     let model = ModelDir::open_existing(model_dir)?;
     let cache_epoch = model.cache_epoch()?;
@@ -52,7 +53,7 @@ pub fn loaded_files(model_dir: &Path, locations: &[Location], objects: &[Object]
         let record_of = |identity| complete().find(|record| record.identity == identity);
         let record = if previous.is_empty() {
             let stat = stat.as_ref()?;
-            // A copy of the directory has other inodes.
+            // Fall back to matching by size, because the files in a copy of the directory have other inodes.
             record_of(Identity::of(stat)).or_else(|| complete().find(|it| it.object.size == stat.size))?
         } else {
             record_of(*previous.get(name)?)?

@@ -1,7 +1,7 @@
-//! Small files in the state directory that tell a start about earlier ones.
+//! Small text files in the state directory, which pass facts to a later run.
 //!
-//! A marker needs no lock, and is replaced in one step. It may be lost in a power failure, and another user may have
-//! written it, so nothing but a choice between two correct ways may depend on it.
+//! A marker needs no lock, and is replaced atomically. It may be lost in a power failure, and another user may have
+//! written it. So a marker may only decide between two alternatives that are both correct.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
@@ -14,13 +14,13 @@ use nix::sys::stat::Mode;
 use super::dir::{create_in, open_for_reading, remove_if_exists, state_dir};
 use super::object_path::STATE_DIR;
 
-/// No marker is longer.
+/// Maximum length of a marker in bytes.
 const MAX_BYTES: u64 = 256;
 
 /// A marker. The crate `load` defines its text.
 #[derive(Debug, Clone, Copy)]
 pub enum Marker {
-    /// Tells of an out-of-memory (OOM) kill while the model was in memory.
+    /// Records an out-of-memory (OOM) kill that happened while the model was in memory.
     Oom,
     /// Counts the unfinished loads into memory.
     MemoryAttempts,
@@ -60,7 +60,7 @@ impl Marker {
 
     fn read_in(self, state: &File) -> Option<String> {
         let file = open_for_reading(state, self.file_name()).ok()?;
-        // The user may have put a hard link to a file of root here, whose text must not be copied.
+        // Reject hard links. A user may have linked a file of root here, and its text must not be copied.
         if file.metadata().ok()?.nlink() != 1 {
             return None;
         }
@@ -85,7 +85,7 @@ impl Marker {
 pub(super) fn copy_all(old: &File, new: &File) {
     for marker in Marker::ALL {
         if let Some(text) = marker.read_in(old) {
-            // A marker may be lost.
+            // Ignore a failure, because nothing relies on a marker being present.
             marker.write_in(new, &text).ok();
         }
     }

@@ -1,8 +1,15 @@
 //! Finds, opens, creates and removes files in the model directory by object name.
 //!
-//! An agent marks its files with an attribute that only a process with CAP_SYS_ADMIN can set, so it recognizes them
-//! even if the ready file is lost or damaged. A download without this capability cannot set the mark, so a file also
-//! counts if a ready file describes exactly its inode.
+//! An agent marks its files with an extended attribute, the owner mark, which only a process with CAP_SYS_ADMIN can
+//! set. So the agent recognizes its files even if their ready files are lost or damaged. A download without this
+//! capability cannot set the mark. Therefore a file also counts as ours if a ready file describes exactly its inode.
+//!
+//! Terms:
+//!
+//! - A ready file is the per-file record of which blocks are downloaded.
+//! - A download, unlike an agent, shows only complete files, and so needs no privileges.
+//! - A team is a Unix group whose members share a model directory and may replace each other's files.
+//! - A placeholder is a symbolic link that takes the name of an incomplete file and fails every access.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -30,7 +37,8 @@ use ossc_sys::procfs::fd_path;
 
 /// Mode of directories for nested keys: every user may read them, only root may change them.
 const DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o755);
-/// Mode of directories for nested keys in the directory of a team. The set-group-ID bit passes the group on (inode(7)).
+/// Mode of the subdirectories in a team's model directory. The set-group-ID bit makes new entries inherit the group
+/// (inode(7)).
 pub(super) const TEAM_DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o2775);
 
 /// The open model directory.
@@ -66,8 +74,11 @@ pub fn check_mount(path: &Path) -> Result<()> {
 }
 
 impl ModelDir {
-    /// Opens the directory, unless `root` is already that, and creates it if it does not exist. Unless its files
-    /// need no gate, rejects file systems that `ModelFiles` does not support.
+    /// Opens the directory at `path`, and creates it if it does not exist. If `root` is given, it is the already open
+    /// directory.
+    ///
+    /// Rejects file systems that `ModelFiles` does not support, unless `is_ungated` says that no reader will have to be
+    /// blocked.
     pub(super) fn open(
         path: &Path,
         root: Option<File>,
@@ -117,16 +128,20 @@ impl ModelDir {
         Ok(model)
     }
 
-    /// Opens new entries to the group of the directory if that is a team: its members may replace each other's files,
-    /// and new files inherit their group. Not for root, whose writes a member could redirect with hard links.
+    /// Makes new entries writable for the directory's group, if that group is a team.
+    ///
+    /// The members of a team may replace each other's files, and new files inherit their group. This never applies to
+    /// root, because a member could redirect root's writes with hard links.
     pub(super) fn shared_with_team(self) -> Self {
         Self { is_team: self.team().is_some() && !geteuid().is_root(), ..self }
     }
 
     /// The group of the directory, if that is a team.
     ///
-    /// Without the set-group-ID bit, this user must be able to pass the group on, and it must not be the private group
-    /// of the owner, which has the same number (`USERGROUPS_ENAB`, login.defs(5)).
+    /// The group must be able to replace files in the directory, and new entries must receive the group. The
+    /// set-group-ID bit ensures the latter. Without that bit, this user must be able to assign the group. The group
+    /// must then also not be the owner's private group, which has the same number as the owner (`USERGROUPS_ENAB`,
+    /// login.defs(5)).
     pub(super) fn team(&self) -> Option<u32> {
         let metadata = self.root.metadata().ok()?;
         let mode = Mode::from_bits_truncate(metadata.mode());
@@ -157,8 +172,10 @@ impl ModelDir {
         self.is_team
     }
 
-    /// Whether a download leaves a complete file exactly as it is. Only its owner may change it, and overlayfs copies
-    /// a file of an image to the writable layer before any change.
+    /// Whether a download must leave this complete file exactly as it is.
+    ///
+    /// That is the case for another user's file, which only its owner may change. It is also the case on overlayfs,
+    /// which copies a file of an image to the writable layer before any change.
     pub(super) fn is_unchangeable(&self, stat: &FileStat) -> bool {
         let user = geteuid();
         self.is_on_overlay() || stat.uid != user.as_raw() && !user.is_root()
@@ -168,7 +185,8 @@ impl ModelDir {
         self.file_system == FileSystem::Other("overlayfs")
     }
 
-    /// The cache epoch: the boot and the mount in which unsynced bytes stay in the page cache.
+    /// The cache epoch, which identifies this boot and this mount. Unsynced bytes survive in the page cache only within
+    /// one epoch.
     pub(super) fn cache_epoch(&self) -> Result<Arc<str>> {
         self.cache_epoch_in(&file::boot_id().context("read", Path::new(file::BOOT_ID))?)
     }
@@ -192,8 +210,8 @@ impl ModelDir {
 
     /// The suffix after the hash in the name of a hidden data file.
     ///
-    /// On a file system that other nodes may share, each cache epoch uses its own names, because locks may hold only
-    /// within a node (Lustre's `localflock`, FUSE). So no load publishes the file of another.
+    /// On a file system that other nodes may share, each cache epoch uses its own names, because locks may work only
+    /// within a node (Lustre's `localflock`, FUSE). As a result, no load publishes a file that another load is writing.
     pub(super) fn data_suffix(&self) -> &str {
         &self.data_suffix
     }
@@ -218,7 +236,7 @@ impl ModelDir {
         self.file_system != FileSystem::Tmpfs
     }
 
-    /// Which of its files an agent or a download made.
+    /// The record of which files in this directory an agent or a download created.
     pub(super) fn own_files(&self) -> &Arc<OwnFiles> {
         &self.own_files
     }
@@ -297,7 +315,7 @@ impl ModelDir {
         open_read_write(&self.root, name.as_path()).context("open", &self.path_of(name))
     }
 
-    /// Creates the missing directories above `name`, and with `itself` the directory `name`, too.
+    /// Creates the missing directories above `name`. If `itself` is true, also creates `name` as a directory.
     pub(super) fn make_directories(
         &self,
         name: &ObjectPath,
@@ -324,7 +342,7 @@ impl ModelDir {
                 .map_err(|error| self.lookup_error(name, "open the directory of", error))?;
 
             if is_new {
-                // The umask must not keep readers out.
+                // Set the mode explicitly, because the umask must not keep readers out.
                 let mode = if self.is_team { TEAM_DIRECTORY_MODE } else { DIRECTORY_MODE };
                 unless_dictated(self.pass_group_on(&parent).and(fchmod(&*parent, mode)), self.is_local())
                     .context("set the mode of", &path)?;
@@ -363,8 +381,8 @@ impl ModelDir {
 }
 
 impl Entry {
-    /// Examines the file at this path below `dir`, without opening it for reading. `name` is that of its object.
-    /// A placeholder counts as no file.
+    /// Examines the file at this path below `dir`, without opening it for reading. `name` is the name of the file's
+    /// object. Returns `None` if the entry is missing or is a placeholder.
     pub(super) fn find(
         dir: &File,
         path: &Path,
@@ -403,16 +421,17 @@ impl Entry {
     }
 }
 
-/// The files of one model directory that are known without a mark.
+/// The files of one model directory that count as ours although they may lack the owner mark.
 #[derive(Debug, Default)]
 pub(super) struct OwnFiles {
-    /// Whether files may stay without a mark.
+    /// Whether this is a download, whose files may lack the owner mark.
     is_ungated: bool,
     /// Inodes, by the hash of the name.
     recorded: Mutex<HashMap<String, Vec<Identity>>>,
 }
 
-/// The mark of a file. A copy with the same attributes has another inode number, so its mark does not count.
+/// The value of a file's owner mark. It contains the inode number, so the mark is not valid on a copy that kept the
+/// attributes.
 fn owner_mark(name: &ObjectPath, ino: u64) -> Vec<u8> {
     format!("{} {ino}", name.hash()).into_bytes()
 }

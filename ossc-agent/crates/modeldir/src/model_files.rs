@@ -1,8 +1,17 @@
-//! The files of one load: makes them visible, stores their state, or undoes their start.
+//! The files of one load: makes them visible, stores their state, or undoes their creation.
 //!
-//! The files of the old version are hidden before those of the new one are published. So the directory never shows
-//! files of both, even after a kill at any step. Only an index is exchanged in one step, because it makes an engine
-//! notice the shards that are absent.
+//! The files of the old version are hidden before the files of the new version are published. So the directory never
+//! shows files of both versions, even if the process is killed at any step. Only an index of shards is exchanged in one
+//! step, because the index makes an inference engine notice that shards are missing.
+//!
+//! Terms:
+//!
+//! - A start is the first step of loading a model, in which `ModelFiles::open` prepares the model directory.
+//! - A hidden file is kept in the state directory `.ossc`. Publishing moves it to its visible name.
+//! - A ready file is the per-file record of which blocks are downloaded.
+//! - The gate is the fanotify listener that blocks readers until their bytes have arrived.
+//! - A placeholder is a symbolic link that takes the name of an incomplete file and fails every access.
+//! - The preloaded library is the `LD_PRELOAD` library that makes a program wait for incomplete files.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -27,10 +36,11 @@ use super::{model_link, parallel, placeholder};
 use ossc_base::{FileId, lock, natural_order};
 use ossc_sys::file::AlignedBuffer;
 
-/// Up to this number, complete files are synced one by one, which costs the disk two cache flushes each; 10 000 small
-/// files took 100 s that way. More files are synced together, with their whole file system.
+/// Maximum number of complete files that are synced one by one. Each such sync costs the disk two cache flushes, and 10
+/// 000 small files took 100 s that way. If there are more files, their whole file system is synced instead.
 pub(super) const MAX_SINGLE_SYNCS: usize = 64;
-/// A smaller file is not worth a second descriptor, and programs without the preloaded library can read it on disk.
+/// The minimum size of a file that is loaded into anonymous memory. A smaller file is not worth a second descriptor,
+/// and programs without the preloaded library can read it on disk.
 pub const MIN_ANONYMOUS_BYTES: u64 = ossc_preload::protocol::MIN_ANONYMOUS_BYTES;
 
 /// All files of one load. Keeps the model directory locked.
@@ -44,7 +54,7 @@ pub struct ModelFiles {
     pub(super) pending: Mutex<PendingStart>,
     /// Whether files of earlier versions may exist.
     pub(super) has_earlier: AtomicBool,
-    /// Hashes of names outside of the load whose earlier version is still the visible one.
+    /// Hashes of the names that are not part of this load, and whose visible file is still the earlier version.
     pub(super) kept_earlier: HashSet<String>,
     /// Hashes of names whose earlier version stays hidden after this load.
     pub(super) aside: Vec<String>,
@@ -101,18 +111,20 @@ impl ModelFiles {
         let (changed, unchanged): (Vec<_>, Vec<_>) =
             self.files.iter().cloned().partition(|file| file.has_pending_record());
 
-        // The disk may have lost bytes of any file.
+        // Also persist the unchanged files, because that checks whether the disk has lost any of their bytes.
         parallel::for_each(&changed, |file| file.persist()).and(for_each_file(&unchanged, File::persist))
     }
 
-    /// `flush_records`, and syncs complete files so that they survive a power loss. Blocks for as long as the disk
-    /// needs; call it off the data path.
+    /// Calls `flush_records`, and syncs complete files so that they survive a power loss. This blocks for as long as
+    /// the disk needs, so do not call it on a thread that fetches data.
     pub fn sync(&self) -> Result<()> {
         self.flush_records().and(self.make_durable(&self.is_sync_cancelled))
     }
 
-    /// [`Self::sync`]. If the model is complete and visible, also removes earlier versions that are not kept aside, and
-    /// lets other users walk through the whole model directory.
+    /// Calls [`Self::sync`], and cleans up if the model is complete and visible.
+    ///
+    /// The cleanup removes the earlier versions that are not kept aside, and lets other users walk through the whole
+    /// model directory.
     pub fn persist(&self) -> Result<()> {
         self.sync()?;
         if !self.is_complete() || !self.pending().is_published {
@@ -163,14 +175,14 @@ impl ModelFiles {
         self.needs_sync.load(Ordering::Relaxed) && self.files.iter().any(|file| file.is_unsynced())
     }
 
-    /// Cancels a running sync, and makes later calls of [`Self::persist`] sync nothing. Complete files that the kernel
-    /// has not written to the disk yet are valid until the next boot; then they are compared by their checksums.
+    /// Cancels a running sync, and makes later calls of [`Self::persist`] sync nothing. Complete files that were not
+    /// synced stay valid until the next boot. After a reboot, they are compared by their checksums.
     pub fn cancel_sync(&self) {
         self.is_sync_cancelled.store(true, Ordering::Relaxed);
     }
 
-    /// Makes [`Self::persist`] sync the complete model even after [`Self::cancel_sync`], because it replaces another
-    /// version.
+    /// Makes [`Self::persist`] sync the complete model even after [`Self::cancel_sync`]. This is for a model that
+    /// replaces another version.
     pub fn require_sync(&self) {
         self.needs_sync.store(true, Ordering::Relaxed);
     }
@@ -194,7 +206,7 @@ impl ModelFiles {
 
         let pending: Vec<_> = self.files.iter().filter(|file| file.is_unsynced()).cloned().collect();
         let sync_all = || self.directories.model.sync();
-        // A failed sync of the file system does not say which file lost bytes; a sync of each file does.
+        // If the sync of the file system fails, sync each file, because only that shows which file lost bytes.
         if pending.len() > MAX_SINGLE_SYNCS && sync_all().is_ok() {
             parallel::for_each(&pending, |file| file.make_durable(true, is_cancelled)).and(sync_all())
         } else {
@@ -207,14 +219,17 @@ impl ModelFiles {
         model_link::create_for(self.directories.model.root());
     }
 
-    /// Gives each hidden file a placeholder for the preloaded library. The files of an earlier version lose their names
-    /// first, as in [`Self::publish_all`]. Returns the ids of the hidden files by their hidden names.
+    /// Creates a placeholder for each hidden file, for the preloaded library.
+    ///
+    /// The files of an earlier version are hidden first, as in [`Self::publish_all`]. Returns the ids of the hidden
+    /// files by their hidden names.
     pub fn show_placeholders(&self, kind: PlaceholderKind) -> io::Result<HashMap<Vec<u8>, FileId>> {
         let Directories { model, state } = &*self.directories;
         placeholder::retain(model, |name| self.find(name).is_some());
 
         let mut shown = HashMap::new();
-        // An index makes an engine notice the shards that are absent, so it stays until all others have placeholders.
+        // Handle the indexes last. An index makes an engine notice missing shards, so the old index stays until all
+        // other files have placeholders.
         for roles in [&[FileRole::Configuration, FileRole::Data][..], &[FileRole::Index]] {
             for role in roles {
                 self.withdraw_replaced(*role).map_err(io::Error::other)?;
@@ -259,9 +274,11 @@ impl ModelFiles {
         self.directories.state.remove_all_earlier(&self.kept_earlier).map(drop)
     }
 
-    /// The same load with an anonymous file in the place of each large one that lacks bytes, for a start with
-    /// [`StartOptions::in_memory`](crate::StartOptions::in_memory), and of each one that is named as `cold`. Only this
-    /// one may be published as a whole. `None` if it has no such file.
+    /// Returns a copy of this load in which anonymous files in memory stand in for some large files.
+    ///
+    /// This is for [`StartOptions::in_memory`](crate::StartOptions::in_memory). A large file is replaced if it lacks
+    /// bytes, or if `cold` names it. Only the original load may be published as a whole. Returns `None` if no file
+    /// needs replacing.
     pub fn stand_in(&self, cold: &HashSet<String>) -> Result<Option<Self>> {
         let needs_memory = |file: &Arc<File>| {
             let is_cold = file.is_complete() && file.is_visible() && cold.contains(file.name());
@@ -297,15 +314,15 @@ impl ModelFiles {
         }
     }
 
-    /// Whether the files are layers on their way to a decoder
+    /// Whether the files are a container registry's layers, which are passed to a decoder and never stored
     /// ([`UnpackedFiles::streams`](crate::UnpackedFiles::streams)).
     #[must_use]
     pub fn is_streamed(&self) -> bool {
         self.files.first().is_some_and(|file| file.is_streamed())
     }
 
-    /// Copies some blocks that have arrived in the anonymous files of `stand_in`, so that the next load can resume from
-    /// them. Returns their bytes, which are 0 if the copy is up to date.
+    /// Copies some blocks from the anonymous files of `stand_in` to the disk, so that the next load can resume from
+    /// them. Returns the number of bytes copied, which is 0 if the disk is up to date.
     pub fn save_blocks(&self, stand_in: &Self, buffer: &mut AlignedBuffer) -> Result<u64> {
         for (file, hidden) in self.hidden_behind(stand_in) {
             let bytes = file.save_blocks(hidden, buffer)?;
@@ -332,8 +349,8 @@ impl ModelFiles {
         pairs.filter(|(file, stored)| file.is_anonymous() && !stored.is_complete() && !stored.is_visible())
     }
 
-    /// Fills and publishes the files that are anonymous in the complete `stand_in`, unless `is_cancelled` becomes true
-    /// first.
+    /// Copies the anonymous files of the complete `stand_in` to the disk, and publishes the copies. Stops early if
+    /// `is_cancelled` becomes true.
     pub fn write_behind(&self, stand_in: &Self, is_cancelled: &AtomicBool) -> Result<()> {
         let mut pairs: Vec<_> =
             stand_in.files.iter().zip(&self.files).filter(|(file, _)| file.is_anonymous()).collect();
@@ -354,8 +371,10 @@ impl ModelFiles {
         for_each_file(&self.files, File::hide_incomplete)
     }
 
-    /// Makes the files of the model visible, and hides all other files that agents made. The caller has marked each
-    /// incomplete file for the gate. After an error the names are as before, and the load has to end.
+    /// Makes the files of the model visible, and hides all other files that agents created.
+    ///
+    /// The gate must already watch each incomplete file. After an error, the names are as before, and the load has to
+    /// end.
     pub fn publish_all(&self) -> Result<()> {
         let mut pending = self.pending();
         let mut switch = Rollback::default();
@@ -368,11 +387,12 @@ impl ModelFiles {
                 .add_undo(&mut switch, &record.name, |it, name| it.state.remove_earlier_record(&name.hash()));
         }
 
-        // After a power loss, either a new name has its bytes, or the old version has its ready files.
+        // Sync before renaming. After a power loss, either the files with the new names then have their bytes, or the
+        // old version still has its ready files.
         self.sync_update()?;
 
         let mut hidden: Vec<_> = self.files.iter().filter(|file| !file.is_visible()).collect();
-        // A single file is exchanged, so that its name is never missing.
+        // If only a single file changes, exchange it atomically, so that its name is never missing.
         let is_exchanged = hidden.len() + pending.unlisted.len() == 1;
         hidden.sort_by_cached_key(|file| file.name.role());
         let index_count = hidden.partition_point(|file| file.name.role() == FileRole::Index);
@@ -408,7 +428,7 @@ impl ModelFiles {
             directories.model.remove_if_empty(name);
         }
 
-        // The model is visible, and leftover files do no harm.
+        // Only log a failure of the cleanup, because the model is visible, and leftover files do no harm.
         let removed = parallel::for_each(&stale_records, |hash| state.remove_record(hash))
             .and(parallel::for_each(&unused, |name| state.remove_data(name)));
         if let Err(error) = removed {
@@ -421,14 +441,15 @@ impl ModelFiles {
         Ok(())
     }
 
-    /// Removes the files that this load would replace or remove at its switch, which makes it a first load. Edited
-    /// files are renamed.
+    /// Removes now the files that this load would otherwise replace or remove when it is published. The load is then no
+    /// longer an update. Edited files are renamed instead of removed.
     pub(super) fn discard_replaced(&self) -> Result<()> {
         for role in [FileRole::Configuration, FileRole::Data, FileRole::Index] {
             self.withdraw_replaced(role)?;
         }
 
-        // A model that stays in memory is never published as a whole, so nothing else would remove these.
+        // Remove the stale records and unused files here. A model that stays in memory is never published as a whole,
+        // so `publish_all` would not remove them.
         let pending = self.pending();
         let state = &self.directories.state;
         for hash in &pending.stale_records {
@@ -440,22 +461,22 @@ impl ModelFiles {
         self.remove_earlier_version()
     }
 
-    /// Whether [`Self::publish_all`] takes a name from a file of an earlier version.
+    /// Whether [`Self::publish_all`] will replace or hide a file of an earlier version.
     #[must_use]
     pub fn is_update(&self) -> bool {
         let has_unlisted = !self.pending().unlisted.is_empty();
         has_unlisted || self.files.iter().any(|file| file.former().is_some())
     }
 
-    /// Whether the load of another node removed a hidden file or took its name. That happens only where locks hold
-    /// within a single node.
+    /// Whether a load on another node removed a hidden file of this load, or took its visible name. That happens only
+    /// on a shared file system whose locks work within a single node.
     #[must_use]
     pub fn is_overtaken(&self) -> bool {
         !self.directories.model.is_local() && self.files.iter().any(|file| file.is_overtaken())
     }
 
-    /// Makes one file visible under its name. The caller has marked it for the gate, or it is complete. Does nothing if
-    /// it is visible already, or if the id is unknown.
+    /// Makes one file visible under its name. The file must be complete, or the gate must already watch it. Does
+    /// nothing if the file is already visible, or if the id is unknown.
     pub fn publish(&self, id: FileId) -> Result<()> {
         let mut rollback = Rollback::default();
         if let Some(file) = self.file(id) {
@@ -483,8 +504,11 @@ impl ModelFiles {
         lock(&self.pending)
     }
 
-    /// Gives the files, their directories and the state to [`StartOptions::owner`](crate::StartOptions::owner), if
-    /// that user owns the model directory. No reader may still be waiting. The next agent takes the state over again.
+    /// Changes the owner of the files, their directories and the state to
+    /// [`StartOptions::owner`](crate::StartOptions::owner).
+    ///
+    /// Does nothing unless that user owns the model directory. No reader may still be waiting. The next agent takes the
+    /// state over again.
     pub fn give_to_owner(&self) -> Result<()> {
         let Directories { model, state } = &*self.directories;
         let owns_directory = |owner: &Owner| model.root().metadata().is_ok_and(|it| it.uid() == owner.user);
@@ -499,14 +523,14 @@ impl ModelFiles {
             let names = names.get(&file.inode().ino).copied().unwrap_or(1);
             let give = || {
                 for directory in file.name.ancestors() {
-                    // The user may have removed it.
+                    // Skip a directory that the user has removed.
                     if let Ok(entry) = open_path(model.root(), directory)
                         && entry.metadata()?.is_dir()
                     {
                         owner.take(&entry, 1, is_team)?;
                     }
                 }
-                // Programs may still have an incomplete file open.
+                // Skip an incomplete file, because programs may still have it open.
                 if file.is_complete() { owner.take(&*file.open()?, names, is_team) } else { Ok(()) }
             };
             give().context("change the owner of", file.path())?;
@@ -534,7 +558,7 @@ pub(super) struct UnlistedFile {
 pub(super) struct PendingStart {
     /// Complete files that are not part of the model.
     pub(super) unlisted: Vec<UnlistedFile>,
-    /// Folders of those files that the listing does not have, the deepest last.
+    /// The folders of the unlisted files, unless the listing has the folder. The deepest folders come last.
     pub(super) old_folders: Vec<ObjectPath>,
     /// Ready files, by hash, that describe no existing file.
     pub(super) stale_records: Vec<String>,
@@ -563,11 +587,11 @@ pub struct OpenReport {
     pub complete: FileCount,
     /// Files that are visible and still have to be compared with their objects.
     pub unproven: FileCount,
-    /// Names of complete files whose object has changed: replaced when the new version is published.
+    /// Names of complete files whose object has changed. They are replaced when the new version is published.
     pub replaced: Vec<String>,
-    /// Names of complete files whose object is not listed: hidden when the model becomes visible.
+    /// Names of complete files whose object is no longer listed. They are hidden when the model becomes visible.
     pub unlisted: Vec<String>,
-    /// Names of files that earlier loads created and that patterns exclude from this one; they stay as they are.
+    /// Names of files that earlier loads created and that patterns exclude from this load. They stay as they are.
     pub excluded: Vec<String>,
     /// Visible files that stay although they were loaded from another URL, or from an unknown one. Sorted.
     pub other_url_files: Vec<OtherFile>,
@@ -578,7 +602,7 @@ pub struct OpenReport {
 /// A file that an earlier load of another URL created.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct OtherFile {
-    /// That URL. Releases before 0.5.0 do not record it.
+    /// The URL from which the file was loaded. Releases before 0.5.0 do not record it.
     pub url: Option<String>,
     /// The path below the model directory.
     pub name: String,

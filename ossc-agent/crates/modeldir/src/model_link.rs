@@ -1,10 +1,10 @@
-//! Link to a model that a reboot removes, for programs that start before the agent.
+//! A symbolic link to the model directory, for programs that start before the agent.
 //!
-//! Its path is `/run/ossc`, followed by the path of the model directory. The agent creates it when the whole model is
-//! visible. Hiding an incomplete file removes it, so that a pod or container waits, or fails, instead of starting with
-//! a part of the model.
+//! The link's path is `/run/ossc`, followed by the path of the model directory, so a reboot removes the link. The agent
+//! creates the link when the whole model is visible, and removes it when an incomplete file is hidden. A pod or
+//! container that uses the link then waits or fails, instead of starting with a part of the model.
 //!
-//! Links lead into directories of other users, so no function here follows one.
+//! The links lead into directories of other users, so no function here follows a link.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -23,7 +23,7 @@ use ossc_sys::procfs::fd_path;
 /// Directory of the links, and its parent.
 const LINKS: &str = "ossc";
 const RUN: &str = "/run";
-/// Readers of any user walk through the directories, whatever the umask is.
+/// Mode of the directories that contain links. Every user must be able to enter them, whatever the umask is.
 const DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o755);
 const DIRECTORY: OFlag = OFlag::O_RDONLY.union(OFlag::O_DIRECTORY).union(OFlag::O_CLOEXEC);
 
@@ -38,7 +38,7 @@ pub fn create(model_dir: &Path) {
 pub(crate) fn create_for(model_dir: &File) {
     let Ok(name) = path_of(model_dir) else { return };
     let links = Path::new(RUN).join(LINKS);
-    // A link on a disk would survive a reset.
+    // Create the link only on a tmpfs, because a link on a disk would survive a reboot.
     let parent = File::open(if links.exists() { &links } else { Path::new(RUN) });
 
     if parent.and_then(FileSystem::of).is_ok_and(|found| found == FileSystem::Tmpfs)
@@ -68,9 +68,10 @@ pub(crate) fn remove_for(model_dir: &File) {
     }
 }
 
-/// Removes the link of the directory that has this path, without symbolic links, in the mount namespace of its agent.
+/// Removes the link of the model directory `name`. `name` is the directory's path in the mount namespace of its agent,
+/// with symbolic links resolved.
 pub fn remove_named(name: &Path) {
-    // There may be no link.
+    // Ignore a failure, because there may be no link.
     remove_below(Path::new(RUN), name).unwrap_or_default();
 }
 
@@ -78,8 +79,9 @@ fn path_of(directory: &File) -> io::Result<PathBuf> {
     fs::read_link(fd_path(directory))
 }
 
-/// Opens the directory that contains the link of `name`, and returns it with the name of the link. `None` if a model
-/// directory above has a link, which leads to this one as well.
+/// Opens the directory that contains the link of `name`, and returns it with the file name of the link.
+///
+/// Returns `None` if a model directory above `name` has a link, because `name` is then reachable through that link.
 fn open_parent<'a>(run: &Path, name: &'a Path, create: bool) -> io::Result<Option<(OwnedFd, &'a OsStr)>> {
     let relative = name.strip_prefix("/").map_err(io::Error::other)?;
     let (parents, leaf) = relative.parent().zip(relative.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
@@ -104,7 +106,8 @@ fn create_below(run: &Path, name: &Path) -> io::Result<()> {
         Ok(target) if target == name => return Ok(()),
         Ok(_) => unlinkat(&parent, leaf, UnlinkatFlags::NoRemoveDir)?,
         Err(Errno::ENOENT) => {}
-        // A container runtime creates an empty directory where it does not find the source of a volume.
+        // The entry is not a link. A container runtime creates an empty directory if the source of a volume is missing,
+        // so remove that directory.
         Err(_) => unlinkat(&parent, leaf, UnlinkatFlags::RemoveDir)?,
     }
     Ok(symlinkat(name, parent.as_fd(), leaf)?)

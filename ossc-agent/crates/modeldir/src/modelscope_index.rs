@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 
-/// Size of the largest index. The hub lists at most 3,000 files.
+/// Maximum size of an index in bytes. ModelScope lists at most 3,000 files.
 pub const MAX_BYTES: u64 = 16 << 20;
 const PATH: &str = "Path";
 const REVISION: &str = "Revision";
 
-/// Commits by the paths of the files.
+/// Maps the path of each file to its commit.
 pub type Index = BTreeMap<String, String>;
 
 /// The pickle of an index.
@@ -43,7 +43,7 @@ pub fn decode(mut bytes: &[u8]) -> Option<Index> {
         Some(bytes.split_off(..size)?.iter().rev().fold(0, |value, byte| value << 8 | usize::from(*byte)))
     };
     let mut strings = Vec::new();
-    // The memo and the top of the stack hold `None` for lists and dictionaries.
+    // Track the pickle's memo and the top of its stack. Each value is a string, or `None` for a list or dictionary.
     let mut memo = BTreeMap::new();
     let mut top = None;
     loop {
@@ -73,7 +73,7 @@ pub fn decode(mut bytes: &[u8]) -> Option<Index> {
         }
     }
 
-    // A memo can repeat a long string any number of times.
+    // Limit the total size, because a pickle can use its memo to repeat a long string any number of times.
     let is_small = strings.iter().map(|text| text.len() as u64).sum::<u64>() <= MAX_BYTES;
     let entry = |entry: &[&str]| match *entry {
         [PATH, path, REVISION, commit] if is_small => Some((path.to_owned(), commit.to_owned())),

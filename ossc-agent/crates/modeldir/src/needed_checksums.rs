@@ -1,6 +1,12 @@
 //! Finds the objects whose checksums a start needs to identify existing files.
 //!
 //! `load` calls this between the listing and `ModelFiles::open`, and requests the checksums.
+//!
+//! Terms:
+//!
+//! - A start is the first step of loading a model, in which `ModelFiles::open` prepares the model directory.
+//! - A ready file is the per-file record of which blocks are downloaded.
+//! - A team is a Unix group whose members share a model directory and may replace each other's files.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -11,15 +17,20 @@ use super::recover::{Validity, is_same_version, validate};
 use super::state_dir::{self, Records};
 use ossc_base::Object;
 
-/// Size from which a request for a checksum is cheaper than the bytes.
+/// The minimum size of a file that is checked for having been renamed. From this size on, requesting a checksum is
+/// cheaper than fetching the bytes.
 const MIN_RENAMED_SIZE: u64 = 256 << 10;
-/// The most checksums to request for smaller objects with a new ETag, which takes eight round trips. That keeps their
-/// files if only the ETags changed. With more such objects, it would double the requests of an update.
+/// Maximum number of small objects with a new ETag for which checksums are requested.
+///
+/// This many requests take eight round trips, and let the load keep the files if only their ETags changed. With more
+/// such objects, the checksum requests would double the requests of an update.
 const MAX_SMALL_REWRITTEN: usize = 256;
 
-/// Indexes of the objects for which there is a file of the same size that no ready file identifies: under their name,
-/// or one whose own object has gone or changed. Only the checksum of the object can identify it, so the caller requests
-/// that. Changes nothing, and needs no lock.
+/// The indexes of the objects whose checksums the caller should request.
+///
+/// An object needs its checksum if a local file has the same size, but no ready file shows that the file holds this
+/// object. That file either has the object's name, or belongs to an object that is gone or has changed. This function
+/// changes nothing, and needs no lock.
 pub fn objects_needing_checksum(model_dir: &Path, objects: &[Object]) -> Result<Vec<usize>> {
     if !model_dir.exists() {
         return Ok(Vec::new());
@@ -27,7 +38,8 @@ pub fn objects_needing_checksum(model_dir: &Path, objects: &[Object]) -> Result<
 
     let model = ModelDir::open_existing(model_dir)?.shared_with_team();
     let records = match state_dir::read_unlocked(&model) {
-        // `open` replaces the empty state of a member that was killed, and reports any other.
+        // A member of the team may have been killed and left an empty, unreadable state. `open` replaces such a state,
+        // and reports any other error.
         Err(_) if model.is_team() => Records::default(),
         records => records?,
     };
@@ -54,7 +66,7 @@ pub fn objects_needing_checksum(model_dir: &Path, objects: &[Object]) -> Result<
                 || stat().is_some_and(|stat| stat.is_file && stat.size == object.size))
     };
 
-    // `open` replaces an unedited file of the same key without a checksum.
+    // `open` can replace an unedited file of the same key without knowing the object's checksum.
     let cache_epoch = model.cache_epoch()?;
     let is_small_and_rewritten = |object: &Object| {
         let Some(name) = model.parse_name(&object.name) else { return false };

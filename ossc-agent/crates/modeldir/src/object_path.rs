@@ -1,8 +1,10 @@
-//! Converts object names to safe paths below the model directory. This module is pure.
+//! Converts object names to safe paths below the model directory, without any I/O.
 //!
 //! Object keys are untrusted input. A checked name cannot leave the model directory, name the agent's own state, or
-//! conflict with another name. An invalid name rejects the whole load, and the error has the key: a model that lacks a
-//! file is worse than no model. A second protection, against symlinks that appear on disk, is openat2 in `model_dir`.
+//! conflict with another name. One invalid name fails the whole load, with an error that names the key, because a model
+//! that lacks a file is worse than no model.
+//!
+//! Symbolic links that appear on the disk are a separate danger. `model_dir` guards against them with openat2.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -19,7 +21,7 @@ use ossc_base::{InvalidObjectName, Object, natural_order, validate_object_name};
 pub const STATE_DIR: &str = ".ossc";
 /// Longest path with its final NUL (PATH_MAX, limits.h).
 const PATH_MAX: usize = 4096;
-/// Bytes of SHA-256 in the names of state files: a collision in 128 bits is infeasible.
+/// How many bytes of a name's SHA-256 appear in the names of its state files. A collision in 128 bits is infeasible.
 const HASH_BYTES: usize = 16;
 
 /// A file's name below the model directory, checked.
@@ -65,7 +67,7 @@ impl ObjectPath {
         self.name.rsplit_once('/').map_or(&self.name, |(_, leaf)| leaf)
     }
 
-    /// The role of the file for an engine, which decides its position in a switch.
+    /// The role of the file for an inference engine. The role decides when the file is renamed during an update.
     pub(super) fn role(&self) -> FileRole {
         FileRole::of(&self.name)
     }
@@ -75,7 +77,8 @@ impl ObjectPath {
         self.name.match_indices('/').filter_map(|(at, _)| self.name.get(..at))
     }
 
-    /// File name of its ready file and of its hidden data file.
+    /// The hash of the name. It is the file name of the hidden data file, and of the ready file that records the
+    /// downloaded blocks.
     pub(super) fn hash(&self) -> String {
         hex(&self.hash)
     }
@@ -102,7 +105,7 @@ pub(super) fn check(objects: Vec<Object>, model_path_len: usize) -> Result<FileT
                 let name = ObjectPath::new(directory, model_path_len).map_err(invalid)?;
                 tree.directories.push((object.key, name));
             }
-            // The marker object of the prefix itself: the model directory.
+            // Skip the empty object that marks the prefix itself as a folder. It stands for the model directory.
             None if object.name.is_empty() && object.size == 0 && object.key.ends_with('/') => {}
             None => {
                 let name = ObjectPath::new(&object.name, model_path_len).map_err(invalid)?;

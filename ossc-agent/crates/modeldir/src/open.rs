@@ -8,7 +8,16 @@
 //! 3. `start_plan` decides from these findings, without I/O, which files stay and which go.
 //! 4. `apply` checks obstacles and free space. Only then does it create or remove files, and a failure undoes that.
 //!
-//! New files are hidden: the gate marks them, and `ModelFiles::publish` gives them their names.
+//! New files are hidden in the state directory. The gate marks them, and then `ModelFiles::publish` gives them their
+//! visible names.
+//!
+//! Terms:
+//!
+//! - A start is the first step of loading a model, in which `ModelFiles::open` prepares the model directory.
+//! - A ready file is the per-file record of which blocks are downloaded.
+//! - The gate is the fanotify listener that blocks readers until their bytes have arrived.
+//! - The keeper is the process that keeps readers blocked while the agent restarts.
+//! - A placeholder is a symbolic link that takes the name of an incomplete file and fails every access.
 
 mod apply;
 mod scan;
@@ -44,9 +53,10 @@ pub struct Config {
 }
 
 impl ModelFiles {
-    /// Checks names and space, then creates hidden files or resumes those of an earlier run. Complete files of an
-    /// earlier run are ready at once, under their visible names. Blocks, for long if files must be compared by
-    /// checksum. A failure is rolled back.
+    /// Checks names and space, then creates hidden files or resumes the files of an earlier run.
+    ///
+    /// Complete files of an earlier run are ready at once, under their visible names. The call can block for a long
+    /// time if files must be compared by checksum. After a failure, its changes are rolled back.
     pub fn open(config: &Config, objects: Vec<Object>) -> Result<Self> {
         Self::open_with(config, objects, StartOptions::default())
     }
@@ -65,7 +75,7 @@ struct Start {
     options: StartOptions,
     directories: Arc<Directories>,
     inherited: InheritedFds,
-    /// Whether a keeper holds readers.
+    /// Whether this start takes over from a keeper that is blocking readers.
     is_takeover: bool,
     /// Keys of the objects that patterns leave out, by their names.
     excluded_keys: HashMap<String, String>,
@@ -115,7 +125,8 @@ pub(super) fn open(
     let spares_other_models = matches!(&scope, Scope::AllExcept(names) if !names.is_empty());
     let model_files = if spares_other_models && !is_adapter(tree.files.iter().map(|(_, object)| object)) {
         match lay_out(&mut start, tree.files.clone(), records, scope) {
-            // An agent whose URL is changed takes over its directory, also on a disk that has room for only one model.
+            // Retry without sparing the other models. An agent whose URL was changed must be able to take over its
+            // directory, even on a disk that has room for only one model.
             Err(Error::NoSpace { .. } | Error::NoMemory { .. }) => {
                 let records = start.directories.state.read_records(&start.directories.model)?;
                 lay_out(&mut start, tree.files, records, Scope::all())?
@@ -127,14 +138,14 @@ pub(super) fn open(
     };
 
     for record in damaged_models {
-        // An agent may have removed the file for its space.
+        // Skip a file that the agent removed to free its space.
         if start.directories.model.identity_of(&record.name).is_some() {
             start.directories.state.write_record(&record, true)?;
         }
     }
 
-    // Engines obey a further file of a loaded model, such as a chat template, so it must not have zeros after a power
-    // loss.
+    // Also sync a load that only adds files to a loaded model. Inference engines obey such a file, for example a chat
+    // template, so it must not contain zeros after a power loss.
     let OpenReport { new, resumed, complete, .. } = model_files.report;
     let is_addition = resumed.files == 0 && (1..complete.bytes).contains(&new.bytes);
     if may_update && (has_earlier || is_addition || model_files.is_update()) {
@@ -143,7 +154,8 @@ pub(super) fn open(
     if let Some(local_files) = local_files {
         local_files.fill(&start.directories.model, &model_files.files);
     }
-    // The files of an unfinished first load, such as the small ones of a model in memory, are no version that an update has to protect.
+    // The replaced files may come from a first load that never finished, such as the small files of a model in memory.
+    // They do not form a version that an update has to protect, so discard them.
     if may_update
         && start.options.gating == Gating::Ungated
         && model_files.is_update()
@@ -204,7 +216,8 @@ impl Start {
         Ok((start, records))
     }
 
-    /// Keeps an update to `tree` from losing the previous version. Reads `records` again if that changes them.
+    /// Makes sure that an update to `tree` does not lose the previous version. Reads `records` again if this step
+    /// changes the ready files.
     fn protect_previous_version(
         &self,
         tree: &FileTree,
@@ -230,16 +243,17 @@ impl Start {
         Ok(())
     }
 
-    /// The new ready files for other models, of which this start overwrites a file.
+    /// The updated ready files of other models that become incomplete, because this start overwrites one of their
+    /// files.
     fn damaged_models(&self, tree: &FileTree, records: &Records) -> Vec<ReadyRecord> {
         let names = Relations::find(records, &self.options.locations, tree.objects()).damaged_models;
         let current = names.iter().filter_map(|name| records.by_hash.get(&name.hash()));
         current.filter_map(mark_incomplete).collect()
     }
 
-    /// The complete files from which new ones may be copied.
+    /// The complete local files from which new files may be copied.
     fn local_files(&self, records: &Records) -> Option<LocalFiles> {
-        // Opening the file of a keeper would wait for a gate.
+        // Do not copy a file that a keeper guards, because opening it would block until a gate answers.
         let may_copy = |name: &ObjectPath| {
             !self.is_takeover
                 || self
@@ -250,7 +264,7 @@ impl Start {
         };
         match self.options.role {
             DirectoryRole::Model => LocalFiles::find(records, may_copy, &self.options.other_copies),
-            // The cache of a hub stores each blob once.
+            // Copy nothing, because the cache of a model hub's client stores each blob only once.
             DirectoryRole::Staging => None,
         }
     }
@@ -258,9 +272,9 @@ impl Start {
 
 /// Hides every visible, incomplete file that an agent made.
 ///
-/// Called by a keeper whose agent died, and by an agent before it requests the listing. Fails if a running agent
-/// holds the lock, or if the lock of an exited one is not released within `timeout`. Without a state directory there
-/// are no such files.
+/// Called by a keeper whose agent died, and by an agent before it requests the listing. Fails if a running agent holds
+/// the lock, or if the lock of an exited agent is not released within `timeout`. Does nothing if there is no state
+/// directory.
 pub fn hide_incomplete(model_dir: &Path, timeout: Duration) -> Result<()> {
     hide_incomplete_with(model_dir, timeout, model_link::remove_for)
 }
@@ -270,8 +284,8 @@ pub fn check_unlocked(model_dir: &Path, timeout: Duration) -> Result<()> {
     StateDir::open(&ModelDir::open_existing(model_dir)?, timeout, &mut Rollback::default()).map(drop)
 }
 
-/// [`hide_incomplete`] for a process that sees the directory under another path than the agent. `remove_link` is
-/// called with the directory if a file was hidden.
+/// Like [`hide_incomplete`], for a process that sees the directory under a different path than the agent. If a file was
+/// hidden, `remove_link` is called with the directory.
 pub fn hide_incomplete_with(
     model_dir: &Path,
     timeout: Duration,

@@ -1,17 +1,17 @@
 //! Runs a step that waits for the disk for many files at once.
 //!
-//! Removing or replacing a file frees a block, and a file system that is mounted with `discard` may wait for the disk each time. On
-//! ext4 without a journal in a virtual machine, removing 1024 files took 3 s on one thread, and 0.13 s on 16. A sync, and any change on
-//! a share, waits in the same way.
+//! Removing or replacing a file frees a block, and a file system that is mounted with `discard` may wait for the disk
+//! each time. On ext4 without a journal in a virtual machine, removing 1024 files took 3 s on one thread, and 0.13 s on
+//! 16 threads. A sync waits in the same way, and so does any change on a network file system.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
 use super::error::Result;
 
-/// Most threads, including that of the caller. More gained nothing in that measurement.
+/// Maximum number of threads, including the caller's thread. More threads gained nothing in the measurement above.
 const MAX_THREADS: usize = 16;
-/// Fewer files are not worth a further thread.
+/// The number of files for which one more thread is worth starting.
 const FILES_PER_THREAD: usize = 32;
 
 /// Runs `step` for every item in any order, also after a failure, and returns one of the errors.
@@ -27,7 +27,7 @@ pub(super) fn for_each<T: Sync>(items: &[T], step: impl Fn(&T) -> Result<()> + S
 
     let threads = items.len().div_ceil(FILES_PER_THREAD).min(MAX_THREADS);
     thread::scope(|scope| {
-        // If a limit refuses a thread, the others do its part.
+        // If a thread cannot be started, the other threads do its share of the work.
         let workers: Vec<_> =
             (1..threads).filter_map(|_| thread::Builder::new().spawn_scoped(scope, work).ok()).collect();
 

@@ -1,13 +1,20 @@
 //! Symbolic links that stand in for hidden files, and fail every access.
 //!
-//! A container that mounts the directory then sees an error for each missing file, even as root, instead of a model
-//! that seems to have fewer files.
+//! With these placeholders, a container that mounts the directory sees an error for each missing file, even as root.
+//! Without them, it would see a model that seems to have fewer files.
 //!
-//! The setting is stored in the state directory, because a keeper or a later agent may hide the files. `rename`
-//! creates and replaces the placeholders, and `model_dir` treats their names as free. The placeholders of a download
-//! also lead the preloaded library to the hidden files.
+//! Whether placeholders are enabled is stored in the state directory, because a keeper or a later agent may be the
+//! process that hides the files. `rename` creates and replaces the placeholders, and `model_dir` treats their names as
+//! free. The placeholders of a download also lead the preloaded library to the hidden files.
 //!
 //! A load can be killed at any moment, so a placeholder must be harmless if nobody removes it ([`PlaceholderKind`]).
+//!
+//! Terms:
+//!
+//! - A hidden file is kept in the state directory `.ossc`, where programs do not see it.
+//! - The keeper is the process that keeps readers blocked while the agent restarts.
+//! - The preloaded library is the `LD_PRELOAD` library that makes a program wait for incomplete files.
+//! - A hub is a service that hosts models, such as Hugging Face.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -25,38 +32,43 @@ use super::object_path::{ObjectPath, STATE_DIR};
 use super::state_dir::INCOMING_DIR;
 use ossc_sys::procfs::fd_path;
 
-/// An empty file in the state directory, which enables placeholders.
+/// The name of an empty file in the state directory. Placeholders are enabled if this file exists.
 const SWITCH: &str = "placeholders";
 
-/// The most symbolic links that lead from a hub's snapshot to a placeholder.
+/// Maximum number of symbolic links between a file in a hub's cache and its placeholder.
 const MAX_LINKS: usize = 8;
 
 /// What a program without the preloaded library finds at the name of an incomplete file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PlaceholderKind {
-    /// An error (ELOOP). An engine that reads a folder would take the other shards for the whole model.
+    /// The program receives an error (ELOOP). If the file seemed missing, an inference engine that reads the folder
+    /// would mistake the other shards for the whole model.
     Looping,
-    /// No file (ENOENT). A hub's client then downloads it, whereas llama.cpp aborts on a loop anywhere in its cache.
+    /// The program finds no file (ENOENT), so a hub's client downloads the file itself. A looping link does not suit a
+    /// hub's cache, because llama.cpp aborts on a loop anywhere in its cache.
     Dangling,
 }
 
-/// Makes each file of this model directory that is hidden from here on leave a placeholder. The caller holds the lock.
+/// Enables placeholders: from now on, hiding a file of this model directory leaves a placeholder. The caller must hold
+/// the directory's lock.
 pub fn enable_placeholders(model_dir: &Path) -> io::Result<()> {
     let state = state_dir(model_dir)?;
     let flags = OFlag::O_WRONLY | OFlag::O_CREAT;
     let switch = create_in(&state, SWITCH, flags, Mode::S_IWUSR)?;
-    // Other users may copy the directory of a complete model.
+    // Make the file readable, because other users may copy the directory of a complete model.
     switch.set_permissions(Permissions::from_mode(0o644))
 }
 
-/// Lets the processes of a group wait at the placeholders of this user's download. They can write nothing in its
-/// state, and the next load closes that again.
+/// Lets the processes of a group wait for the files behind the placeholders of this user's download.
+///
+/// The group can write nothing in the state directory, and the next load revokes the access again.
 pub fn admit_group(model_dir: &Path, group: u32) -> io::Result<()> {
     const GROUP_READ_SEARCH: u32 = 0o050;
     const GROUP_WRITE: u32 = 0o020;
     let state = state_dir(model_dir)?;
     let metadata = state.metadata()?;
-    // Another owner could replace the entries, and a team or an earlier group keeps its access.
+    // Change nothing if the directory has another owner, who could replace its entries. Also change nothing if a group
+    // already has access, so that this group keeps it.
     if metadata.uid() != geteuid().as_raw() || metadata.mode() & 0o077 != 0 {
         return Ok(());
     }
@@ -91,7 +103,8 @@ pub(super) fn create(model: &ModelDir, parent: &File, name: &ObjectPath) {
     }
 }
 
-/// Puts a placeholder that names the `hidden` file at a free name, or in the place of another one.
+/// Creates a placeholder at `name` whose target names the `hidden` file. The name must be free, or hold another
+/// placeholder.
 pub(super) fn create_for_library(
     parent: &File,
     name: &ObjectPath,
@@ -121,9 +134,9 @@ pub(super) fn remove(parent: &File, name: &str) -> bool {
     is_placeholder(parent, name) && unlinkat(parent, name, UnlinkatFlags::NoRemoveDir).is_ok()
 }
 
-/// Removes the placeholders that are left when a model is visible. They stand for files that it no longer has.
+/// Removes the placeholders that remain once a model is visible. They stand for files that the model no longer has.
 pub(super) fn remove_all(model: &ModelDir) {
-    // The socket of a download stays for as long as its placeholders.
+    // The socket of a download exists for as long as its placeholders do, so it shows that there may be placeholders.
     if state_has(model, SWITCH) || state_has(model, ControlSocket::READERS.name()) {
         retain(model, |_| false);
         ControlSocket::READERS.unlink(model.path()).ok();
@@ -135,7 +148,7 @@ pub(super) fn were_shown(model: &ModelDir) -> bool {
     state_has(model, ControlSocket::READERS.name())
 }
 
-/// Whether a name of this directory has a placeholder, so that programs find no whole model there.
+/// Whether this directory contains a placeholder, which means that programs find no whole model there.
 #[must_use]
 pub fn has_placeholders(model_dir: &Path) -> bool {
     File::open(model_dir).is_ok_and(|root| all_files(model_dir).any(|name| is_placeholder(&root, &name)))
@@ -158,7 +171,7 @@ pub fn leads_to_placeholder(path: &Path) -> bool {
     false
 }
 
-/// Removes the placeholders of all other names.
+/// Removes all placeholders except those whose names `is_kept` accepts.
 pub(super) fn retain(model: &ModelDir, is_kept: impl Fn(&str) -> bool) {
     let names = all_files(model.path()).filter(|name| !is_kept(name) && is_placeholder(model.root(), name));
     for name in names.filter_map(|name| model.parse_name(&name)) {

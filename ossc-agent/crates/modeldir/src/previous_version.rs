@@ -1,8 +1,17 @@
 //! Rolls an unfinished update back to the version that the directory had before.
 //!
-//! An agent shows a new version before its bytes arrive, and keeps the replaced files hidden. A start that changes a
-//! whole model first records its files. A rollback hides the new files and shows the recorded ones again, which is the
-//! state of an interrupted download. So the next load continues the update.
+//! An agent shows a new version before its bytes arrive, and keeps the replaced files hidden. Before a start changes a
+//! whole model, it records the model's files. A rollback hides the new files and shows the recorded files again. That
+//! is the same state as after an interrupted download, so the next load continues the update.
+//!
+//! Terms:
+//!
+//! - A start is the first step of loading a model, in which `ModelFiles::open` prepares the model directory.
+//! - A ready file is the per-file record of which blocks are downloaded.
+//! - A hidden file is kept in the state directory `.ossc`, where programs do not see it.
+//! - The gate is the fanotify listener that blocks readers until their bytes have arrived.
+//! - The keeper is the process that keeps readers blocked while the agent restarts.
+//! - A download, unlike an agent, shows only complete files, and so needs no privileges.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
@@ -25,8 +34,8 @@ use super::rollback::Rollback;
 use super::state_dir::{self, DATA_MODE, Records};
 use ossc_sys::{file, procfs};
 
-/// The note that lists the previous version during an update. It is stored among the ready files, and is removed with
-/// the earlier ones.
+/// The name of the file that lists the previous version during an update. It is stored among the ready files, and is
+/// removed together with the ready files of the earlier version.
 const PREVIOUS: &str = "files.old";
 
 type Inodes = HashMap<ObjectPath, Identity>;
@@ -42,13 +51,14 @@ struct PreviousFile {
 /// What [`roll_back_update`] does with the bytes of the new version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NewFiles {
-    /// They stay hidden for the next load.
+    /// The new files stay hidden for the next load.
     Keep,
-    /// They are removed, and the ready files describe the previous version.
+    /// The new files are removed, and the ready files describe the previous version again.
     Discard,
 }
 
-/// The visible files, unless a load is unfinished. An update that was not synced before a power loss is unfinished.
+/// The visible files, or `None` if a load is unfinished. An update that was not synced before a power loss counts as
+/// unfinished.
 fn whole_version(Directories { model, state }: &Directories, records: &Records) -> Option<Vec<PreviousFile>> {
     let cache_epoch = model.cache_epoch().ok()?;
     let is_update = !read(model).is_empty();
@@ -82,7 +92,8 @@ pub(super) fn identities(model: &ModelDir) -> Inodes {
 
 /// Opens a file of the loaded version, which an unfinished update may have hidden. Needs no lock.
 ///
-/// `None` if the file is gone or closed to this user, or if it is incomplete, because a gate may hold its readers.
+/// Returns `None` if the file is gone, or if this user may not read it. Also returns `None` if the file is incomplete,
+/// because a gate may then block the open.
 #[must_use]
 pub fn open_loaded(model_dir: &Path, name: &str) -> Option<File> {
     let model = ModelDir::open_existing(model_dir).ok()?;
@@ -102,8 +113,9 @@ pub fn open_loaded(model_dir: &Path, name: &str) -> Option<File> {
 
 /// Records a whole model before a start changes it. Returns whether ready files changed.
 ///
-/// If an update is unfinished instead, keeps the start from losing the previous version. `changes` says whether the
-/// start replaces or removes the file of a record, and `is_takeover` whether a keeper holds readers.
+/// If an update is already unfinished, this function instead keeps the start from losing the previous version.
+/// `changes` says whether the start replaces or removes the file of a record. `is_takeover` says whether a keeper is
+/// blocking readers.
 pub(super) fn prepare(
     directories: &Arc<Directories>,
     records: &Records,
@@ -120,17 +132,19 @@ pub(super) fn prepare(
             let bytes = serde_json::to_vec(&files).unwrap_or_default();
             let locked = Arc::clone(directories);
             rollback.push(move || locked.state.remove_ready(PREVIOUS).map_err(std::io::Error::other));
-            // No ready file of the update may outlast this note in a power loss. A full disk is reported later, or
-            // the old version is removed to make room.
+            // Sync the list, because no ready file of the update may survive a power loss without it. If the write
+            // fails, continue without the list: a full disk is reported later, or the old version is removed to make
+            // room.
             if state.write_note(PREVIOUS, &bytes, true).is_err() {
                 state.remove_ready(PREVIOUS)?;
             }
         }
         Some(_) => state.remove_ready(PREVIOUS)?,
-        // An agent continues its update where it is.
+        // An agent resumes its unfinished update without a rollback.
         None if !has_changes && !is_ungated => {}
         None if !is_takeover && living_readers(model).is_empty() => return restore(directories),
-        // The complete files that a third version changes would take the place of the previous version.
+        // A third version is about to replace complete files of the unfinished update. Hide these files now, because
+        // their backups would otherwise overwrite the previous version.
         None => {
             let mut new = available(directories).map_or(Inodes::new(), |old| new_files(model, records, &old));
             let is_replaced = |record: &ReadyRecord| record.completion.is_some() && changes(record);
@@ -148,19 +162,19 @@ fn available(directories: &Directories) -> Option<Inodes> {
     let exists = |(name, identity): (_, &Identity)| {
         model.identity_of(name) == Some(*identity) || directories.find_backup(name, *identity).is_some()
     };
-    // Other file systems cannot exchange names, and no agent fills them.
+    // Only the supported local file systems can exchange names. No agent loads into other file systems.
     let is_available = model.is_local() && !previous.is_empty() && previous.iter().all(exists);
     if is_available { Some(previous) } else { None }
 }
 
-/// The visible files of loads that are not of the `old` version.
+/// The visible files that loads created and that do not belong to the `old` version.
 fn new_files(model: &ModelDir, records: &Records, old: &Inodes) -> Inodes {
     let described = records.by_hash.values().map(|record| (record.name.clone(), record.identity));
     let damaged = records.damaged_hashes();
     let marked = |name| {
         let entry = model.find(&name).ok()??;
-        // Without privileges, only its ready file proves that a load created a file. If a power loss has damaged that
-        // ready file, the update has just written it, and a read-only file at its name belongs to the update.
+        // Without privileges, only the ready file proves that a load created a file. If a power loss has damaged the
+        // ready file, the update must have just written it. So a read-only file with that name belongs to the update.
         let is_read_only = entry.stat.is_file && entry.stat.mode & !0o111 == DATA_MODE.bits();
         if !damaged.contains(&name.hash()) || !(entry.is_ours || is_read_only) {
             return None;
@@ -187,8 +201,8 @@ fn hide(directories: &Directories, new: &Inodes, roles: &[FileRole]) -> Result<(
     Ok(())
 }
 
-/// Shows the hidden files of the previous version in place of the new one, in the order of `publish_all`. Returns
-/// whether there were any.
+/// Shows the hidden files of the previous version in place of the new version, in the same order as `publish_all`.
+/// Returns whether any file was restored.
 fn restore(directories: &Directories) -> Result<bool> {
     let Directories { model, state } = directories;
     let Some(mut old) = available(directories) else { return Ok(false) };
@@ -233,8 +247,8 @@ fn restore(directories: &Directories) -> Result<bool> {
 
 /// Rolls back the update that an earlier load left unfinished, if the previous version has keys below `prefix`.
 ///
-/// Returns whether that version is visible. Does nothing while a keeper holds readers, and fails while a load holds
-/// the lock.
+/// Returns whether the previous version is visible afterwards. Does nothing while a keeper is blocking readers, and
+/// fails while a load holds the lock.
 pub fn roll_back_update(model_dir: &Path, prefix: &str, new_files: NewFiles) -> Result<bool> {
     let Ok(model) = ModelDir::open_existing(model_dir) else { return Ok(false) };
     if !read(&model).iter().any(|file| file.key.starts_with(prefix)) {
@@ -257,7 +271,8 @@ pub fn roll_back_update(model_dir: &Path, prefix: &str, new_files: NewFiles) -> 
     Ok(is_shown)
 }
 
-/// Removes the hidden files of a load and its damaged ready files, and gives the visible ones their ready files back.
+/// Removes the hidden files of a load and its damaged ready files. Restores the earlier ready files of the visible
+/// files.
 fn discard_hidden(Directories { model, state }: &Directories) -> Result<()> {
     let records @ Records { by_hash, earlier, .. } = &state.read_records(model)?;
     for hash in &records.damaged_hashes() {
@@ -285,11 +300,12 @@ fn discard_hidden(Directories { model, state }: &Directories) -> Result<()> {
     Ok(())
 }
 
-/// The note with one line for each process that read the update. It is stored among the ready files, and is removed
-/// with the earlier ones.
+/// The name of the file that has one line for each process that read the update. It is stored among the ready files,
+/// and is removed together with the ready files of the earlier version.
 const READERS: &str = "readers.old";
 
-/// The line that distinguishes a living process from all others that had its pid.
+/// The line for a running process in [`READERS`]. The start time and boot id distinguish the process from all others
+/// that had its pid.
 fn line_of(pid: u32) -> Option<String> {
     let started = procfs::start_time(pid).ok()?;
     if !procfs::is_alive(pid) {
@@ -298,7 +314,8 @@ fn line_of(pid: u32) -> Option<String> {
     Some(format!("{pid} {started} {}", file::boot_id().ok()?))
 }
 
-/// The living programs that read a part of the update. After a rollback they would continue in the old version.
+/// The running programs that have read a part of the update. After a rollback, they would read the rest from the old
+/// version.
 fn living_readers(model: &ModelDir) -> Vec<u32> {
     let note = state_dir::read_note(model, READERS).unwrap_or_default();
     let text = String::from_utf8(note).unwrap_or_default();
@@ -316,14 +333,15 @@ pub fn reader_of_update(model_dir: &Path) -> Option<u32> {
 }
 
 impl ModelFiles {
-    /// Whether a rollback would have a version to return to. That of a hub's cache is not kept here.
+    /// Whether a rollback would have a version to return to. For the cache of a model hub's client, the previous
+    /// version is not tracked here.
     #[must_use]
     pub fn has_previous_version(&self) -> bool {
         available(&self.directories).is_some()
     }
 
-    /// Rolls this load back if it is an unfinished update. This is the last step of the load: the ready files must be
-    /// written, and no gate may hold readers.
+    /// Rolls this load back if it is an unfinished update. This must be the last step of the load: the ready files must
+    /// already be written, and no gate may be blocking readers.
     pub fn roll_back_update(&self) -> Result<()> {
         if restore(&self.directories)? {
             self.create_link();
@@ -331,7 +349,8 @@ impl ModelFiles {
         Ok(())
     }
 
-    /// Makes a complete update an unfinished one: its new files are hidden, and none of their blocks is ready.
+    /// Turns a complete update back into an unfinished update. Its new files are hidden, and none of their blocks is
+    /// ready.
     pub fn revoke_update(&self) -> Result<()> {
         let old = identities(&self.directories.model);
         for file in &self.files {
@@ -343,8 +362,10 @@ impl ModelFiles {
         self.hide_incomplete()
     }
 
-    /// Rules out a rollback, because each file was completed, and forgets the programs that read the update. While a
-    /// power loss could still damage a file, ruling out the rollback is left to [`Self::persist`].
+    /// Confirms an update whose files are all complete, so that it can no longer be rolled back.
+    ///
+    /// Also forgets the programs that read the update. While a power loss could still damage a file, a rollback stays
+    /// possible until [`Self::persist`] has synced the files.
     pub fn confirm_update(&self) -> Result<()> {
         if !self.awaits_sync() {
             self.directories.state.remove_ready(PREVIOUS)?;
@@ -352,7 +373,7 @@ impl ModelFiles {
         self.directories.state.remove_ready(READERS)
     }
 
-    /// Adds these processes to the programs that have read the update, if this load is one.
+    /// Adds these processes to the programs that have read the update. Does nothing if this load is not an update.
     pub fn add_update_readers(&self, pids: &[u32]) -> Result<()> {
         if !self.has_previous_version() {
             return Ok(());
@@ -364,8 +385,8 @@ impl ModelFiles {
     }
 }
 
-/// Whether a keeper holds the readers of visible, incomplete files. A download would wait among them, while holding
-/// the lock that the keeper needs to release them.
+/// Whether a keeper is blocking the readers of visible, incomplete files. A download would be blocked like these
+/// readers, while it holds the lock that the keeper needs to release them.
 pub(super) fn has_held_files(model: &ModelDir, records: &Records) -> bool {
     let is_visible = |record: &ReadyRecord| model.identity_of(&record.name) == Some(record.identity);
     records.by_hash.values().filter(|record| record.completion.is_none()).any(is_visible)

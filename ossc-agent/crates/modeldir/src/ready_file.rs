@@ -1,7 +1,8 @@
 //! Ready file: the stored map of the ready blocks of one object.
 //!
-//! The file is `MODEL_DIR/.ossc/ready/<hash of the name>`. It has a line of JSON, which people can read and later
-//! versions can extend; the bitmap; a CRC-64 for each block; and a checksum of all of this:
+//! The file is `MODEL_DIR/.ossc/ready/<hash of the name>`. It begins with a line of JSON, which people can read and
+//! later releases can extend. Then come the bitmap of the ready (downloaded) blocks, a CRC-64 for each block, and a
+//! checksum of everything before it:
 //!
 //! ```text
 //! {"format":"ossc-ready","version":1,"key":…,…}\n
@@ -10,8 +11,8 @@
 //! u64 LE                       CRC-64/XZ of all bytes before
 //! ```
 //!
-//! The version says which CRC-64 the checksums of blocks and object are: 1 = XZ, 2 = NVME. An object that has
-//! another kind of digest has it in the field `digest`.
+//! The version says which CRC-64 is used for the blocks and the object: 1 = XZ, 2 = NVME. Any other kind of digest of
+//! the object is stored in the field `digest`.
 //!
 //! Decoding never panics: it returns a consistent record or an error, and allocates no more than the length of the
 //! file. After an error no block counts as ready. This module is pure: `state_dir` reads and writes the file, and
@@ -34,7 +35,7 @@ use ossc_base::{
 use ossc_sys::file::FileStat;
 
 const FORMAT: &str = "ossc-ready";
-/// Versions of the format. A new one is needed when an older agent would misread the file.
+/// Versions of the format. A new version is needed when an older agent would misread the file.
 const VERSION_XZ: u32 = 1;
 const VERSION_NVME: u32 = 2;
 /// Bytes of each number in the binary part.
@@ -66,7 +67,8 @@ pub(super) struct ReadyRecord {
     pub(super) identity: Identity,
     /// Set once the file is complete and its checksum did not differ.
     pub(super) completion: Option<Completion>,
-    /// The listing does not have the object; the file was kept. For an earlier version: it is kept aside.
+    /// Whether the file was kept although the listing does not have its object. In the record of an earlier version,
+    /// the flag means that the version stays hidden after the update ("kept aside").
     pub(super) is_unlisted: bool,
     /// `verify` found wrong bytes in the file.
     pub(super) is_wrong: bool,
@@ -88,8 +90,8 @@ pub(super) struct LoadedFrom {
     pub(super) url: Option<String>,
 }
 
-/// Identifies an inode even if its number is reused: the birth time differs then, and no program can set it. The device
-/// is left out, because its number may change at a boot.
+/// Identifies an inode even if its number is reused. A new inode has another birth time, and no program can set that
+/// time. The device is left out, because its number may change at a reboot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Identity {
     pub(super) ino: u64,
@@ -116,7 +118,7 @@ impl Identity {
 /// State of a file when it became complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Completion {
-    /// Its modification time, as the file system stores it. Another time later means that the file was changed.
+    /// The modification time, as the file system stores it. If the file later has another time, it was changed.
     pub(super) modified: Stamp,
     /// Whether its checksum was compared with that of the object.
     pub(super) verified: bool,
@@ -197,7 +199,8 @@ struct StoredDigest {
 }
 
 impl StoredDigest {
-    /// `None` for parts of unequal sizes, which the store is asked for again.
+    /// Returns `None` for a digest of parts with unequal sizes. Such a digest is not stored, and is requested from the
+    /// store again.
     fn of(digest: &Digest) -> Option<Self> {
         if digest.is_composite() && digest.part_size().is_none() {
             return None;
@@ -211,7 +214,7 @@ impl StoredDigest {
         let (_, algorithm) = ALGORITHMS.iter().find(|(name, _)| *name == self.algorithm)?;
         let digest = Digest::from_hex(*algorithm, &self.value)?;
         match self.part_size {
-            // The record does not say how the size was found.
+            // Treat the part size as inferred, because the record does not say how it was found.
             Some(size) => Some(digest.by_parts(size, Certainty::Inferred)),
             None => Some(digest),
         }
@@ -265,7 +268,8 @@ impl ReadyRecord {
 
         bytes.reserve(2 + (self.bits.len() + self.crcs.len() + 1) * WORD_BYTES);
         if self.completion.is_some_and(|completion| completion.durable) {
-            // Pad to the same length as before the sync, so that the file can be overwritten.
+            // `true` is one byte shorter than `false`. Pad the header to its length before the sync, so that the file
+            // can be overwritten in place.
             bytes.push(b' ');
         }
         bytes.push(b'\n');
@@ -338,7 +342,7 @@ impl ReadyRecord {
         self.completion.is_some_and(|completion| completion.verified)
     }
 
-    /// Whether the complete file has the digest of this object; `None` if only its bytes can tell, or nothing.
+    /// Whether the complete file has the digest of this object. Returns `None` if the record cannot tell.
     pub(super) fn has_digest_of(&self, object: &Object) -> Option<bool> {
         let digest = object.digest.as_ref()?;
         self.completion?;
@@ -409,8 +413,8 @@ impl ReadyRecord {
 
 /// Combines the checksums of a file's blocks, in order, into that of the file.
 ///
-/// All blocks but the last have the same length, so its power is computed once: 42 000 blocks take a few
-/// milliseconds, where a general combine takes seconds.
+/// All blocks but the last have the same length, so the multiplier for that length is computed only once. This way 42
+/// 000 blocks take a few milliseconds, whereas a general-purpose combine function takes seconds.
 pub(super) fn combine_crcs(
     polynomial: Polynomial,
     layout: Layout,

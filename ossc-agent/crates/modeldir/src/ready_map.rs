@@ -1,9 +1,13 @@
 //! Bitmap of the ready blocks of one file, in memory.
 //!
 //! `File::commit` sets a bit with Release, after the block's bytes are in the file. A thread that loads the bit with
-//! Acquire may let readers access the bytes. The gate calls `covers` for each held call, so ready blocks are found
-//! without a lock. `ready_file` is the form on disk, which omits the slices that arrived before the rest of their
-//! blocks.
+//! Acquire may let readers access the bytes. The gate calls `covers` for each blocked system call, so ready blocks are
+//! found without a lock.
+//!
+//! `ready_file` stores this map on disk, but omits the slices of blocks that are not ready.
+//!
+//! The gate is the fanotify listener that blocks readers until their bytes have arrived. A slice is a small piece of a
+//! block, which readers may access before the rest of the block arrives.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -19,9 +23,9 @@ const WORD_BITS: u32 = u64::BITS;
 pub struct ReadyMap {
     layout: Layout,
     words: Box<[AtomicU64]>,
-    /// Number of set bits. Raised after the bit, so a full count means that every bit is set.
+    /// The number of set bits. It is incremented after a bit is set, so a full count means that every bit is set.
     count: AtomicU32,
-    /// Slices that are in the file, of blocks that are not ready.
+    /// For each block that is not ready, a bit mask of the slices that are already in the file.
     slices: Mutex<BTreeMap<BlockIndex, u128>>,
 }
 
@@ -63,7 +67,8 @@ impl ReadyMap {
         lock(&self.slices).remove(&block);
     }
 
-    /// The slices that are present of a block that is not ready; `None` if no part of it was written by itself.
+    /// The bit mask of the slices that are present in a block that is not ready. Returns `None` if no slice of the
+    /// block was written separately.
     #[must_use]
     pub fn slices(&self, block: BlockIndex) -> Option<u128> {
         lock(&self.slices).get(&block).copied()
@@ -79,7 +84,7 @@ impl ReadyMap {
     pub(super) fn unset(&self, block: BlockIndex) {
         let (word, bit) = word_and_bit(block.0);
         let Some(word) = self.words.get(word) else { return };
-        // The count first: it must never be full while a block is not ready.
+        // Decrement the count before clearing the bit, because the count must never be full while a block is not ready.
         if word.load(Ordering::Acquire) & bit != 0 {
             self.count.fetch_sub(1, Ordering::AcqRel);
             word.fetch_and(!bit, Ordering::AcqRel);
@@ -108,7 +113,7 @@ impl ReadyMap {
         self.words.get(word).is_some_and(|word| word.load(Ordering::Acquire) & bit != 0)
     }
 
-    /// Whether every byte of the range is ready. Bytes past the end of the file need nothing.
+    /// Whether every byte of the range is ready. Bytes past the end of the file count as ready.
     #[must_use]
     pub fn covers(&self, range: ByteRange) -> bool {
         let blocks = self.layout.blocks_of(range);
@@ -117,7 +122,7 @@ impl ReadyMap {
             && let Some(block) = self.first_missing(from).filter(|block| *block < blocks.end).map(BlockIndex)
         {
             let absent = self.layout.slices_of(block, range) & !self.slices(block).unwrap_or(0);
-            // A block that has just become ready has no slices any more.
+            // Check the block's bit again, because the slices of a block are forgotten when it becomes ready.
             if absent != 0 && !self.is_ready(block) {
                 return false;
             }
@@ -140,7 +145,7 @@ impl ReadyMap {
         // The last block may be short.
         let has_last = self.is_ready(BlockIndex(blocks.saturating_sub(1)));
         let unused = if has_last { bytes_of(blocks) - self.layout.size() } else { 0 };
-        // Blocks may be set and unset meanwhile.
+        // Clamp the result, because other threads may set and unset blocks meanwhile.
         bytes_of(self.count()).saturating_sub(unused).min(self.layout.size())
     }
 

@@ -1,9 +1,18 @@
 //! Frees the space and the names that the new files of a start need.
 //!
-//! `open` calls this before it creates any file. Nothing is removed if the space is sufficient. Edited files, and files
-//! that no agent made, are never removed. The old version is removed as a whole, and only if that frees enough. If the
-//! new version is much smaller, the old one stays among the hidden files after the update, and is removed first when a
-//! later start needs space.
+//! `open` calls this module before it creates any file. Nothing is removed if there is enough space. Edited files, and
+//! files that no agent created, are never removed. The old version is removed as a whole, and only if that frees enough
+//! space.
+//!
+//! If the new version is much smaller, the old version is kept aside: it stays among the hidden files after the update.
+//! It is removed first when a later start needs space.
+//!
+//! Terms:
+//!
+//! - A start is the first step of loading a model, in which `ModelFiles::open` prepares the model directory.
+//! - A hidden file is kept in the state directory `.ossc`, where programs do not see it.
+//! - A ready file is the per-file record of which blocks are downloaded.
+//! - A layer is an archive of files in a container registry.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -35,7 +44,7 @@ use ossc_sys::pages::page_size;
 /// Hidden data files that no plan uses: file names and allocated bytes.
 #[derive(Debug, Default)]
 pub(super) struct UnusedFiles {
-    /// Files with the hidden name of a new file.
+    /// Leftover files that occupy the hidden name that a new file needs.
     pub(super) in_place: Vec<(String, u64)>,
     /// Incomplete files of other objects, or of other nodes.
     pub(super) other_objects: Vec<(String, u64)>,
@@ -100,8 +109,8 @@ pub fn space_for_files(sizes: impl IntoIterator<Item = u64>) -> u64 {
 
 /// Checks the free space for the next file of a layer.
 ///
-/// The figures of an error include the bytes that are `unpacked` already. Some of those may not be allocated yet, so
-/// the error reports no more free bytes than there were `at_start`.
+/// The figures in an error include the `unpacked` bytes of earlier files. Some of these bytes may not be allocated yet,
+/// and would be counted twice. So the error never reports more free bytes than there were `at_start`.
 pub(super) fn check_room_for_file(model: &ModelDir, size: u64, unpacked: u64, at_start: u64) -> Result<()> {
     let mut needed = SpaceNeeded { is_minimum: true, ..SpaceNeeded::new(page_size() as u64) };
     needed.add_file(size.saturating_add(unpacked));
@@ -159,18 +168,20 @@ pub(super) fn free_space(
 
 /// Whether a file would keep its space after its removal.
 ///
-/// It does while a program has it open, while it has another name or a clone, and in a lower layer of overlayfs.
+/// A file keeps its space while a program has it open, while it has another hard link or a reflink clone, and if it is
+/// in a lower layer of overlayfs.
 fn is_pinned(model: &ModelDir, inherited: &InheritedFds, dir: &File, path: &Path) -> bool {
     let Ok(metadata) = open_path(dir, path).and_then(|found| found.metadata()) else { return false };
 
-    // Only the owner may ask for a lease (fcntl(2)), so the file of another user may be open.
+    // Only the owner may ask for a lease (fcntl(2)), so assume that the file of another user is open.
     let may_be_open = |file: &File| {
         lease::is_open_elsewhere(file.as_fd())
             .unwrap_or_else(|error| error.kind() == ErrorKind::PermissionDenied)
     };
     let is_in_use = |file| file::has_shared_extents(&file) || model.has_local_leases() && may_be_open(&file);
 
-    // Opening the file of a keeper would wait for a gate.
+    // Do not open a file that was inherited from the keeper (the process that keeps readers blocked while the agent
+    // restarts), because the open would block.
     metadata.nlink() > 1
         || model.is_on_overlay()
         || !inherited.contains(metadata.ino()) && open_for_reading(dir, path).is_ok_and(is_in_use)
@@ -226,8 +237,8 @@ fn remove_old_version(model: &ModelDir, start_plan: &mut StartPlan) -> Result<()
 
 /// Hashes of the names whose earlier versions stay after this load of `new_bytes`.
 ///
-/// An update to less than half the bytes may be an upload that has only begun, so its old files stay until the next
-/// update. Memory is too scarce for that.
+/// If an update has less than half the bytes of the old version, its upload may have only begun. So the old files stay
+/// until the next update. This does not apply in memory, which is too scarce.
 pub(super) fn files_to_keep_aside(
     Directories { model, state }: &Directories,
     start_plan: &StartPlan,
@@ -267,15 +278,18 @@ fn replaced_files(start_plan: &StartPlan) -> Vec<(&ObjectPath, VisibleFile)> {
 
 /// Space for directories, journals and the log of the file system, besides the data.
 const RESERVE_BYTES: u64 = 1 << 20;
-/// The reserve of a load that creates no file. Its first start already used a part of the reserve.
+/// The reserve for a load that only resumes files. It is smaller, because the first attempt already used a part of the
+/// reserve.
 const RESUME_RESERVE_BYTES: u64 = RESERVE_BYTES / 4;
-/// A new file takes a page for its ready file, and one for the temporary file that replaces it.
+/// The pages that a new file needs besides its data: one for its ready file, and one for the temporary file that
+/// replaces the ready file.
 const RECORD_PAGES: u64 = 2;
-/// Space for extent trees and checksums, which grow with the data: 1/1024 (btrfs's crc32c of each 4 KiB).
+/// The reserve also includes the data's size divided by this number, because extent trees and checksums grow with the
+/// data. btrfs stores a crc32c for each 4 KiB, which is 1/1024.
 const RESERVE_DIVISOR: u64 = 1024;
-/// A new file takes an inode for its data and one for its ready file.
+/// The inodes that a new file needs: one for its data and one for its ready file.
 const INODES_PER_FILE: u64 = 2;
-/// A temporary ready file exists beside the one that it will replace.
+/// The spare inode for a temporary ready file, which exists beside the ready file that it will replace.
 const INODES_RESERVED: u64 = 1;
 
 /// Space and inodes that a load needs.
@@ -288,7 +302,7 @@ pub(super) struct SpaceNeeded {
     /// Directories that may have to be created.
     new_directories: u64,
     reclaimed: u64,
-    /// Further files may follow.
+    /// Whether the need is only a lower bound, because more files may follow.
     is_minimum: bool,
 }
 
@@ -351,7 +365,7 @@ impl SpaceNeeded {
 }
 
 /// Hides the complete, unedited files in `scope` that are in the way of `tree`, because a name changes between file and
-/// folder. The new files need their folders from the start.
+/// folder. This cannot wait until the model is published, because the folders of the new files are created at once.
 pub(super) fn free_names(
     directories: &Arc<Directories>,
     tree: &FileTree,

@@ -1,13 +1,24 @@
 //! Decides which files of an earlier run are valid, and hides incomplete ones.
 //!
 //! `open/scan.rs` and `start_plan` use these rules. Every incomplete file that is still visible is hidden, because no
-//! gate guards it any more. A file is valid at once if its ready file describes this very inode with this size, it was
-//! written in this cache epoch or synced, and its modification time has not changed. Another file that may be complete
-//! stays visible, and `compare` identifies it by its checksums once there is a listing. So does a valid file whose
-//! object moved to a store with other checksums.
+//! gate guards it any more. A file is valid without being read if all of these are true:
 //!
-//! The inodes of a keeper's files carry fanotify marks, so they are used through its descriptors ([`InheritedFds`]),
-//! and never opened.
+//! - Its ready file describes this very inode with this size.
+//! - It was written in this cache epoch, or was synced.
+//! - Its modification time has not changed.
+//!
+//! Any other file that may be complete stays visible, and `compare` identifies it by its checksums once the source has
+//! been listed. The same happens to a valid file whose object moved to a store with another kind of checksum.
+//!
+//! The files that a keeper guards carry fanotify marks, so opening them would block. They are used through the
+//! descriptors that the keeper passes on ([`InheritedFds`]).
+//!
+//! Terms:
+//!
+//! - A ready file is the per-file record of which blocks are downloaded.
+//! - A cache epoch is one boot and one mount of the disk. Bytes that are not synced last only that long.
+//! - The gate is the fanotify listener that blocks readers until their bytes have arrived.
+//! - The keeper is the process that keeps readers blocked while the agent restarts.
 
 use std::fs::File;
 use std::os::fd::OwnedFd;
@@ -65,7 +76,7 @@ pub(super) struct UnprovenFile {
     pub(super) loaded: Option<ReadyRecord>,
 }
 
-/// What to do for one object. `former` is the file that is visible until this one is published.
+/// What to do for one object. `former` is the old file that stays visible until the object's file takes its name.
 #[derive(Debug)]
 pub(super) enum FilePlan {
     /// The complete file is used as it is, without I/O.
@@ -75,7 +86,7 @@ pub(super) enum FilePlan {
         record: ReadyRecord,
         /// Bytes that have no space allocated yet.
         missing: u64,
-        /// Whether it has its visible name, because a keeper has held its readers without a break.
+        /// Whether the file still has its visible name, because a keeper has blocked its readers without interruption.
         visible: bool,
         former: Option<VisibleFile>,
     },
@@ -141,7 +152,7 @@ pub(super) fn validate(record: &ReadyRecord, stat: &FileStat, cache_epoch: &str)
     }
 }
 
-/// Whether a ready file describes this version of the object, and nothing says that the file has other bytes.
+/// Whether a ready file describes this version of the object, and there is no evidence that the file has other bytes.
 pub(super) fn is_same_version(record: &ReadyRecord, object: &Object) -> bool {
     let known = &record.object;
     let mut digests = known.digest.iter().zip(&object.digest);
@@ -204,7 +215,7 @@ pub(super) fn hide_incomplete(
         Validity::Complete | Validity::Changed => true,
         Validity::Partial => false,
         Validity::Invalid if record.is_some_and(|record| record.completion.is_none()) => false,
-        // A keeper holds only incomplete files, and opening one would trigger the gate.
+        // Do not open an inherited file, because the open would block. A keeper guards only incomplete files anyway.
         Validity::Invalid => {
             !inherited.contains(entry.stat.ino) && !has_hole(directories, name, &entry.stat, inherited)?
         }
@@ -214,7 +225,7 @@ pub(super) fn hide_incomplete(
     }
 
     if record.is_none() && directories.state.find_data(name)?.is_some() {
-        // The ready file describes the hidden file.
+        // The ready file describes a file that is already hidden, so remove the visible file instead of hiding it.
         directories.model.remove(name)?;
         placeholder::create(&directories.model, &*directories.model.parent_of(name)?, name);
     } else {
@@ -235,7 +246,8 @@ pub(super) fn has_hole(
     file::has_hole(&file).context("examine", &directories.model.path_of(name))
 }
 
-/// Descriptors on the file system of the model directory, with their inode numbers, until they are taken.
+/// The descriptors that a keeper passed to this agent, with their inode numbers. Only files on the file system of the
+/// model directory are included.
 #[derive(Debug, Default)]
 pub(super) struct InheritedFds(Vec<(u64, File)>);
 

@@ -1,8 +1,15 @@
 //! Renames data files between their hidden and their visible names.
 //!
-//! A file that the agent did not make is never lost. Any process that may write in the model directory can replace a
-//! file between a check and the rename, so the moved file is checked again afterwards, and moved back if it is not
+//! A file that the agent did not create is never lost. Any process that may write in the model directory can replace a
+//! file between a check and the rename. So the moved file is checked again afterwards, and is moved back if it is not
 //! the agent's.
+//!
+//! Terms:
+//!
+//! - A hidden file is kept in the state directory `.ossc`. Publishing moves it to its visible name.
+//! - The former file is the file of an earlier version that has a visible name until the new file takes it.
+//! - A placeholder is a symbolic link that takes the name of an incomplete file and fails every access.
+//! - The owner mark is the extended attribute by which an agent recognizes the files that it created.
 
 use std::fs::File;
 use std::io;
@@ -46,8 +53,8 @@ pub(super) struct Directories {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct VisibleFile {
     pub(super) identity: Identity,
-    /// Whether it was changed since it was loaded. Then it is kept under a name of its own, not among the earlier
-    /// versions.
+    /// Whether the file was changed since it was loaded. An edited file is kept under a backup name in its folder, and
+    /// not among the earlier versions.
     pub(super) is_edited: bool,
 }
 
@@ -72,7 +79,7 @@ impl Directories {
         rollback.push(move || step(&directories, &name).map_err(io::Error::other));
     }
 
-    /// Gives a hidden file its visible name. The file `former`, which may have that name, is kept under another one.
+    /// Gives a hidden file its visible name. If the file `former` has that name, it is kept under a backup name.
     pub(super) fn publish(
         self: &Arc<Self>,
         name: &ObjectPath,
@@ -90,7 +97,8 @@ impl Directories {
         match (self.move_to((incoming, &hidden), (&parent, name.file_name())), former) {
             (Err(Errno::EEXIST), Some(former)) if self.model.identity_of(name) == Some(former.identity) => {
                 self.keep_backup(name, former, rollback)?;
-                // NFS and others only rename without flags, and the backup may have taken the name away.
+                // Use a plain rename. NFS and some other file systems accept no rename flags, and `keep_backup` may
+                // have moved the old file away instead of linking it.
                 if !self.model.is_local() || self.model.is_team() {
                     return rename(RenameFlags::empty());
                 }
@@ -108,7 +116,7 @@ impl Directories {
         Err(Error::PathOccupied { path, what: "a file that appeared during the start" })
     }
 
-    /// Renames a file. The new name must be free, or have a placeholder.
+    /// Renames a file. The new name must be free, or hold a placeholder.
     fn move_to(&self, from: Place<'_>, to: Place<'_>) -> nix::Result<()> {
         let (from_dir, from_name) = from;
         let (to_dir, to_name) = to;
@@ -118,7 +126,7 @@ impl Directories {
             Err(Errno::EEXIST) if is_placeholder(to_dir, to_name) => {
                 renameat(from_dir, from_name, to_dir, to_name)
             }
-            // NFS and others only rename without flags.
+            // NFS and some other file systems accept no rename flags, so link and unlink instead.
             Err(Errno::EINVAL) => {
                 self.link(from, to)?;
                 match unlinkat(from_dir, from_name, UnlinkatFlags::NoRemoveDir) {
@@ -134,7 +142,8 @@ impl Directories {
     /// such as exFAT.
     fn link(&self, (from_dir, from): Place<'_>, (to_dir, to): Place<'_>) -> nix::Result<()> {
         match linkat(from_dir, from, to_dir, to, AtFlags::empty()) {
-            // Also for the file of another user (`protected_hardlinks`, proc_sys_fs(5)).
+            // Linking also fails for the file of another user (`protected_hardlinks`, proc_sys_fs(5)), which a
+            // directory that a group shares may contain.
             Err(error) if is_unsupported(error) && (!self.model.is_local() || self.model.is_team()) => {
                 match fstatat(to_dir, to, AtFlags::AT_SYMLINK_NOFOLLOW) {
                     Err(Errno::ENOENT) => renameat(from_dir, from, to_dir, to),
@@ -171,8 +180,8 @@ impl Directories {
         Ok(())
     }
 
-    /// Links a visible file to a second name: beside it if it was edited, otherwise among the hidden files until the
-    /// model is complete.
+    /// Keeps a backup of a visible file, as a hard link. The backup of an edited file is in the same folder. Any other
+    /// backup is among the hidden files, until the model is complete.
     fn keep_backup(
         self: &Arc<Self>,
         name: &ObjectPath,
@@ -219,7 +228,8 @@ impl Directories {
         file_names(&*self.model.parent_of(name).ok()?).ok()?.into_iter().find(is_backup)
     }
 
-    /// Gives the backup `leaf` its name again. With `may_replace`, a file that has that name becomes the hidden one.
+    /// Moves the backup `leaf` back to the visible `name`. If `may_replace` is true and another file has that name, the
+    /// other file becomes the hidden file of `name`.
     pub(super) fn show_backup(&self, name: &ObjectPath, leaf: &str, may_replace: bool) -> Result<()> {
         let mut created = Rollback::default();
         self.model.remove_empty_folders(name);
@@ -239,8 +249,8 @@ impl Directories {
         shown.context("move back", &self.model.path_of(name))
     }
 
-    /// Hides the file with inode `ino`, which the caller has open, or whose owner mark it has just seen. Does nothing
-    /// if another file has the visible name.
+    /// Hides the file with inode `ino`. The caller must have that file open, or must have just seen its owner mark.
+    /// Does nothing if another file has the visible name.
     pub(super) fn hide(&self, name: &ObjectPath, ino: u64) -> Result<()> {
         let is_expected = |entry: Entry| entry.is_ours && entry.stat.ino == ino;
         if self.model.find(name)?.is_some_and(is_expected)
@@ -251,8 +261,8 @@ impl Directories {
         Ok(())
     }
 
-    /// Moves a visible file to the free name `leaf` among the hidden ones, and back unless it is the expected file.
-    /// Returns whether it is.
+    /// Moves a visible file to the free name `leaf` among the hidden files. Returns whether it was the expected file.
+    /// If it was not, the file is moved back.
     fn move_aside(&self, name: &ObjectPath, leaf: &str, is_expected: impl Fn(Entry) -> bool) -> Result<bool> {
         let _closed = self.state.close()?;
         let parent = self.model.parent_of(name)?;
@@ -260,7 +270,7 @@ impl Directories {
         let path = self.model.path_of(name);
         let is_local = self.model.is_local();
 
-        // On other file systems a rename may take no flags, and may change the inode number.
+        // On an unsupported file system, a rename may accept no flags, and may change the inode number.
         let flags = if is_local { RenameFlags::RENAME_NOREPLACE } else { RenameFlags::empty() };
         renameat2(&*parent, name.file_name(), incoming, leaf, flags).context("hide", &path)?;
 
@@ -272,8 +282,8 @@ impl Directories {
     }
 }
 
-/// Backup name of an edited file: with the date, and with a number from the second one on. The suffix keeps programs
-/// from taking the file for a part of the model.
+/// The backup name of an edited file. The name ends with the date, and with `number` if that is above 1. The suffix
+/// keeps programs from mistaking the file for a part of the model.
 fn edited_name(leaf: &str, number: u32) -> String {
     let day = Timestamp::now().strftime("%F");
     let suffix = if number == 1 { format!("{EDITED}{day}") } else { format!("{EDITED}{day}-{number}") };

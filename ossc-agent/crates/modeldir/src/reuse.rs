@@ -1,8 +1,13 @@
-//! Fills new files from equal local ones, instead of fetching them.
+//! Fills new files from identical local files, instead of fetching them.
 //!
-//! A file of the model directory is equal by its digest or by key and ETag, under any name. A file of another
-//! directory is equal only by key and ETag: the caller has access to that object, but anybody can upload one with the
-//! CRC of a file that is closed to them.
+//! A file in the model directory can be reused, whatever its name, if its digest matches or if its key and ETag match.
+//!
+//! A file in another directory is reused only if its key and ETag match, which shows that the caller has access to that
+//! object. A matching digest is not enough there, because anybody can upload an object with the CRC of a file that they
+//! may not read.
+//!
+//! A ready file is the per-file record of which blocks are downloaded. A hidden file is kept in the state directory
+//! `.ossc`, where programs do not see it.
 
 use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
@@ -17,7 +22,8 @@ use super::recover::{has_same_checksum, is_same_version};
 use super::state_dir::{self, Records};
 use ossc_base::{Algorithm, ByteSize, Object};
 
-/// Files that are filled at the same time, with up to 48 CPUs. A disk lets one thread at a time into a file.
+/// The number of files that are filled at the same time, on a machine with up to 48 CPUs. Each thread fills its own
+/// files, because only one thread at a time can write to a file on a disk.
 const THREADS: u32 = 16;
 
 /// The ready file of a complete file, and its directory unless that is the model directory itself.
@@ -27,12 +33,13 @@ type LocalFile = (ReadyRecord, Option<Arc<ModelDir>>);
 #[derive(Debug)]
 pub(super) struct LocalFiles(Vec<LocalFile>);
 
-/// Finds the few local files that are worth comparing with an object. Thousands of files may have its size.
+/// An index that finds the few local files that are worth comparing with an object. The size alone is not enough,
+/// because thousands of files may have the same size.
 #[derive(Debug, Default)]
 struct Lookup<'a> {
     /// Positions in [`LocalFiles`], by the key of the object.
     by_key: HashMap<&'a str, Vec<usize>>,
-    /// The same by the value of each checksum that a ready file has.
+    /// Positions in [`LocalFiles`], by the value of each checksum in a file's ready file.
     by_checksum: HashMap<Vec<u8>, Vec<usize>>,
 }
 
@@ -109,7 +116,7 @@ impl LocalFiles {
         });
     }
 
-    /// Copies an equal file into a new one of the directory `model`.
+    /// Fills the new `file` of the directory `model` from an identical local file, if there is one.
     fn copy(&self, lookup: &Lookup<'_>, model: &ModelDir, file: &File) {
         let object = file.object();
         let name = file.name.as_str();
@@ -129,7 +136,7 @@ impl LocalFiles {
                 continue;
             }
 
-            // No agent evicts a file that is open.
+            // The source is safe to copy once it is open, because no agent evicts an open file.
             let source = directory.open_read_only(&record.name).map_err(io::Error::other);
             let from = directory.path_of(&record.name);
             match source.and_then(|source| file.fill(&source, Some(record))) {
@@ -157,8 +164,8 @@ impl LocalFiles {
     }
 }
 
-/// Whether the checksums prove equal bytes. A CRC of 32 bits detects damage, but is too short to tell one of many files
-/// from the others, so the ETags must match, too.
+/// Whether the checksums prove that the bytes are equal. A 32-bit CRC detects damage, but is too short to tell many
+/// files apart. So with such a CRC, the ETags must match, too.
 fn has_same_digest(record: &ReadyRecord, object: &Object) -> bool {
     let is_short = object
         .digest

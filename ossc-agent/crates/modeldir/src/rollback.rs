@@ -1,4 +1,4 @@
-//! Undoes the steps of a failed start or switch, newest first.
+//! Undoes the steps of a failed change to the model directory, newest first.
 
 use std::io;
 

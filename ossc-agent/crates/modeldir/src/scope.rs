@@ -1,11 +1,19 @@
 //! Decides which files of earlier loads a start may remove.
 //!
-//! A directory may hold several models, such as the GGUF files of llama-server's `--models-dir`. A load removes what its
-//! own URL has lost, and the files of another URL only if they are an earlier version of its model. The only proof of
-//! that is a shared name of weights or of a configuration. This module is pure.
+//! A directory may hold several models, such as the GGUF files of llama-server's `--models-dir`. A load removes the
+//! files that its own URL no longer lists. It removes the files of another URL only if they are an earlier version of
+//! its model. The only proof of an earlier version is that a weights file or a configuration has the same name in both.
+//! This module does no I/O.
 //!
-//! Two models that stay may both have a file such as `tokenizer.json`. The later load overwrites it, and appends
-//! [`INCOMPLETE`] to the URL in the other model's ready files. So that model does not start without its source.
+//! Two models in one directory may both have a file such as `tokenizer.json`. The later load overwrites that file, and
+//! appends [`INCOMPLETE`] to the URL in the other model's ready files. As a result, the other model can no longer be
+//! started offline.
+//!
+//! Terms:
+//!
+//! - A start is the first step of loading a model, in which `ModelFiles::open` prepares the model directory.
+//! - A ready file is the per-file record of which blocks are downloaded.
+//! - An engine is a program that serves the model, such as vLLM.
 
 use std::collections::{HashMap, HashSet};
 
@@ -16,13 +24,14 @@ use super::ready_file::ReadyRecord;
 use super::state_dir::Records;
 use ossc_base::Object;
 
-/// Follows the URL of a model that has lost a file to another one. No URL has a space.
+/// The suffix for the URL of a model of which another model has overwritten a file. It is unambiguous, because no URL
+/// contains a space.
 const INCOMPLETE: &str = " (incomplete)";
 /// Extensions of files that accompany a model. A file of any other type may be a model in a format that ossc does not know.
 const COMPANION_TYPES: [&str; 11] =
     ["json", "jinja", "txt", "md", "yaml", "yml", "py", "model", "tiktoken", "pbtxt", "gitattributes"];
 
-/// The files of earlier loads that a start removes unless it lists them.
+/// The files of earlier loads that a start removes, unless its listing contains them.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Scope {
     AllExcept(HashSet<ObjectPath>),
@@ -44,15 +53,15 @@ impl Scope {
 
 /// How the recorded files of a directory relate to a listing.
 ///
-/// After an unfinished update a name has two versions. Either counts, so that the check before a load and the load
-/// itself agree.
+/// After an unfinished update, a name has two versions. Both versions count, so that the check before a load and the
+/// load itself agree.
 #[derive(Debug, Default)]
 pub(super) struct Relations {
     /// Files of the same URL, or of an earlier version of the listed model.
     pub(super) same_model: HashSet<ObjectPath>,
     /// Files of complete models from other URLs.
     pub(super) other_models: HashSet<ObjectPath>,
-    /// The remaining files of other models, of which the load overwrites a file.
+    /// The files of other models that become incomplete, because the load overwrites one of their files.
     pub(super) damaged_models: HashSet<ObjectPath>,
 }
 
@@ -78,22 +87,25 @@ impl Relations {
         relations
     }
 
-    /// Sorts the files that were loaded from one folder.
+    /// Classifies the files that were loaded from one folder.
     fn add_folder(&mut self, folder: &SourceFolder<'_>, files: &[&ReadyRecord], listing: &ListedModel<'_>) {
         let shares_name = files.iter().any(|file| listing.replaces(&file.object));
         let is_earlier_version = shares_name && listing.is_folder && folder.prefix.is_some();
         let is_distinct_model = !shares_name && listing.is_distinct_from(files);
 
-        // A part of a model must not stay behind a gate, because a start without its source would take it for the whole.
+        // An agent keeps another model only if it is complete, because an offline start would mistake a part of a model
+        // for the whole.
         let is_complete = files.iter().all(|file| file.completion.is_some() || file.is_unlisted);
         let loses_file = files.iter().any(|file| listing.overwrites(&file.object));
 
         for file in files {
-            // Two tags of one repository may be two models, but the same URL always mirrors its source.
+            // A file from the same location is removed when the source no longer lists it. The exception is a distinct
+            // model from another URL, because two tags of one repository may be two models.
             let is_mirrored = listing.locations.iter().any(|location| {
                 location.has_made(file) && (!is_distinct_model || !is_other_url(file, location))
             });
-            // Engines would prefer an old index and its shards to a new single file.
+            // An old index and its shards must go if the listing has the unsharded file, because engines would prefer
+            // the old files.
             let is_shadowing = listing.objects.contains_key(unsharded_name(&file.object.name).as_str());
 
             if is_mirrored || is_earlier_version || is_shadowing {
@@ -110,7 +122,8 @@ impl Relations {
     }
 }
 
-/// The ready file for one of [`Relations::damaged_models`]. `None` if it says so already.
+/// Returns the ready file of one of [`Relations::damaged_models`], marked as incomplete. Returns `None` if it is
+/// already marked.
 pub(super) fn mark_incomplete(record: &ReadyRecord) -> Option<ReadyRecord> {
     let url = record.loaded_from.url.as_deref().unwrap_or("another URL");
     if url.ends_with(INCOMPLETE) {
@@ -153,7 +166,8 @@ struct SourceFolder<'a> {
     bucket: Option<&'a str>,
     /// `None` for an object that was saved under another name.
     prefix: Option<&'a str>,
-    /// Tells the tags and revisions of a repository apart. Objects that were loaded one by one have none.
+    /// The URL, which tells the tags and revisions of a repository apart. It is `None` for objects that were loaded one
+    /// by one.
     url: Option<&'a str>,
 }
 
@@ -171,13 +185,14 @@ impl<'a> SourceFolder<'a> {
 /// The facts about a listing that decide what it replaces.
 struct ListedModel<'a> {
     locations: &'a [Location],
-    /// By their names.
+    /// The listed objects, by their names.
     objects: HashMap<&'a str, &'a Object>,
     unsharded_names: HashSet<String>,
     has_model: bool,
-    /// False if each URL names a single object, which is no version of a model.
+    /// False if each URL names a single object. Such a listing is not a version of a whole model.
     is_folder: bool,
-    /// A finished load of this URL has left weights, so all other models in the directory have been there beside it.
+    /// Whether a finished load of this URL has left weights here. Any other model in the directory has then already
+    /// existed beside this model.
     is_established: bool,
 }
 
@@ -215,7 +230,8 @@ impl<'a> ListedModel<'a> {
         is_proof && self.unsharded_names.contains(&unsharded_name(&object.name))
     }
 
-    /// Whether both this listing and these files, none of which it [replaces](Self::replaces), are models.
+    /// Whether this listing is a model, and `files` are a model too. The caller has checked that the listing
+    /// [replaces](Self::replaces) none of the files.
     fn is_distinct_from(&self, files: &[&ReadyRecord]) -> bool {
         let objects = || files.iter().map(|file| &file.object);
         let has_weights = objects().any(|object| is_weights(&object.name, object.size));

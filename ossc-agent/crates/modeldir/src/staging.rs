@@ -1,7 +1,14 @@
 //! Access to a model directory whose complete files move to another place.
 //!
-//! The cache of a hub's clients is such a place. A moved file keeps its inode, so its ready file still describes it,
-//! and a later start can use it again under its name in the model directory. `agent` decides where files go.
+//! For example, files move into the cache of a model hub's client. A moved file keeps its inode, so its ready file
+//! still describes it, and a later load can use the file again under its name in the model directory. `agent` decides
+//! where files go.
+//!
+//! Terms:
+//!
+//! - A ready file is the per-file record of which blocks are downloaded.
+//! - A hidden file is kept in the state directory `.ossc`, where programs do not see it.
+//! - A cache epoch is one boot and one mount of the disk. Bytes that are not synced last only that long.
 
 use std::collections::HashSet;
 use std::fs;
@@ -40,7 +47,8 @@ pub enum Condition {
         /// Survives a power loss.
         durable: bool,
     },
-    /// It was complete, but not synced before the machine went down. A start compares it by its checksums.
+    /// The file was complete, but was not synced before the machine went down. The next load compares it by its
+    /// checksums.
     Unsynced,
     /// It was complete, and its size or time has changed since.
     Edited,
@@ -77,7 +85,7 @@ impl FileRecord {
         (self.record.layout, &self.record.crcs)
     }
 
-    /// The bytes from which a load can resume the incomplete file.
+    /// The number of ready bytes that a load can keep when it resumes the incomplete file.
     #[must_use]
     pub fn resumable_bytes(&self) -> u64 {
         if self.is_of_this_epoch && !self.is_complete() { self.record.ready_bytes() } else { 0 }
@@ -96,7 +104,8 @@ impl FileRecord {
         let Some(stat) = FileStat::of(file).ok().filter(is_described) else { return Condition::Unknown };
         let Some(completion) = self.record.completion else { return Condition::Incomplete };
 
-        // No gate of an earlier epoch holds this open(2).
+        // This is called only for a file of an earlier cache epoch. No fanotify listener of that epoch is left to block
+        // the open(2).
         let has_hole =
             || fs::File::open(fd_path(file)).and_then(|file| file::has_hole(&file)).unwrap_or(false);
         if stat.size != self.record.object.size || completion.modified != stat.modified.into() {
@@ -157,7 +166,7 @@ impl Staging {
         Ok(())
     }
 
-    /// Removes ready files together with the hidden data files of their names, unless a visible file has the name.
+    /// Removes these ready files together with their hidden data files. Skips each name that has a visible file.
     pub fn discard<'a>(&self, records: impl IntoIterator<Item = &'a FileRecord>) -> Result<()> {
         for hash in &self.discard_data(records)? {
             self.0.state.remove_record(hash)?;

@@ -1,7 +1,15 @@
 //! Options of a start, and the files of earlier loads that they let it remove.
 //!
-//! [`Gating`], [`DirectoryRole`] and [`ObjectsFrom`] are the mode of a start. They are independent: a download, for
-//! example, may fill the staging directory of a hub's cache without its store. This module is pure.
+//! [`Gating`], [`DirectoryRole`] and [`ObjectsFrom`] together describe the mode of a start. They are independent of
+//! each other. For example, an ungated load may fill the staging directory of a model hub's cache while offline. This
+//! module does no I/O.
+//!
+//! Terms:
+//!
+//! - A start is the first step of loading a model, in which `ModelFiles::open` prepares the model directory.
+//! - A ready file is the per-file record of which blocks are downloaded.
+//! - The gate is the fanotify listener that blocks readers until their bytes have arrived.
+//! - The keeper is the process that keeps readers blocked while the agent restarts.
 
 use std::collections::HashSet;
 use std::os::fd::OwnedFd;
@@ -16,12 +24,13 @@ use ossc_base::Object;
 /// Whether incomplete files become visible.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Gating {
-    /// Files are published at once, and a gate holds their readers. Of the files that other URLs have left, only
-    /// complete models stay, and only while the directory has room for them.
+    /// Files become visible at once, and a gate blocks their readers. Files from other URLs stay only if they form a
+    /// complete model, and only while the directory has room for them.
     #[default]
     Gated,
-    /// Only complete files are published, so no reader waits for bytes. Any user may do that, on any file system. Files
-    /// from other places than [`StartOptions::locations`] stay, unless they belong to another version of the model.
+    /// Only complete files become visible, so no reader waits for bytes. Any user may load this way, on any file
+    /// system. Files from places other than [`StartOptions::locations`] stay, unless they belong to another version of
+    /// the model.
     Ungated,
 }
 
@@ -31,8 +40,8 @@ pub enum DirectoryRole {
     /// Programs read the model there.
     #[default]
     Model,
-    /// Complete files move to another place ([`Staging`](crate::Staging)). Those that are back keep their modes, and
-    /// the others, which are among [`StartOptions::excluded`], their ready files.
+    /// Complete files move to another place ([`Staging`](crate::Staging)). A file that was linked back keeps its mode.
+    /// The other moved files are among [`StartOptions::excluded`], and keep their ready files.
     Staging,
 }
 
@@ -57,28 +66,33 @@ pub struct StartOptions {
     pub objects_from: ObjectsFrom,
     /// The open model directory, if another user can change where its path leads.
     pub directory: Option<std::fs::File>,
-    /// Data files whose readers a keeper has held since an agent died. Those that can be resumed keep their visible
-    /// names and are used through these descriptors, which were opened before any fanotify mark; `ModelFiles::files`
-    /// shows which were used.
+    /// The data files that a keeper has guarded since an agent died.
+    ///
+    /// A file that can be resumed keeps its visible name, and is used through its descriptor here, which was opened
+    /// before any fanotify mark. `ModelFiles::files` shows which files were used.
     pub inherited: Vec<OwnedFd>,
     /// Leaves edited files as they are, outside of the load.
     pub keep_edited: bool,
-    /// Listed objects that patterns leave out of the load. What was loaded of them stays as it is.
+    /// Listed objects that patterns exclude from the load. Any bytes that were already loaded for them stay as they
+    /// are.
     pub excluded: Vec<Object>,
     /// Where the objects are, by their `SourceId`. Empty if that is not known.
     pub locations: Vec<Location>,
-    /// Large files that are most likely complete, but were made or changed by another program, are left to
-    /// [`File::compare`](crate::File::compare), so that the start does not wait for that.
+    /// Whether large files may be compared later, by [`File::compare`](crate::File::compare), so that the start does
+    /// not wait. This applies to files that are most likely complete, but were created or changed by another program.
     pub may_compare_later: bool,
-    /// For a download that lacks descriptors: only this many files stay open, the largest ones. `None` keeps all open.
+    /// Maximum number of files that stay open, for a download that is short of descriptors. The largest files stay
+    /// open. `None` keeps all files open.
     pub descriptors: Option<usize>,
-    /// The user for whom root loads ([`ModelFiles::give_to_owner`]).
+    /// The user on whose behalf root loads the model ([`ModelFiles::give_to_owner`]).
     pub owner: Option<Owner>,
     /// Model directories with other versions from the same source, whose equal files are copied.
     pub other_copies: Vec<PathBuf>,
-    /// New files reserve no space, because another program needs it if this load ends early.
+    /// Whether new files are created without reserving their space, because another program needs the space if this
+    /// load ends early.
     pub is_sparse: bool,
-    /// Large files need no space, because [`ModelFiles::stand_in`](crate::ModelFiles::stand_in) takes their bytes.
+    /// Whether large files go into memory ([`ModelFiles::stand_in`](crate::ModelFiles::stand_in)), and so need no space
+    /// on the disk.
     pub in_memory: bool,
 }
 

@@ -1,8 +1,15 @@
 //! Decides what a start does with each listed object and each existing file.
 //!
-//! This module is pure. `open/scan.rs` reports what it finds under each name, and `open/apply.rs` carries out the
-//! plan. A visible file is removed only if it is the `former` file of a [`FilePlan`], or is in
-//! [`StartPlan::unlisted`].
+//! This module does no I/O. `open/scan.rs` reports what it finds under each name, and `open/apply.rs` carries out the
+//! plan. A visible file is removed only if it is the `former` file of a [`FilePlan`], or is in [`StartPlan::unlisted`].
+//!
+//! Terms:
+//!
+//! - A start is the first step of loading a model, in which `ModelFiles::open` prepares the model directory.
+//! - A ready file is the per-file record of which blocks are downloaded.
+//! - The former file is the file of an earlier version that has a visible name until the new file takes it.
+//! - The keeper is the process that keeps readers blocked while the agent restarts.
+//! - A placeholder is a symbolic link that takes the name of an incomplete file and fails every access.
 
 #[cfg(test)]
 mod tests;
@@ -25,7 +32,7 @@ use ossc_base::{BlockSize, Object, natural_order};
 #[derive(Debug)]
 pub(super) enum Found {
     Nothing,
-    /// An incomplete file of the object, whose readers a keeper has held without a break.
+    /// An incomplete file of the object, whose readers a keeper has blocked without interruption.
     Held {
         record: ReadyRecord,
         /// Bytes that have no space allocated yet.
@@ -49,7 +56,7 @@ pub(super) struct UnlistedName {
     pub(super) known: VersionRecords,
     /// The entry under the name, after an incomplete file was hidden.
     pub(super) visible: Option<Entry>,
-    /// Patterns leave its object out, and a later load can use what was loaded of it.
+    /// Whether patterns exclude the object, and a later load can use the bytes that were already loaded.
     pub(super) stays_excluded: bool,
 }
 
@@ -83,8 +90,8 @@ impl StartPlan {
         self.files.push(PlannedFile { name, object, plan });
     }
 
-    /// Selects the `unused` hidden files to remove when the model is published. An ungated load shares the directory
-    /// with other models, so it selects only those whose names it loads or removes.
+    /// Selects which of the `unused` hidden files to remove when the model becomes visible. An ungated load shares the
+    /// directory with other models, so it selects only the files whose names it loads or removes.
     pub(super) fn hidden_to_remove(
         &self,
         gating: Gating,
@@ -123,7 +130,8 @@ pub(super) struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    /// Plans a name that is not part of the load. Returns its file instead if that has to be compared first.
+    /// Plans a name that is not part of the load. If the file has to be compared by checksum first, returns the file
+    /// instead.
     pub(super) fn add_unlisted(&mut self, found: UnlistedName) -> Option<UnidentifiedFile> {
         let UnlistedName { hash, name, known, visible, stays_excluded } = found;
         let plan = &mut self.plan;
@@ -141,7 +149,8 @@ impl Planner<'_> {
             return None;
         }
 
-        // A copy of the directory has other inodes, and so has each mount of exFAT.
+        // A file with an unknown inode may still come from a load. Inode numbers differ in a copy of the directory, and
+        // after each mount of exFAT.
         let may_be_loaded = |Entry { stat, .. }: &Entry| {
             matches!(self.scope, Scope::Only(_))
                 && stat.is_file
@@ -161,7 +170,8 @@ impl Planner<'_> {
         None
     }
 
-    /// Plans a listed object. Returns the file with its name instead if that has to be compared first.
+    /// Plans a listed object. If the existing file with its name has to be compared by checksum first, returns that
+    /// file instead.
     pub(super) fn add_listed(
         &mut self,
         name: ObjectPath,
@@ -177,11 +187,13 @@ impl Planner<'_> {
             Found::Intact { mut record, .. }
                 if is_same_version(&record, &object) || has_same_checksum(&record, &object) =>
             {
-                // The current ready file belongs to an update that the source reverted.
+                // The current ready file may belong to an update that the source has since reverted. Setting
+                // `is_unlisted` then forces this record to be written in its place.
                 record.is_unlisted |= known.current.as_ref() != Some(&record);
                 FilePlan::Keep { record, location: FileLocation::Visible, former: None }
             }
-            // An object with another kind of checksum may still have the same bytes.
+            // Replace the file only if the object has no checksum or a different one. An object with another kind of
+            // checksum may still have the same bytes, and is compared below.
             Found::Intact { record, entry }
                 if object.digest.is_none() || record.has_digest_of(&object) == Some(false) =>
             {
@@ -204,7 +216,8 @@ impl Planner<'_> {
         UnidentifiedFile { name, object, known, entry, .. }: UnidentifiedFile,
         outcome: CompareOutcome,
     ) -> Result<(), &'static str> {
-        // For a program with the preloaded library, a placeholder is the loaded file, so replacing it is an edit.
+        // To a program with the preloaded library, a placeholder looks like the loaded file. So a foreign file in its
+        // place counts as an edit.
         let outcome = match outcome {
             CompareOutcome::Foreign(_) if self.had_placeholders && known.current.is_some() => {
                 CompareOutcome::Edited
@@ -222,19 +235,21 @@ impl Planner<'_> {
                 CompareOutcome::Edited | CompareOutcome::EarlierVersion => {
                     self.plan.unlisted.push(UnlistedFile { name, former, record: known.current });
                 }
-                // Needs an object.
+                // This outcome cannot occur without a listed object.
                 CompareOutcome::ListedObject(_) => {}
             }
             return Ok(());
         };
 
-        // Without privileges, only its ready file proves that a load created a file, and a power loss damages both.
+        // Without privileges, only the ready file proves that a load created a file. A power loss can damage both, so a
+        // file with the object's size and time and a damaged ready file is not treated as foreign.
         let is_damaged = (object.size, object.modified) == (entry.stat.size, entry.stat.modified)
             && self.damaged.contains(&name.hash());
         let plan = match outcome {
             CompareOutcome::Foreign(what) if !is_damaged => return Err(what),
             CompareOutcome::ListedObject(record) => {
-                // The mark forces a write of this record as the current ready file.
+                // Setting `is_unlisted` makes the record look outdated, which forces it to be written as the current
+                // ready file.
                 let record = ReadyRecord { is_unlisted: true, ..*record };
                 FilePlan::Keep { record, location: FileLocation::Visible, former: None }
             }

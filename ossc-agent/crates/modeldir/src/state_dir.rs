@@ -1,11 +1,17 @@
 //! State directory `MODEL_DIR/.ossc`, which keeps a load's state between runs.
 //!
-//! A lock reserves it for one load (`lock`). `ready/` holds one ready file for each object, and a journal while the
-//! object is incomplete. `incoming/` holds the data files that no reader may see.
+//! A lock reserves the directory for one load (`lock`). `ready/` holds one ready file for each object, and a journal
+//! while the object is incomplete. `incoming/` holds the hidden files: the data files that no reader may see.
 //!
-//! The directory must belong to the agent's user, and no other user may write in it, otherwise nothing in it is
-//! trusted (`trust`). Other users may read it only while no file is hidden in it (`access`). Ready files are replaced
-//! by rename, so that a reader, or the next agent, sees either the old one or the new one.
+//! The directory must belong to the agent's user, and no other user may write in it. Otherwise nothing in it is trusted
+//! (`trust`). Other users may read the directory only while it holds no hidden file (`access`). Ready files are
+//! replaced by a rename, so that a reader, or the next agent, sees either the whole old file or the whole new file.
+//!
+//! Terms:
+//!
+//! - A ready file is the per-file record of which blocks are downloaded.
+//! - A cache epoch is one boot and one mount of the disk. Bytes that are not synced last only that long.
+//! - A layer is an archive of files in a container registry.
 
 mod access;
 mod adopt;
@@ -50,7 +56,7 @@ pub use self::layout::INCOMING_DIR;
 pub(super) use self::layout::{DATA_MODE, earlier_name, is_earlier};
 pub use self::lock::{LOCK_TIMEOUT, UsageLock, is_locked};
 
-/// A write of one page is never interrupted.
+/// The size of a page. A write of at most one page is never interrupted halfway.
 const PAGE_BYTES: usize = 4096;
 /// Suffixes of the notes about layers, and of the hidden files unpacked from layers (`unpacked`).
 pub(super) const LAYER_SUFFIX: &str = ".layer";
@@ -85,8 +91,8 @@ pub(super) struct Records {
 }
 
 impl StateDir {
-    /// Opens and locks the state directory of a model directory, and creates it if it does not exist. Waits up to
-    /// `timeout` for a lock that is not that of a running load.
+    /// Opens and locks the state directory of a model directory, and creates it if it does not exist. If the lock is
+    /// taken, waits up to `timeout`, unless a running load holds it.
     pub(super) fn open(model: &ModelDir, timeout: Duration, rollback: &mut Rollback) -> Result<Self> {
         let path = model.path().join(STATE_DIR);
         let usage = UsageLock::acquire(model.root());
@@ -98,7 +104,7 @@ impl StateDir {
             }
         };
 
-        // The holder of the lock may give the directory to another user, so each retry examines it again.
+        // Open the directory again in each retry, because the holder of the lock may change the directory's owner.
         let (lock, dir) = lock::retry(timeout, || {
             let dir = open(model.root(), STATE_DIR, &path, rollback)?;
             let (dir, has_other_users) = trust::establish(model, dir, &path)?;
@@ -125,7 +131,8 @@ impl StateDir {
         Ok(Self { path, incoming, ready, access, own_files, data_suffix, lock: Some(lock), _usage: usage })
     }
 
-    /// The same directory, for an owner that changes nothing in it and must not keep the next load out.
+    /// Another handle of this directory that holds no locks. It is for a caller that changes nothing in the directory,
+    /// and must not keep the next load out.
     pub(super) fn without_locks(&self) -> Self {
         Self {
             path: self.path.clone(),
@@ -152,13 +159,14 @@ impl StateDir {
         self.access.share().context("set the modes in", &self.path)
     }
 
-    /// Closes the directory to other users, until a file is hidden in it.
+    /// Denies other users access to the directory, before a file is hidden in it. Keep the guard until the file is
+    /// hidden.
     pub(super) fn close(&self) -> Result<MutexGuard<'_, bool>> {
         self.access.close().context("set the modes in", &self.path)
     }
 
-    /// Makes a user the owner of the directory and its files. Directories come last, because their owner can add hard
-    /// links.
+    /// Makes a user the owner of the directory and its files. The directories are changed last, because their new owner
+    /// can add hard links to them.
     pub(super) fn give_to(&self, owner: Owner, is_team: bool) -> Result<()> {
         let give = |dir: &File| {
             for name in file_names(dir)? {
@@ -192,19 +200,20 @@ impl StateDir {
 
     /// Replaces the ready file of one object. With `sync`, it survives a power loss from then on.
     ///
-    /// Except for the last write, the old file is exchanged with the temporary one, and overwritten next time.
-    /// Replacing it makes ext4 write the new file to the disk at once (`ext4_alloc_da_blocks` in `ext4_rename`), with
-    /// the directory locked, and free the blocks of the old one. On a disk that a load keeps busy, either takes
-    /// seconds, in which no other ready file could be written.
+    /// Except in the last write, the temporary file and the old ready file are exchanged, and the next write overwrites
+    /// the old file. A plain rename would make ext4 write the new file to the disk at once, with the directory locked
+    /// (`ext4_alloc_da_blocks` in `ext4_rename`). It would also free the blocks of the old file. On a disk that a load
+    /// keeps busy, each of these takes seconds, in which no other ready file could be written.
     pub(super) fn write_record(&self, record: &ReadyRecord, sync: bool) -> Result<()> {
         let is_last = sync || record.completion.is_some_and(|completion| completion.durable);
         self.write_record_as(&record.name.hash(), record, sync, is_last)
     }
 
-    /// Records that a file was synced, after its ready file was. Overwrites a small ready file, because replacing
-    /// 10 000 of them frees as many blocks, for which a disk that is mounted with `discard` takes half a minute. After
-    /// a power loss in this moment, a damaged ready file says no less than the old one: the file is compared by its
-    /// checksum.
+    /// Records that a data file was synced. Its ready file must already be synced, too.
+    ///
+    /// A small ready file is overwritten in place. Replacing 10 000 ready files frees as many blocks, which takes half
+    /// a minute on a disk that is mounted with `discard`. A power loss during the write may damage the ready file, but
+    /// that loses nothing: with the old ready file, the data file would also be compared by its checksum.
     pub(super) fn write_synced_record(&self, record: &ReadyRecord) -> Result<()> {
         let hash = record.name.hash();
         let overwrite = || -> io::Result<bool> {
@@ -224,12 +233,12 @@ impl StateDir {
         }
     }
 
-    /// Writes the ready file of a complete version that another one is to replace.
+    /// Writes the ready file of a complete version that a newer version is about to replace.
     pub(super) fn write_earlier(&self, record: &ReadyRecord) -> Result<()> {
         self.write_record_as(&earlier_name(&record.name.hash()), record, false, true)
     }
 
-    /// Makes the current ready file of a name, if there is one, that of its earlier version.
+    /// Renames the current ready file of a name, if there is one, so that it describes the earlier version.
     pub(super) fn make_record_earlier(&self, hash: &str) -> Result<()> {
         match renameat(&*self.ready, hash, &*self.ready, earlier_name(hash).as_str()) {
             Err(Errno::ENOENT) => Ok(()),
@@ -242,7 +251,7 @@ impl StateDir {
         self.write_record_as(&format!("{}{COMPARED_SUFFIX}", record.name.hash()), record, false, true)
     }
 
-    /// Writes a ready file under any name. See [`Self::write_record`] for the last write.
+    /// Writes a ready file under any name. See [`Self::write_record`] for the meaning of `is_last`.
     pub(super) fn write_record_as(
         &self,
         hash: &str,
@@ -254,9 +263,11 @@ impl StateDir {
         self.write_ready(hash, &bytes, sync, is_last)
     }
 
-    /// Stores a note among the ready files. With `sync`, it survives a power loss.
+    /// Stores a note, which is a small file of any format, among the ready files. With `sync`, it survives a power
+    /// loss.
     ///
-    /// Its name ends like that of an earlier version, or in [`LAYER_SUFFIX`], so it is not read as a ready file.
+    /// The note's name must end like the name of an earlier version, or in [`LAYER_SUFFIX`], so that it is not read as
+    /// a ready file.
     pub(super) fn write_note(&self, name: &str, bytes: &[u8], sync: bool) -> Result<()> {
         let written = self.write_ready(name, bytes, sync, true);
         self.remove_temporaries(name).and(written)
@@ -264,7 +275,8 @@ impl StateDir {
 
     fn write_ready(&self, hash: &str, bytes: &[u8], sync: bool, is_last: bool) -> Result<()> {
         let attempt = || -> io::Result<()> {
-            // Another node may write the same ready file.
+            // The temporary name includes the suffix of this cache epoch, because another node may write the same ready
+            // file.
             let temporary = format!("{hash}{}{TEMPORARY_SUFFIX}", self.data_suffix);
             let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_NOFOLLOW;
             let mut out = create_in(&self.ready, &temporary, flags, FILE_MODE)?;
@@ -276,7 +288,8 @@ impl StateDir {
             }
 
             let rename = |flags| renameat2(&*self.ready, temporary.as_str(), &*self.ready, hash, flags);
-            // Fails if there is no old file, or if the file system cannot exchange names.
+            // The exchange fails if there is no old file, or if the file system cannot exchange names. Use a plain
+            // rename then.
             if is_last || rename(RenameFlags::RENAME_EXCHANGE).is_err() {
                 rename(RenameFlags::empty())?;
             }
@@ -324,8 +337,8 @@ impl StateDir {
         name.hash() + &self.data_suffix
     }
 
-    /// Renames a hidden data file that is named by the hash alone to its name in this cache epoch. Some releases
-    /// create such files.
+    /// Renames a hidden data file that is named by the hash alone, so that it has the suffix of this cache epoch. Some
+    /// releases create files without the suffix.
     pub(super) fn claim_data(&self, name: &ObjectPath) -> Result<()> {
         if self.data_suffix.is_empty()
             || self.find_data(name)?.is_some()
@@ -361,8 +374,8 @@ impl StateDir {
         self.remove_ready(&earlier_name(hash))
     }
 
-    /// Marks the earlier version of a name as kept aside, so that it is no sign of an unfinished update. Returns
-    /// whether it carries that mark.
+    /// Marks the earlier version of a name as kept aside, which means that it stays hidden after a finished update.
+    /// Returns whether the version carries that mark afterwards.
     pub(super) fn keep_aside(&self, hash: &str) -> bool {
         read_record(&self.ready, &earlier_name(hash), 0).is_ok_and(|record| {
             record.is_unlisted || self.write_earlier(&ReadyRecord { is_unlisted: true, ..record }).is_ok()
@@ -452,7 +465,8 @@ impl Records {
         self.damaged.iter().filter_map(|(path, _)| Some(path.file_name()?.to_str()?.to_owned())).collect()
     }
 
-    /// The visible files without a record, if a power loss has damaged ready files.
+    /// The visible files that no ready file describes. The list is empty unless some ready files are damaged, as after
+    /// a power loss.
     pub(super) fn undescribed(&self, model: &ModelDir) -> Vec<ObjectPath> {
         if self.damaged.is_empty() {
             return Vec::new();
@@ -521,7 +535,7 @@ fn read_records(ready: &File, path: &Path, model: &ModelDir) -> Result<Records> 
             (Ok(record), Some(hash)) => {
                 records.earlier.insert(hash.to_owned(), record);
             }
-            // An earlier version without a valid ready file is of no use.
+            // Ignore a damaged ready file of an earlier version, because that version is of no use without it.
             (Err(_), Some(_)) => {}
             (Err(reason), None) => records.damaged.push((path.join(hash), reason)),
         }
@@ -566,8 +580,8 @@ pub(super) fn hash_of(data_name: &str) -> &str {
 
 /// Tells the next start that the file of `record` contains wrong bytes.
 ///
-/// `verify` holds no lock, so it cannot write ready files. The mark is a file beside the ready file, with the identity
-/// of the inode.
+/// `verify` holds no lock, so it cannot write ready files. Instead it creates a mark: a file beside the ready file,
+/// which contains the identity of the inode.
 pub(super) fn mark_wrong(model: &ModelDir, record: &ReadyRecord) -> io::Result<()> {
     let ready = open_ready(model)?;
     let name = format!("{}{WRONG_SUFFIX}", record.name.hash());
@@ -577,7 +591,7 @@ pub(super) fn mark_wrong(model: &ModelDir, record: &ReadyRecord) -> io::Result<(
     let mut mark = create_in(&ready, &name, flags, FILE_MODE)?;
     mark.write_all(record.identity.to_text().as_bytes())?;
     fchmod(&mark, SHARED_FILE_MODE)?;
-    // Root may verify the download of another user.
+    // Give the mark to the directory's owner, because root may be verifying the download of another user.
     fchown(&mark, Some(ready.metadata()?.uid()), None)?;
     mark.sync_all()?;
     ready.sync_all()

@@ -1,8 +1,18 @@
 //! Keeps the files of a registry's layers from their unpacking until a start adopts them.
 //!
-//! The names and sizes of such files are known only when their bytes have arrived. So they are first written among the
-//! hidden files, under their ETags, and `open` renames each in place of a new data file. Nothing syncs them, so their
-//! names contain the cache epoch. The index of each layer is a note among the ready files, and stays.
+//! The names and sizes of the files in a layer are known only when their bytes have arrived. So the files are first
+//! written to the directory of hidden files, under their ETags. `open` later adopts each file: it renames the file
+//! instead of creating a new data file.
+//!
+//! The unpacked files are not synced, so their names contain the cache epoch. The index of each layer is stored among
+//! the ready files, and is kept.
+//!
+//! Terms:
+//!
+//! - A layer is an archive of files in a container registry.
+//! - A start is the first step of loading a model, in which `ModelFiles::open` prepares the model directory.
+//! - A ready file is the per-file record of which blocks are downloaded.
+//! - A cache epoch is one boot and one mount of the disk. Bytes that are not synced last only that long.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write};
@@ -30,10 +40,11 @@ use ossc_base::{
 use ossc_sys::crc64::{Crc64, hex_id};
 use ossc_sys::file::{self, FileStat};
 
-/// The block size of an unpacked file. The size of its model is unknown when its checksums are computed.
+/// The block size of an unpacked file. It is fixed, because the size of the model is still unknown when the file's
+/// checksums are computed.
 pub(super) const BLOCK_SIZE: BlockSize = BlockSize::MAX;
-/// The limit on the bytes of all layers, as their manifest claims them. The state of each block takes memory before
-/// the first block arrives.
+/// Maximum total size of the layers, as their manifest claims it. A limit is needed, because the state of each block
+/// takes memory before the first block arrives.
 const MAX_LAYER_BYTES: u64 = 16 << 40;
 
 /// The hidden files that belong to one ETag.
@@ -60,7 +71,7 @@ fn suffix_of(cache_epoch: &str) -> String {
 /// A locked model directory into which layers are unpacked.
 #[derive(Debug)]
 pub struct UnpackedFiles {
-    /// Removes a new directory again, unless a layer was kept in it.
+    /// Removes a newly created directory again, unless a layer was kept in it.
     rollback: Mutex<Rollback>,
     directories: Directories,
     cache_epoch: String,
@@ -134,7 +145,8 @@ impl UnpackedFiles {
         open_path(self.directories.state.incoming(), Part::Verified.name(etag, &self.cache_epoch)).is_ok()
     }
 
-    /// Begins a file, or fails if it does not fit. Without `is_kept`, only its checksum is computed.
+    /// Begins to unpack a file, or fails if the file does not fit. If `is_kept` is false, the bytes are not stored, and
+    /// only their checksum is computed.
     pub fn create(&self, etag: ETag, size: u64, is_kept: bool) -> Result<UnpackedFile<'_>> {
         let mut unpacked = UnpackedFile {
             files: self,
@@ -188,12 +200,12 @@ impl UnpackedFiles {
     }
 }
 
-/// A file of a layer. Dropping it removes it, unless its layer is kept.
+/// A file of a layer. Dropping this value removes the file, unless its layer was kept.
 #[derive(Debug)]
 pub struct UnpackedFile<'a> {
     files: &'a UnpackedFiles,
     etag: ETag,
-    /// Open until it is finished.
+    /// The file on the disk. It is open until `finish` is called.
     file: Option<File>,
     is_kept: bool,
     written: u64,
@@ -251,7 +263,7 @@ impl Drop for UnpackedFile<'_> {
     fn drop(&mut self) {
         let UnpackedFiles { directories, cache_epoch, .. } = self.files;
         if self.is_kept {
-            // The next start removes it otherwise.
+            // Ignore a failure, because the next start removes the file.
             directories.state.remove_data(&Part::Unverified.name(&self.etag, cache_epoch)).ok();
         }
     }
@@ -310,8 +322,8 @@ pub fn layer_index(model_dir: &Path, id: &str) -> Option<Vec<u8>> {
     state_dir::read_note(&ModelDir::open_existing(model_dir).ok()?, &format!("{id}{LAYER_SUFFIX}"))
 }
 
-/// The [`version_of`] the listing from which a model directory loaded these objects. That listing named layers in
-/// place of their files.
+/// The [`version_of`] the listing from which a model directory loaded these objects. For unpacked objects, that listing
+/// named the layers, and not the files in them.
 #[must_use]
 pub fn listed_version(model_dir: &Path, objects: &[Object]) -> String {
     let version = version_of(objects);

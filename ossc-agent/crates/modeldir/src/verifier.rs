@@ -1,8 +1,10 @@
 //! Computes the checksums of bytes on a disk.
 //!
-//! Several threads read a file, because a single reader does not keep a fast disk busy, unless its digest takes all
-//! bytes in order ([`Hasher`]). Used for the comparison at a start, for the later one, for `verify`, and for files
-//! that are being loaded.
+//! Several threads read a file, because a single reader does not keep a fast disk busy. The exception is a digest that
+//! needs all bytes in order ([`Hasher`]).
+//!
+//! This module is used to compare existing files with their objects, before or during a load. It is also used by
+//! `verify`, and for files that are being loaded.
 
 mod hasher;
 
@@ -22,15 +24,16 @@ use ossc_base::{ByteRange, Digest, Polynomial, lock};
 use ossc_sys::crc64::Crc64;
 use ossc_sys::file::{ALIGNMENT, AlignedBuffer};
 
-/// Bytes of one read: large enough for a disk, small enough for every thread to have its own buffer.
+/// The size of one read. It is large enough for a disk, and small enough for every thread to have its own buffer.
 const READ_SIZE: usize = 1 << 20;
 /// Maximum number of threads for one file; a disk gains nothing from more.
 const MAX_THREADS: u32 = 8;
-/// Fewest pieces that a thread hashes in a row. A piece in which the range of the next thread begins is read twice.
+/// Minimum number of consecutive pieces that one thread hashes. Fewer would waste reads, because a piece in which the
+/// next thread's range begins is read twice.
 const MIN_PIECES_IN_A_ROW: u64 = 16;
 /// Maximum number of files that are hashed at the same time.
 const MAX_FILES: usize = 32;
-/// Smaller files say nothing about the speed of the disk.
+/// The minimum size of a file whose hashing is timed. Smaller files say nothing about the speed of the disk.
 const MIN_MEASURED_FILE: u64 = 16 << 20;
 
 /// A range of a file, and the polynomial of the checksum that is wanted of it.
@@ -46,9 +49,11 @@ pub fn digest_of(file: &File, expected: &Digest) -> io::Result<Digest> {
 
 /// Returns the checksum of each piece, in the same order.
 ///
-/// The pieces are started in this order, too, and `on_read` is called with the index and the checksum of each as soon
-/// as it is known. With `expected`, the pieces are all blocks of one file, whose digest of this kind is returned as
-/// well.
+/// The pieces are also started in this order. `on_read` is called with the index and the checksum of each piece as soon
+/// as the checksum is known.
+///
+/// If `expected` is given, the pieces must be all blocks of one file. The result then includes the file's digest of the
+/// same kind.
 pub(super) fn compute(
     pieces: &[Piece<'_>],
     expected: Option<&Digest>,
@@ -67,7 +72,8 @@ pub(super) fn compute(
             if let (Some(hasher), Some(before)) = (&mut hasher, pieces.get(own.start.wrapping_sub(1)))
                 && hasher.missing().start() < before.1.end()
             {
-                // The previous task owns that piece, and reports its error.
+                // The hasher's range begins inside the previous piece, so read that piece too. Ignore an error, because
+                // the task that owns the piece reports it.
                 piece_crc64(*before, buffer, Some(hasher)).ok();
             }
             for (index, piece) in own.clone().zip(pieces.get(own).unwrap_or_default()) {
@@ -96,7 +102,8 @@ pub(super) fn compute(
     (found.into_iter().map(|(_, sum)| sum).collect(), digest)
 }
 
-/// The indices of the pieces that one thread reads in a row: a single one, or those that begin in a hasher's range.
+/// Divides the pieces into tasks, each of which one thread reads in order. Without a digest, a task is a single piece.
+/// With a digest, a task is the pieces that begin in one hasher's range.
 fn tasks(pieces: &[Piece<'_>], expected: Option<&Digest>) -> Vec<(Range<usize>, Option<Hasher>)> {
     let Some(expected) = expected else {
         return (0..pieces.len()).map(|index| (index..index + 1, None)).collect();
@@ -140,7 +147,7 @@ pub(super) fn read(
     let mut offset = range.start();
     while offset < range.end() {
         let left = usize::try_from(range.end() - offset).unwrap_or(usize::MAX).min(buffer.len());
-        // Whole sectors, also at the end of the file, where fewer bytes are returned.
+        // Read whole sectors, as `O_DIRECT` requires. At the end of the file, the read returns fewer bytes.
         let length = left.next_multiple_of(ALIGNMENT).min(buffer.len());
         let count = match file.read_at(buffer.get_mut(..length).unwrap_or_default(), offset) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
@@ -163,11 +170,11 @@ enum Bottleneck {
     Unknown,
 }
 
-/// Calls `hash` for each file, which returns the size of the file.
+/// Calls `hash` for each file, on several threads. `hash` returns the size of the file.
 ///
-/// A hash occupies one CPU, so a fast disk needs several files at once. From a slow disk they would all finish at the
-/// very end, and a start that is interrupted before that would have achieved nothing. So the number of files doubles
-/// while the CPUs are the bottleneck, and halves otherwise.
+/// Hashing one file occupies one CPU, so keeping a fast disk busy takes several files at once. On a slow disk, these
+/// files would all finish at the very end, and an interruption before that would lose all the work. So the number of
+/// concurrent files doubles while the CPUs are the bottleneck, and halves while the disk is.
 pub(super) fn hash_files<T: Sync>(files: &[T], hash: impl Fn(&T) -> u64 + Sync) {
     let hash = &hash;
     let mut files = files.iter();

@@ -1,8 +1,8 @@
 //! Locks that tell whether a running program depends on the loaded version.
 //!
-//! They are read locks on single bytes of the state directory, and belong to an open file description (fcntl(2),
-//! `F_OFD_SETLK`). So the kernel releases them with their last process, they are seen across containers, and nobody
-//! ever waits for one.
+//! These locks are read locks on single bytes of the state directory, and belong to an open file description (fcntl(2),
+//! `F_OFD_SETLK`). So the kernel releases a lock when the last process that holds it exits. The locks are visible
+//! across containers, and no process ever waits for them.
 
 use std::fs::File;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -13,8 +13,10 @@ use sha2::{Digest, Sha256};
 
 use super::dir::state_dir;
 
-/// Each model has one of so many bytes, which its programs lock. Each version has one of as many further bytes, for a
-/// start that waits to replace it.
+/// The size of each of the two ranges of lockable bytes.
+///
+/// In the first range, each model has one byte, which the programs that use the model lock. In the second range, each
+/// version has one byte, which a load locks while it waits to replace that version.
 const BYTES: libc::off_t = 1 << 32;
 
 /// A lock that lasts until it is dropped, and all duplicates of its descriptor are closed.
@@ -22,8 +24,8 @@ const BYTES: libc::off_t = 1 << 32;
 pub struct VersionLock(File);
 
 impl VersionLock {
-    /// Marks the loaded version of the model from `url` as in use. `None` if the state directory is absent, closed to
-    /// this user, or on a file system without locks.
+    /// Marks the loaded version of the model from `url` as in use. Returns `None` if the state directory is absent, if
+    /// this user has no access to it, or if its file system has no locks.
     #[must_use]
     pub fn mark_in_use(model_dir: &Path, url: &str) -> Option<Self> {
         Self::acquire(model_dir, offset_of(url))
@@ -47,7 +49,7 @@ impl VersionLock {
         Self::acquire(model_dir, BYTES + offset_of(version))
     }
 
-    /// Whether a start waits for the loads of `version` to stop.
+    /// Whether another load is waiting for the loads of `version` to stop.
     #[must_use]
     pub fn is_replacement_requested(model_dir: &Path, version: &str) -> bool {
         is_locked(model_dir, BYTES + offset_of(version), 1)
@@ -75,7 +77,7 @@ fn is_locked(model_dir: &Path, offset: libc::off_t, length: libc::off_t) -> bool
     is_answered && libc::c_int::from(lock.l_type) != libc::F_UNLCK
 }
 
-/// A number below [`BYTES`] for a URL or a version. A final slash makes no other URL.
+/// Maps a URL or a version to a number below [`BYTES`]. A final slash is ignored.
 fn offset_of(name: &str) -> libc::off_t {
     let [a, b, c, d, ..] = <[u8; 32]>::from(Sha256::digest(name.trim_end_matches('/')));
     u32::from_le_bytes([a, b, c, d]).into()

@@ -1,8 +1,18 @@
 //! A file in anonymous memory that stands in for a hidden file.
 //!
-//! It is fetched and verified like any other file, but has no name, ready file or journal. [`File::save_blocks`]
-//! copies its blocks to the hidden file during the load, and [`File::write_behind`] completes that file. An anonymous file may also stand in for a complete file that a slow
-//! disk would have to read. The preloaded library gives programs the descriptors of [`File::open_for_program`].
+//! An anonymous file is fetched and verified like any other file, but has no name, ready file or journal.
+//! [`File::save_blocks`] copies its blocks to the hidden file during the load, and [`File::write_behind`] completes the
+//! hidden file afterwards.
+//!
+//! An anonymous file may also stand in for a complete file that would be slow to read from its disk. The preloaded
+//! library gives programs the descriptors that [`File::open_for_program`] returns.
+//!
+//! Terms:
+//!
+//! - A hidden file is kept in the state directory `.ossc`. Publishing moves it to its visible name.
+//! - A ready file is the per-file record of which blocks are downloaded.
+//! - The preloaded library is the `LD_PRELOAD` library that makes a program wait for incomplete files.
+//! - The generation of a file counts how often its blocks were invalidated, which means marked as not ready.
 
 use std::collections::HashSet;
 use std::fs;
@@ -23,8 +33,8 @@ use ossc_sys::file::{self, AlignedBuffer, FileStat};
 use ossc_sys::pages::PIECE_SIZE;
 use ossc_sys::{anonymous_file, procfs};
 
-/// Bytes at the end of a file that are copied only after its verification. The preloaded library takes a hidden file
-/// without holes for one that is not in memory.
+/// The number of bytes at the end of a file that are copied to the hidden file only after verification. This leaves a
+/// hole in the hidden file. Without a hole, the preloaded library would assume that the file is not in memory.
 const UNSAVED_TAIL: u64 = 1 << 20;
 
 /// The state that is specific to an anonymous file.
@@ -35,7 +45,7 @@ pub(super) struct Anonymous {
     /// The generations and offsets for which huge pages were requested.
     collapsed: Mutex<HashSet<(u32, u64)>>,
     was_opened: AtomicBool,
-    /// The descriptor leads to the published file.
+    /// Whether the descriptor has been switched to the published file on the disk.
     is_stored: AtomicBool,
 }
 
@@ -77,7 +87,7 @@ impl File {
         self.anonymous.is_some()
     }
 
-    /// Whether the file is anonymous, and has not been written behind.
+    /// Whether the file is anonymous, and [`Self::write_behind`] has not stored it on the disk yet.
     #[must_use]
     pub fn is_only_in_memory(&self) -> bool {
         self.anonymous.as_ref().is_some_and(|it| !it.is_stored.load(Ordering::Relaxed))
@@ -87,7 +97,8 @@ impl File {
         self.anonymous.as_ref().is_some_and(|it| it.collapses.load(Ordering::Relaxed))
     }
 
-    /// Requests huge pages for the block of a write. Each request interrupts all CPUs, so it covers a whole block.
+    /// Requests huge pages for the block that contains `offset`. Each request interrupts all CPUs, so one request
+    /// covers a whole block.
     pub(super) fn collapse_at(&self, offset: u64) {
         let Some(anonymous) = &self.anonymous else { return };
         if !self.collapses() {
@@ -105,7 +116,8 @@ impl File {
         }
     }
 
-    /// Opens the file read-only. This prevents an eviction, so the caller checks afterwards that its bytes are ready.
+    /// Opens the file read-only for a program. An open file cannot be evicted, so the caller opens it first, and then
+    /// checks that its bytes are ready.
     pub fn open_for_program(&self) -> io::Result<fs::File> {
         if let Some(anonymous) = &self.anonymous {
             anonymous.was_opened.store(true, Ordering::Relaxed);
@@ -121,8 +133,8 @@ impl File {
         was_opened || self.is_in_use().unwrap_or(true)
     }
 
-    /// Copies some ready blocks that `hidden` lacks, and waits until the disk has stored them. Returns their bytes, which
-    /// are 0 if there are none.
+    /// Copies some ready blocks that `hidden` lacks, and waits until the disk has stored them. Returns the number of
+    /// bytes copied, which is 0 if there was nothing to copy.
     pub(crate) fn save_blocks(&self, hidden: &Self, buffer: &mut AlignedBuffer) -> Result<u64> {
         let is_unsaved = |block: &BlockIndex| {
             self.ready().is_ready(*block)
@@ -147,7 +159,7 @@ impl File {
         if bytes > 0
             && let Err(error) = file::write_back(hidden.kept(), self.range())
         {
-            // The kernel reports a loss only once.
+            // Invalidate the blocks now, because the kernel reports a failed writeback only once.
             hidden.invalidate();
             return Err(Error::io("write", &self.path)(error));
         }
@@ -169,17 +181,18 @@ impl File {
         }
     }
 
-    /// Copies this complete file into `stored` and publishes it. If `stored` is already complete, reads it into the
-    /// page cache instead. The memory is freed when the last program closes this file. After an error, a hidden file
-    /// takes no space.
+    /// Copies this complete file into `stored`, and publishes `stored`.
+    ///
+    /// If `stored` is already complete, it is read into the page cache instead. The memory of this file is freed when
+    /// the last program closes it. After an error, the hidden file takes no space.
     pub(crate) fn write_behind(&self, stored: &Self, is_cancelled: &AtomicBool) -> Result<()> {
         if stored.is_complete() {
             stored.read_ahead(is_cancelled);
         } else if let Err(error) = self.copy_to(stored, is_cancelled) {
             stored.invalidate();
-            // A damaged file is repaired under its name.
+            // `stored` may be visible, because a damaged file is repaired under its visible name.
             stored.hide_incomplete()?;
-            // The error of the copy is the one to report.
+            // Ignore a failure to free the space, because the error of the copy is the one to report.
             file::punch_hole(stored.kept(), stored.size()).ok();
             return Err(error);
         }
@@ -194,8 +207,8 @@ impl File {
         Ok(())
     }
 
-    /// Publishes a copy, unless a program has replaced its placeholder, as `sed -i` does. The result is then the same as
-    /// if the program had replaced the published file.
+    /// Publishes this copy, unless a program has replaced the link that held the file's name, as `sed -i` does. The
+    /// result is then the same as if the program had replaced the published file.
     fn publish_unless_edited(&self) -> Result<()> {
         let mut rollback = Rollback::default();
         match self.publish(&mut rollback) {
@@ -210,8 +223,8 @@ impl File {
         Ok(())
     }
 
-    /// Fills the page cache, so that a later program finds the file as after its first load.
-    /// That program reports any read error.
+    /// Reads the file into the page cache, so that a later program finds it cached, as it was after the first load.
+    /// Read errors are ignored, because that program will report them.
     fn read_ahead(&self, is_cancelled: &AtomicBool) {
         let mut buffer = vec![0; READ_SIZE];
         let mut offset = 0;
@@ -239,7 +252,7 @@ impl File {
                     error => Error::io("copy", &self.path)(io::Error::other(error)),
                 }
             })?;
-            // Dirty pages would take memory, and would slow down the writes of other programs.
+            // Flush in steps, because dirty pages would take memory, and would slow down the writes of other programs.
             let end = self.layout.range_of(block).end();
             if end - flushed >= WRITEBACK_STEP as u64 || end == self.size() {
                 file::write_back(hidden.kept(), ByteRange::new(flushed, end)).context("write", &self.path)?;

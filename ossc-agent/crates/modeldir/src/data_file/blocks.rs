@@ -1,7 +1,8 @@
 //! Ready blocks of a file, with their checksums.
 //!
-//! Many threads write and commit blocks at a time, and blocks are invalidated only while none of them does. A writer
-//! that started before an invalidation detects it by the generation.
+//! Many threads write and commit blocks at the same time. Blocks are invalidated (marked as not ready) only while no
+//! thread is doing so. Each invalidation increments the file's generation. By comparing generations, a writer detects
+//! that it started before an invalidation.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -9,7 +10,8 @@ use std::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use crate::ready_map::ReadyMap;
 use ossc_base::{BlockIndex, Layout, ignore_poison};
 
-/// Locks of a file's blocks (lock striping). A part that a reader waits for rarely shares one with a running write.
+/// Maximum number of locks over which a file's blocks are spread (lock striping). With this many locks, a block that a
+/// reader waits for rarely shares its lock with a running write.
 const LOCK_STRIPES: u32 = 64;
 
 #[derive(Debug)]
@@ -19,7 +21,7 @@ pub(super) struct Blocks {
     crcs: Box<[AtomicU64]>,
     /// Number of invalidations.
     generation: AtomicU32,
-    /// At least one.
+    /// The lock stripes. There is always at least one.
     writers: Box<[RwLock<()>]>,
 }
 
@@ -30,7 +32,7 @@ pub(super) struct ExclusiveAccess<'a> {
 }
 
 impl Blocks {
-    /// No block is ready.
+    /// Creates the state of a file in which no block is ready.
     pub(super) fn new(layout: Layout) -> Self {
         Self {
             ready: ReadyMap::new(layout),
@@ -40,7 +42,7 @@ impl Blocks {
         }
     }
 
-    /// To be held during each write and commit of this block.
+    /// Takes the shared lock that must be held during each write and commit of this block.
     pub(super) fn lock_shared(&self, block: BlockIndex) -> Option<RwLockReadGuard<'_, ()>> {
         self.stripe(block).map(|stripe| ignore_poison(stripe.read()))
     }
@@ -71,20 +73,20 @@ impl Blocks {
         }
     }
 
-    /// `None` unless the block is ready.
+    /// The CRC-64 of a block, or `None` if the block is not ready.
     pub(super) fn crc64(&self, block: BlockIndex) -> Option<u64> {
         let crc = self.crcs.get(block.0 as usize)?;
         if self.ready.is_ready(block) { Some(crc.load(Ordering::Relaxed)) } else { None }
     }
 
-    /// The checksums of all blocks. Valid for those that were ready before the call.
+    /// The checksums of all blocks. A checksum is valid only if its block was ready before the call.
     pub(super) fn crcs(&self) -> impl Iterator<Item = u64> {
         self.crcs.iter().map(|crc| crc.load(Ordering::Relaxed))
     }
 }
 
 impl ExclusiveAccess<'_> {
-    /// Marks these blocks as not ready, or all, and begins the next generation. The checksums stay.
+    /// Marks `blocks` as not ready, or all blocks if it is `None`, and begins the next generation. The checksums stay.
     pub(super) fn invalidate(&self, blocks: Option<&[BlockIndex]>) {
         let Blocks { ready, generation, .. } = self.blocks;
         generation.fetch_add(1, Ordering::AcqRel);

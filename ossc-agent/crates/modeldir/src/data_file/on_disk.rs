@@ -1,10 +1,17 @@
 //! Resumes, publishes, records, syncs and evicts a model file.
 //!
-//! These are the rare disk operations of a file: restoring the state that an earlier run recorded, setting the
-//! visible name, writing the ready file, and the sync that makes the file survive a power loss.
+//! These are the rare disk operations of a file. They restore the state that an earlier run recorded, set the visible
+//! name, write the ready file, and sync the file so that it survives a power loss.
 //!
-//! `ModelFiles` makes one call at a time for each file, and the lock on `DiskState` is held during the whole
-//! operation. A disk error that reports lost bytes clears every ready bit of that file.
+//! `ModelFiles` makes one call at a time for each file, and the lock on `DiskState` is held during the whole operation.
+//! If the disk reports that it lost bytes of a file, every block of that file is marked as not ready.
+//!
+//! Terms:
+//!
+//! - A ready file is the per-file record of which blocks are downloaded.
+//! - A hidden file is kept in the state directory `.ossc`. Publishing moves it to its visible name.
+//! - The gate is the fanotify listener that blocks readers until their bytes have arrived.
+//! - The owner mark is the extended attribute by which an agent recognizes the files that it created.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -23,7 +30,8 @@ use crate::rollback::Rollback;
 use ossc_base::{BlockIndex, ByteRange, Object, SourceId, ignore_poison, lock};
 use ossc_sys::{file, lease};
 
-/// Bytes that are written to the disk at once before a sync: some hundred milliseconds for a slow disk.
+/// The number of bytes that one step of a writeback sends to the disk. A slow disk needs some hundred milliseconds for
+/// them.
 pub(super) const WRITEBACK_STEP: usize = 32 << 20;
 
 /// How the ready file and the temporary files differ from the state in memory.
@@ -33,7 +41,8 @@ pub(super) struct RecordState {
     is_dirty: AtomicBool,
     /// The file is complete, and its journal or temporary files still exist.
     pub(super) needs_cleanup: AtomicBool,
-    /// Locked while the ready file is written, and always after `File::disk`, which may be released before the write.
+    /// Held while the ready file is written. It is always taken after `File::disk`, which may be released before the
+    /// write.
     writer: Mutex<()>,
 }
 
@@ -46,7 +55,7 @@ impl RecordState {
         }
     }
 
-    /// Returns whether the ready file was out of date before.
+    /// Sets whether the ready file is out of date, and returns the previous value.
     pub(super) fn set_dirty(&self, is_dirty: bool) -> bool {
         self.is_dirty.swap(is_dirty, Ordering::AcqRel)
     }
@@ -63,7 +72,8 @@ impl File {
                 "the disk lost bytes of a file from an earlier run; all its blocks are fetched again"
             );
             self.hide_incomplete()?;
-            // The kernel reports a loss only once, so the next start must not find journal entries of lost blocks.
+            // Empty the journal. The kernel reports a loss only once, so the next run would trust any journal entries
+            // of the lost blocks.
             self.truncate_journal()?;
             return self.write_record(&self.lock(), false);
         }
@@ -77,8 +87,8 @@ impl File {
         disk.completion = record.completion;
         if let Some(completion) = &mut disk.completion {
             completion.verified = is_verified;
-            // The same version may have been uploaded again at another time, or another program has set the file's
-            // time.
+            // Set the modification time again if it differs. Either the same version was uploaded again at another
+            // time, or another program has set the file's time.
             let expected = self.object.modified.into();
             if record.object.modified != self.object.modified || completion.modified != expected {
                 completion.modified = self.set_modified()?.into();
@@ -93,7 +103,8 @@ impl File {
             && current.loaded_from == record.loaded_from
             && current.completion == record.completion
             && !record.is_unlisted;
-        // As a last write, which a power loss does not tear on ext4. The next checkpoint reports a failure.
+        // Replace the ready file by a plain rename (`is_last`), which a power loss does not tear on ext4. If the write
+        // fails, the next `persist` retries it and reports the error.
         let save = || self.directories.state.write_record_as(&self.name.hash(), &current, false, true);
         self.record.set_dirty(!is_known && save().is_err());
         Ok(())
@@ -111,8 +122,8 @@ impl File {
         marked.context("set the attribute trusted.ossc (needs CAP_SYS_ADMIN) on", &self.path)
     }
 
-    /// Gives the file its visible name, unless it has it. The rollback hides it again and restores the file that
-    /// had the name before.
+    /// Gives the file its visible name, unless it is already visible. A rollback hides the file again, and restores the
+    /// file that had the name before.
     pub(crate) fn publish(&self, rollback: &mut Rollback) -> Result<()> {
         let mut disk = self.lock();
         if self.is_visible() || self.is_anonymous() {
@@ -139,12 +150,12 @@ impl File {
         Ok(())
     }
 
-    /// The file that has its visible name until it is published.
+    /// The file of an earlier version that occupies the visible name until this file is published.
     pub(crate) fn former(&self) -> Option<VisibleFile> {
         self.lock().former
     }
 
-    /// Takes the visible name from the [`Self::former`] file, long before this one is published.
+    /// Hides the [`Self::former`] file, long before this file is published.
     pub(crate) fn withdraw_former(&self, rollback: &mut Rollback) -> Result<()> {
         let mut disk = self.lock();
         if let Some(former) = disk.former {
@@ -166,7 +177,8 @@ impl File {
 
     /// Hides the file, unless it is complete.
     pub(crate) fn hide_incomplete(&self) -> Result<()> {
-        // A complete file is locked for as long as the disk needs to store its ready file.
+        // Check without the lock first, because the lock of a complete file is held for as long as the disk needs to
+        // store its ready file.
         if self.is_complete() { Ok(()) } else { self.hide(&self.lock()) }
     }
 
@@ -198,7 +210,8 @@ impl File {
             return Ok(());
         }
 
-        // Without the lock, because this may wait for the disk, and the file may become complete at the same time.
+        // Check without the lock, because the check may wait for the disk, and another thread may complete the file
+        // meanwhile.
         if let Err(source) = self.check_writeback() {
             return Err(self.mark_lost(&mut self.lock(), source));
         }
@@ -225,8 +238,10 @@ impl File {
         Ok(())
     }
 
-    /// Writes the ready file if it is out of date. The file can become complete during the write, which may wait for a
-    /// virus scanner that waits for this file.
+    /// Writes the ready file if it is out of date.
+    ///
+    /// The write may wait for a virus scanner that is itself waiting for this file. So the lock is released during the
+    /// write, and the file can become complete meanwhile.
     pub fn flush_record(&self) -> Result<()> {
         let disk = self.lock();
         let _recording = lock(&self.record.writer);
@@ -239,27 +254,29 @@ impl File {
         self.write_ready_file(&record, false)
     }
 
-    /// [`Self::flush_record`] for a file that has just become complete. In memory, it also removes the temporary
-    /// files, which would otherwise delay the end of the load. On a busy disk, that would delay the next ready file.
+    /// Like [`Self::flush_record`], for a file that has just become complete.
+    ///
+    /// For a file in memory, this also removes the temporary files, whose removal would otherwise delay the end of the
+    /// load. For a file on a disk it does not, because on a busy disk the removal would delay the next ready file.
     pub fn record_completion(&self) -> Result<()> {
         if self.is_on_disk() { self.flush_record() } else { self.persist() }
     }
 
-    /// Waits until the ready file of a complete file says so. Does not wait for a sync of the file.
+    /// Waits until the ready file records that this file is complete. Does not wait for a sync of the file.
     pub fn flush_completion(&self) -> Result<()> {
         if self.record.needs_cleanup.load(Ordering::Acquire) { self.flush_record() } else { Ok(()) }
     }
 
     /// Syncs a complete file to the disk and records that, unless `is_cancelled` becomes true first.
     ///
-    /// If the disk lost bytes, the file is hidden and none of its blocks is ready. With `synced`, the whole file
-    /// system was synced after the file became complete, and will be synced again for the ready file.
+    /// If the disk lost bytes, the file is hidden and none of its blocks is ready. `synced` means that the caller
+    /// synced the whole file system after the file became complete, and will sync it again for the ready file.
     pub(crate) fn make_durable(&self, synced: bool, is_cancelled: &AtomicBool) -> Result<()> {
         let (Some(completion), generation) = (self.lock().completion, self.generation()) else {
             return Ok(());
         };
 
-        // Without the lock, because this waits for the disk.
+        // Sync without holding the lock, because the sync waits for the disk.
         let opened = self.open().context("open", &self.path)?;
         let outcome = if synced {
             file::check_writeback(&opened)
@@ -291,8 +308,8 @@ impl File {
         Ok(())
     }
 
-    /// Writes the file back to the disk in steps, until `is_cancelled` is true. A process cannot exit during a step,
-    /// and other programs wait behind it.
+    /// Writes the file back to the disk in steps, until `is_cancelled` is true. The steps are small, because a process
+    /// cannot exit during a step, and the I/O of other programs waits behind it.
     fn write_back(&self, is_cancelled: &AtomicBool) -> io::Result<()> {
         let size = self.size();
         for start in (0..size).step_by(WRITEBACK_STEP) {
@@ -323,8 +340,9 @@ impl File {
         }
     }
 
-    /// Marks every block of a file that the disk could not store as not ready, hides the file, and returns the error
-    /// for the caller. If hiding it or writing the ready file fails, too, that is only logged.
+    /// Handles a file that the disk could not store: marks every block as not ready, and hides the file.
+    ///
+    /// Returns the error for the caller. A further failure to hide the file or to write the ready file is only logged.
     fn mark_lost(&self, disk: &mut DiskState, source: io::Error) -> Error {
         self.invalidate_locked(disk, None);
         if let Err(error) = self.hide(disk) {
@@ -371,10 +389,11 @@ impl File {
         written
     }
 
-    /// The current state. Bits are loaded before checksums, because a checksum is stored before its bit.
+    /// The current state as the contents of a ready file. The bits are loaded before the checksums, because a writer
+    /// stores a block's checksum before its bit.
     pub(super) fn to_record(&self, completion: Option<Completion>) -> ReadyRecord {
         ReadyRecord {
-            // The next load may have its sources in another order.
+            // Do not record the source's index, because the next load may list its sources in another order.
             object: Object {
                 digest: self.object_digest(),
                 source: SourceId::default(),
@@ -394,8 +413,10 @@ impl File {
         }
     }
 
-    /// Opens the journal, unless the file has a single block. Committing a block then opens no file: open(2) may wait
-    /// for a virus scanner, which may be waiting for this very block.
+    /// Opens the journal in advance, unless the file has a single block.
+    ///
+    /// Committing a block must not open a file, because open(2) may wait for a virus scanner, which may be waiting for
+    /// this very block.
     pub(crate) fn open_journal(&self) -> Result<()> {
         if self.layout.block_count() > 1 && self.keeps_descriptor() && !self.is_anonymous() {
             let journal = self.directories.state.open_journal(&self.name.hash())?;
@@ -410,7 +431,7 @@ impl File {
         let Some(mut journal) = journal.as_ref() else { return };
 
         let key = self.journal.key.get_or_init(|| JournalKey::of(&self.to_record(None)));
-        // One write(2), which is torn only if the kernel crashes.
+        // The entry is appended with one write(2), so it is torn only if the kernel crashes.
         if let Err(error) = journal.write_all(&key.encode_entry(block, crc64)) {
             tracing::debug!(
                 event = "journal_write_failed",
@@ -421,7 +442,8 @@ impl File {
         }
     }
 
-    /// Empties the journal, because its blocks are no longer ready. New blocks will be committed.
+    /// Empties the journal, because its blocks are no longer ready. The journal is open afterwards, for the blocks that
+    /// will be committed again.
     pub(super) fn truncate_journal(&self) -> Result<()> {
         if let Some(journal) = &*ignore_poison(self.journal.file.read()) {
             return journal.set_len(0).context("truncate the journal of", &self.path);
@@ -457,7 +479,7 @@ impl File {
         lease::is_open_elsewhere(self.kept().as_fd()).context("take a lease on", &self.path)
     }
 
-    /// Whether the file has a further hard link, as one that another version of the model shares.
+    /// Whether the file has another hard link, for example because another version of the model shares the file.
     #[must_use]
     pub fn has_other_name(&self) -> bool {
         self.open().and_then(|file| file.metadata()).is_ok_and(|metadata| metadata.nlink() > 1)
@@ -494,30 +516,32 @@ impl File {
 
     /// Frees all bytes of a complete file that is not open elsewhere.
     ///
-    /// The gate must hold its readers already, and none of its blocks may be fetched until this returns. After an
-    /// error either no block is ready, or all are as before.
+    /// The gate must already be watching the file, and no block of the file may be fetched until this call returns.
+    /// After an error, either no block is ready, or all blocks are as before.
     ///
     /// The order of the steps makes it safe for the agent to die at any point:
     ///
-    /// 1. All blocks are marked as missing, so that each process that opens the file is held.
+    /// 1. All blocks are marked as missing, so that the gate blocks each process that opens the file.
     /// 2. The kernel confirms that no process has the file open.
     /// 3. The ready file records that no block is ready.
     /// 4. The bytes are freed.
     pub fn evict(&self) -> Result<EvictOutcome> {
         let mut disk = self.lock();
-        // An abandoned request may still be writing.
+        // Lock all blocks, because an abandoned request may still be writing.
         let exclusive = self.blocks.lock_exclusive();
         let Some(completion) = disk.completion else { return Ok(EvictOutcome::NotEvictable) };
         if self.size() == 0 {
             return Ok(EvictOutcome::NotEvictable);
         }
 
-        // The journal matches the same version and inode, so a restart would take the evicted blocks as ready.
+        // Empty the journal. It matches the same version and inode, so a restart would treat the evicted blocks as
+        // ready.
         self.truncate_journal()?;
         self.complete.store(false, Ordering::Release);
         exclusive.invalidate(None);
 
-        // The ready file of another name would still count the evicted blocks.
+        // A file with another hard link counts as in use, because the ready file of that link would still list the
+        // evicted blocks.
         let in_use = self.is_in_use().map(|is_open| is_open || self.has_other_name());
         if !matches!(in_use, Ok(false)) {
             self.restore_ready();
@@ -538,7 +562,7 @@ impl File {
         Ok(EvictOutcome::Freed(before.saturating_sub(self.allocated_bytes().unwrap_or(0))))
     }
 
-    /// Marks every block as ready again if no byte was freed. The journal is unused again.
+    /// Marks every block as ready again, after an eviction that freed nothing. The journal is then no longer needed.
     fn restore_ready(&self) {
         self.record.needs_cleanup.store(true, Ordering::Release);
         for block in self.layout.blocks() {
@@ -555,7 +579,7 @@ impl File {
 #[derive(Debug, Default)]
 pub(super) struct Journal {
     key: OnceLock<JournalKey>,
-    /// Open while it is needed, see [`File::open_journal`].
+    /// The journal file, while it is needed. See [`File::open_journal`].
     file: RwLock<Option<fs::File>>,
 }
 

@@ -1,7 +1,7 @@
 //! Writes chunks of a file in memory from several threads at the same time.
 //!
-//! The fastest way to write is pwrite(2), but the kernel lets one thread at a time into a file. So one thread writes,
-//! the next one waits in the kernel, and all others write through a mapping (`sys::mapped_file`).
+//! The fastest way to write is pwrite(2), but the kernel allows only one such write at a time in each file. So one
+//! thread writes, a second thread waits in the kernel, and all others write through a mapping (`sys::mapped_file`).
 
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -11,20 +11,20 @@ use std::{fs, io};
 use ossc_base::{ByteRange, lock};
 use ossc_sys::mapped_file::MappedFile;
 
-/// Threads that use pwrite(2) at the same time. A mapping costs a quarter more CPU time than to wait for one other
-/// write.
+/// Maximum number of threads in pwrite(2) at the same time. A second thread is allowed, because writing through the
+/// mapping costs a quarter more CPU time than waiting for one other write.
 const MAX_PWRITES: u32 = 2;
 
 #[derive(Debug, Default)]
 pub(super) struct ParallelWriter {
     /// Threads in pwrite(2).
     pwrites: AtomicU32,
-    /// Exists from the first write that needs it until the file is complete.
+    /// The mapping of the file. It exists from the first write that needs it until the file is complete.
     mapping: Mutex<Option<Arc<MappedFile>>>,
 }
 
 impl ParallelWriter {
-    /// Writes all bytes. `size` is that of the file.
+    /// Writes all of `bytes` at `offset`. `size` is the size of the file.
     pub(super) fn write_at(&self, file: &fs::File, size: u64, bytes: &[u8], offset: u64) -> io::Result<()> {
         let take_one = |count| (count < MAX_PWRITES).then_some(count + 1);
         let must_wait = self.pwrites.fetch_update(Ordering::AcqRel, Ordering::Acquire, take_one).is_err();
@@ -39,21 +39,21 @@ impl ParallelWriter {
         outcome
     }
 
-    /// To be called when this range is complete.
+    /// Removes the pages of a range from the mapping. Call it when the range is completely written.
     pub(super) fn release(&self, range: ByteRange) {
-        // The lock is not held during the call.
+        // Clone the mapping, so that the lock is not held during the system call.
         let mapping = lock(&self.mapping).clone();
         if let Some(mapping) = mapping {
             mapping.release(range);
         }
     }
 
-    /// To be called when the file is complete.
+    /// Drops the mapping. Call it when the file is complete.
     pub(super) fn unmap(&self) {
         *lock(&self.mapping) = None;
     }
 
-    /// `None` if the file cannot be mapped.
+    /// Returns the mapping, and creates it if necessary. Returns `None` if the file cannot be mapped.
     pub(super) fn mapping(&self, file: &fs::File, size: u64) -> Option<Arc<MappedFile>> {
         let mut mapping = lock(&self.mapping);
         if mapping.is_none() {

@@ -1,7 +1,8 @@
 //! A file that is never stored: one reader takes its blocks out of memory.
 //!
-//! `fetch` fills it like any other file, but only as far as the reader has requested. That reader verifies the bytes,
-//! and says when the file is complete. The layers of a registry are such files while they are unpacked (`unpacked`).
+//! `fetch` fills a streamed file like any other file, but only as far as the reader has requested. That reader verifies
+//! the bytes, and says when the file is complete. The layers (archives) of a container registry are streamed files
+//! while they are unpacked (`unpacked`).
 
 use std::collections::HashMap;
 use std::io;
@@ -12,7 +13,7 @@ use std::sync::{Arc, Mutex};
 use super::{Descriptor, File};
 use ossc_base::{BlockIndex, ByteRange, lock};
 
-/// The unused buffers. A new buffer would cost a page fault for each 4 KiB.
+/// The unused buffers. They are kept for reuse, because a new buffer would cost a page fault for each 4 KiB.
 pub(crate) type BufferPool = Mutex<Vec<Vec<u8>>>;
 
 /// The blocks that are being written or are ready, until the reader takes them.
@@ -95,7 +96,8 @@ impl File {
         lock(&streamed.blocks).remove(&block)
     }
 
-    /// Lets the reader of a streamed file begin again: no block is ready, and those in flight do not count.
+    /// Lets the reader of a streamed file begin again. Afterwards no block is ready, and blocks that are still in
+    /// flight will not be committed.
     pub fn rewind(&self) {
         let exclusive = self.blocks.lock_exclusive();
         exclusive.invalidate(None);

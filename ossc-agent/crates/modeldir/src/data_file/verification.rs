@@ -1,8 +1,14 @@
 //! Verifies a file that is being loaded against the checksums of its object.
 //!
-//! A CRC-64 is combined from the CRCs of the blocks. Any other digest needs the bytes, so `fetch` hashes them during
-//! the load ([`File::hash_next_block`]), while they are in the page cache. Bytes that were verified once are known by
-//! their CRC-64 from then on: they are not hashed again after an eviction, or in a copy.
+//! The file's CRC-64 is combined from the CRCs of its blocks. Any other digest must be computed from the bytes, so
+//! `fetch` hashes them during the load ([`File::hash_next_block`]), while they are still in the page cache. Once a file
+//! has been verified, its CRC-64 identifies its bytes. They are not hashed again after an eviction, or in a copy.
+//!
+//! Terms:
+//!
+//! - A file is full when all its blocks are written. It is complete once `File::finalize` has also checked it.
+//! - A ready file is the per-file record of which blocks are downloaded.
+//! - The generation of a file counts how often its blocks were invalidated, which means marked as not ready.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,7 +26,7 @@ use crate::verifier::{self, Hasher};
 use ossc_base::{Algorithm, BlockIndex, ByteRange, Digest, lock};
 use ossc_sys::file::FileStat;
 
-/// [`File::finalize`] hashes a file up to this size itself, in about 2 ms with MD5.
+/// The size up to which [`File::finalize`] hashes a file itself. That takes about 2 ms with MD5.
 const MAX_INLINE_HASH: u64 = 1 << 20;
 
 /// Result of [`File::finalize`].
@@ -30,7 +36,8 @@ pub enum FinalizeOutcome {
     Verified,
     /// The store gave no checksum for this object.
     Unverified,
-    /// Nothing is wrong so far, but [`File::hash_next_block`] has not reached the end. The file has its times.
+    /// Nothing is wrong so far, but [`File::hash_next_block`] has not reached the end of the file. The modification
+    /// time is already set.
     Unhashed,
     /// The checksum differs: the bytes are wrong somewhere.
     Mismatch {
@@ -48,7 +55,7 @@ pub(super) struct Verification {
     crc64: OnceLock<u64>,
     /// The object's digest of any other kind.
     digest: OnceLock<Digest>,
-    /// Replaces that digest, whose parts were inferred.
+    /// Takes the place of `digest` if the part sizes of that digest were only inferred.
     exact_digest: OnceLock<Digest>,
     /// The CRC-64 of bytes that were verified.
     verified_crc64: OnceLock<u64>,
@@ -56,18 +63,18 @@ pub(super) struct Verification {
     progress: Mutex<Option<Box<Progress>>>,
 }
 
-/// The digest of the blocks that were ready so far.
+/// The unfinished computation of a digest, over the blocks that were ready so far.
 #[derive(Debug)]
 struct Progress {
     epoch: Epoch,
-    /// Hashers that lack bytes, and that no thread uses.
+    /// The hashers that still need bytes, and that no thread is using.
     waiting: VecDeque<Hasher>,
     finished: Vec<Hasher>,
-    /// Number of all hashers.
+    /// The total number of hashers, including those that a thread is using.
     count: usize,
 }
 
-/// What a [`Progress`] was computed for. A change of either field makes it useless.
+/// The state of the file for which a [`Progress`] was computed. If either field changes, that progress is discarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Epoch {
     /// The generation of the blocks.
@@ -107,7 +114,7 @@ impl File {
         self.verification.exact_digest.get_or_init(|| digest.clone());
     }
 
-    /// The MD5 that the file is compared with, or was.
+    /// The MD5 with which the file will be compared, or was compared.
     #[must_use]
     pub fn md5(&self) -> Option<&Digest> {
         self.verification.digest().filter(|digest| digest.algorithm() == Algorithm::Md5)
@@ -185,7 +192,7 @@ impl File {
         if is_known || self.is_complete() { None } else { Some(digest) }
     }
 
-    /// Whether [`Self::finalize`] leaves the digest to [`Self::hash_next_block`].
+    /// Whether the caller must compute the digest with [`Self::hash_next_block`], because [`Self::finalize`] does not.
     #[must_use]
     pub fn needs_hashing(&self) -> bool {
         self.pending_digest().is_some() && self.size() > MAX_INLINE_HASH && !self.is_streamed()
@@ -197,7 +204,7 @@ impl File {
         self.pending_digest().is_some_and(|digest| Hasher::is_divisible(digest, self.size()))
     }
 
-    /// Adds the next bytes of a ready block to the digest. Blocks neither writers nor readers.
+    /// Adds the next bytes of a ready block to the digest. Neither writers nor readers wait for this call.
     ///
     /// Returns false if nothing is left to hash, or if other threads are hashing all the blocks that are ready.
     pub fn hash_next_block(&self) -> Result<bool> {
@@ -223,17 +230,17 @@ impl File {
         read.context("read", &self.path)
     }
 
-    /// Records that a digest of several files has proven the bytes of this full one.
+    /// Records that this full file is verified, because a digest that covers several files has matched.
     pub fn set_verified(&self) {
         let crc64 = || combine_crcs(self.object.polynomial, self.layout, self.blocks.crcs());
         self.verification.verified_crc64.get_or_init(crc64);
     }
 
-    /// A hasher whose next bytes are ready, and these bytes up to the end of their block.
+    /// Takes a hasher whose next bytes are ready. Also returns the range of these bytes, up to the end of their block.
     fn take_hasher(&self) -> Option<(Epoch, Hasher, ByteRange)> {
         self.pending_digest()?;
-        // An invalidation changes the generation and the ready blocks one after the other. It locks all blocks, so
-        // the lock of any block excludes it.
+        // Exclude invalidations, which change the generation and the ready blocks in two steps. An invalidation locks
+        // all blocks, so holding the lock of any one block is enough.
         let _writing = self.blocks.lock_shared(BlockIndex(0));
 
         let mut known = lock(&self.verification.progress);
@@ -271,15 +278,16 @@ impl File {
 
     /// Compares the checksums of all blocks with those of the object, and marks the file as complete if they match.
     ///
-    /// After a mismatch, the caller has to call `invalidate`. Takes milliseconds even for a terabyte. Opens no file,
-    /// because open(2) may wait for a virus scanner that waits for this file: [`Self::flush_record`] writes the ready
-    /// file.
+    /// After a mismatch, the caller has to call `invalidate`. This function takes milliseconds even for a terabyte.
+    ///
+    /// It opens no file, because open(2) may wait for a virus scanner that is itself waiting for this file. The ready
+    /// file is written separately, by [`Self::flush_record`].
     pub fn finalize(&self) -> Result<FinalizeOutcome> {
         while !self.needs_hashing() && self.hash_next_block()? {}
         self.finalize_with(self.pending_digest())
     }
 
-    /// [`Self::finalize`], which compares the CRC-64 and this digest.
+    /// Like [`Self::finalize`], but compares the file with the CRC-64 and with the given `digest`.
     pub(super) fn finalize_with(&self, digest: Option<&Digest>) -> Result<FinalizeOutcome> {
         let outcome =
             |verified| if verified { FinalizeOutcome::Verified } else { FinalizeOutcome::Unverified };
@@ -294,7 +302,8 @@ impl File {
             return Err(Error::Incomplete { path: self.path.clone(), ready, blocks });
         }
 
-        // An abandoned request may still be writing a block that is ready, which would change the modification time.
+        // Lock all blocks. An abandoned request may still be writing a block that is ready, which would change the
+        // modification time.
         let no_writes = self.blocks.lock_exclusive();
         let crc64 = combine_crcs(self.object.polynomial, self.layout, self.blocks.crcs());
         let expected_crc64 = self.verification.expected_crc64();
@@ -318,7 +327,7 @@ impl File {
         if verified {
             self.verification.verified_crc64.get_or_init(|| crc64);
         }
-        // An empty file has no bytes to lose.
+        // An empty file is durable at once, because it has no bytes to lose.
         disk.completion = Some(Completion { modified, verified, durable: self.size() == 0 });
         self.complete.store(true, Ordering::Release);
         self.parallel_writer.unmap();
@@ -329,18 +338,20 @@ impl File {
         Ok(outcome(verified))
     }
 
-    /// Records that the file has all its bytes, but perhaps not those of the object.
+    /// Records that the file has no missing bytes, but that its bytes may differ from the object's.
     pub(crate) fn set_unproven(&self, expected: UnprovenFile) {
         if let Some(record) = &expected.loaded {
             _ = self.restore_digests(record);
         }
         self.comparison.expected.get_or_init(|| expected);
-        // Whatever its ready file says stays as it is.
+        // Leave the existing ready file unchanged.
         self.record.set_dirty(false);
     }
 
-    /// Whether the file has to be compared with its object first ([`Self::compare`]). Until then none of its blocks
-    /// is ready, but it is not written, hidden or truncated, because its bytes may be the only copy.
+    /// Whether the file still has to be compared with its object ([`Self::compare`]).
+    ///
+    /// Until then, none of its blocks is ready. But the file is not written, hidden or truncated, because its bytes may
+    /// be the only copy.
     #[must_use]
     pub fn is_unproven(&self) -> bool {
         self.comparison.expected().is_some()
@@ -352,8 +363,10 @@ impl File {
         !self.is_complete() && !self.is_unproven()
     }
 
-    /// Reads the whole file. If it is the listed object, it is complete from now on; otherwise nothing changes, and the
-    /// next start knows that without reading it again.
+    /// Reads the whole file, and returns whether it has the bytes of the listed object.
+    ///
+    /// If it does, the file is complete from now on. Otherwise the file is unchanged, and the next run knows the result
+    /// without reading the file again.
     pub fn compare(&self) -> Result<bool> {
         let Some(expected) = self.comparison.expected() else { return Ok(true) };
         let polynomial = self.object.polynomial;
@@ -373,7 +386,7 @@ impl File {
             let read = read.transpose().context("read", &self.path)?;
 
             let before = std::mem::replace(&mut stat, examine()?);
-            // Another program may still write to it.
+            // Another program may still be writing to the file. If it was modified during the read, read it again.
             if stat.size != expected.stat.size {
                 return Ok(false);
             }
@@ -395,7 +408,8 @@ impl File {
         }
         self.finalize_with(None)?;
 
-        // Last, because from now on the file is recorded, and could be hidden if it were incomplete.
+        // Set this flag last, because from now on the file's state is recorded, and the file could be hidden if it were
+        // incomplete.
         self.comparison.has_matched.store(true, Ordering::Release);
         self.flush_record()?;
         Ok(true)

@@ -1,8 +1,14 @@
 //! Writes fetched bytes into a file, and commits their blocks.
 //!
-//! The modification time is that of the object. The kernel changes it with each write, and it is set back afterwards:
-//! at once while writes are rare, and with the next commit in a fast load. The time of the last status
-//! change (ctime) cannot be set.
+//! A file's modification time should be that of its object. The kernel changes the time with each write, so this module
+//! sets it back. It does so at once while writes are rare, and otherwise with the next commit. The time of the last
+//! status change (ctime) cannot be set.
+//!
+//! Terms:
+//!
+//! - A ready file is the per-file record of which blocks are downloaded.
+//! - The generation of a file counts how often its blocks were invalidated, which means marked as not ready.
+//! - A slice is a small piece of a block, which readers may access before the rest of the block arrives.
 
 use std::fs;
 use std::io::{self, Read as _, Seek as _};
@@ -24,10 +30,13 @@ use ossc_sys::crc64::Crc64;
 use ossc_sys::file::{ALIGNMENT, AlignedBuffer, FileStat, has_hole};
 use ossc_sys::pages::PIECE_SIZE;
 
-/// Restoring the modification time locks the inode once more, for about 10 µs while other threads write. At this
-/// mean interval between writes, that is 1 % of a CPU.
+/// The shortest mean interval between writes at which the modification time is restored after each write.
+///
+/// Restoring it locks the inode once more, for about 10 µs while other threads write. At this interval, that takes 1 %
+/// of a CPU.
 const MIN_MEAN_INTERVAL: Duration = Duration::from_millis(1);
-/// How many writes may arrive in a burst, as those of several connections do even in a slow load.
+/// How many writes may arrive in a burst and still count as rare. Several connections cause bursts even in a slow
+/// download.
 const MAX_BURST: u32 = 256;
 
 /// Meters the writes of all threads (a leaky bucket).
@@ -43,7 +52,7 @@ impl WriteClock {
         Self { start: Instant::now(), empty_at: AtomicU64::new(0) }
     }
 
-    /// Records a write, and returns whether writes are rare. Two threads at once may count as one.
+    /// Records a write, and returns whether writes are rare. Two simultaneous writes may be counted as one.
     fn tick(&self) -> bool {
         let now = self.start.elapsed();
         let level = Duration::from_micros(self.empty_at.load(Ordering::Relaxed)).saturating_sub(now);
@@ -57,7 +66,7 @@ impl WriteClock {
 /// Why [`File::copy_block`] has not made a block ready.
 #[derive(Debug, thiserror::Error)]
 pub enum CopyError {
-    /// The source has other bytes.
+    /// The bytes of the source file differ from the expected bytes.
     #[error("the bytes of a block do not match its recorded checksum")]
     Checksum,
     /// The source cannot be read.
@@ -83,7 +92,7 @@ impl File {
         let range = self.layout.range_of(block);
         let length = usize::try_from(range.len()).map_err(io::Error::other)?;
 
-        // Whole sectors, also at the end of the file.
+        // Read whole sectors, even at the end of the file, because `O_DIRECT` requires that.
         let room = length.next_multiple_of(ALIGNMENT);
         if buffer.len() < room {
             *buffer = AlignedBuffer::new(room);
@@ -150,7 +159,7 @@ impl File {
         outcome.map_err(|source| Error::Write { path: self.path.clone(), offset, source })
     }
 
-    /// Sets the modification time back, unless writes are too frequent for that. Then the next commit does it.
+    /// Sets the modification time back, unless writes are too frequent for that. In that case, the next commit sets it.
     pub(super) fn after_write(&self) {
         if self.write_clock.tick() {
             self.restore_time();
@@ -168,9 +177,11 @@ impl File {
         self.blocks.generation()
     }
 
-    /// Commits a block whose first byte was written in this generation or later. False if blocks were invalidated
-    /// since: then a part of the block may be missing, and it has to be fetched again. The same if a part with other
-    /// bytes was written over it ([`Self::write_part`]).
+    /// Commits a block whose first byte was written in `generation` or later.
+    ///
+    /// Returns false if the block has to be fetched again, which happens in two cases. Either blocks were invalidated
+    /// since, so some of the block's bytes may be missing. Or [`Self::write_part`] wrote different bytes over the
+    /// block.
     #[must_use]
     pub fn commit_if_current(&self, generation: u32, block: BlockIndex, crc64: u64) -> bool {
         let _writing = self.blocks.lock_shared(block);
@@ -194,8 +205,10 @@ impl File {
         self.parallel_writer.release(self.layout.range_of(block));
     }
 
-    /// Writes the next bytes of a part, which begins with the slice at `start` and was requested in this generation.
-    /// Readers may access each complete slice. The last slice commits the block, and the call then returns true.
+    /// Writes the next bytes of a part, which is a range of slices that was requested separately from its block.
+    ///
+    /// The part begins with the slice at `start`, and was requested in `generation`. Readers may access each slice once
+    /// it is fully written. The block's last missing slice commits the block, and the call then returns true.
     ///
     /// Parts arrive in any order, and may overlap each other or a request for the whole block. They are not recorded
     /// on the disk.
@@ -209,7 +222,7 @@ impl File {
             return Ok(false);
         }
 
-        // Before the write, which may fail after some bytes.
+        // Record that a part touches this block before writing, because the write may fail after some bytes.
         ready.set_slices(block, 0);
         if !bytes.is_empty() {
             self.write(offset, bytes)?;
@@ -240,8 +253,8 @@ impl File {
         verifier::piece_crc64(piece, &mut vec![0; READ_SIZE], None)
     }
 
-    /// Whether the file is in memory with huge pages, so that it is filled fastest by [`Self::receive_at`]. With small
-    /// pages, page faults cost more time than a copy.
+    /// Whether the file is in memory with huge pages, so that [`Self::receive_at`] is the fastest way to fill it. With
+    /// small pages, the page faults cost more time than copying the bytes.
     #[must_use]
     pub fn takes_from_sockets(&self) -> bool {
         let has_huge_pages = self.stat.write_size >= PIECE_SIZE || self.collapses();
@@ -282,7 +295,8 @@ impl File {
     pub fn add_to_checksum(&self, offset: u64, len: usize, crc64: &mut Crc64) -> bool {
         let _writing = self.blocks.lock_shared(self.block_at(offset));
         if self.is_complete() {
-            // Another source was faster, so this checksum is not needed. A new mapping would prevent the eviction.
+            // Another source was faster, so this checksum is not needed. Do not map the file again, because a mapping
+            // would prevent its eviction.
             return true;
         }
         let mapping = self.parallel_writer.mapping(self.kept(), self.size());
@@ -299,13 +313,16 @@ impl File {
         self.lacks_bytes() && !self.is_visible() && self.ready().bytes() == 0
     }
 
-    /// Fills this file, if it is new, from one that no ready file describes. Returns whether it did.
+    /// Fills this file from a local file that no ready file describes. Returns false if this file is not new, or if the
+    /// copy fails.
     pub fn fill_from(&self, source: fs::File) -> bool {
         self.is_new() && self.fill(&source, None).is_ok()
     }
 
-    /// Fills this new file from a local one, which `record` may describe. The copy must match the checksum of that
-    /// record, or else the digest of the object. The copy is read back unless the record still proves its bytes.
+    /// Fills this new file from a local file, whose ready file may be given as `record`.
+    ///
+    /// The copy must match the checksum in `record`, or without a record the digest of the object. The copy is read
+    /// back for this check, unless the record is still valid for the source.
     pub(crate) fn fill(&self, mut source: &fs::File, record: Option<&ReadyRecord>) -> io::Result<()> {
         let object = &self.object;
         let layout = self.layout;
@@ -346,20 +363,20 @@ impl File {
         }
         if let Some(record) = record {
             self.restore_digests(record);
-            // After a failure, the fetcher finalizes the file.
+            // Ignore a failure, because `fetch` then finalizes the file.
             self.finalize().and_then(|_| self.persist()).unwrap_or_default();
         }
         Ok(())
     }
 }
 
-/// Bytes that are received at once if the file does not take them from the socket.
+/// The size of the buffer for bytes that cannot be received directly into the file.
 const BUFFER_BYTES: usize = 64 << 10;
 
 /// Why no bytes were received into a file.
 #[derive(Debug)]
 pub enum ReceiveError {
-    /// As recv(2) returned it.
+    /// The error that recv(2) returned.
     Socket(io::Error),
     /// The received bytes cannot be written.
     File(Error),

@@ -1,7 +1,16 @@
 //! Carries out the plan of a start: makes room, then opens or creates each file.
 //!
-//! `open` calls this. The changes to the old version that must wait for the switch are left to
-//! `ModelFiles::publish_all`, as a [`PendingStart`].
+//! `open` calls this module. Some changes to the old version must wait until the new version is published. They are
+//! left to `ModelFiles::publish_all`, as a [`PendingStart`].
+//!
+//! Terms:
+//!
+//! - A start is the first step of loading a model, in which `ModelFiles::open` prepares the model directory.
+//! - A hidden file is kept in the state directory `.ossc`. Publishing moves it to its visible name.
+//! - A ready file is the per-file record of which blocks are downloaded.
+//! - The former file is the file of an earlier version that has a visible name until the new file takes it.
+//! - The owner mark is the extended attribute by which an agent recognizes the files that it created.
+//! - A layer is an archive of files in a container registry.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -33,10 +42,10 @@ use crate::unpacked::{self, Part};
 use ossc_base::{FileId, Layout, Object};
 use ossc_sys::file::{self, FileStat};
 
-/// The unpacked files that a start adopted, by their ETags.
+/// The files that this start created from bytes unpacked from a layer, by their ETags.
 type Adopted = HashMap<String, AdoptedFile>;
 
-/// The first file that was made from some unpacked bytes.
+/// The first file that was created from the unpacked bytes with one ETag.
 struct AdoptedFile {
     name: ObjectPath,
     block_crcs: Vec<u64>,
@@ -63,7 +72,7 @@ impl Start {
         }
         Error::reject_occupied(obstacles)?;
 
-        // The report also names the unlisted files that `free_space` removes.
+        // Fill in the report first, so that it also names the unlisted files that `free_space` removes.
         let mut report = OpenReport {
             unlisted: plan.unlisted.iter().map(|file| file.name.as_str().to_owned()).collect(),
             excluded: plan.excluded.iter().map(|name| name.as_str().to_owned()).collect(),
@@ -194,7 +203,8 @@ impl Start {
 
         let path = model.path_of(&name);
         let stat = FileStat::of(&handle).context("examine", &path)?;
-        // The umask or a chmod removed a bit, or a keeper all of them. A program stays executable.
+        // Restore the mode if it differs: the umask or a chmod may have removed a permission, and the keeper of an
+        // earlier agent removes all of them. The execute bits are not compared, so that a program stays executable.
         let has_other_mode = stat.mode & !0o111 != DATA_MODE.bits();
         let is_revoked = stat.mode == 0 && !visible;
         if has_other_mode && !is_unchangeable && (!keeps_mode || is_revoked) {
@@ -237,7 +247,8 @@ impl Start {
             file.persist()?;
         }
 
-        // Either the ready file contains what `verify` found, or the file is another one.
+        // The mark that `verify` left is no longer needed. Either the ready file now contains the finding, or the
+        // corrupt file was replaced.
         state.remove_wrong_mark(&file.name.hash())?;
         if file.lacks_bytes() {
             file.open_journal()?;
@@ -272,7 +283,7 @@ impl Start {
         }
     }
 
-    /// Where an object is from: its listed location, else the one that its ready file names.
+    /// Where an object comes from. This is the location that listed it, or else the location that its ready file names.
     fn loaded_from(&self, object: &Object, plan: &FilePlan) -> LoadedFrom {
         match (self.location(object), plan) {
             (Some(location), _) => {
@@ -348,7 +359,8 @@ impl Start {
         Ok(Some((handle, crcs)))
     }
 
-    /// Makes the hidden file of `name` a hard link to that of `first`. `None` if it has to be a copy, as on exFAT.
+    /// Makes the hidden file of `name` a hard link to the hidden file of `first`. Returns `None` if the caller has to
+    /// copy the file instead, as on exFAT.
     fn link_data_file(
         &self,
         first: &ObjectPath,
@@ -359,8 +371,8 @@ impl Start {
         let handle = state.open_data(first)?;
         let identity = Identity::of(&FileStat::of(&handle).context("examine", &model.path_of(first))?);
 
-        // The owner mark holds one name. An agent recognizes the others by their ready files, if these contain a birth
-        // time.
+        // The owner mark can hold only one name. An agent recognizes the other hard links by their ready files, which
+        // works only if the ready files contain the inode's birth time.
         let is_provable = identity.born.is_some() || self.options.gating == Gating::Ungated;
         let from = state.data_name(first);
         let to = state.data_name(name);
@@ -380,8 +392,8 @@ impl Start {
         marked.context("set the attribute trusted.ossc (needs CAP_SYS_ADMIN) on", &model.path_of(name))
     }
 
-    /// Records the files that stay under another URL as files of the earlier version, too. Such a file belongs to both
-    /// versions until the update is complete.
+    /// For each file that is kept but now comes from another URL, also writes a ready file for the earlier version.
+    /// Such a file belongs to both versions until the update is complete.
     fn record_moved(&self, planned: &[PlannedFile]) -> Result<()> {
         if self.options.role != DirectoryRole::Model {
             return Ok(());
@@ -392,8 +404,8 @@ impl Start {
             if let FilePlan::Keep { record, .. } = plan
                 && self.has_moved(record, object)
             {
-                // A power loss must not tear this record while the new one survives, or the next update would not
-                // ask for the file.
+                // Sync the record, because a power loss must not tear it while the new record survives. Otherwise the
+                // next update would not ask for the file.
                 let sync = position < MAX_SINGLE_SYNCS || is_weights(&object.name, object.size);
                 moved.push((record, sync));
             }
@@ -403,14 +415,14 @@ impl Start {
         parallel::for_each(&moved, |(record, sync)| {
             let earlier = earlier_name(&record.name.hash());
             if state_dir::read_note(model, &earlier).is_none() {
-                // A full disk is reported later.
+                // Ignore a failure here. A full disk is reported later.
                 state.write_record_as(&earlier, record, *sync, true).unwrap_or_default();
             }
             Ok(())
         })
     }
 
-    /// Whether an object has another key or URL than the one from which its file was loaded.
+    /// Whether an object's key or URL differs from the key or URL from which its file was loaded.
     fn has_moved(&self, record: &ReadyRecord, object: &Object) -> bool {
         let is_other_url = |location: &Location| {
             record.loaded_from.url.as_ref().map_or(location.needs_url, |url| *url != location.url)
@@ -418,18 +430,20 @@ impl Start {
         record.object.key != object.key || self.location(object).is_some_and(is_other_url)
     }
 
-    /// Writes the ready file of a complete file that stays, and that `record` described so far.
+    /// Updates the ready file of a complete file that is kept. `record` is its existing ready file.
     fn record_kept(file: &File, record: &ReadyRecord) -> Result<()> {
         file.ensure_owner_mark()?;
         file.restore(record)?;
         if !file.is_on_disk() {
-            // Its temporary ready file would take a page from the new files. The next checkpoint reports a failure.
+            // Persist now, which removes the temporary ready file. That file would take a page of memory that the new
+            // files need. After a failure, the next `persist` reports the error.
             file.persist().unwrap_or_default();
         }
         Ok(())
     }
 
-    /// Writes the ready file of a new file. That of the `former` file becomes the earlier version.
+    /// Writes the ready file of a new file. The ready file of the `former` file becomes the record of the earlier
+    /// version.
     fn record_new(
         &self,
         file: &File,
@@ -438,15 +452,17 @@ impl Start {
         rollback: &mut Rollback,
     ) -> Result<()> {
         let state = &self.directories.state;
-        // An edited file may be another inode than the one that was loaded. An earlier record of the same inode names
-        // the prefix of the loaded version, while the current one names that of an unfinished update.
+        // The former file may have been edited, and so may have another inode than the file that was loaded. If an
+        // earlier record of the same inode exists, keep it: it names the prefix of the loaded version, while the
+        // current record names the prefix of an unfinished update.
         if let (Some(record), Some(former)) = (&known.current, former)
             && record.completion.is_some()
             && known.earlier.as_ref().is_none_or(|earlier| {
                 former.identity == record.identity && (record.is_wrong || earlier.identity != record.identity)
             })
         {
-            // A copy would not survive a power loss, but it contains what `verify` found.
+            // Normally rename the record, because a newly written copy would not survive a power loss. But only a copy
+            // can contain the finding of `verify` that the file has wrong bytes.
             if record.is_wrong {
                 state.write_earlier(record)?;
             } else {

@@ -1,8 +1,17 @@
 //! Examines each name that is listed or has a ready file.
 //!
-//! `open` calls this. Each finding goes to the [`Planner`], which decides on it or asks for a comparison by checksum.
-//! The scan removes no complete file. It hides incomplete files that have no gate, marks the ready files of excluded
-//! ones, and records the checksums that it computes.
+//! `open` calls this module. Each finding goes to the [`Planner`], which decides what to do, or asks for a comparison
+//! by checksum.
+//!
+//! The scan removes no complete file. It hides incomplete files that no gate guards, marks the ready files of excluded
+//! files, and records the checksums that it computes.
+//!
+//! Terms:
+//!
+//! - A start is the first step of loading a model, in which `ModelFiles::open` prepares the model directory.
+//! - A ready file is the per-file record of which blocks are downloaded.
+//! - The gate is the fanotify listener that blocks readers until their bytes have arrived.
+//! - A team is a Unix group whose members share a model directory and may replace each other's files.
 
 use std::collections::{HashMap, HashSet};
 
@@ -24,8 +33,10 @@ use ossc_base::Object;
 use ossc_sys::file::FileStat;
 
 impl Start {
-    /// Scans and plans the names outside of `files` first, then those of `files`, and then the files that only their
-    /// checksums identify. Fails with all obstacles at once.
+    /// Scans and plans all names. Fails with one error that lists all obstacles.
+    ///
+    /// The names that are not in `files` come first, then the names in `files`, and last the files that only their
+    /// checksums can identify.
     pub(super) fn scan_and_plan(
         &self,
         files: Vec<(ObjectPath, Object)>,
@@ -53,7 +64,8 @@ impl Start {
 
         let mut unidentified = Vec::new();
         for (hash, record) in records.by_hash {
-            // Its file is examined under the listed name.
+            // The file system ignores case, and the listing has this name in another case. The file is examined under
+            // the listed name, so this record is stale.
             if case_folded.contains_key(&record.name.as_str().to_lowercase()) && record.completion.is_some() {
                 planner.plan.stale_records.push(hash);
                 continue;
@@ -144,8 +156,10 @@ impl Start {
         Ok(UnlistedName { hash, name, known, visible, stays_excluded })
     }
 
-    /// Returns whether something was loaded of an object that patterns leave out, so that a later load without them can
-    /// use it. Marks the ready file of an incomplete file, because a start without its store must not wait for its
+    /// Handles an object that patterns exclude. Returns whether an earlier load left bytes of it that a later load
+    /// without these patterns can use.
+    ///
+    /// The ready file of an incomplete file is marked as unlisted, because an offline start must not wait for that
     /// object. A file that was not synced when the machine went down does not count.
     fn keep_excluded(
         &self,
@@ -202,7 +216,8 @@ impl Start {
         Ok(Found::Intact { record: record.clone(), entry })
     }
 
-    /// Reuses a hidden file of the object in place of a new one, if an interrupted load or update left one.
+    /// Changes the plan to reuse a hidden file of the object instead of creating a new file, if an interrupted load or
+    /// update left such a file.
     fn reuse_hidden(&self, PlannedFile { name, object, plan }: &mut PlannedFile) -> Result<()> {
         let FilePlan::New { former, known } = plan else { return Ok(()) };
         let former = *former;
@@ -219,7 +234,7 @@ impl Start {
                 *plan = FilePlan::Keep { record: record.clone(), location: FileLocation::Hidden, former };
                 return Ok(());
             }
-            // Only its owner can continue the file of another member.
+            // In a team's directory, only the member who owns an incomplete file can continue it.
             let is_writable = !self.directories.model.is_team() || stat.uid == geteuid().as_raw();
             if is_writable && self.is_resumable(record, object, &stat) {
                 let missing = missing(&stat);
@@ -232,7 +247,8 @@ impl Start {
             && let Some(Entry { stat, is_ours: true, .. }) = state.find_earlier(name)?
             && is_complete(record, &stat)
         {
-            // The mark forces a write of this record as the current ready file.
+            // Setting `is_unlisted` makes the record look outdated, which forces it to be written as the current ready
+            // file.
             let record = ReadyRecord { is_unlisted: true, ..record.clone() };
             *plan = FilePlan::Keep { record, location: FileLocation::Earlier, former };
         }

@@ -1,11 +1,15 @@
 //! Decides whether other users may read the state directory.
 //!
-//! They may when it contains no hidden file: `cp -r`, `tar`, `find` and every program that walks through a complete
-//! model then meet no closed directory. It is closed again before a file is hidden in it.
+//! Other users may read the state directory while it contains no hidden file, that is, no data file that readers must
+//! not see. Then `cp -r`, `tar`, `find` and other programs can walk through a complete model without a permission
+//! error. The permission is removed again before a file is hidden.
 //!
-//! An open state directory contains ready files, which describe files that everybody may read, the lock file, and
-//! sockets, which stay closed to other users. The members of a team always have access, so that each can take over
-//! from another.
+//! A readable state directory reveals nothing secret. Its ready files describe files that everybody may read. It also
+//! contains the lock file, and sockets, to which other users still cannot connect. The members of a team always have
+//! access, so that each member can take over from another.
+//!
+//! A ready file is the per-file record of which blocks are downloaded. A team is a Unix group whose members share a
+//! model directory and may replace each other's files.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -33,12 +37,13 @@ pub(super) struct Access {
     is_team: bool,
     /// False if the file system dictates the modes, or if another member of the team may own the entries.
     can_change_modes: bool,
-    /// Whether other users may read everything. Locked while a file is hidden.
+    /// Whether other users may read everything. The mutex is held while a file is being hidden.
     is_shared: Mutex<bool>,
 }
 
 impl Access {
-    /// Opens the locked directory to the team, if there is one.
+    /// Takes the directories of a locked state. If the model directory belongs to a team, gives the team access to
+    /// them.
     pub(super) fn new(
         model: &ModelDir,
         dir: Arc<File>,
@@ -58,7 +63,7 @@ impl Access {
         Ok(access)
     }
 
-    /// The state directory, and those in it.
+    /// The state directory and its two subdirectories.
     pub(super) fn directories(&self) -> [&File; 3] {
         [&self.dir, &self.incoming, &self.ready]
     }
@@ -76,8 +81,8 @@ impl Access {
         *lock(&self.is_shared)
     }
 
-    /// Lets other users read everything, unless a file is hidden here. Files that are kept aside do not count: they
-    /// are complete, and were visible.
+    /// Lets other users read everything, unless a file is hidden here. Earlier versions that an update kept aside do
+    /// not count, because they are complete and were visible before.
     pub(super) fn share(&self) -> io::Result<()> {
         let mut is_shared = lock(&self.is_shared);
         if *is_shared || !file_names(&self.incoming)?.iter().all(|name| is_aside(&self.ready, name)) {
@@ -93,8 +98,8 @@ impl Access {
         self.set_modes(true)
     }
 
-    /// Closes the directories to other users, for as long as the caller keeps the guard. Even a process that has one
-    /// of them open cannot open a file in it.
+    /// Denies other users access to the directories, for at least as long as the caller keeps the guard. Even a process
+    /// that already has one of the directories open can then open no file in it.
     pub(super) fn close(&self) -> io::Result<MutexGuard<'_, bool>> {
         let mut is_shared = lock(&self.is_shared);
         if *is_shared {
@@ -108,7 +113,8 @@ impl Access {
         if self.is_team { TEAM_FILE_MODE } else { SHARED_FILE_MODE }
     }
 
-    /// Follows no link, which a member of the team may have put there.
+    /// Sets the mode of one file. In a team's directory, this follows no symbolic link, because a member may have put a
+    /// link there.
     fn set_file_mode(&self, dir: &File, name: &str) -> io::Result<()> {
         let mode = self.file_mode();
         let changed = if self.is_team {
@@ -143,9 +149,11 @@ pub struct Owner {
 }
 
 impl Owner {
-    /// Takes ownership of a directory of root, or of a file of root that has exactly the expected number of `names`.
+    /// Makes this user the owner of an entry that belongs to root. The entry must be a directory, or a file with
+    /// exactly `names` hard links.
     ///
-    /// An inherited group stays, and a team receives the owner's rights. An `O_PATH` descriptor is enough.
+    /// The entry's group changes only if it is root's group. With `is_team`, the group also receives the owner's
+    /// permissions. An `O_PATH` descriptor is enough.
     pub(crate) fn take(self, entry: &File, names: u64, is_team: bool) -> io::Result<()> {
         let metadata = entry.metadata()?;
         let is_expected = metadata.is_dir() || metadata.is_file() && metadata.nlink() == names;

@@ -1,9 +1,14 @@
-//! Takes over a state directory that another user owns or a team may write.
+//! Takes over a state directory that other users own or can write.
 //!
-//! These users could change any entry of the directory at any time, and redirect root's writes to other files by hard
-//! links. So the files are moved into a new directory, which belongs to this process. That is done only if these users
-//! can replace every file of the model directory anyway: then trusting the ready files gives no user more power over
-//! readers.
+//! These users could change any entry of the directory at any time. With hard links, they could redirect root's writes
+//! to other files. So this module moves the files into a new directory, which belongs to this process.
+//!
+//! The moved ready files are trusted afterwards, although these users may have written them. That is acceptable only if
+//! the same users can already replace every file of the model directory. A forged ready file then gives them no
+//! additional control over what programs read.
+//!
+//! A ready file is the per-file record of which blocks are downloaded. The keeper is the process that keeps readers
+//! blocked while the agent restarts.
 
 use std::fs::{File, TryLockError};
 use std::io::{self, Write as _};
@@ -24,17 +29,19 @@ use crate::model_dir::ModelDir;
 use crate::object_path::STATE_DIR;
 use crate::rollback::Rollback;
 
-/// The new directory, until it replaces the old one.
+/// The name of the new state directory, until it replaces the old directory.
 const NEW_STATE_DIR: &str = ".ossc.new";
 /// Mode bit of a directory in which users can replace only their own files.
 const STICKY: u32 = 0o1000;
-/// Mode bits of a directory that others than the owner may change.
+/// The write bits for the group and for all other users.
 const WRITABLE_BY_OTHERS: u32 = 0o022;
 /// Mode bit of a directory that its group may change.
 const WRITABLE_BY_GROUP: u32 = 0o020;
 
-/// Whether this process can empty the state directory, and all who may write in it could replace every file of the
-/// model directory.
+/// Whether this process may take the state directory over.
+///
+/// Two conditions must hold. This process must be able to empty the state directory. And every user who can write in
+/// the state directory must also be able to replace every file of the model directory.
 pub(super) fn is_allowed(model: &ModelDir, state: &File) -> io::Result<bool> {
     let model = model.root().metadata()?;
     let state = state.metadata()?;
@@ -48,21 +55,25 @@ pub(super) fn is_allowed(model: &ModelDir, state: &File) -> io::Result<bool> {
     })
 }
 
-/// Whether a user cannot lock a state directory, because an agent of 0.1.0 gave away the directories but not the files.
+/// Whether the lock file belongs to root, so that this unprivileged user cannot lock the state directory. An agent of
+/// release 0.1.0 leaves this state, because it changed the owner of the directories but not of the files.
 pub(super) fn has_files_of_root(state: &File) -> bool {
     let lock = open_path(state, LOCK_FILE);
     !geteuid().is_root() && lock.and_then(|lock| lock.metadata()).is_ok_and(|lock| lock.uid() == 0)
 }
 
-/// Whether the lock, and with it the ready files, are closed to a team. Root leaves them closed in the cache of a hub,
-/// and so do releases.
+/// Whether the lock file is not group-writable, which means that the ready files are not group-writable either.
+///
+/// Root leaves the files in this state in the cache of a model hub's client, and earlier releases do so too. An empty
+/// lock file does not count, because its creator has not yet finished setting it up, or was killed first.
 pub(super) fn has_closed_lock(state: &File) -> bool {
     let lock = open_path(state, LOCK_FILE);
     lock.and_then(|lock| lock.metadata())
         .is_ok_and(|lock| lock.len() > 0 && lock.mode() & WRITABLE_BY_GROUP == 0)
 }
 
-/// Moves the files of the state directory `old` into a new one, which takes over its name, and returns the new one.
+/// Moves the files of the state directory `old` into a new directory, which then takes the old name. Returns the new
+/// directory.
 pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc<File>> {
     let failed = || Error::io("take over", path);
     let locked = open_for_reading(old, LOCK_FILE).ok();
@@ -97,14 +108,16 @@ pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc
 
     marker::copy_all(old, &new);
 
-    // The files are moved, and a start that is interrupted here continues with the new directory.
+    // The files are moved, so keep the new directory. If this process is interrupted from here on, the next run
+    // continues with that directory.
     rollback.disarm();
 
     let root = &**model.root();
 
     let exchanged = renameat2(root, NEW_STATE_DIR, root, STATE_DIR, RenameFlags::RENAME_EXCHANGE);
     if exchanged == Err(Errno::EINVAL) {
-        // NFS and others only rename without flags.
+        // NFS and some other file systems cannot exchange names. Empty the old directory, and rename the new directory
+        // over it.
         drop(locked);
         empty_old(old, &new).map_err(failed())?;
         renameat(root, NEW_STATE_DIR, root, STATE_DIR).context("take over", path)?;
@@ -142,7 +155,8 @@ fn empty_old(old: &File, new: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// Moves the regular files of one directory into another, and removes those that have further names.
+/// Moves the entries of one directory into another. Removes each entry that is not a regular file, or that has other
+/// hard links.
 fn move_files(from: &File, to: &File) -> io::Result<()> {
     for name in file_names(from)? {
         renameat(from, name.as_str(), to, name.as_str())?;
@@ -155,8 +169,10 @@ fn move_files(from: &File, to: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// Replaces the ready files of other users by copies that this user can change, unless it can become their owner: the
-/// fetch threads of root have no capabilities. Removes the files that it cannot read.
+/// Makes this user the owner of all ready files.
+///
+/// Even root needs to own them, because its fetch threads have no capabilities. If the owner of a file cannot be
+/// changed, the file is replaced by a copy. A file that cannot be read for copying is removed.
 fn copy_files_of_others(ready: &File) -> io::Result<()> {
     for name in file_names(ready)? {
         if open_path(ready, &name)?.metadata()?.uid() == geteuid().as_raw()
@@ -175,8 +191,8 @@ fn copy_files_of_others(ready: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes this user the owner of incomplete data files, because only the owner may set their times while they are
-/// filled. Removes them if this process may not do that; they are fetched again.
+/// Makes this user the owner of the incomplete data files, because only the owner may set their times while they are
+/// filled. If this process may not change a file's owner, the file is removed and fetched again.
 fn change_owner(incoming: &File) -> io::Result<()> {
     for name in file_names(incoming)? {
         let flags = AtFlags::AT_SYMLINK_NOFOLLOW;

@@ -1,4 +1,7 @@
 //! Names and modes of the entries of a state directory.
+//!
+//! A ready file is the per-file record of which blocks are downloaded. A team is a Unix group whose members share a
+//! model directory and may replace each other's files.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -13,7 +16,8 @@ use crate::dir::{open_dir, open_for_reading};
 use crate::error::{Error, Result};
 use crate::rollback::Rollback;
 
-/// Mode of its directories: closed to other users, so that hidden data files stay hidden.
+/// Mode of the state directory and its subdirectories. Other users have no access, so that they cannot read the hidden
+/// data files.
 pub(super) const DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o700);
 pub(super) const FILE_MODE: Mode = Mode::from_bits_truncate(0o600);
 /// Mode of a model file: every user may read it, none may write it.
@@ -25,13 +29,15 @@ pub(super) const READY_DIR: &str = "ready";
 pub(super) const TEMPORARY_SUFFIX: &str = ".tmp";
 /// Suffix of the journal of a ready file.
 pub(super) const JOURNAL_SUFFIX: &str = ".journal";
-/// Suffix of the checksums of a file that was compared. They stay until its ready file contains them.
+/// Suffix of the file with the checksums that a comparison computed. That file stays until the ready file contains the
+/// checksums.
 pub(super) const COMPARED_SUFFIX: &str = ".compared";
-/// Suffix of the data file and the ready file of an earlier complete version, which stay until the model is complete.
+/// Suffix of the data file and the ready file of an earlier complete version. Both files stay until the new version is
+/// complete.
 pub(super) const EARLIER_SUFFIX: &str = ".old";
 
-/// Largest ready file that is read: 25 million blocks, which is an object of 48.8 TiB (the limit of OSS) in blocks of
-/// 2 MiB.
+/// Maximum size of a ready file that is read. It is enough for 25 million blocks of 2 MiB, which is an object of 48.8
+/// TiB (the limit of Alibaba Cloud OSS).
 const MAX_READY_FILE_BYTES: u64 = 256 << 20;
 
 /// Modes while other users may read everything.
@@ -43,7 +49,8 @@ pub(super) const TEAM_FILE_MODE: Mode = Mode::from_bits_truncate(0o664);
 /// Name of the lock file in the state directory.
 pub(super) const LOCK_FILE: &str = "lock";
 
-/// Suffix of a mark. Releases that know no marks skip it as a temporary file.
+/// Suffix of the mark that `verify` leaves for a file with wrong bytes. It ends in `.tmp`, so that releases that do not
+/// know such marks skip it as a temporary file.
 pub(super) const WRONG_SUFFIX: &str = ".wrong.tmp";
 
 /// Name of the data file or ready file of an earlier version.

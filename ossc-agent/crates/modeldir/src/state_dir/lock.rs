@@ -1,11 +1,13 @@
 //! Lock file that reserves a state directory for one process.
 //!
-//! It is locked with flock(2). A load writes its pid there, for messages, and so that another process fails at once
-//! while that load is alive.
+//! The file is locked with flock(2). A process that loads a model writes its pid into the file. The pid appears in
+//! messages, and lets another process fail at once while the loading process is alive.
 //!
-//! A lock without such a pid is released soon, so the next process waits for it. Its holder is checking or cleaning
-//! the directory, as a keeper does after a kill. Or the holder is the child of a killed agent, which shares the
-//! descriptor between its fork and its exec.
+//! A lock without the pid of a live load will be released soon, so the next process waits for it. The holder of such a
+//! lock may be checking or cleaning the directory, as a keeper does after an agent is killed. The holder may also be
+//! the child of a killed agent, which shares the descriptor between its fork and its exec.
+//!
+//! The keeper is the process that keeps readers blocked while the agent restarts.
 
 use std::fs::{self, File};
 use std::os::fd::AsFd;
@@ -25,18 +27,21 @@ use crate::object_path::STATE_DIR;
 use crate::rollback::Rollback;
 use ossc_sys::file::FileStat;
 
-/// All file locks, with the processes that hold them.
+/// The kernel's table of all file locks, with the processes that hold them.
 const LOCK_TABLE: &str = "/proc/locks";
-/// How long a starting agent waits for the lock of an agent that has exited: a thousand times what a fork takes.
+/// How long a starting agent waits for the lock of an agent that has exited. This is a thousand times as long as a fork
+/// takes.
 pub const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between two attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
-/// Stands for the pid of a holder that is not a load. An empty file would be that of a killed creator.
+/// The pid that a holder writes if it is not loading a model. The file is not left empty, because an empty file means
+/// that its creator was killed.
 const NO_PID: u32 = 0;
 /// Bytes that are read from the lock file, which contains a pid and a newline.
 const MAX_PID_BYTES: usize = 16;
 
-/// The locked file. Unlocked explicitly, because a child between fork and exec has a descriptor, too.
+/// The locked file. It is unlocked explicitly on drop. Closing it would not be enough, because a child between fork and
+/// exec also has a descriptor of it.
 #[derive(Debug)]
 pub(super) struct Lock(File);
 
@@ -53,8 +58,9 @@ impl Drop for Lock {
 }
 
 impl Lock {
-    /// Locks the state directory at `path`, without a pid. Unless the directory `has_other_users`, the lock of another
-    /// user does not count.
+    /// Locks the state directory at `path`, and writes [`NO_PID`] into the lock file.
+    ///
+    /// If another user holds the lock, the lock file is replaced, unless the directory `has_other_users`.
     pub(super) fn acquire(
         dir: &Arc<File>,
         path: &Path,
@@ -68,7 +74,7 @@ impl Lock {
             || fstatat(&**dir, LOCK_FILE, AtFlags::AT_SYMLINK_NOFOLLOW).is_ok_and(|it| it.st_size == 0);
         let open = || {
             let lock = match open_once() {
-                // Its creator was killed before it could open the file to the others.
+                // The file's creator was killed before it could give the other users access, so replace the file.
                 Err(error)
                     if has_other_users && error.kind() == io::ErrorKind::PermissionDenied && is_empty() =>
                 {
@@ -107,7 +113,7 @@ impl Lock {
 
         let is_new = stat(&lock)?.size == 0;
         let lock = Arc::new(Self(lock));
-        // The step holds the lock, so that no other agent starts during the rollback.
+        // The undo step keeps the lock held, so that no other agent starts during the rollback.
         let dir = Arc::clone(dir);
         let held = Arc::clone(&lock);
         rollback.push(move || {
@@ -169,7 +175,7 @@ fn is_locked_by_other_user(lock: &File) -> bool {
     let (Ok(own), Ok(locks)) = (lock.metadata(), fs::read_to_string(LOCK_TABLE)) else { return false };
     let holder = holder_in(&locks, own.dev(), own.ino(), |pid| has_open(pid, lock));
 
-    // The owner of /proc/PID may be root for any process.
+    // Read the user from the status file, because /proc/PID may belong to root even for a process of another user.
     let status = holder.and_then(|pid| fs::read_to_string(format!("/proc/{pid}/status")).ok());
     let uid = status.as_deref().and_then(|text| text.lines().find_map(|line| line.strip_prefix("Uid:")));
     uid.and_then(|ids| ids.split_whitespace().next()?.parse().ok()).is_some_and(|uid: u32| uid != own.uid())
@@ -178,8 +184,8 @@ fn is_locked_by_other_user(lock: &File) -> bool {
 /// Finds the process that locked a file, in lines such as `1: FLOCK  ADVISORY  WRITE 4711 fd:01:1234 0 EOF`
 /// (proc_locks(5)).
 ///
-/// Files of other file systems may have the same inode number. On btrfs, stat(2) reports another device than these
-/// lines, so the search falls back to `has_open`.
+/// The device should match too, because files on other file systems may have the same inode number. But on btrfs,
+/// stat(2) reports a different device than these lines do, so the search falls back to `has_open`.
 fn holder_in(locks: &str, device: u64, ino: u64, has_open: impl Fn(u32) -> bool) -> Option<u32> {
     let device = format!("{:02x}:{:02x}", major(device), minor(device));
 
@@ -203,11 +209,13 @@ fn owner_pid(lock: &File) -> Option<u32> {
     str::from_utf8(bytes.get(..length)?).ok()?.trim().parse().ok()
 }
 
-/// Whether the process `pid` has this lock file open. If not, the pid of an exited agent was reused, in a container
-/// possibly by this very process. If the kernel denies the check, an existing process counts as having it open.
+/// Whether the process `pid` has this lock file open.
+///
+/// If it does not, the process merely reuses the pid of an exited agent. In a container, that process may even be this
+/// one. If the kernel denies the check, an existing process counts as having the file open.
 fn has_open(pid: u32, lock: &File) -> bool {
     let Ok(ours) = lock.metadata() else { return true };
-    // The descriptor `lock` itself.
+    // If `pid` is this process, do not count the descriptor `lock` itself.
     let own = usize::from(pid == std::process::id());
     match fs::read_dir(format!("/proc/{pid}/fd")) {
         Ok(descriptors) => {
@@ -224,16 +232,17 @@ const FLAGS: OFlag = OFlag::O_RDONLY.union(OFlag::O_DIRECTORY).union(OFlag::O_CL
 
 /// A read lock on the model directory, which shows every user that an agent, download or keeper manages it.
 ///
-/// The state directory cannot show that, because it is closed to other users during a load. No process can block this
-/// lock, because a write lock needs a descriptor that is open for writing (fcntl(2)). It lasts until it is dropped or
-/// its process exits.
+/// The state directory cannot show this, because other users have no access to it during a load. No process can block
+/// this lock, because a conflicting write lock needs a descriptor that is open for writing (fcntl(2)), and a directory
+/// cannot be opened that way. The lock lasts until it is dropped or its process exits.
 #[derive(Debug)]
 pub struct UsageLock {
     _directory: File,
 }
 
 impl UsageLock {
-    /// Locks an open model directory. `None` if its file system has no locks; such a one holds no readers either.
+    /// Locks an open model directory. Returns `None` if its file system has no locks. No agent blocks readers on such a
+    /// file system anyway.
     pub fn acquire(model_dir: impl AsFd) -> Option<Self> {
         let directory = File::from(openat(model_dir, ".", FLAGS, Mode::empty()).ok()?);
         fcntl(&directory, FcntlArg::F_OFD_SETLK(&whole_file(libc::F_RDLCK))).ok()?;

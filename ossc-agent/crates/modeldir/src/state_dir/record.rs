@@ -1,4 +1,6 @@
 //! Reads the record of one file from the folder `ready/`.
+//!
+//! A ready file is the per-file record of which blocks are downloaded.
 
 use std::fs::File;
 use std::io;
@@ -29,7 +31,7 @@ pub(super) fn read_record(ready: &File, hash: &str, model_path_len: usize) -> Re
     Ok(record)
 }
 
-/// Whether a hidden data file is an earlier version that an update kept aside.
+/// Whether a hidden data file is an earlier version that was kept aside, which means kept after its update finished.
 pub(super) fn is_aside(ready: &File, data_name: &str) -> bool {
     is_earlier(data_name) && read_record(ready, data_name, 0).is_ok_and(|record| record.is_unlisted)
 }

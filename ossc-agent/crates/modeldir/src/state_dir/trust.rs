@@ -1,8 +1,14 @@
 //! Decides whether a state directory is used as it is, taken over, or refused.
 //!
-//! An agent trusts only a directory that no other user can write. A download also runs where that is impossible: in
-//! the directory of a team, and on a file system that dictates owner or mode, such as NFS with `root_squash`, SMB or
-//! exFAT.
+//! An agent trusts only a directory that no other user can write. A download also runs in two places where such a
+//! directory is impossible. One is the directory of a team. The other is a file system that dictates owner or mode,
+//! such as NFS with `root_squash`, SMB or exFAT.
+//!
+//! Terms:
+//!
+//! - A download, unlike an agent, shows only complete files, and so needs no privileges.
+//! - A team is a Unix group whose members share a model directory and may replace each other's files.
+//! - A ready file is the per-file record of which blocks are downloaded.
 
 use std::fs::File;
 use std::hash::{BuildHasher as _, RandomState};
@@ -24,7 +30,8 @@ use crate::error::{Context, Error, Result};
 use crate::model_dir::{ModelDir, TEAM_DIRECTORY_MODE};
 use crate::rollback::Rollback;
 
-/// The state directory `dir` or the one that replaces it, and whether other users may lock it for a load of their own.
+/// Returns the state directory to use, which is `dir` or a new directory that replaces it. Also returns whether other
+/// users may lock that directory for their own loads.
 pub(super) fn establish(model: &ModelDir, dir: Arc<File>, path: &Path) -> Result<(Arc<File>, bool)> {
     let failed = || Error::io("examine", path);
     let metadata = dir.metadata().map_err(failed())?;
@@ -41,7 +48,8 @@ pub(super) fn establish(model: &ModelDir, dir: Arc<File>, path: &Path) -> Result
         return Ok((dir, is_of_team));
     }
 
-    // No agent fills such a file system. A new directory would be like this one.
+    // Accept the directory if the file system dictates its owner or mode, because a new directory would look the same.
+    // No agent loads into such a file system.
     if !model.is_local()
         && let Ok(new) = probe(model)
         && let has_modes = new.mode() & 0o777 & !FILE_MODE.bits() == 0
@@ -64,8 +72,8 @@ pub(super) fn establish(model: &ModelDir, dir: Arc<File>, path: &Path) -> Result
     })
 }
 
-/// Opens a directory of a team's state. A new one is opened to the team while it is empty, so that another member can
-/// remove it if its creator is killed in between.
+/// Opens or creates a directory of a team's state. The team receives access to a new directory while it is still empty.
+/// If its creator is killed before that, another member can therefore remove the directory.
 pub(super) fn open_team_directory(
     model: &ModelDir,
     parent: &Arc<File>,
@@ -85,7 +93,8 @@ pub(super) fn open_team_directory(
     Ok(dir)
 }
 
-/// Removes what only another member of the team could continue: journals and temporary ready files.
+/// Removes the journals and temporary ready files of other members of the team, because only their owner could continue
+/// them.
 pub(super) fn remove_work_of_others(ready: &File) -> io::Result<()> {
     let is_temporary = |name: &String| {
         name.ends_with(JOURNAL_SUFFIX) || name.ends_with(TEMPORARY_SUFFIX) && !name.ends_with(WRONG_SUFFIX)
@@ -98,7 +107,8 @@ pub(super) fn remove_work_of_others(ready: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// The metadata that the file system gives to a new private file. No other process can replace an open file.
+/// The metadata that the file system gives to a new private file. The probe is a file, and is examined through its
+/// descriptor, so that no other process can substitute another entry.
 fn probe(model: &ModelDir) -> io::Result<std::fs::Metadata> {
     let name = format!(".ossc-probe-{:016x}", RandomState::new().hash_one(std::process::id()));
     let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL;

@@ -1,8 +1,10 @@
-//! Calculates a digest of any kind from the bytes of a file. Pure.
+//! Calculates a digest of any kind from the bytes of a file, without I/O.
 //!
-//! A file consists of segments, each of which takes its bytes in order: the parts of a composite checksum, stretches
-//! of a CRC32, which can be combined, or else the whole file. Several threads can hash different segments
-//! ([`Hasher::split`]).
+//! A file is divided into segments. The bytes of each segment must be hashed in order, but several threads can hash
+//! different segments ([`Hasher::split`]).
+//!
+//! For a composite checksum, the segments are the parts of the upload. For a CRC32, they are ranges of a fixed size,
+//! whose CRCs can be combined. For any other digest, the whole file is one segment.
 
 use std::fmt;
 use std::ops::Range;
@@ -16,10 +18,11 @@ use ossc_base::{Algorithm, ByteRange, Digest};
 use ossc_sys::crc64::Crc64;
 use ossc_sys::sha256::Sha256;
 
-/// Bytes of a segment of a CRC32. Combining two takes as long as hashing some megabytes.
+/// The size of a segment for a CRC32. It is large, because combining two segments takes as long as hashing some
+/// megabytes.
 const CRC32_SEGMENT: u64 = 64 << 20;
 
-/// A digest, or some adjacent segments of it, while it is calculated.
+/// The unfinished calculation of a digest, or of some adjacent segments of a digest.
 pub struct Hasher {
     segments: Arc<Segments>,
     /// Indices of the segments that are not finished.
@@ -69,7 +72,7 @@ impl State {
         }
     }
 
-    /// Big endian.
+    /// Returns the value as big-endian bytes.
     fn finish(self) -> Vec<u8> {
         match self {
             Self::Crc32(state) => state.finalize().to_be_bytes()[size_of::<u32>()..].to_vec(),
@@ -82,7 +85,7 @@ impl State {
 }
 
 impl Segments {
-    /// Offset of a segment; the size of the file for the one after the last.
+    /// The offset at which a segment starts. For the index after the last segment, this is the size of the file.
     fn start(&self, index: usize) -> u64 {
         self.starts.get(index).copied().unwrap_or(self.size)
     }
@@ -90,7 +93,7 @@ impl Segments {
     fn begin(&self) -> Box<State> {
         let mut state = Box::new(State::new(self.expected.algorithm()));
         if self.expected.algorithm() == Algorithm::GitSha1 {
-            // git-scm.com "Git Internals - Git Objects".
+            // Git hashes this header before the contents (git-scm.com, "Git Internals - Git Objects").
             state.update(format!("blob {}\0", self.size).as_bytes());
         }
         state
@@ -115,7 +118,7 @@ impl Segments {
             let composite = parts.finish();
             let expected = self.expected.value();
 
-            // Some servers do not say whether a CRC is composite.
+            // Some servers do not say whether a CRC is composite, so also accept the CRC of the whole file.
             if composite != expected
                 && let Some(whole) = whole_crc32()
                 && whole == expected
@@ -161,8 +164,8 @@ impl Hasher {
         expected.is_composite() || crc32_algorithm(expected.algorithm()).is_some() && size > CRC32_SEGMENT
     }
 
-    /// Begins a digest as hashers of adjacent ranges. All but the last cover at least `min_bytes`, and none is empty
-    /// unless the file is.
+    /// Begins a digest, and splits the work into hashers for adjacent ranges. Each hasher but the last covers at least
+    /// `min_bytes`. No hasher's range is empty unless the file is empty.
     pub(crate) fn split(expected: &Digest, size: u64, min_bytes: u64) -> Vec<Self> {
         let Self { segments, todo: all, .. } = Self::new(expected, size);
         let mut hashers = Vec::new();
@@ -185,12 +188,12 @@ impl Hasher {
         Some(segments.combine(&hashers.into_iter().flat_map(Self::into_values).collect::<Vec<_>>()))
     }
 
-    /// The bytes that it still needs.
+    /// The range of bytes that this hasher still needs.
     pub(crate) fn missing(&self) -> ByteRange {
         ByteRange::new(self.position, self.segments.start(self.todo.end))
     }
 
-    /// Adds the next bytes, and ignores those after its last one.
+    /// Adds the next bytes. Bytes beyond the end of this hasher's range are ignored.
     pub fn update(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() && !self.todo.is_empty() {
             let end = self.segments.start(self.todo.start + 1);
@@ -206,7 +209,8 @@ impl Hasher {
         }
     }
 
-    /// Adds those of the bytes at `offset` that are the next ones.
+    /// Adds `bytes`, which begin at `offset` in the file. Bytes before the hasher's position are skipped. If the bytes
+    /// begin after that position, nothing is added.
     pub(crate) fn update_at(&mut self, offset: u64, bytes: &[u8]) {
         let known = self.position.checked_sub(offset).and_then(|known| usize::try_from(known).ok());
         self.update(known.and_then(|known| bytes.get(known..)).unwrap_or_default());
