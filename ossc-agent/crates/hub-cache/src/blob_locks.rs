@@ -1,8 +1,11 @@
 //! Holds huggingface_hub's lock of each blob until a load completes that blob.
 //!
-//! The client locks `.locks/models--ORG--NAME/ID.lock` with flock(2) before it fetches a blob, and uses the blob if it
-//! exists afterwards (`_hf_hub_download_to_cache_dir` in its `file_download.py`). If this process exits earlier, the
-//! locks are released, and the client fetches the rest. The locks that the client polls name the files it needs next.
+//! A blob is the file in the cache that stores the contents of one model file. The client (huggingface_hub) locks
+//! `.locks/models--ORG--NAME/ID.lock` with flock(2) before it fetches a blob. If the blob exists by the time the client
+//! obtains the lock, the client uses it (`_hf_hub_download_to_cache_dir` in its `file_download.py`).
+//!
+//! If this process exits before the load is complete, the kernel releases the locks, and the client fetches the
+//! remaining files. By watching which locks the client polls, the load learns which files the client needs next.
 
 use std::collections::HashMap;
 use std::fs::{self, File, Permissions, TryLockError};
@@ -25,8 +28,8 @@ use ossc_spec::HubCache;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest time between two polls of a client that waits without a pause: 2 of its poll intervals.
 const TRY_TIMEOUT: Duration = Duration::from_millis(100);
-/// Mode of a lock file, whatever the umask: all users of a team's cache open it for writing (the client's
-/// `WeakFileLock`).
+/// The mode of a lock file, regardless of the umask. The group may write, because all users of a shared cache open the
+/// file for writing (the client's `WeakFileLock`).
 const LOCK_MODE: u32 = 0o664;
 
 /// The locks of the blobs that are being fetched.
@@ -37,7 +40,8 @@ pub struct BlobLocks {
     pub commit: String,
     /// The held locks, by the name of the lock file.
     held: HashMap<String, Lock>,
-    /// Dropped after `held`, so that the next download finds those locks free.
+    /// The folder of the lock files, or the error from creating it. This field is dropped after `held`, so that the
+    /// locks of the blobs are free by the time the next download reserves the folder.
     folder: io::Result<LockFolder>,
     /// A watch of the lock files. A waiting client opens its lock file 20 times a second.
     demands: Option<Inotify>,
@@ -48,16 +52,17 @@ pub struct BlobLocks {
 #[derive(Debug)]
 struct Lock {
     _file: File,
-    /// Name of the model's file, until the client asks for it.
+    /// The name of the model's file. It becomes `None` once a client has asked for the file.
     undemanded: Option<String>,
-    /// The complete file, if the lock stays until the client asks for it. Without symbolic links, the client would copy
-    /// the blob.
+    /// The object, if its blob is complete but the lock is kept until the client asks for the file.
+    ///
+    /// The blob is then linked into the snapshot, because a client that uses no symbolic links would otherwise copy it.
     unlinked: Option<Object>,
 }
 
 impl BlobLocks {
-    /// Starts without any lock. Without write permission, only [`Self::take`] fails, so a load still detects whether
-    /// the model is complete.
+    /// Creates an empty set of locks. If the cache is not writable, only [`Self::take`] fails, so that a load can still
+    /// detect whether the model is complete.
     pub fn new(cache: &HubCache) -> Self {
         Self {
             cache: cache.clone(),
@@ -72,7 +77,7 @@ impl BlobLocks {
     /// Reserves the model for this process. Returns false if another process reserved it.
     pub fn try_reserve(&self) -> bool {
         let Ok(folder) = &self.folder else { return true };
-        // Some file systems cannot lock folders.
+        // Some file systems cannot lock folders, so an error counts as a successful reservation.
         try_lock(&folder.handle).unwrap_or(true)
     }
 
@@ -119,7 +124,7 @@ impl BlobLocks {
         Ok(true)
     }
 
-    /// Lets the client use the blob of this object, which exists.
+    /// Lets the client use the blob of this object. The blob must already exist.
     pub fn release(&mut self, object: &Object) {
         let name = self.name_of(object).unwrap_or_default();
         let Some(lock) = self.held.get_mut(&name) else { return };
@@ -132,8 +137,8 @@ impl BlobLocks {
         }
     }
 
-    /// Makes a complete, visible file of an agent a blob, and releases its lock. After an error, the client fetches the
-    /// file.
+    /// Turns a complete, visible file of an agent into a blob, and releases its lock. The lock is released even after
+    /// an error, so that the client then fetches the file itself.
     pub fn release_file(&mut self, file: &ossc_modeldir::File) -> Result<()> {
         let shown = placement::show_complete(&self.cache, file);
         self.release(file.object());
@@ -150,7 +155,7 @@ impl BlobLocks {
             self.last_wait = Some(Instant::now());
 
             if let Some(object) = &lock.unlinked {
-                // After an error, the client makes its copy.
+                // If the link cannot be created, the client copies the blob, so the error does not matter.
                 links::link_snapshot(&self.cache, &self.commit, [object]).ok();
                 return self.held.remove(&name)?.undemanded.take();
             }

@@ -6,6 +6,8 @@
 //!   fetches any other file when the engine asks for it.
 //! - No such client serves the copy of a bucket's URL, so it lacks only what the engine surely does not read.
 //! - Other loads include all files, but only one GGUF model.
+//!
+//! PROGRAM is the command that ossc starts for the user, such as `vllm serve`.
 
 mod bucket;
 mod gguf;
@@ -22,8 +24,8 @@ use ossc_base::{ByteSize, Object, SourceId};
 use ossc_origin::{Client, Listing};
 use ossc_spec::{LoadSpec, Weights};
 
-/// Moves the objects that the engine does not read to the excluded ones. An engine with its own client looks into
-/// `snapshot` first.
+/// Moves the objects that the engine does not read to the listing's excluded objects. `snapshot` is the folder in which
+/// the engine looks for files before it asks the hub.
 pub(super) async fn exclude_unread(
     spec: &LoadSpec,
     client: &Client,
@@ -46,7 +48,7 @@ pub(super) async fn exclude_unread(
     let mut chosen = Repository::new(&listing.objects, client, snapshot).read_by(weights).await?;
     if spec.hub_cache.is_none() {
         chosen = bucket::files_to_copy(&listing.objects, chosen);
-        // Such a copy also serves an engine that reads Mistral's form.
+        // The copy may also serve an engine that reads the weights in Mistral's format, so add their index.
         if *weights == Weights::AllSafetensors && chosen.iter().any(|name| is_consolidated(name)) {
             chosen.insert(CONSOLIDATED_INDEX.to_owned());
         }
@@ -86,7 +88,7 @@ fn keep_one_quantization(listing: &mut Listing, source: SourceId) {
     }
 }
 
-/// Moves objects to the excluded ones. Returns their number and size, if there are any.
+/// Moves the unread objects to the listing's excluded objects. Returns their number and total size, if there are any.
 fn skip(listing: &mut Listing, is_unread: impl Fn(&Object) -> bool) -> Option<(usize, ByteSize)> {
     let unread = exclude(&mut listing.objects, &mut listing.excluded, is_unread);
     if unread.is_empty() {
@@ -95,7 +97,7 @@ fn skip(listing: &mut Listing, is_unread: impl Fn(&Object) -> bool) -> Option<(u
     Some((unread.len(), ByteSize(ossc_base::total_size(&unread))))
 }
 
-/// Moves the selected objects to the excluded ones, and returns them.
+/// Moves the objects that `selects` accepts from `objects` to `excluded`, and returns them.
 pub(super) fn exclude(
     objects: &mut Vec<Object>,
     excluded: &mut Vec<Object>,

@@ -1,7 +1,8 @@
 //! Finds the files of a commit that are already cached.
 //!
-//! For Hugging Face the rule is that of its client: an entry in the snapshot or a blob is the file, even after an edit.
-//! The ready files of earlier loads add what they know about the same inodes.
+//! For Hugging Face, this module follows the rule of its client: an entry in the snapshot or a blob counts as the file,
+//! even if the user has edited it. If an earlier load left a ready file (the per-file record of which blocks are
+//! downloaded) for the same inode, that record also tells whether the file is incomplete or damaged.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
@@ -23,12 +24,12 @@ use ossc_sys::user_path;
 pub struct Contents<'a> {
     cache: &'a HubCache,
     commit: &'a str,
-    /// Ready files by the version of their object. Identical files share one.
+    /// The ready files, by the version of their object. Identical files have the same version.
     records: HashMap<String, Vec<FileRecord>>,
     /// Canonical path of the model directory, if it exists.
     model_dir: Option<PathBuf>,
     is_mounted: bool,
-    /// The index of a client that keeps no snapshots.
+    /// The list of cached files that older ModelScope clients keep in place of snapshots.
     index: Index,
     loaded: LoadedFiles<'a>,
 }
@@ -36,7 +37,7 @@ pub struct Contents<'a> {
 impl<'a> Contents<'a> {
     /// Reads the cache as it is at this moment.
     pub fn read(cache: &'a HubCache, commit: &'a str) -> Self {
-        // There may be no ready files, and those of another user may be unreadable.
+        // An error is harmless: there may be no ready files, and another user's ready files may be unreadable.
         let all = ossc_modeldir::file_records(&cache.model_dir()).unwrap_or_default();
         let loaded = LoadedFiles::with_records(cache, &all);
 
@@ -60,7 +61,7 @@ impl<'a> Contents<'a> {
         self.records.get(object.etag.as_str()).into_iter().flatten()
     }
 
-    /// The ready file that describes the file of an object, and what it says.
+    /// Returns the ready file that describes the cached file of an object, and the condition of that cached file.
     pub fn record_of(&self, object: &Object) -> Option<(&FileRecord, Condition)> {
         let file = locate(self.cache, self.commit, object)?;
         self.records_of(object)
@@ -68,13 +69,14 @@ impl<'a> Contents<'a> {
             .find(|(_, condition)| *condition != Condition::Unknown)
     }
 
-    /// Whether a load began the file of an object, or the snapshot contains a link for it.
+    /// Whether a load has started to download this object, or the snapshot contains a link for the object.
     pub fn is_expected(&self, object: &Object) -> bool {
         self.records_of(object).any(|record| record.object().name == object.name)
             || paths::snapshot_dir(self.cache, self.commit).join(&object.name).is_symlink()
     }
 
-    /// Whether the file of an object needs no load. `last_commit` is the commit that last changed the object.
+    /// Whether the cache already contains a usable file for this object. `last_commit` is the commit that last changed
+    /// the object.
     pub fn has(&self, object: &Object, last_commit: Option<&String>) -> bool {
         let Some(file) = locate(self.cache, self.commit, object) else { return false };
         let condition = self.record_of(object).map(|(_, condition)| condition);
@@ -92,11 +94,12 @@ impl<'a> Contents<'a> {
         if let Some(model_dir) = &self.model_dir
             && let Ok(name) = real_path.strip_prefix(model_dir)
         {
-            // The file was not handed over. A model in memory never is.
+            // The file has not been moved from the model directory to its place in the cache. The files of a model in
+            // memory are never moved.
             return !self.is_mounted && was_loaded(name);
         }
 
-        // An editor may have replaced the file of the last load.
+        // An editor may have replaced the file that the last load wrote. The edited file counts as cached.
         let is_replaced = || {
             was_loaded(object.name.as_ref())
                 && loaded_commit(self.cache).is_some_and(|it| it == self.commit)
@@ -112,13 +115,15 @@ impl<'a> Contents<'a> {
             || self.has_digest(object)
     }
 
-    /// The blob of an object, if a power loss destroyed its bytes together with the ready file that would say so.
+    /// Returns the path of an object's blob if a power loss has destroyed the blob's bytes.
     ///
-    /// The page cache hides a hole once a program reads it, but no format begins with eight zeros.
+    /// In that case, the ready file that would report the damage is lost too. So this function looks for a hole, and
+    /// confirms the damage with the digest. The page cache hides a hole once a program has read it, so eight leading
+    /// zeros also count as a hole: no file format begins that way.
     pub(super) fn lost_blob(&self, object: &Object) -> Option<PathBuf> {
         let blob = paths::destination(self.cache, object).ok().filter(|it| it.starts_with(paths::BLOBS))?;
         let path = self.cache.folder.join(&blob);
-        // A symbolic link may lead to a gate.
+        // Do not follow a symbolic link. It may lead to an incomplete file, and opening that file could block.
         let metadata = path.symlink_metadata().ok()?;
         if !metadata.is_file() || metadata.len() != object.size {
             return None;
@@ -172,8 +177,8 @@ pub(crate) fn shared_blobs(cache: &HubCache) -> HashSet<String> {
 
 /// Makes the blob of a large file a hard link to the blob of another repository. Returns whether it did.
 ///
-/// The other blob must have the same owner and the right digest. The shared store of huggingface_hub 2 would hold such
-/// a file once, but lacks the blobs of loads.
+/// The other blob must have the same owner and the right digest. huggingface_hub 2 avoids such duplicates with a shared
+/// store, but that store does not contain the blobs that ossc has loaded.
 pub fn link_from_other_repository(cache: &HubCache, object: &Object) -> bool {
     let Some(expected) = object.digest.as_ref().filter(|digest| digest.algorithm() == Algorithm::Sha256)
     else {
@@ -207,7 +212,7 @@ pub fn link_from_other_repository(cache: &HubCache, object: &Object) -> bool {
         .any(|repository| link_from(&repository.path()).is_some())
 }
 
-/// Fills the new files of a model directory from the equal ones in the cache of their hub's clients.
+/// Fills the new files of a model directory by copying identical files from the cache of the hub's clients.
 pub fn copy_cached_files(cache: &HubCache, model: &ModelFiles) {
     let staging = fs::canonicalize(cache.model_dir()).ok();
 
@@ -219,7 +224,8 @@ pub fn copy_cached_files(cache: &HubCache, model: &ModelFiles) {
                 return None;
             }
 
-            // Opening a file that is being loaded would wait for a gate.
+            // Skip a file that is still being loaded, because the gate (the fanotify listener that blocks readers until
+            // their bytes have arrived) could block the open.
             let real_path = fs::read_link(fd_path(&found)).ok()?;
             if staging.as_ref().is_some_and(|staging| real_path.starts_with(staging)) {
                 return None;

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 /// The result of an operation of this crate.
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Why a model cannot be shown in the cache.
+/// Why a model cannot be made available in the cache.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages explain the fields")]
 pub enum Error {

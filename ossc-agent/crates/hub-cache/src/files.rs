@@ -2,6 +2,10 @@
 //!
 //! `choice` leaves out what the engine does not read. Cached files are not loaded again, and identical files are loaded
 //! once. Called by `listing`, `verify`, `download` and the doctor.
+//!
+//! The cache stores the contents of each file as a *blob*. A *snapshot* is a folder that links the blobs of one commit
+//! under their file names. To *show* a file is to create the entries by which the hub's client finds it. A *ready file*
+//! is the per-file record of which blocks are downloaded.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -25,34 +29,34 @@ use ossc_base::{ByteSize, Object, error_chain};
 use ossc_modeldir::{Condition, File, FileRole, ModelFiles, series_of};
 use ossc_spec::{Hub, HubCache, HubClient, LoadSpec};
 
-/// What the cache of a hub's clients shows of a load.
+/// The files of one load, and their state in the cache of a hub's clients.
 #[derive(Debug)]
 pub struct HubFiles {
     /// The cache.
     pub cache: HubCache,
     /// The commit that is loaded.
     pub commit: String,
-    /// Files that are already cached, by a client or by an earlier load. They are not in the load.
+    /// Files that a client or an earlier load has already cached. This load does not fetch them.
     pub downloaded: Vec<Object>,
-    /// Files that are identical to one of the load, and share its blob.
+    /// Files that are identical to a file of the load, and share that file's blob.
     pub duplicates: Vec<Object>,
     /// Files of the model that the client fetches or links itself.
     pub left_to_client: Vec<Object>,
     /// Files of the cache that were linked into the model directory again.
     linked: Vec<Object>,
-    /// Files of earlier loads that the hub dropped. They are removed with the version that they belong to.
+    /// Files that earlier loads wrote, and that the hub no longer lists. They are removed together with their version.
     stale: BTreeSet<String>,
-    /// The commit that changed each file last, if the client keeps an index of these.
+    /// The commit that last changed each file. Empty unless the client keeps an index of these commits.
     last_commits: Index,
-    /// The client of the program of `run`, which decides what the snapshot and the branch may show.
+    /// The hub client that the program of `run` uses. It determines when the snapshot and the branch are updated.
     client: HubClient,
     /// The chosen files include no weights, so the snapshot is not a model.
     lacks_weights: bool,
 }
 
 impl HubFiles {
-    /// Moves the objects that the load does not need to the excluded ones. Returns `None` if engines do not look for
-    /// the model in the cache of a hub's clients.
+    /// Excludes from the listing the objects that the load does not need. Returns `None` if engines do not look for the
+    /// model in the cache of a hub's clients.
     pub async fn select(
         spec: &LoadSpec,
         client: &ossc_origin::Client,
@@ -95,7 +99,8 @@ impl HubFiles {
         hub.exclude_downloaded(&mut listing.objects, &mut listing.excluded);
 
         if program_client.is_online() {
-            // Like the client, stamp files with the time of the download: scratch disks and cleaners remove old files.
+            // Like the client, stamp files with the time of the download, because scratch disks and cleanup jobs remove
+            // old files.
             for object in &mut listing.objects {
                 object.modified = SystemTime::now();
             }
@@ -112,7 +117,7 @@ impl HubFiles {
         Ok(Some(hub))
     }
 
-    /// A commit of which nothing is known yet.
+    /// Creates an empty selection for a commit.
     pub fn new(cache: &HubCache, commit: String) -> Self {
         Self {
             cache: cache.clone(),
@@ -139,8 +144,8 @@ impl HubFiles {
 
     /// Selects among the `objects` that earlier loads recorded, for the cached commit of the revision.
     ///
-    /// Also returns whether the records describe that commit. If they do not, a client downloaded it. Returns `None` if
-    /// the cache contains no such commit, or only a part of it.
+    /// Also returns whether the records describe that commit. If they do not, a client downloaded the commit. Returns
+    /// `None` if the cache contains no such commit, or only a part of the commit.
     pub fn select_recorded(
         cache: &HubCache,
         objects: &mut Vec<Object>,
@@ -166,7 +171,7 @@ impl HubFiles {
         paths::snapshot_dir(&self.cache, &self.commit)
     }
 
-    /// Moves the objects whose files are cached to the excluded ones.
+    /// Moves the objects whose files are cached from `objects` to `excluded`.
     pub fn exclude_downloaded(&mut self, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) {
         let contents = Contents::read(&self.cache, &self.commit);
         let is_cached = |object: &Object| contents.has(object, self.last_commits.get(&object.name));
@@ -174,7 +179,8 @@ impl HubFiles {
     }
 
     fn exclude_duplicates(&mut self, spec: &LoadSpec, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) {
-        // A start from the copy on a disk knows only the names of the files that were loaded.
+        // A load that starts from the copy on a disk knows only the names of the files that were loaded. It would miss
+        // the duplicates, so they are not excluded if there is a `copy_dir`.
         let shares_blobs = self.client == HubClient::Locking || !self.cache.has_no_symlinks;
         if self.cache.hub == Hub::HuggingFace && spec.copy_dir.is_none() && shares_blobs {
             let mut blobs = HashSet::new();
@@ -184,8 +190,8 @@ impl HubFiles {
         }
     }
 
-    /// Adds `.gitattributes` and other files of tools, unless patterns leave them out. Without them, an offline client
-    /// takes the snapshot for incomplete.
+    /// Adds `.gitattributes` and similar files of tools to the load, unless patterns exclude them. Without these files,
+    /// an offline client considers the snapshot incomplete.
     pub fn add_tool_files(&mut self, spec: &LoadSpec, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) {
         let Some(source) = spec.sources.first().filter(|source| source.include.is_empty()) else { return };
         let is_added = |object: &mut Object| {
@@ -198,7 +204,7 @@ impl HubFiles {
         let mut added: Vec<_> = excluded.extract_if(.., is_added).collect();
         self.exclude_downloaded(&mut added, excluded);
 
-        // A model that is otherwise complete needs neither a write nor the lock.
+        // If only these files are missing, skip them rather than require write permission and the directory's lock.
         if objects.is_empty() && !added.is_empty() && !model_dir::is_free(&self.cache) {
             excluded.extend(added);
             return;
@@ -208,8 +214,10 @@ impl HubFiles {
         self.exclude_duplicates(spec, objects, excluded);
     }
 
-    /// Changes the selection for `verify` to what the cache should contain. That includes the files that are cached or
-    /// that a load began, but none that the last load left out. Returns the names of the files that were left out.
+    /// Changes the selection to the files that `verify` should expect in the cache.
+    ///
+    /// These are the files that are cached, and the files that a load has started to download. Files that the last load
+    /// left out are not expected. Returns the names of those files.
     pub fn select_loaded(&mut self, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) -> Vec<String> {
         let cache = self.cache.clone();
         let commit = self.commit.clone();
@@ -219,7 +227,8 @@ impl HubFiles {
         let mut others = excluded.extract_if(.., |object| !known.contains(&object.name)).collect();
         self.exclude_downloaded(&mut others, excluded);
 
-        // A load records its commit when each of its files has a ready file.
+        // A load records its commit only after it has created a ready file for each of its files. So if the commit is
+        // recorded, `is_expected` decides about the missing objects too.
         if paths::loaded_commit(&cache).is_some_and(|loaded| loaded == commit) {
             others.append(objects);
         }
@@ -231,9 +240,9 @@ impl HubFiles {
         names
     }
 
-    /// Prepares the model directory (see [`placement::prepare`]), and moves the objects of the files that were linked
-    /// into it back into the load. Returns whether the model directory changed.
+    /// Prepares the model directory (see [`placement::prepare`]), and returns whether the directory changed.
     ///
+    /// That step may link cached files into the directory. The objects of those files become part of the load again.
     /// `is_listed` means that the objects come from the hub, and not from earlier records.
     pub fn prepare(
         &mut self,
@@ -263,7 +272,8 @@ impl HubFiles {
         Ok(true)
     }
 
-    /// Records what an update of ModelScope's snapshot needs later. If no file is missing, removes the stale ones.
+    /// Records what an update of ModelScope's snapshot needs later. If no file is missing, removes the stale files at
+    /// once.
     fn prepare_snapshot(&mut self, missing: &[Object], excluded: &[Object]) -> Result<()> {
         let loaded = LoadedFiles::read(&self.cache);
         self.stale = loaded.stale(missing.iter().chain(excluded));
@@ -284,7 +294,7 @@ impl HubFiles {
         self.downloaded.iter().filter_map(open).collect()
     }
 
-    /// Removes what the cache shows of versions that the files of the load are about to replace.
+    /// Removes the cache's entries for the earlier versions that the files of this load are about to replace.
     pub fn withdraw(&self, model: &ModelFiles) -> Result<()> {
         if model.files().is_empty() {
             return Ok(());
@@ -299,7 +309,7 @@ impl HubFiles {
         self.stale.iter().any(|name| self.snapshot_dir().join(name).exists())
     }
 
-    /// Whether programs find another version under the revision than that of this listing.
+    /// Whether the cache currently gives programs a version of the revision that differs from this listing.
     pub fn replaces_version(&self, objects: &[Object], excluded: &[Object]) -> bool {
         let Self { cache, commit, .. } = self;
         let Some(cached) = paths::cached_commit(cache) else { return false };
@@ -313,8 +323,8 @@ impl HubFiles {
         }
     }
 
-    /// Whether the version that programs find under the revision contains files, and every shard of each series that it
-    /// includes. It may lack weights, because a program may need none.
+    /// Whether the cached version of the revision contains any files, and lacks no shard of a sharded file. Weights are
+    /// not required, because a program may need none.
     pub fn has_whole_version(&self) -> bool {
         let Some(commit) = paths::cached_commit(&self.cache) else { return false };
         let snapshot = paths::snapshot_dir(&self.cache, &commit);
@@ -369,8 +379,11 @@ impl HubFiles {
         })
     }
 
-    /// Shows all files of the load in the cache. An incomplete file is a placeholder, or is behind a gate or a lock.
-    /// Returns those locks if the load `holds_locks`.
+    /// Shows all files of the load in the cache. Returns the client's locks if the load `holds_locks`.
+    ///
+    /// A program cannot read an incomplete file too early, for one of three reasons: the file's name is a placeholder
+    /// (a link that cannot be opened), the gate (a fanotify listener) blocks the read, or this process holds the
+    /// client's lock.
     pub fn show_all(&self, model: &ModelFiles, holds_locks: bool) -> Result<Option<BlobLocks>> {
         let is_complete = model.is_complete();
         self.remove_outdated(model)?;
@@ -408,7 +421,7 @@ impl HubFiles {
     fn lock_incomplete(&self, model: &ModelFiles) -> Option<BlobLocks> {
         let mut locks = BlobLocks::new(&self.cache);
         self.commit.clone_into(&mut locks.commit);
-        // The downloader of a second `run` then waits for the end of this load.
+        // The reservation makes the downloader of a second `run` wait until this load ends.
         locks.try_reserve();
 
         let incomplete = model.files().iter().filter(|file| !file.is_complete());
@@ -429,8 +442,8 @@ impl HubFiles {
         self.link_snapshot(duplicates.chain([object]))
     }
 
-    /// Links these objects in the snapshot, unless the client waits at the locks. Then huggingface_hub links the blobs
-    /// that it asks for, and [`Self::link_whole_model`] links the others.
+    /// Links these objects into the snapshot, unless the client waits at the locks. In that case, huggingface_hub links
+    /// the blobs that it asks for, and [`Self::link_whole_model`] links the remaining blobs.
     fn link_snapshot<'a>(&self, objects: impl Iterator<Item = &'a Object>) -> Result<()> {
         if self.client == HubClient::Locking {
             Ok(())
@@ -439,8 +452,10 @@ impl HubFiles {
         }
     }
 
-    /// Links the blobs that huggingface_hub did not ask for. Only a whole model is linked: SGLang assumes that the
-    /// weights in a snapshot are all of them, and so does a program that is given the commit and finds its snapshot.
+    /// Links the blobs that huggingface_hub did not ask for into the snapshot, if the model is whole.
+    ///
+    /// A partial snapshot would mislead programs. SGLang assumes that the weights in a snapshot are all the weights. A
+    /// program that is given a commit, and finds the commit's snapshot, assumes the same.
     fn link_whole_model(&self, loaded: &[Arc<File>]) {
         if !is_complete(loaded) {
             return;
@@ -461,7 +476,7 @@ impl HubFiles {
         leftovers::link_unnamed_blobs(cache, false);
     }
 
-    /// Keeps the version of a load whose files are all complete.
+    /// Makes the loaded version final, so that the branch is not rolled back. All files must be complete.
     pub fn confirm(&self, loaded: &[Arc<File>]) -> Result<()> {
         self.link_whole_model(loaded);
         paths::change(&self.cache, |folder| {
@@ -472,7 +487,7 @@ impl HubFiles {
         })
     }
 
-    /// Completes the snapshot of these files, whose blobs exist, and points the revision to it.
+    /// Completes the snapshot with these files, and points the revision to the snapshot. The blobs must exist.
     pub fn show(&self, loaded: &[Arc<File>]) -> Result<()> {
         let Self { cache, commit, downloaded, duplicates, .. } = self;
         let all = || loaded.iter().map(|file| file.object()).chain(downloaded).chain(duplicates);
@@ -495,7 +510,8 @@ impl HubFiles {
             links::remove_broken_links(folder)
         });
         match updated {
-            // The client also continues if it cannot write the reference.
+            // Nothing was loaded, so the error is not fatal. The client also continues if it cannot write the
+            // reference.
             Err(error) if loaded.is_empty() => {
                 tracing::debug!(
                     event = "hub_cache_not_updated",
@@ -515,7 +531,8 @@ impl HubFiles {
         Ok(())
     }
 
-    /// Removes the partial files of the cached files, warns about edited ones, and logs how many are used.
+    /// Removes the partial downloads of the cached files, warns about edited files, and logs how many cached files are
+    /// used.
     fn adopt_downloaded(&self) {
         let Self { cache, commit, downloaded, .. } = self;
         for object in downloaded {

@@ -31,12 +31,13 @@ const OWNER_WRITE: u32 = 0o200;
 const GROUP_WRITE: u32 = 0o020;
 const OTHERS_WRITE: u32 = 0o002;
 const PERMISSIONS: u32 = 0o7777;
-/// Minimum modes of what root creates, because root's umask must not lock out the engine's user.
+/// The minimum modes of the folders and files that root creates. Root's umask must not lock out the engine's user.
 const FOLDER_MODE: u32 = 0o755;
 const FILE_MODE: u32 = 0o644;
-/// Longest file with a commit or a revision, in bytes (PATH_MAX, limits.h).
+/// The size limit in bytes of a file that contains a commit or a revision (PATH_MAX, limits.h).
 const MAX_TEXT_BYTES: u64 = 4096;
-/// Levels of folders that a walk enters. Each takes stack and descriptors, and the user may nest any number.
+/// The maximum depth of a walk. Each level takes stack space and descriptors, and the user may nest folders without
+/// limit.
 const MAX_DEPTH: usize = 64;
 
 /// An open folder of the cache. It is accessed through its descriptor, even if its name leads elsewhere meanwhile.
@@ -70,8 +71,10 @@ impl Folder {
         Self::enter_at(cache, &cache.folder)
     }
 
-    /// Opens a folder that exists, for changes. Refuses it if `path` leads to it through a link, and the user who may
-    /// have created the link cannot write there. So no user can make the agent write where only root may.
+    /// Opens an existing folder in order to change it.
+    ///
+    /// Fails if `path` leads through a link, and the user who may have created that link cannot write in the folder.
+    /// This keeps a user from making the agent write where only root may write.
     fn enter_at(cache: &HubCache, path: &Path) -> io::Result<Self> {
         let folder = Self { has_user_umask: cache.has_user_umask, caller: cache.caller, ..Self::open(path)? };
 
@@ -105,8 +108,8 @@ impl Folder {
         self.path().join(name.file_name().unwrap_or_default())
     }
 
-    /// The target of the symbolic link `name`, relative to this folder, if the link goes up to this folder and down
-    /// from there.
+    /// Returns the target of the symbolic link `name`, without its leading `..` components. For a link that climbs up
+    /// to this folder and descends from there, the result is relative to this folder.
     pub(super) fn target_of(&self, name: &Path) -> Option<PathBuf> {
         let target = fs::read_link(self.path().join(name)).ok()?;
         Some(target.components().skip_while(|part| *part == Component::ParentDir).collect())
@@ -155,8 +158,8 @@ impl Folder {
         Ok(folder)
     }
 
-    /// Creates a folder in this one. Root sets the owner under a temporary name first, so that a kill cannot lock the
-    /// user out.
+    /// Creates a subfolder. Root creates it under a temporary name and sets the owner before the rename, so that a kill
+    /// cannot leave a folder that the user may not write in.
     fn create_folder(&self, name: &Path) -> io::Result<()> {
         if !is_privileged() || self.entry(name).is_ok() {
             return fs::create_dir(self.path_of(name));
@@ -185,7 +188,8 @@ impl Folder {
         Ok((folder, path))
     }
 
-    /// The bits that root adds to the mode of a new entry, if its umask is not that of the user.
+    /// The bits that root adds to the mode of a new entry: `mode`, and the group bits `team` if the folder is shared.
+    /// No bits are added if the process already has the user's umask.
     fn added_bits(&self, mode: u32, team: u32) -> io::Result<u32> {
         if self.has_user_umask {
             return Ok(0);
@@ -193,8 +197,10 @@ impl Folder {
         Ok(mode | self.team_bits(team)?)
     }
 
-    /// Returns the group's `bits` if the members of this folder's group share its contents, plus the same bits for
-    /// others if all users do.
+    /// Returns the permission bits that a new entry needs in a shared folder.
+    ///
+    /// The result includes the group permissions `bits` if the group may write in this folder. It includes the same
+    /// permissions for others if all users may write here. A sticky folder does not count as shared.
     pub(super) fn team_bits(&self, bits: u32) -> io::Result<u32> {
         let mode = self.file.metadata()?.mode();
         let is_shared = |write_bit| mode & (STICKY | write_bit) == write_bit;
@@ -224,15 +230,17 @@ impl Folder {
         Ok((Some(Uid::from_raw(metadata.uid())), Some(folder_group)))
     }
 
-    /// Adds these mode bits to an entry, and gives it the owner of a new entry, as far as this process may. Takes a
-    /// descriptor, because the user may have replaced the entry under its name meanwhile.
+    /// Adds these mode bits to an entry, and changes its owner to [`Self::owner_of_new`], as far as this process may.
+    ///
+    /// The entry is passed as a descriptor, because the user may meanwhile have put another entry under the same name.
     pub(super) fn give(&self, entry: &File, bits: u32) -> io::Result<()> {
         let metadata = entry.metadata()?;
         let (user, mut group) = self.owner_of_new()?;
 
         if metadata.mode() & bits != bits {
             if metadata.mode() & SETGID != 0 && is_privileged() {
-                // chmod(2) clears this bit unless the caller is in the group.
+                // chmod(2) clears the setgid bit unless the caller is in the entry's group. So switch to this process's
+                // group first, and set the final group below.
                 change_owner(entry, None, Some(getegid()))?;
                 group = group.or(Some(Gid::from_raw(metadata.gid())));
             }
@@ -242,10 +250,13 @@ impl Folder {
         change_owner(entry, user, group)
     }
 
-    /// Gives a file of a load the owner and the mode of a new file in this folder. The probe for the mode is created in
-    /// the folder of the `model`, because a kill would otherwise leave it in a snapshot.
+    /// Gives a loaded file the owner and the mode that a new file in this folder would have.
+    ///
+    /// To find the mode, this creates a test file. The test file is created in the folder of the `model`, so that a
+    /// kill cannot leave it in a snapshot.
     pub(super) fn give_file(&self, entry: &File, model: &Self) -> io::Result<()> {
-        // The mode depends on the umask and on the default ACL, so the hub's client uses a probe as well.
+        // The mode depends on the umask and on the default ACL, so it has to be tried out. The hub's client does the
+        // same.
         let (probe, path) = model.new_file()?;
         fs::remove_file(path)?;
 
@@ -253,7 +264,7 @@ impl Folder {
         self.give(entry, 0)
     }
 
-    /// A free name in this folder, for an entry until it replaces another.
+    /// Returns an unused temporary path in this folder, for a new entry that will later be renamed.
     fn temporary(&self) -> io::Result<PathBuf> {
         let path = self.path().join(temporary_name());
         file::ignore_missing(fs::remove_file(&path))?;
@@ -354,8 +365,8 @@ impl Folder {
         file::ignore_missing(removed)
     }
 
-    /// Removes the empty folders above `name` in the folder `root`, because a file of another version may need their
-    /// names.
+    /// Removes the empty parent folders of `name`, up to the folder `root`. A file of another version may need the name
+    /// of such a folder.
     pub(super) fn remove_empty_parents(&self, root: &Path, name: &str) {
         for above in Path::new(name).ancestors().skip(1) {
             let Some(parent) = above.parent() else { return };
@@ -416,13 +427,14 @@ pub(super) fn nearest_folder(path: &Path) -> &Path {
     path.ancestors().find(|folder| folder.is_dir()).unwrap_or(Path::new("."))
 }
 
-/// Whether this process works for other users.
+/// Whether this process may create files on behalf of other users.
 pub(super) fn is_privileged() -> bool {
     geteuid().is_root() || privileges::has(Capability::CAP_CHOWN)
 }
 
-/// Name of an entry until it replaces another. Clients ignore it. It is random, because processes in other containers
-/// and on other nodes may have the same pid.
+/// The name of a new entry before it is renamed into place. Clients ignore this name.
+///
+/// The name is random, because processes in other containers and on other nodes may have the same pid.
 fn temporary_name() -> String {
     static RANDOM: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one(std::process::id()));
     format!(".ossc-new-{:016x}", *RANDOM)

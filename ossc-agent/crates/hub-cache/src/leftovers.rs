@@ -1,9 +1,11 @@
-//! Lets the tools of Hugging Face see the files that no snapshot names.
+//! Makes files that belong to no snapshot visible to the tools of Hugging Face.
 //!
 //! `hf cache ls`, `prune` and `rm` know two kinds of files: the targets of the links in any folder of `snapshots`, and
-//! `blobs/*.incomplete` (`scan_cache_dir` in `utils/_cache_manager.py` of huggingface_hub). So a blob without a name is
-//! linked in a snapshot of its own, and a hidden file is parked in `blobs` between two loads. A link to a hidden file
-//! would fail the scan of other users, who cannot enter its folder.
+//! `blobs/*.incomplete` (`scan_cache_dir` in `utils/_cache_manager.py` of huggingface_hub).
+//!
+//! Therefore a blob that no snapshot links is linked in a separate, "detached" snapshot. A hidden file (an incomplete
+//! file in the state directory) is moved to `blobs` until the next load, which is called parking. A link to the hidden
+//! file would not do: it would make the scan fail for other users, who cannot enter the file's folder.
 
 use std::collections::HashSet;
 use std::os::unix::fs::MetadataExt;
@@ -20,18 +22,21 @@ const PARKED: &str = ".hidden.incomplete";
 
 /// Removes the blobs that are hard-linked in a snapshot, as a client without symbolic links would have moved them.
 ///
-/// With its name in `blobs`, a file that the user removed would keep its space, and return with its edits. Call this
-/// after the program's client exits, because the client may copy a blob that it saw.
+/// If the blob stayed, a file that the user removes from the snapshot would still take up space. The file would also
+/// reappear later, with any edits of the user. Call this after the program's client exits, because the client may copy
+/// a blob that it saw.
 pub fn remove_moved_blobs(cache: &HubCache) {
     link_unnamed_blobs(cache, cache.has_no_symlinks);
 }
 
-/// Links exactly those blobs in a detached snapshot that no other snapshot contains. The links are named like the
-/// blobs, so no program takes them for a model. See [`remove_moved_blobs`] for `removes_moved`.
+/// Makes the detached snapshot link exactly the blobs that no other snapshot contains.
+///
+/// The links are named like the blobs, so that no program mistakes them for a model. See [`remove_moved_blobs`] for
+/// `removes_moved`.
 pub(crate) fn link_unnamed_blobs(cache: &HubCache, removes_moved: bool) {
     try_change(cache, |folder| {
-        // Shell patterns skip a name that begins with a dot. `hf cache rm` finds a revision by its name alone, so each
-        // model needs its own.
+        // The name begins with a dot, so that shell patterns skip it. The name differs for each model, because `hf
+        // cache rm` finds a revision by its name alone.
         let real_path = fs::read_link(folder.path())?;
         let detached_name = format!(".ossc-{}", real_path.file_name().unwrap_or_default().display());
         let detached = Path::new(SNAPSHOTS).join(detached_name);
@@ -93,7 +98,8 @@ pub(crate) fn park_hidden_files(cache: &HubCache, model: Option<&ModelFiles>) {
         let own: HashSet<_> = model.iter().flat_map(|it| it.files()).map(|file| file.inode().ino).collect();
 
         folder.find(&incoming())?.walk(Path::new(""), &mut |parent, name, _| {
-            // On a file system that nodes may share, the extension names a node, which may be loading.
+            // On a file system that several nodes may share, the extension identifies a node. Leave the files of other
+            // nodes alone, because those nodes may still be loading.
             if name.extension().is_some() && !own.contains(&inode_of(parent, name)?) {
                 return Ok(());
             }

@@ -1,12 +1,15 @@
-//! Shows a model in the cache of its hub's clients, where engines look for it.
+//! Places a model in the cache of its hub's clients, where engines look.
 //!
-//! The model directory is `ossc` in the model's folder of the cache, and holds the files that are being loaded. For a
-//! program that does not wait at the client's locks (`blob_locks`), their entries in the cache are symbolic links into
-//! that directory. A complete file replaces its link (`placement`). So after a load the cache looks as if a client had
-//! filled it, and the model directory holds only the ready files. A model in memory keeps its links.
+//! A hub is Hugging Face or ModelScope, and a client is a library such as huggingface_hub. The model directory is the
+//! subfolder `ossc` of the model's folder in the cache. It holds the files that are being loaded.
+//!
+//! Some programs wait for an incomplete file at the client's locks (`blob_locks`). For all other programs, the cache's
+//! entry for an incomplete file is a symbolic link into the model directory. When the file is complete, it replaces
+//! that link (`placement`). After a load, the cache therefore looks as if a client had filled it. The model directory
+//! then holds only the ready files, which record the downloaded blocks of each file. A model in memory keeps its links.
 //! `leftovers` makes the remains of an incomplete load visible to the hub's tools.
 //!
-//! A load calls this crate through its destination, and through the [`HubFiles`] of its listing.
+//! The crate `load` calls this crate from its `Destination`, and through the [`HubFiles`] of its listing.
 
 mod blob_locks;
 mod choice;

@@ -1,4 +1,7 @@
 //! Creates, removes and replaces links in the folder of a model.
+//!
+//! A *blob* stores the contents of a file, and a *snapshot* links the blobs of one commit under their file names. The
+//! model directory is the subfolder that holds the files while they are being loaded.
 
 use std::collections::HashMap;
 use std::io;
@@ -12,14 +15,18 @@ use crate::error::Result;
 use ossc_base::Object;
 use ossc_spec::{Hub, HubCache, is_commit};
 
-/// Removes dangling links to blobs and into the model directory, because clients take them for a damaged cache.
+/// Removes the dangling links whose target is a blob or a file of the model directory. Clients treat such links as
+/// signs of a damaged cache.
 pub(super) fn remove_broken_links(folder: &Folder) -> io::Result<()> {
     remove_links(folder, |_, target, is_broken| {
         is_broken && (target.starts_with(HubCache::MODEL_DIR) || target.starts_with(BLOBS))
     })
 }
 
-/// Whether a path leads to a file, or to a placeholder. Release 0.6 and a keeper create looping ones.
+/// Whether a path leads to a file, or to a placeholder (the link that has a file's name until the file is complete).
+///
+/// A placeholder may be a link that loops. Release 0.6 creates looping placeholders, and so does the keeper (the
+/// process that keeps readers blocked while the agent restarts).
 fn leads_to_file(path: &Path) -> bool {
     match path.metadata() {
         Ok(_) => true,
@@ -53,7 +60,9 @@ pub(super) fn link_without_symlink(folder: &Folder, name: &Path, blob: &Path) ->
     folder.hard_link(name, &file, existing).or_else(|_| std::fs::rename(from, to))
 }
 
-/// Removes the links into the model directory that dangle, or lead to versions that these objects are about to replace.
+/// Removes outdated links into the model directory, and prepares the cache for loading `commit`.
+///
+/// A link is outdated if it dangles, or if one of these objects is about to replace its target with another version.
 pub(crate) fn withdraw<'a>(
     cache: &HubCache,
     commit: &str,
@@ -63,15 +72,18 @@ pub(crate) fn withdraw<'a>(
     let new_destinations: HashMap<PathBuf, PathBuf> = objects.into_iter().filter_map(entry).collect();
 
     change(cache, |folder| {
-        // The ready files describe this commit from here on. A branch that names another commit keeps all its files.
+        // `LOADED` names the commit that the ready files (the records of downloaded blocks) describe. From now on they
+        // describe this commit. If the branch still names another commit, that commit keeps all its files, and `LOADED`
+        // tells the two commits apart. Otherwise `LOADED` is removed until the new files are shown.
         if cached_commit(cache).is_some_and(|named| named != commit) {
             folder.write(LOADED.as_ref(), commit.as_bytes())?;
         } else {
             folder.remove(LOADED.as_ref())?;
         }
 
-        // `hf cache rm` removes a model by its snapshots, so a model without a complete file needs one too. But a
-        // client that is given the commit would take the empty snapshot for the model.
+        // Create the snapshot folder now: `hf cache rm` finds a model by its snapshots, even before any file is
+        // complete. Do not create it if the revision is a commit, because a client that is given a commit would mistake
+        // the empty snapshot for the whole model.
         if !is_commit(&cache.revision) {
             folder.child(&paths::snapshot(cache, commit))?;
         }
@@ -91,11 +103,13 @@ pub fn unlink_staged(cache: &HubCache) -> Result<()> {
     })
 }
 
-/// Lets the clients find a visible file of the model directory through a symbolic link, unless it was handed over.
+/// Links an object's entry in the cache to its file in the model directory, so that clients find the file. Does nothing
+/// if the cache of Hugging Face already contains the blob.
 pub(crate) fn link_staged(cache: &HubCache, object: &Object) -> Result<()> {
     change(cache, |folder| {
         let destination = paths::destination(cache, object)?;
-        // A blob is the same file, whoever created it. A ModelScope snapshot may hold an earlier version.
+        // A blob is named after its contents, so an existing blob is kept, whoever created it. An entry in a ModelScope
+        // snapshot may hold an earlier version, so it is always replaced.
         if cache.hub == Hub::ModelScope || !folder.path().join(&destination).exists() {
             folder.link(&destination, &paths::staged(object), Existing::Replace)?;
         }

@@ -1,4 +1,4 @@
-//! Opens the model directory in a cache, and finds the cache of one.
+//! Opens the model directory inside a cache, and finds the cache around a model directory.
 
 use std::fs::File;
 use std::path::Path;
@@ -13,13 +13,15 @@ use crate::error::Result;
 use ossc_spec::{Hub, HubCache};
 use ossc_sys::file::FileSystem;
 
-/// Opens the model directory, and creates it if it does not exist. Its user may replace it with a link at any moment,
-/// so writers use the descriptor. Moves the hidden files of the last load back into it.
+/// Opens the model directory, and creates it if it does not exist.
+///
+/// The cache's user may replace the directory with a link at any moment, so writers must use the returned descriptor.
+/// This function also moves the incomplete files of the last load back into the directory.
 pub fn open_model_dir(cache: &HubCache) -> Result<File> {
     let open = || {
         let folder = Folder::create(cache)?;
         if cache.hub == Hub::HuggingFace {
-            // `hf cache ls` and `hf cache rm` skip a model without it.
+            // `hf cache ls` and `hf cache rm` skip a model that has no snapshots folder.
             folder.child(SNAPSHOTS.as_ref())?;
         }
         if !is_mounted(cache) {
@@ -32,8 +34,8 @@ pub fn open_model_dir(cache: &HubCache) -> Result<File> {
     open().map_err(failed(cache))
 }
 
-/// Fails if no agent can load files into the cache, because it is read-only or its file system cannot hold readers.
-/// Writes nothing.
+/// Fails if no agent can load files into the cache. That is the case if the cache is read-only, or if the agent cannot
+/// block readers on its file system. Writes nothing.
 pub fn check_loadable(cache: &HubCache) -> Result<()> {
     let model_dir = cache.model_dir();
     let existing = folder::nearest_folder(&model_dir);

@@ -1,9 +1,11 @@
-//! Exchanges the beginnings of files with the clients that continue a download.
+//! Exchanges partially downloaded files with hub clients that can resume a download.
 //!
 //! Before 1.18, huggingface_hub appends to `blobs/ID.incomplete` (`_download_to_tmp_and_move` in its
 //! `file_download.py`), and llama.cpp appends to `blobs/ID.downloadInProgress` (`common/download.cpp`). A load writes
-//! its blocks out of order, so it cannot use such a file itself. It copies the file at its start, removes the file when
-//! the blob is complete, and extends the file if the load ends early.
+//! its blocks out of order, so it cannot write to such a partial file directly.
+//!
+//! Instead, a load copies the partial file into its own hidden file when it starts. It removes the partial file when
+//! the blob is complete, and extends the partial file if the load ends early.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -29,7 +31,7 @@ const HUGGINGFACE_HUB_SUFFIX: &str = "incomplete";
 const LLAMA_CPP_SUFFIX: &str = "downloadInProgress";
 /// Suffix of a partial file while a load writes it. huggingface_hub since 1.18 leaves such names when it is killed.
 const TEMPORARY_SUFFIX: &str = "ossc.incomplete";
-/// How long the copies may delay the end of a `run` that its user waits for.
+/// How long writing the partial files may delay the exit of a `run` that the user is waiting for.
 const COPY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Whether this process holds the client's lock of a blob.
@@ -129,7 +131,7 @@ fn copy_blocks(partial: &fs::File, file: &File) -> io::Result<u64> {
     Ok(file.ready().bytes() - ready_before)
 }
 
-/// Removes the partial files of a complete blob, which no client does.
+/// Removes the partial files of a complete blob, because no client would remove them.
 pub(crate) fn remove_partial_files(cache: &HubCache, object: &Object, lock: BlobLock) {
     let names = [HUGGINGFACE_HUB_SUFFIX, LLAMA_CPP_SUFFIX, TEMPORARY_SUFFIX]
         .map(|suffix| name_of(cache, object, suffix));
@@ -143,12 +145,13 @@ pub(crate) fn remove_partial_files(cache: &HubCache, object: &Object, lock: Blob
     }
 }
 
-/// Passes the beginnings of a finished load's incomplete files to the hub's client, as its partial files.
+/// Writes the beginning of each incomplete file as a partial file, from which the hub's client can resume.
 ///
-/// A file stays for the next load if most of its ready blocks lie beyond that beginning, unless the client runs next
-/// (`is_next`) or needs the space.
+/// Call this after the load has ended. The load's own file is then removed, unless most of its downloaded blocks lie
+/// beyond that beginning. It is always removed if the client runs next (`is_next`) or needs the space.
 ///
 /// # Errors
+///
 /// If a file cannot be removed.
 pub fn write_partial_files(cache: &HubCache, model: &ModelFiles, is_next: bool) -> Result<()> {
     if paths::is_mounted(cache) {
@@ -166,7 +169,7 @@ pub fn write_partial_files(cache: &HubCache, model: &ModelFiles, is_next: bool) 
 
     let sum =
         |bytes: fn(&File) -> u64| incomplete.iter().map(|file| bytes(file)).fold(0, u64::saturating_add);
-    // A client that does not continue a partial file needs the whole size beside it.
+    // A client that does not resume from a partial file needs space for the whole file in addition.
     let free = FreeSpace::bytes_in(model.model_dir()).unwrap_or(u64::MAX);
     let spare = free.checked_sub(sum(|file| file.size()));
     let has_room = spare >= Some(sum(|file| file.ready().bytes()));
@@ -176,7 +179,8 @@ pub fn write_partial_files(cache: &HubCache, model: &ModelFiles, is_next: bool) 
     if has_room {
         for file in &incomplete {
             match write_partial(cache, file, deadline) {
-                // The client never removes the hidden file, which would be a second copy of these bytes.
+                // The partial file has at least half of the downloaded bytes, so discard the hidden file. It would be a
+                // second copy of these bytes, and the client would never remove it.
                 Ok(length) if length.saturating_mul(2) >= file.ready().bytes() => given.push(file.name()),
                 Ok(_) => {}
                 Err(error) => tracing::debug!(
@@ -209,7 +213,8 @@ fn discard(cache: &HubCache, staging: &Staging, is_needless: impl Fn(&Object) ->
     let records = staging.records()?;
     let needless = records.iter().filter(|record| !record.is_complete() && is_needless(record.object()));
 
-    // Keep the ready files of updates: they tell which files of the snapshot are stale after the next commit.
+    // If an object updates a file of the snapshot, discard only its data. Its ready file (the record of downloaded
+    // blocks) is needed to tell which files of the snapshot are stale after the next commit.
     let snapshot = paths::snapshot_dir(cache, &cache.revision);
     let is_update =
         |record: &&FileRecord| cache.hub == Hub::ModelScope && snapshot.join(&record.object().name).exists();
@@ -240,7 +245,8 @@ pub fn free_missing_blocks(model: &ModelFiles) {
     }
 }
 
-/// Extends the partial file of `file` to the ready blocks at its beginning, unless it is in use. Returns its length.
+/// Extends the partial file to cover the downloaded blocks at the beginning of `file`, and returns its new length.
+/// Fails if a client is writing the partial file.
 fn write_partial(cache: &HubCache, file: &File, deadline: Option<Instant>) -> io::Result<u64> {
     let suffix = if cache.has_own_client { LLAMA_CPP_SUFFIX } else { HUGGINGFACE_HUB_SUFFIX };
     let names = name_of(cache, file.object(), suffix).zip(name_of(cache, file.object(), TEMPORARY_SUFFIX));
@@ -294,7 +300,8 @@ fn write_partial(cache: &HubCache, file: &File, deadline: Option<Instant>) -> io
     });
     drop(copy);
 
-    // Publish the copy even after an error, unless a client's own file appeared that is in use or longer.
+    // Publish the copy even after an error. The exception is that a client has meanwhile created its own partial file,
+    // and that file is in use or longer than the copy.
     let is_better = |other: &fs::File| {
         !is_idle(other, BlobLock::NotHeld) || valid_length(other, layout.size()).unwrap_or(0) > length
     };

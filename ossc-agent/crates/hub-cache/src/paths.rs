@@ -1,4 +1,7 @@
 //! Finds the entries in the folder of a model, as its hub's clients name them.
+//!
+//! A *blob* stores the contents of one version of a file. A *snapshot* is a folder that links the blobs of one commit
+//! under their file names.
 
 use std::fs::{self, File};
 use std::io;
@@ -37,7 +40,8 @@ pub(crate) fn blob_of(cache: &HubCache, object: &Object) -> io::Result<String> {
     }
 
     if cache.hub == Hub::ModelScope && is_commit(id) {
-        // ModelScope lists some files with nothing but their commit, which several files share.
+        // For some files, ModelScope lists only the commit as the version. Several files share a commit, so add a hash
+        // of the name.
         return Ok(format!("{id}-{}", ossc_sys::crc64::hex_id(object.name.as_bytes())));
     }
     Ok(id.to_owned())
@@ -48,8 +52,8 @@ pub(super) fn snapshot(cache: &HubCache, commit: &str) -> PathBuf {
     if cache.is_flat { PathBuf::new() } else { Path::new(SNAPSHOTS).join(commit) }
 }
 
-/// The entry that holds the file itself once it is complete. ModelScope's client uses no blobs, but version 0.1.0
-/// created some in its cache.
+/// The entry that holds the file itself once it is complete. ModelScope's client uses no blobs, but ossc 0.1.0 created
+/// blobs in ModelScope's cache.
 pub(super) fn destination(cache: &HubCache, object: &Object) -> io::Result<PathBuf> {
     let blob = Path::new(BLOBS).join(blob_of(cache, object)?);
     if cache.hub == Hub::HuggingFace || fs::symlink_metadata(cache.folder.join(&blob)).is_ok() {
@@ -63,12 +67,13 @@ pub(super) fn staged(object: &Object) -> PathBuf {
     Path::new(HubCache::MODEL_DIR).join(&object.name)
 }
 
-/// The commit whose files were loaded last. Also `None` after an interrupted start.
+/// The commit whose files were loaded last. `None` if there is none, or if a load was interrupted during its startup.
 pub(crate) fn loaded_commit(cache: &HubCache) -> Option<String> {
     Folder::open(&cache.folder).ok()?.read(LOADED.as_ref())
 }
 
-/// Whether a file system is mounted at the model directory, so that no file can leave it.
+/// Whether a file system is mounted at the model directory, as for a model in memory. Files cannot be moved out of such
+/// a directory.
 pub(super) fn is_mounted(cache: &HubCache) -> bool {
     let model_dir = Folder::open(&cache.folder).and_then(|folder| folder.find(HubCache::MODEL_DIR.as_ref()));
     model_dir.is_err_and(|error| error.kind() == io::ErrorKind::CrossesDevices)
@@ -84,7 +89,7 @@ pub(super) fn change<T>(cache: &HubCache, work: impl FnOnce(&Folder) -> io::Resu
     Folder::enter(cache).and_then(|folder| work(&folder)).map_err(failed(cache))
 }
 
-/// Whether a revision cannot lead out of the folder of the snapshots.
+/// Whether a revision is safe as a path, which means that it cannot lead out of the snapshots folder.
 pub(crate) fn is_plain(revision: &str) -> bool {
     ossc_base::validate_object_name(revision).is_ok()
 }

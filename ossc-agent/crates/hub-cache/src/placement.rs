@@ -1,8 +1,13 @@
 //! Moves files between the model directory and their places in the cache.
 //!
-//! A complete file is hard-linked into its place, so readers, peers and the page cache keep its inode. Then its name in
-//! the model directory is removed. The next agent links it there again when it starts, so that it is served to peers,
-//! observed and evicted like the file of any load.
+//! The model directory holds the files while they are being loaded. A complete file is *handed over*: it is hard-linked
+//! into its place in the cache (its *destination*), and then its name in the model directory is removed. The inode
+//! stays the same, so readers, peers and the page cache are not affected.
+//!
+//! When the next agent starts, it links the file into the model directory again. That agent can then serve the file to
+//! peers, observe its readers and evict it, as in any other load.
+//!
+//! A *record*, or *ready file*, says which blocks of a file are downloaded.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
@@ -38,7 +43,7 @@ pub fn place_file(cache: &HubCache, file: &ossc_modeldir::File) -> Result<bool> 
         return Ok(false);
     }
 
-    // Flush the record first: after a kill, a blob whose ready file is incomplete counts as damaged.
+    // Flush the record first. Otherwise a kill could leave a blob with an incomplete record, which counts as damaged.
     file.flush_record()?;
 
     change(cache, |folder| {
@@ -46,7 +51,8 @@ pub fn place_file(cache: &HubCache, file: &ossc_modeldir::File) -> Result<bool> 
         place(folder, cache, object, &*file.open()?)?;
         remove_partial_files(cache, object, BlobLock::NotHeld);
 
-        // Behind a gate, the snapshot needs a symbolic link while the file is incomplete. Replace that link.
+        // A client without symbolic links expects the file itself in the snapshot. While the file was incomplete and
+        // the agent blocked its readers, the snapshot needed a symbolic link all the same. Replace that link now.
         let commit = if cache.has_no_symlinks { paths::loaded_commit(cache) } else { None };
         let blob = paths::destination(cache, object)?;
         let Some(commit) = commit else { return Ok(()) };
@@ -59,8 +65,10 @@ pub fn place_file(cache: &HubCache, file: &ossc_modeldir::File) -> Result<bool> 
     Ok(true)
 }
 
-/// Removes a file that was handed over from the model directory. The name stays while a symbolic link leads to it, and
-/// until [`release_cache`] if the load opens the file by that name.
+/// Removes the name of a handed-over file from the model directory.
+///
+/// The name stays as long as a symbolic link leads to it. If the load opens the file by that name, the name stays until
+/// [`release_cache`].
 pub fn unstage(cache: &HubCache, file: &ossc_modeldir::File) -> Result<()> {
     if !file.keeps_descriptor() {
         return Ok(());
@@ -91,7 +99,8 @@ fn place(folder: &Folder, cache: &HubCache, object: &Object, file: &File) -> io:
     }
 
     let metadata = file.metadata()?;
-    // The user may have put another file into the model directory.
+    // Change the owner only of a file with one name that everybody can read, because the user may have put a different
+    // file into the model directory.
     if metadata.nlink() == 1 && metadata.mode() & OTHERS_READ != 0 {
         parent.give_file(file, folder)?;
     }
@@ -121,8 +130,10 @@ fn is_same(one: io::Result<fs::Metadata>, other: io::Result<fs::Metadata>) -> bo
     }
 }
 
-/// Makes the destination of a file a symbolic link again, before the file is evicted: a client would take a blob with
-/// holes for the file. Fails if the eviction would destroy the user's edits or hard links.
+/// Moves a file back to the model directory before its eviction, and leaves a symbolic link at its destination.
+///
+/// Otherwise a client would mistake the emptied blob for the complete file. Fails if the eviction would destroy the
+/// user's edits or hard links.
 pub fn take_back(cache: &HubCache, file: &ossc_modeldir::File) -> Result<()> {
     // The files of a model in memory never leave the model directory.
     if is_mounted(cache) {
@@ -167,7 +178,8 @@ fn move_to_model_dir(cache: &HubCache, file: &ossc_modeldir::File) -> io::Result
     destination_parent.sync()
 }
 
-/// Removes the destinations of files that `ModelFiles` found to be damaged, and fetches again.
+/// Removes the destinations of the `linked` files that `ModelFiles` found to be damaged, and that the load fetches
+/// again.
 pub(crate) fn remove_replaced(cache: &HubCache, model: &ModelFiles, linked: &[Object]) -> Result<()> {
     change(cache, |folder| {
         for object in linked {
@@ -204,13 +216,14 @@ impl<'a> Versions<'a> {
     }
 }
 
-/// Prepares the model directory for a start.
+/// Prepares the model directory for a new load.
 ///
-/// Hands over what earlier loads left in it, and discards what no load needs. Links the cached files whose condition is
-/// `wanted` into it again, and returns their names. Returns `None` if none of this was due, and nothing was written.
+/// This hands over the files that earlier loads left in the directory, and discards the files that no load needs. It
+/// then links the cached files whose condition is `wanted` into the directory, and returns their names. Returns `None`
+/// if there was nothing to do, in which case nothing was written.
 ///
-/// `cached` are the cached files of the commit, and `duplicates` are the files that are identical to others. `listed`
-/// holds the rest, if the hub was asked.
+/// `cached` are the cached files of the commit, and `duplicates` are the files that are identical to other files.
+/// `listed` holds the remaining objects, if the hub was asked.
 pub(crate) fn prepare(
     cache: &HubCache,
     commit: &str,
@@ -224,7 +237,7 @@ pub(crate) fn prepare(
         return Ok(None);
     }
 
-    // overlayfs copies up a file of a lower layer when the file is hard-linked.
+    // On overlayfs, a hard link to a file of a lower layer copies the whole file, so avoid needless links there.
     let is_on_overlay = folder.is_on_overlay();
     let missing = listed.map(|listed| listed.missing).unwrap_or_default();
     let may_link = !is_on_overlay || !missing.is_empty();
@@ -309,7 +322,7 @@ fn destination_of(folder: &Folder, cache: &HubCache, record: &FileRecord) -> Opt
     folder.entry(&paths::destination(cache, record.object()).ok()?).ok()
 }
 
-/// Whether the destination of a record is its file, and lacks bytes or has wrong ones.
+/// Whether the file at a record's destination is the recorded file, and is incomplete or damaged.
 fn is_damaged(folder: &Folder, cache: &HubCache, record: &FileRecord) -> bool {
     let condition = destination_of(folder, cache, record).map(|file| record.condition_of(&file));
     matches!(condition, Some(Condition::Incomplete | Condition::Damaged))
@@ -319,14 +332,16 @@ fn is_damaged(folder: &Folder, cache: &HubCache, record: &FileRecord) -> bool {
 struct StagedFile {
     staged: PathBuf,
     destination: PathBuf,
-    /// Its condition is complete or unsynced.
+    /// Whether the file's condition is `Complete` or `Unsynced`.
     is_intact: bool,
-    /// It was handed over before, which made it writable.
+    /// Whether the file was handed over before. Handing a file over makes it writable.
     was_placed: bool,
 }
 
-/// Leaves no damaged file in the cache, and no file in the model directory that the cache contains or links to. This
-/// also converts the caches of version 0.1.0, in which all blobs are symbolic links.
+/// Removes damaged files from the cache, and moves complete files out of the model directory.
+///
+/// Afterwards, the model directory has no file that the cache contains or links to. This also converts the caches of
+/// ossc 0.1.0, in which all blobs are symbolic links.
 fn settle(folder: &Folder, cache: &HubCache, records: &[FileRecord]) -> io::Result<()> {
     let mut staged_files = Vec::new();
     for record in records {
@@ -335,7 +350,7 @@ fn settle(folder: &Folder, cache: &HubCache, records: &[FileRecord]) -> io::Resu
         }
     }
 
-    // This needs a second pass: identical files share a blob, which is in place only after the first one.
+    // This needs a second pass: identical files share a blob, which is in place only after the first pass.
     for file in staged_files {
         unstage_settled(folder, &file)?;
     }
@@ -365,7 +380,8 @@ fn settle_record(folder: &Folder, cache: &HubCache, record: &FileRecord) -> io::
 
     let is_complete = matches!(condition, Condition::Complete { .. });
     let was_placed = file.metadata()?.mode() & OWNER_WRITE != 0;
-    // If the client waits at the locks, no link leads to a file that completes while the load ends.
+    // If the client waited at the locks, a file may have completed just as the load ended. No link leads to such a
+    // file, but it must be handed over too.
     let awaits_placing = cache.hub == Hub::HuggingFace && is_complete && !was_placed;
     if awaits_placing || folder.target_of(&destination).as_ref() == Some(&staged) {
         place(folder, cache, object, &file)?;
@@ -491,13 +507,15 @@ pub(crate) fn show_complete(cache: &HubCache, file: &ossc_modeldir::File) -> Res
 
 /// Returns a cache to its user, if it contains the model directory of an agent that died.
 ///
-/// `path` is that directory in this process, and `name` is its path in the agent. The keeper service sees other mounts,
-/// and reaches the cache only from the directory.
+/// `path` is the model directory as this process sees it, and `name` is its path as the agent saw it. The two differ in
+/// the keeper service (which keeps readers blocked while an agent restarts), because that service sees other mounts. It
+/// can reach the cache only by going up from the model directory.
 pub fn release_abandoned_cache(path: &Path, name: &Path) {
     let Ok(folder) = Folder::open(&path.join("..")) else { return };
     let Some(cache) = from_folder(&folder.path(), name) else { return };
 
-    // The kernel may release the lock of a killed agent only after it closes the connection to the keeper.
+    // Wait for the lock, because the kernel may close a killed agent's connection to the keeper before it releases that
+    // agent's lock.
     if is_same(path.metadata(), cache.model_dir().metadata())
         && ossc_modeldir::check_unlocked(path, ossc_modeldir::LOCK_TIMEOUT).is_ok()
     {

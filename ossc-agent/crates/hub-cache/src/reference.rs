@@ -1,8 +1,9 @@
 //! Moves a branch to the loaded commit, and back when an update ends incomplete.
 //!
-//! An agent points the branch to the new snapshot at once. Without the way back, offline programs would lose their
-//! whole model. A branch that `run` created is removed instead, so that no program takes a part of the model for the
-//! whole.
+//! An agent points the branch to the new snapshot before the files are complete. If the update then fails, the branch
+//! must move back, or offline programs would lose the complete model that they had. If `run` created the branch, there
+//! is no earlier commit. The branch is then removed, so that no program mistakes a part of the model for the whole
+//! model.
 
 use std::io;
 use std::path::Path;
@@ -43,7 +44,7 @@ pub(crate) fn remember(cache: &HubCache, commit: &str) -> Result<()> {
 
     change(cache, |folder| {
         let earlier = match read_update(folder) {
-            // This agent takes over from one whose commit is still incomplete.
+            // This agent takes over an unfinished update, so keep the commit from before that update.
             Some(update) if update.branch == cache.revision && update.new == named => update.earlier,
             _ => named,
         };
@@ -62,8 +63,10 @@ pub(crate) fn remember_absence(cache: &HubCache, commit: &str) -> Result<()> {
     })
 }
 
-/// Points the branch back to `earlier`, or removes it, if its snapshot lost the files that were in memory. An offline
-/// client would take the rest for the model.
+/// Restores the branch if its snapshot has lost the files that were in memory.
+///
+/// The branch is pointed back to `earlier`, or removed if `earlier` is `None`. Otherwise an offline client would
+/// mistake the remaining files for the whole model.
 pub fn restore_reference(cache: &HubCache, earlier: Option<&str>) -> Result<()> {
     let Some(named) = cached_commit(cache) else { return Ok(()) };
     if !has_reference(cache) {
@@ -121,12 +124,15 @@ pub(crate) fn conclude(folder: &Folder, is_complete: bool) -> io::Result<()> {
 /// What a load does to the reference of its branch or tag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reference {
-    /// Point it to the loaded commit.
+    /// Point the reference to the loaded commit.
     Move,
-    /// Create it if it is missing. Otherwise it keeps naming an earlier snapshot until a client asks the hub. The
-    /// program of `run` may exit before that, and an offline start then needs the earlier files.
+    /// Create the reference if it is missing, but do not move an existing reference.
+    ///
+    /// An existing reference keeps naming the earlier snapshot until a client asks the hub. The program of `run` may
+    /// exit before it asks, and a program that later starts offline then needs the earlier files.
     Create,
-    /// Leave it to the client. A program that tries the cache first would take a part of the repository for the whole.
+    /// Leave the reference to the client. Otherwise a program that tries the cache first would mistake a part of the
+    /// repository for the whole repository.
     Unchanged,
 }
 

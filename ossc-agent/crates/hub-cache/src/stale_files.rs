@@ -1,8 +1,10 @@
-//! Finds the files in a ModelScope snapshot that the hub dropped.
+//! Finds the files in a ModelScope snapshot that the hub no longer lists.
 //!
-//! ModelScope uses one snapshot for all commits of a branch. transformers prefers a stale `model.safetensors` there to
-//! the shards of a later commit. A ready file describes only the last version of its name, so a list records all files
-//! that loads may have put there.
+//! ModelScope uses one snapshot for all commits of a branch, so stale files stay there. They do harm: transformers
+//! prefers a stale `model.safetensors` to the shards of a later commit.
+//!
+//! The ready files (the per-file records of downloaded blocks) describe only the last version of each name. Therefore
+//! this module keeps a list of all files that loads may have put into the snapshot.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -19,23 +21,24 @@ use ossc_base::Object;
 use ossc_modeldir::{Condition, FileRecord, STATE_DIR};
 use ossc_spec::{Hub, HubCache};
 
-/// The list, in the folder of the model.
+/// The name of the list of loaded files, in the folder of the model.
 const LIST: &str = ".ossc-files";
 /// Largest list that is read. ModelScope lists at most 3,000 files, and a cache holds a few revisions.
 const MAX_LIST_BYTES: u64 = 64 << 20;
 /// The folder of an update. Version 0.3.0 keeps the replaced files of a gated update there.
 const UPDATE: &str = ".ossc-previous";
-/// Exists from the start of an update until its switch, if the snapshot was whole.
+/// A marker file that says that the snapshot still holds a whole earlier version. It exists from the start of an update
+/// until the snapshot switches to the new version.
 const UPDATE_MARK: &str = ".ossc-previous/update.json";
 
-/// A file as a load leaves it.
+/// The state in which a load left a file.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct LoadedFile {
-    /// Below the folder of the model.
+    /// The path, relative to the folder of the model.
     path: PathBuf,
     etag: String,
     size: u64,
-    /// Seconds since 1970.
+    /// The modification time, in seconds since 1970.
     modified: u64,
 }
 
@@ -50,8 +53,8 @@ fn seconds(time: SystemTime) -> u64 {
 }
 
 impl<'a> LoadedFiles<'a> {
-    /// Reads the list, and adds what the ready files know, because the caches of earlier releases contain no list.
-    /// Empty for Hugging Face.
+    /// Reads the list, and adds the files that the ready files describe, because the caches of earlier releases contain
+    /// no list. The result is empty for Hugging Face.
     pub(crate) fn read(cache: &'a HubCache) -> Self {
         let records = match cache.hub {
             Hub::ModelScope => ossc_modeldir::file_records(&cache.model_dir()).unwrap_or_default(),
@@ -140,7 +143,7 @@ impl<'a> LoadedFiles<'a> {
         names
     }
 
-    /// Stores the list with these objects, and without the files that are gone.
+    /// Adds these objects to the list, drops the files that are gone or changed, and stores the list.
     pub(crate) fn add<'b>(&self, objects: impl Iterator<Item = &'b Object>) -> Result<()> {
         let known = self.files.iter().filter(|file| self.is_unchanged(file)).cloned();
         let files: BTreeSet<_> = known.chain(objects.map(|object| self.entry_for(object))).collect();
@@ -150,8 +153,8 @@ impl<'a> LoadedFiles<'a> {
     }
 }
 
-/// Whether the snapshot still holds the whole version that an interrupted download was to replace. The ready files
-/// describe the new version.
+/// Whether the snapshot still holds the whole version that an interrupted download was to replace. In that case, the
+/// ready files already describe the new version.
 pub(crate) fn has_version_before_update(cache: &HubCache) -> bool {
     cache.folder.join(UPDATE_MARK).exists() && paths::loaded_commit(cache).is_none()
 }

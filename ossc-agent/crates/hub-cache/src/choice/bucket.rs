@@ -1,8 +1,9 @@
-//! Finds the files that an engine needs of a model in a bucket. Pure.
+//! Finds the files that an engine needs from a model in a bucket.
 //!
-//! No client fetches a file that the copy lacks, and engines read further weights by names that only the model's code
-//! knows, such as `sparse_linear.pt` and `2_Dense/model.safetensors`. So only other formats of the same weights and
-//! training files are left out.
+//! The local copy of a bucket must contain everything that the engine reads, because no client fetches a missing file.
+//! Engines also read weights under names that only the model's code knows, such as `sparse_linear.pt` and
+//! `2_Dense/model.safetensors`. Therefore the copy leaves out only training files and other formats of the same
+//! weights. This module does no I/O.
 
 use super::repository::{Names, is_training_file};
 use ossc_base::Object;
@@ -22,13 +23,15 @@ const FORMS: [&str; 7] = [
     "model.onnx",
 ];
 
-/// The files to copy from a bucket. `read` are the files that the engine's loader takes from a folder with all objects.
+/// Returns the files to copy from a bucket. `read` names the files that the engine's loader would read from a folder
+/// that contained all objects.
 pub(super) fn files_to_copy(objects: &[Object], mut read: Names) -> Names {
     let all: Names = objects.iter().map(|object| object.name.clone()).collect();
     let safetensors: Names =
         all.iter().filter(|name| name.ends_with(".safetensors") && !name.contains('/')).cloned().collect();
 
-    // The streamer of a URL ignores an index that an earlier upload left, while the loader of a folder fails on it.
+    // An earlier upload may have left an index that names missing files. An engine that streams from the URL ignores
+    // such an index, but an engine that loads a folder fails on it. So use the safetensors files instead.
     let has_other_weights =
         all.contains(FORMS[0]) || (!safetensors.is_empty() && read.is_disjoint(&safetensors));
     if !read.is_subset(&all) && has_other_weights {

@@ -1,4 +1,6 @@
-//! The GGUF files that llama.cpp takes from a repository (`common/download.cpp`). Pure.
+//! Chooses the GGUF files that llama.cpp takes from a repository (`common/download.cpp`).
+//!
+//! This module does no I/O.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -7,7 +9,7 @@ use ossc_modeldir::split_folder;
 
 /// Quantizations that llama.cpp prefers if none is named.
 const USUAL_QUANTIZATIONS: [&str; 2] = ["Q4_K_M", "Q8_0"];
-/// Marks of the models for speculative decoding.
+/// Parts of a file name that identify a draft model for speculative decoding.
 const DRAFTS: [&str; 4] = ["mtp-", "eagle3-", "dflash-", "dspark-"];
 
 /// Whether a file holds the weights of a model or of a draft model, and not a projector or statistics.
@@ -26,7 +28,8 @@ pub(super) fn is_projector(name: &str) -> bool {
     name.ends_with(".gguf") && name.contains("mmproj")
 }
 
-/// A file of the model with this quantization or path, else of the usual model. `names` are sorted.
+/// Returns a file of the model whose quantization or path is `tag`. Without a tag, returns a file of the model that
+/// llama.cpp picks by default. `names` must be sorted.
 pub(super) fn model<'a>(names: &[&'a str], tag: Option<&str>) -> Option<&'a str> {
     let mut models = names.iter().copied().filter(|name| is_model(name));
     let find_quantization = |tag: &str| {
@@ -40,9 +43,10 @@ pub(super) fn model<'a>(names: &[&'a str], tag: Option<&str>) -> Option<&'a str>
     }
 }
 
-/// All parts of the model that this file is a part of.
+/// Returns all files of a model that may be split into parts. `model` is the name of any one part.
 pub(super) fn parts(names: &[&str], model: &str) -> BTreeSet<String> {
-    // For example `00002.gguf`. A repository may contain the same model in another number of parts.
+    // The count is the end of the name, such as `00002.gguf`. It must match, because a repository may also contain the
+    // same model split into a different number of parts.
     let count = |name: &'_ str| name.rsplit_once("-of-").map(|(_, count)| count.to_owned());
     let is_part = |name: &&&str| {
         name.ends_with(".gguf") && without_part(name) == without_part(model) && count(name) == count(model)
@@ -50,7 +54,8 @@ pub(super) fn parts(names: &[&str], model: &str) -> BTreeSet<String> {
     names.iter().filter(is_part).map(|name| (*name).to_owned()).collect()
 }
 
-/// The projector of a model: the one in its folder or in the nearest folder above, with the closest precision.
+/// Returns the projector of a model. The nearest folder at or above the model's folder wins, and within that folder the
+/// closest precision wins.
 pub(super) fn projector<'a>(names: &[&'a str], model: &str) -> Option<&'a str> {
     let candidates =
         names.iter().copied().filter(|name| is_projector(name) && model.starts_with(split_folder(name).0));

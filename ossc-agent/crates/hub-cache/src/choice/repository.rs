@@ -17,8 +17,8 @@ use ossc_modeldir::{extension_of, split_folder};
 use ossc_origin::Client;
 use ossc_spec::Weights;
 
-/// Largest index that is read, and largest file without weights that is loaded for a PROGRAM. The index of DeepSeek-V3
-/// is 9 MB, and the `tokenizer.json` of Gemma 3 is 33 MB.
+/// The size limit for an index that is read, and for a file without weights that is loaded for a program. For
+/// comparison, the index of DeepSeek-V3 is 9 MB, and the `tokenizer.json` of Gemma 3 is 33 MB.
 pub(super) const MAX_DOCUMENT_BYTES: u64 = 40 << 20;
 /// Suffixes of the files with settings, vocabularies, templates and code.
 const SETTINGS: [&str; 6] = [".json", ".txt", ".model", ".tiktoken", ".jinja", ".py"];
@@ -32,7 +32,8 @@ const PICKLES: [&str; 2] = ["pytorch_model.bin", "diffusion_pytorch_model.bin"];
 const INDEX: &str = ".index.json";
 /// The index of the weights in Mistral's form.
 pub(super) const CONSOLIDATED_INDEX: &str = "consolidated.safetensors.index.json";
-/// Most components of a pipeline, each of which may cost a request. Pipelines of diffusers consist of about ten.
+/// The maximum number of a pipeline's components that are examined, because each may cost a request. Pipelines of
+/// diffusers consist of about ten components.
 const MAX_COMPONENTS: usize = 64;
 
 #[derive(Deserialize)]
@@ -52,7 +53,7 @@ pub(super) struct Repository<'a, R> {
     snapshot: Option<PathBuf>,
 }
 
-/// Reads the small files that name others.
+/// Reads the small files, such as indexes, that list other files.
 pub(super) trait Reader {
     async fn read(&self, object: &Object) -> Result<Vec<u8>, ossc_origin::Error>;
 }
@@ -112,10 +113,10 @@ impl<'a, R: Reader> Repository<'a, R> {
         Ok(&weights | &self.settings(""))
     }
 
-    /// [`Weights::Gguf`]. `names` are the paths of all files.
+    /// Returns the files for [`Weights::Gguf`]. `names` are the paths of all files.
     fn gguf_files(&self, names: &[&str], tag: Option<&str>, has_projector: bool) -> Names {
         let Some(model) = gguf::model(names, tag) else { return Names::new() };
-        // With `preset.ini`, llama.cpp reads nothing else, and that file names the models.
+        // If `preset.ini` exists, llama.cpp reads no other file of this repository, because that file names the models.
         if self.has("preset.ini") {
             return Names::new();
         }
@@ -192,8 +193,8 @@ impl<'a, R: Reader> Repository<'a, R> {
         }
 
         let (folder, _) = split_folder(weights);
-        // The choice decides which files of a layer are kept, so it cannot depend on their bytes. Any file of the
-        // format may be a shard.
+        // This index is inside a compressed layer of an OCI image. The choice decides which files of the layer are
+        // kept, so the index cannot be read yet. Assume that every file of the same format is a shard.
         if self.files.get(path.as_str()).is_some_and(|index| index.is_unpacked()) {
             let shards =
                 self.in_folder(folder).filter(|(_, name)| extension_of(name) == extension_of(weights));
@@ -204,7 +205,7 @@ impl<'a, R: Reader> Repository<'a, R> {
         Ok(Some(weight_map.values().map(|name| format!("{folder}{name}")).chain([path]).collect()))
     }
 
-    /// [`Weights::Indexed`].
+    /// Returns the files for [`Weights::Indexed`].
     async fn indexed(&self) -> Result<Names> {
         if let Some(names) = self.index_and_shards("model.safetensors").await? {
             return Ok(names);
@@ -219,9 +220,10 @@ impl<'a, R: Reader> Repository<'a, R> {
         Ok(Names::new())
     }
 
-    /// [`Weights::AllSafetensors`]. SGLang skips its download if the snapshot contains the shards of the index, and
-    /// then reads only the other weights that are there (`_find_local_hf_snapshot_dir_unlocked` in its
-    /// `model_loader/weight_utils.py`).
+    /// Returns the files for [`Weights::AllSafetensors`].
+    ///
+    /// SGLang skips its download if the snapshot contains the shards of the index, and then reads only the other
+    /// weights that are there (`_find_local_hf_snapshot_dir_unlocked` in its `model_loader/weight_utils.py`).
     async fn all_safetensors(&self) -> Result<Names> {
         let needed = self.indexed().await?;
         let is_skipped = !needed.is_empty()
@@ -253,7 +255,8 @@ impl<'a, R: Reader> Repository<'a, R> {
         Ok(self.index_and_shards(weights).await?.unwrap_or_default())
     }
 
-    /// The weights on which vLLM and transformers agree, else the only model of the repository.
+    /// Returns the weights that both vLLM and transformers would read. If the weights have no standard name, returns
+    /// them only if the repository contains a single model.
     async fn weights_for_any_program(&self) -> Result<Names> {
         if let Some(weights) = self.find("", &[SAFETENSORS, PICKLES].concat()) {
             let is_ambiguous =
