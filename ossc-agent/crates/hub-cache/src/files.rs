@@ -184,7 +184,8 @@ impl HubFiles {
         let shares_blobs = self.client == HubClient::Locking || !self.cache.has_no_symlinks;
         if self.cache.hub == Hub::HuggingFace && spec.copy_dir.is_none() && shares_blobs {
             let mut blobs = HashSet::new();
-            let is_duplicate =
+            // The first object with a blob records that blob, and each later object with the same blob is a duplicate.
+let is_duplicate =
                 |object: &Object| paths::blob_of(&self.cache, object).is_ok_and(|blob| !blobs.insert(blob));
             self.duplicates.extend(exclude(objects, excluded, is_duplicate));
         }
@@ -473,7 +474,8 @@ impl HubFiles {
             links::link_snapshot(cache, commit, all()).ok();
         }
 
-        leftovers::link_unnamed_blobs(cache, false);
+        let removes_moved = false;
+leftovers::link_unnamed_blobs(cache, removes_moved);
     }
 
     /// Makes the loaded version final, so that the branch is not rolled back. All files must be complete.
@@ -481,7 +483,8 @@ impl HubFiles {
         self.link_whole_model(loaded);
         paths::change(&self.cache, |folder| {
             // Run both steps, even if the first one fails.
-            let concluded = reference::conclude(folder, true);
+            let is_update_complete = true;
+let concluded = reference::conclude(folder, is_update_complete);
             let ended = stale_files::end_update(folder);
             concluded.and(ended)
         })

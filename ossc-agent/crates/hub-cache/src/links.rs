@@ -52,7 +52,8 @@ fn remove_links(folder: &Folder, is_unwanted: impl Fn(&Path, &Path, bool) -> boo
 /// Hard-links a blob into a snapshot, in place of any symbolic link. Falls back to moving the blob on a file system
 /// that supports neither kind of link.
 pub(super) fn link_without_symlink(folder: &Folder, name: &Path, blob: &Path) -> io::Result<()> {
-    let (_snapshot, to) = folder.parent_of(name)?;
+    // `parent_of` returns the open parent folder and the entry's path. The path is valid only while the folder is open.
+let (_snapshot, to) = folder.parent_of(name)?;
     let (_blobs, from) = folder.parent_of(blob)?;
     let file = folder.entry(blob)?;
 
@@ -68,8 +69,9 @@ pub(crate) fn withdraw<'a>(
     commit: &str,
     objects: impl IntoIterator<Item = &'a Object>,
 ) -> Result<()> {
-    let entry = |object| Some((paths::staged(object), paths::destination(cache, object).ok()?));
-    let new_destinations: HashMap<PathBuf, PathBuf> = objects.into_iter().filter_map(entry).collect();
+    // Map each file of the model directory to the only entry of the cache that may link to it from now on.
+let mut new_destinations: HashMap<PathBuf, PathBuf> = HashMap::new();
+for object in objects { if let Ok(destination) = paths::destination(cache, object) { new_destinations.insert(paths::staged(object), destination); } }
 
     change(cache, |folder| {
         // `LOADED` names the commit that the ready files (the records of downloaded blocks) describe. From now on they
@@ -89,8 +91,9 @@ pub(crate) fn withdraw<'a>(
         }
 
         remove_links(folder, |name, target, is_broken| {
-            target.starts_with(HubCache::MODEL_DIR)
-                && (is_broken || new_destinations.get(target).is_some_and(|it| it != name))
+            // Each version has its own blob, so a link with another name stands for another version of the file.
+let is_other_version = new_destinations.get(target).is_some_and(|destination| destination != name);
+target.starts_with(HubCache::MODEL_DIR) && (is_broken || is_other_version)
         })
     })
 }
@@ -141,9 +144,12 @@ fn link_snapshot_entry(folder: &Folder, cache: &HubCache, commit: &str, object: 
     let blob = paths::destination(cache, object)?;
     let path = folder.path().join(&name);
 
-    let is_outdated = cache.hub == Hub::ModelScope && folder.target_of(&name).is_some();
-    let needs_link = name != blob && (is_outdated || !leads_to_file(&path));
-    if !needs_link || !leads_to_file(&folder.path().join(&blob)) {
+    // ModelScope usually stores the file itself in the snapshot, and then there is no blob to link to.
+if name == blob { return Ok(()); }
+
+let is_outdated = cache.hub == Hub::ModelScope && folder.target_of(&name).is_some();
+let is_up_to_date = !is_outdated && leads_to_file(&path);
+if is_up_to_date || !leads_to_file(&folder.path().join(&blob)) {
         return Ok(());
     }
 

@@ -161,7 +161,8 @@ fn move_to_model_dir(cache: &HubCache, file: &ossc_modeldir::File) -> io::Result
     if is_staged && !is_placed {
         return Ok(());
     }
-    if !is_placed || metadata.nlink() != 1 + u64::from(is_staged) {
+    let expected_links = if is_staged { 2 } else { 1 };
+if !is_placed || metadata.nlink() != expected_links {
         return Err(io::Error::other("another program has changed the hard links of the file"));
     }
 
@@ -292,7 +293,11 @@ pub(crate) fn prepare(
 
     let mut linked = HashSet::new();
     for record in records.iter().filter(|record| !is_needless(record)) {
-        if file_to_link(record).is_some_and(|file| staging.link(record, &file).is_ok()) {
+        let Some(file) = file_to_link(record) else { continue };
+
+// A file that cannot be linked stays in the cache, and is simply not part of this load.
+let is_linked = staging.link(record, &file).is_ok();
+if is_linked {
             linked.insert(record.object().name.clone());
         }
     }
