@@ -9,7 +9,7 @@ use nix::unistd::geteuid;
 use ossc_base::{Json, text};
 use ossc_sys::small_file;
 
-/// Size limit of the configuration file; a larger file is something else.
+/// The size limit of the configuration file. A larger file cannot be meant as a configuration.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 /// Write permission of others (inode(7)).
 const WORLD_WRITABLE: u32 = 0o002;
@@ -20,8 +20,8 @@ const EXAMPLE_MODEL_DIR: &str = "/srv/model";
 /// Keys that describe the machine and its network, and no model.
 const MACHINE_KEYS: [&str; 6] = ["originProxy", "caFile", "nics", "bandwidthLimit", "stateDir", "diskCopy"];
 
-/// Reads and parses the file. It decides where root writes files and connects to, so no other user may be able to
-/// change it.
+/// Reads and parses the file. The file decides where root writes files and which servers root connects to, so it is
+/// refused if another user can change it.
 pub(super) fn read(path: &Path) -> Result<Json, Error> {
     let fail = |source| Error::Read { path: path.to_owned(), source };
     let file = std::fs::File::open(path).map_err(fail)?;
@@ -54,7 +54,8 @@ pub(super) fn parse(text: &str) -> Result<Json, String> {
     Json::parse(text).map_err(|error| format!("it is not valid JSON: {error}"))
 }
 
-/// Removes the placeholders of the example. Its model directory stays for a bucket, which has no default directory.
+/// Removes the placeholder values of the example file. The example's model directory is kept if the source is a bucket,
+/// because a bucket has no default directory.
 pub(super) fn remove_placeholders(file: &mut Json, is_for_hub: bool) {
     let Json::Object(entries) = file else { return };
     let mut remove = |key, value| {
@@ -70,7 +71,8 @@ pub(super) fn remove_placeholders(file: &mut Json, is_for_hub: bool) {
     }
 }
 
-/// Removes all that belongs to the load of the file's own model, such as its directory, patterns, ports and log.
+/// Keeps only the keys that describe the machine. This removes the settings for the model that the file names, such as
+/// its directory, patterns, ports and log.
 pub(super) fn keep_machine_keys(file: &mut Json) {
     if let Json::Object(entries) = file {
         entries.retain(|(key, _)| MACHINE_KEYS.iter().any(|known| is_same_key("", key, known)));

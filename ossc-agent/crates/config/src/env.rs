@@ -20,7 +20,7 @@ impl Environment {
         self.base_directory("XDG_STATE_HOME", ".local/state")
     }
 
-    /// The same for their caches.
+    /// The folder for the caches of this user's programs (XDG Base Directory Specification).
     #[must_use]
     pub fn cache_home(&self) -> Option<PathBuf> {
         self.base_directory("XDG_CACHE_HOME", ".cache")
@@ -47,7 +47,8 @@ impl Environment {
         self.0.get(name).map(String::as_str)
     }
 
-    /// The variable if it is not empty, without the quotes, blanks and comments that files of variables keep.
+    /// The value of the variable, unless it is empty. Quotes, blanks and comments are removed, because environment
+    /// files often leave them in the value.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&str> {
         self.get_raw(name).map(|value| unquote(strip_comment(value))).filter(|value| !value.is_empty())
@@ -67,7 +68,7 @@ impl Environment {
         self
     }
 
-    /// The environment without an `OSS_PATH` that is a local path. Other programs have a variable of that name, too.
+    /// Removes `OSS_PATH` if it is a local path, because unrelated programs also use a variable of that name.
     #[must_use]
     pub fn without_foreign_source(self) -> Self {
         if self.get("OSS_PATH").is_some_and(|path| path.starts_with(['/', '.', '~'])) {

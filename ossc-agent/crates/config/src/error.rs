@@ -27,7 +27,7 @@ pub enum Error {
     /// A setting is missing or has a wrong value.
     #[error(transparent)]
     Setting(#[from] SettingError),
-    /// No setting names a model, and the PROGRAM names none that can be loaded.
+    /// No setting names a model, and the command to start names no model that can be loaded.
     #[error("no model to load: {reason}; hint: {advice}")]
     NoModel { reason: String, advice: &'static str },
     /// The PROGRAM is an engine that reads its URL itself, and no setting could change that.
@@ -61,7 +61,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether there is a PROGRAM, but nothing to load for it. The message states the reason.
+    /// Whether the user gave a command to start, but there is no model to load for it. The message states the reason.
     #[must_use]
     pub fn is_no_model(&self) -> bool {
         match self {

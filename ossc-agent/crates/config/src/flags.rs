@@ -1,7 +1,7 @@
 //! The settings as users write them: flags, variables and keys of the configuration file.
 //!
-//! `cli` flattens this struct into its parser, and `merge` fills it from the other two. The names of the keys are those
-//! of the fields, without `no_`. Only the types of the values are checked here.
+//! `cli` flattens this struct into its parser, and `merge` fills it from the environment and the file. Each key is
+//! named like its field, without a leading `no_`. Only the types of the values are checked here.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -16,7 +16,7 @@ use ossc_base::{ByteSize, Nic, env_vars};
 use ossc_origin::KINDS;
 
 /// Environment variables, and the keys of the JSON file that they override. If several map to one key, the last one
-/// wins. The variables of a kind of source precede these.
+/// wins. These variables override the variables that belong to one kind of source.
 pub(super) const VARIABLES: &[(&str, &str)] = &[
     ("OSS_PATH", "from"),
     (env_vars::OSSC_FROM, "from"),
@@ -312,12 +312,12 @@ pub struct Flags {
     #[serde(skip)]
     pub subcommand: Subcommand,
 
-    /// The model of a store is in the user's cache, unless a flag names its directory.
+    /// Whether a store's model is loaded into the user's cache. A flag that names a directory overrides this.
     #[arg(skip)]
     #[serde(skip)]
     pub in_cache: bool,
 
-    /// The model in that cache also has the files that no engine reads.
+    /// Whether the copy in the user's cache also includes the files that no engine reads.
     #[arg(skip)]
     #[serde(skip)]
     pub all_files: bool,
@@ -327,7 +327,7 @@ pub struct Flags {
     #[serde(skip)]
     pub on_disk: bool,
 
-    /// Which of the models of `run` to load, below `Config::model_count`.
+    /// The index of the model to load, if `run` has several models. It is less than `Config::model_count`.
     #[arg(skip)]
     #[serde(skip)]
     pub model_index: usize,
@@ -349,7 +349,10 @@ pub struct PrefetchFlags {
 }
 }
 
-/// Variables for the help texts, by the name of the flag. Each command has all flags, and is built at each start.
+/// The environment variables to mention in the help text, by the name of the flag.
+///
+/// The table is computed only once, because every command has all flags, and clap builds the commands each time the
+/// program starts.
 static VARIABLES_OF_FLAGS: LazyLock<HashMap<String, Vec<&str>>> = LazyLock::new(|| {
     let mut variables = HashMap::<_, Vec<_>>::new();
     for &(variable, key) in KINDS.iter().flat_map(|kind| kind.variables).chain(VARIABLES).rev() {
@@ -466,7 +469,7 @@ impl Subcommand {
     }
 }
 
-/// Only the command line gives it.
+/// Only the command line sets the subcommand.
 impl super::layer::Value for Subcommand {
     fn is_given(&self) -> bool {
         *self != Self::default()

@@ -1,6 +1,7 @@
 //! Finds the cache and the client by which a program reads a hub's model.
 //!
-//! Changes nothing. Called by `resolve`.
+//! A hub is Hugging Face or ModelScope, and a client is a library such as huggingface_hub. This module writes no files.
+//! `resolve` calls it.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -11,7 +12,7 @@ use super::hub_command::{CacheUse, Program};
 use super::{Environment, HubCache, HubClient, LoadSpec, Weights};
 use ossc_origin::{Hub, Variables as _};
 
-/// The model directory of a hub's model, if a path is its URL.
+/// If `path` is really the URL of a hub's model, returns the model directory of that model in the cache.
 pub(super) fn model_dir_of_url(path: &Path, env: &Environment) -> Option<PathBuf> {
     let (kind, location) = ossc_origin::parse_url(path.to_str()?)?;
     let cache = kind.hub?;
@@ -21,7 +22,7 @@ pub(super) fn model_dir_of_url(path: &Path, env: &Environment) -> Option<PathBuf
         Some((cache.folder)(&repository, env, home.as_deref())?.join(HubCache::MODEL_DIR))
     };
 
-    // With sudo, a load with a PROGRAM uses another cache than one without.
+    // Under sudo, a load that starts a program uses root's cache, and any other load uses the caller's cache. Try both.
     model_dir(true).filter(|path| path.is_dir()).or_else(|| model_dir(false))
 }
 
@@ -35,9 +36,10 @@ pub(super) fn find_cache(spec: &LoadSpec, command: &[OsString], env: &Environmen
     Some(HubCache::new(clients.hub, folder, revision))
 }
 
-/// Places the model in the cache of its hub's clients. `own_env` may keep the agent offline.
+/// Places the model in the cache of its hub's clients.
 ///
-/// Returns the program's client, and its weights if a rule chooses them.
+/// The agent stays offline if `own_env` sets one of the hub's offline variables. Returns the client that the program
+/// uses, and the rule for choosing the program's weights, if there is such a rule.
 pub(super) fn use_cache(
     spec: &mut LoadSpec,
     command: &[OsString],
@@ -53,7 +55,8 @@ pub(super) fn use_cache(
     let has_own_client = program.has_own_client;
     let weights = Some(program.weights.clone());
     let (client, weights) = if program.cache_use == CacheUse::Offline {
-        // The program receives the files of a download, unless it names a GGUF model.
+        // An offline program cannot fetch a missing file, so load the same files as `download` would. The exception is
+        // a command that names one GGUF model.
         (HubClient::Offline, weights.filter(|weights| matches!(weights, Weights::Gguf { .. })))
     } else if program.cache_use == CacheUse::TriesCacheFirst {
         (HubClient::Offline, Some(Weights::AllFormats))
@@ -75,7 +78,8 @@ pub(super) fn use_cache(
     (client, weights)
 }
 
-/// Turns the path of a part of a repository into patterns, because its files must stay in their folders in the cache.
+/// Replaces a URL's path inside a repository with patterns that select the same files. A prefix would be stripped from
+/// the file names, but in the cache the files must stay in their folders.
 fn prefix_to_patterns(source: &mut ossc_origin::Config) {
     let part = std::mem::take(&mut source.prefix);
     let part = part.trim_end_matches('/');
@@ -91,7 +95,8 @@ fn prefix_to_patterns(source: &mut ossc_origin::Config) {
     }
 }
 
-/// Home directory of the user who runs the engine. That is root if `sudo ossc-agent` starts it, else sudo's caller.
+/// The home directory of the user who runs the engine. Under sudo, that user is root if ossc starts the engine, and
+/// otherwise the user who called sudo.
 pub(super) fn home_dir(env: &Environment, starts_engine: bool) -> Option<PathBuf> {
     if !starts_engine
         && let Some(uid) = env.get("SUDO_UID").and_then(|uid| uid.parse().ok())

@@ -1,8 +1,8 @@
 //! Finds the models that a PROGRAM names, and the weights that it reads.
 //!
-//! As a result, `ossc-agent run vllm serve ORG/NAME` needs no `--from`. This module never guesses: it accepts only the
-//! known argument of a known engine, with the name of a hub's model or the URL of a store. Otherwise it returns the
-//! reason. `merge` calls it.
+//! PROGRAM is the command that ossc starts for the user. Because of this module, `ossc-agent run vllm serve ORG/NAME`
+//! needs no `--from`. This module never guesses: it accepts only the known argument of a known engine, with the name of
+//! a hub's model or the URL of a store. Otherwise it returns the reason. `merge` calls it.
 
 mod arguments;
 mod engines;
@@ -31,7 +31,8 @@ use ossc_spec::{ProgramMemory, Weights};
 /// How a PROGRAM reads models of a hub.
 #[derive(Default, Clone, serde::Serialize, serde::Deserialize)]
 pub(super) struct Program {
-    /// Its environment, in the variables of huggingface_hub, which name its cache, its hub and its token.
+    /// The program's environment, with its settings translated into the variables of huggingface_hub. These variables
+    /// name the cache, the hub and the token.
     pub(super) env: Environment,
     #[serde(with = "spec_types::WeightsForm")]
     pub(super) weights: Weights,
@@ -41,7 +42,8 @@ pub(super) struct Program {
     pub(super) has_own_client: bool,
     /// Set if the model is named by the URL of a store.
     pub(super) local_copy: Option<LocalCopy>,
-    /// Set if the command contains the URL of a source that the settings name. The load stays as they describe it.
+    /// Set if the settings name a source, and the command contains the same URL. The URL is then replaced with the
+    /// folder, but the settings alone describe the load.
     pub(super) source_copy: Option<LocalCopy>,
     /// Only the launcher starts the program, so its helpers do not receive this.
     #[serde(skip)]
@@ -56,9 +58,9 @@ pub(super) struct Program {
 pub(super) enum CacheUse {
     #[default]
     AsksHub,
-    /// It never asks the hub.
+    /// The program never asks the hub.
     Offline,
-    /// It asks the hub only if the cache lacks the model.
+    /// The program asks the hub only if the cache lacks the model.
     TriesCacheFirst,
 }
 
@@ -93,7 +95,8 @@ pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<Nam
         let (wrappers, rest) = command_line::split_wrappers(&words);
         let reason = unknown_engine_reason(rest);
 
-        // The other programs of llama.cpp have the same options, and so do scripts that pass them on.
+        // The other programs of llama.cpp take the same options as its server, and so do scripts that forward these
+        // options. So such an option indicates llama.cpp's own client.
         let has_own_client = words.iter().any(|word| LLAMA_CPP.model.contains(&word.as_str()));
         let env = with_home(rest, environment(wrappers, env));
         let program = Program { env, has_own_client, preload, nodes, memory, ..Program::default() };
@@ -101,7 +104,8 @@ pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<Nam
     };
 
     let (_, weights) = start.split_tag(start.named().map_or("", |(named, _)| named));
-    // The folders that an engine names elsewhere are not those of this machine and this user.
+    // Behind a foreign wrapper, the engine may run on another machine or as another user. Its folders would not be
+    // valid here, so ignore its settings.
     let env = match start.foreign_wrapper() {
         Some(_) => with_home(command_line::split_wrappers(&words).1, env.clone()),
         None => start.env.clone(),

@@ -1,6 +1,7 @@
-//! Defines structs of settings that can be merged. A value that is given wins.
+//! Defines structs of settings that can be merged.
 //!
-//! `flags` and `peers` define such structs, and `merge` merges them.
+//! A layer is one source of settings: the flags, the environment or the file. A value that is given in a higher layer
+//! overrides the lower layers. `flags` and `peers` define such structs, and `merge` merges them.
 
 /// Defines a struct of settings, and implements [`Layer`] and `Portable` for it.
 macro_rules! settings {
@@ -36,11 +37,12 @@ pub(crate) use settings;
 
 /// A value that may be given in several places.
 pub(crate) trait Layer {
-    /// This value if it is given, else the other.
+    /// Returns this value if it is given, and otherwise the value from the layer `below`.
     #[must_use]
     fn over(self, below: Self) -> Self;
 
-    /// `name` if the value is given. For settings: the names of those that are given, `section.name` in a section.
+    /// Lists the names of the given settings. A single value returns `name` if it is given. A struct returns the names
+    /// of its given fields, in the form `section.field` inside a section.
     fn given(&self, name: &str) -> Vec<String>;
 }
 

@@ -47,7 +47,7 @@ pub(super) fn size<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<
     parse_with(deserializer, |text| text.parse::<ByteSize>().map(Some).map_err(|error| error.to_string()))
 }
 
-/// The opposite of a boolean.
+/// Deserializes a boolean and negates it, for a field such as `no_warm` whose key is `warm`.
 pub(super) fn is_off<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
     bool::deserialize(deserializer).map(|is_on| !is_on)
 }
@@ -137,7 +137,7 @@ impl<'a, 'de> JsonDeserializer<'a, 'de> {
             _ => return Err(Error::custom("a number is needed")),
         };
 
-        // Spreadsheets and some languages write whole numbers like this.
+        // Spreadsheets and some languages write whole numbers with `.0` at the end.
         let text = text.strip_suffix(".0").unwrap_or(&text);
         match (text.parse(), text.parse(), text.parse::<f64>()) {
             (Ok(number), ..) => visitor.visit_u64(number),
@@ -283,14 +283,15 @@ impl<'de> Deserializer<'de> for JsonDeserializer<'_, 'de> {
     }
 }
 
-/// Whether two keys of a section are the same. They may begin with its name: `peersListen` is `listen` in `peers`.
+/// Whether two keys of a section are the same. A key may begin with the name of the section: `peersListen` is `listen`
+/// in `peers`.
 pub(super) fn is_same_key(section: &str, one: &str, other: &str) -> bool {
     let section = normalize_key(section);
     let [one, other] = [one, other].map(normalize_key);
     one.strip_prefix(&section).unwrap_or(&one) == other.strip_prefix(&section).unwrap_or(&other)
 }
 
-/// Whether a key counts as not given.
+/// Whether a value counts as not given, because it is null or an empty string.
 pub(super) fn is_unset(value: &Json) -> bool {
     matches!(value, Json::Null) || value.as_str().is_some_and(|text| unquote(text).is_empty())
 }

@@ -1,9 +1,9 @@
 //! Loads and validates the configuration.
 //!
 //! The JSON file of the OSS Connector, the environment variables and the command-line flags are merged into one
-//! [`Config`]; each overrides the one before. `cli` calls [`resolve()`] once at startup, and nothing is bound or
-//! created until it succeeds. Every part defines its own settings struct. Only this crate knows the names of JSON keys
-//! and environment variables, except the variables that belong to a kind of source.
+//! [`Config`]. A variable overrides the file, and a flag overrides both. `cli` calls [`resolve()`] once at startup, and
+//! nothing is bound or created until it succeeds. Every part defines its own settings struct. Only this crate knows the
+//! names of JSON keys and environment variables, except the variables that belong to a kind of source.
 
 mod config_file;
 mod env;

@@ -37,20 +37,21 @@ pub(super) const KEY_ALIASES: [(&str, &str); 2] = [("ossPath", "from"), ("source
 /// The merged settings of flags, environment and file.
 #[derive(Default, Clone, serde::Serialize, serde::Deserialize)]
 pub(super) struct Merged {
-    /// The settings of the load, with those for the store of the first source.
+    /// The settings of the load, including the settings for the store of the first source.
     #[serde(with = "crate::portable")]
     pub(super) settings: Flags,
-    /// The same for each further source, with those for its store.
+    /// The settings for each further source, with the settings for that source's store.
     #[serde(with = "crate::portable")]
     pub(super) further: Vec<Flags>,
     /// Keys of the file that match no setting.
     pub(super) unknown: Vec<String>,
     /// Total number of models. These settings describe one of them.
     pub(super) model_count: usize,
-    /// The words of the PROGRAM that name the model, if no setting does.
+    /// The words of the program's command that name the model, if no setting names it.
     pub(super) named_by: Option<String>,
     pub(super) program: Program,
-    /// The status address in the file of the node's service, if only an agent may take it.
+    /// The status address from the configuration file, if that address is meant for the node's service. Only an agent
+    /// may listen on it.
     pub(super) service_http: Option<String>,
     pub(super) chosen_version: Option<ChosenVersion>,
 }
@@ -141,7 +142,8 @@ fn prepare_file(file: &mut Json, flags: &Flags, is_for_hub: bool) {
 }
 
 impl Merged {
-    /// Selects the model to load, from the `urls` of the settings or from those that the PROGRAM has `named`.
+    /// Selects the model to load. The `urls` of the settings take precedence over the models that the program's command
+    /// has `named`.
     ///
     /// Returns the URLs of the model's sources.
     fn select_model(
@@ -168,7 +170,8 @@ impl Merged {
             return Ok(vec![model.url]);
         }
 
-        // Each model of a hub has its own folder in the cache. In a model directory they would be sources of one model.
+        // Treat several hub URLs as separate models, each with its own folder in the cache. If a model directory is
+        // set, the URLs are the sources of one model instead.
         if flags.subcommand.is_run()
             && urls.len() > 1
             && !has_model_dir
@@ -188,10 +191,10 @@ impl Merged {
     }
 }
 
-/// Whether this is a download of another model than the one that the default file gives to the node's service.
+/// Whether this command loads a different model than the node's service, whose model the default file names.
 ///
-/// Such a download must leave the status port to the service: the service cannot start without it, and its monitors
-/// would see the wrong model's status.
+/// Such a command must leave the status port to the service. The service cannot start without that port, and the
+/// programs that monitor the service would see the status of the wrong model.
 fn is_beside_service(flags: &Flags, urls: &[String], file_urls: &[String]) -> bool {
     if flags.subcommand == Subcommand::Service || flags.config.is_some() {
         return false;
@@ -203,7 +206,8 @@ fn is_beside_service(flags: &Flags, urls: &[String], file_urls: &[String]) -> bo
     }
 }
 
-/// The model at `flags.model_index`. An engine's `--config` file may have changed since its models were counted.
+/// The model at `flags.model_index`. The model may be missing, because an engine's `--config` file may have changed
+/// since the models were counted.
 fn selected<T>(models: Vec<T>, flags: &Flags) -> Result<T, Error> {
     models.into_iter().nth(flags.model_index).ok_or(Error::NoModel {
         reason: "the command names fewer models than when it started".to_owned(),
@@ -224,7 +228,7 @@ fn advice_for(command: &[OsString]) -> &'static str {
     }
 }
 
-/// The URLs of the flags, else those of the environment.
+/// The URLs that the flags give, or else the URLs that the environment gives.
 pub(super) fn given_urls(flags: &Flags, env: &Environment) -> Vec<String> {
     let env_urls = env.get(env_vars::OSSC_FROM).or_else(|| env.get("OSS_PATH")).map(source_url::split);
     let flag_urls: Vec<String> = flags.from.iter().flat_map(|text| source_url::split(text)).collect();
@@ -239,7 +243,7 @@ struct Layers<'a> {
     path: &'a Path,
     /// The first source in the file.
     file_source: Option<SourceUrl>,
-    /// At least one.
+    /// The sources of the model. There is at least one.
     sources: Vec<SourceUrl>,
 }
 
@@ -295,7 +299,8 @@ impl Layers<'_> {
         Ok((settings, unknown))
     }
 
-    /// A copy of the file, without the settings of its store if the source is in another one.
+    /// Returns a copy of the file for one source. The file's store settings are removed if the source is in a different
+    /// store.
     fn file_for(&self, source: &SourceUrl, is_in_first: bool) -> Json {
         let mut file = self.file.clone();
         let is_in_file_store = match &self.file_source {
@@ -331,7 +336,8 @@ impl Layers<'_> {
         overrides
     }
 
-    /// Applies the credentials of a volume or of the URL's profile, and withholds those of another store.
+    /// Chooses the credentials for a source: the URL's profile, or the credentials of a CSI volume. A source does not
+    /// receive credentials that belong to a different store.
     fn choose_credentials(&self, source: &SourceUrl, settings: &mut Flags) {
         let volume_credentials = self.volume_setting(source, "credentials");
         if let Some(profile) = &source.location.profile {
@@ -340,7 +346,8 @@ impl Layers<'_> {
             return;
         }
 
-        // The other keys in the environment belong to the first store of the same kind.
+        // Without a profile, the credentials in the environment belong to the first store of the same kind. Requests to
+        // any other store of that kind are anonymous.
         let first_of_kind =
             self.sources.iter().find(|other| other.kind == source.kind && other.location.profile.is_none());
         if first_of_kind.is_some_and(|first| !source.is_in_store_of(first)) {
@@ -356,7 +363,7 @@ impl Layers<'_> {
     }
 }
 
-/// The error of an environment variable whose value is in effect in `all`, and is invalid.
+/// Finds an environment variable whose value is invalid and in effect in `all`, and returns its error.
 fn invalid_variable(all: &mut Json, overrides: &[Override<'_>]) -> Option<Error> {
     for &Override { variable, key, text } in overrides.iter().rev() {
         let is_in_effect = take(all, key).is_some_and(|value| value.as_str() == Some(text));
@@ -367,7 +374,7 @@ fn invalid_variable(all: &mut Json, overrides: &[Override<'_>]) -> Option<Error>
     None
 }
 
-/// The flags without those for the store of the first source.
+/// Returns the flags without the store settings, which apply only to the store of the first source.
 fn without_store(flags: &Flags) -> Flags {
     Flags {
         endpoint: None,
@@ -389,7 +396,8 @@ fn has_endpoint_of_oss(file: &Json) -> bool {
     endpoint.contains(".aliyuncs.com") && !endpoint.contains("s3.")
 }
 
-/// Removes the values of `peers` if blocks are not shared. The keys stay, because one of them may be misspelled.
+/// Clears the values in the section `peers` if blocks are not shared. The keys stay, so that a misspelled key is still
+/// reported.
 fn forget_unused_peers(all: &mut Json) {
     if let Some(listen) = take(all, "peers.listen")
         && !lenient::is_unset(&listen)

@@ -1,7 +1,8 @@
 //! The settings of one model of `run`, which the launcher passes to its helpers.
 //!
-//! The launcher reads the command line, the configuration file and the program's scripts once. Each process then
-//! derives the [`Config`] for its own part, which differs mainly in how the program waits.
+//! The launcher is the `run` process that the user starts. It reads the command line, the configuration file and the
+//! program's scripts once. Each process then derives the [`Config`] for its own part, which differs mainly in how the
+//! program waits.
 
 use std::fmt;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use super::{
     ChosenVersion, Config, DEFAULT_STATE_DIR, Environment, Error, Flags, HubClient, OnChange, WaitMode,
 };
 
-/// How long readers wait for an agent behind sudo that re-executes itself.
+/// How long readers wait while an agent that sudo started re-executes itself.
 const REEXEC_DEADLINE: Duration = Duration::from_secs(10);
 
 /// All input from which the configuration of a model follows. It contains the secrets of the environment.
@@ -41,7 +42,8 @@ impl ModelSettings {
         Ok(Self { flags: flags.clone(), merged: merge_for_run(flags, env)?, env: env.clone() })
     }
 
-    /// Pins the model to a version in the cache of URLs. Later configurations have the directory of that version.
+    /// Pins the model to a version in the cache of URLs. Configurations that are built afterwards use the directory of
+    /// that version.
     pub fn set_version(&mut self, version: ChosenVersion) {
         self.merged.chosen_version = Some(version);
     }
@@ -86,7 +88,7 @@ impl ModelSettings {
 
         let mut config = check(&self.flags, &merged, &self.env)?;
         config.load.wait_mode = agent_wait_mode(config.hub_client(), config.agent.unloads_files());
-        // The launcher has logged them.
+        // The launcher has already logged the warnings.
         config.warnings.clear();
         Ok(config)
     }
@@ -99,8 +101,8 @@ impl ModelSettings {
             cache.has_user_umask = true;
         }
 
-        // `run` cannot start another agent, because sudo has forgotten the password. Readers therefore wait only for
-        // this agent, if it re-executes itself for a changed object.
+        // `run` cannot start another agent, because sudo has forgotten the password. So readers wait after the agent's
+        // exit only if this agent may re-execute itself to load a changed object.
         if self.merged.settings.takeover_deadline_sec.is_none() {
             let restarts = config.agent.on_change == OnChange::Restart;
             config.agent.takeover_deadline = if restarts { REEXEC_DEADLINE } else { Duration::ZERO };
@@ -118,8 +120,11 @@ fn audit_to_standard_error(config: &mut Config) {
     }
 }
 
-/// An agent prefers the locks of a hub's client, because a kill then leaves no link to an incomplete file. An agent
-/// that unloads files cannot use them: no lock covers a file that becomes incomplete again.
+/// Chooses how the program of an agent waits for incomplete files.
+///
+/// The locks of a hub's client are preferred, because a killed agent then leaves no link to an incomplete file. An
+/// agent that evicts or replaces files cannot use the locks, because no lock protects a file that becomes incomplete
+/// again.
 fn agent_wait_mode(client: HubClient, unloads_files: bool) -> WaitMode {
     match client {
         HubClient::Locking if !unloads_files => WaitMode::AgentLocks,

@@ -12,11 +12,12 @@ use ossc_base::{Nic, env_vars};
 use ossc_origin::Secret;
 use ossc_peer::{Config, DEFAULT_PORT, ManifestFiles, Name, Security, TestHooks, TlsFiles};
 
-/// Two for each of eight nodes; with more slots, each block would only arrive later.
+/// The default number of blocks that are sent to peers at a time: two for each of eight nodes. With more slots, each
+/// block would only arrive later.
 const DEFAULT_SERVE_SLOTS: u32 = 16;
 
-/// Whether a shared key turns sharing on. A key file in the node's configuration file does not, because it may be meant
-/// for other loads.
+/// Whether a shared key turns sharing on. A key file that only the node's configuration file names does not turn it on,
+/// because that key may be meant for other loads.
 pub(super) fn has_key(flags: &Flags, env: &Environment) -> bool {
     let has_file = flags.peers.peers_psk_file.is_some() || env.get(env_vars::OSSC_PEERS_PSK_FILE).is_some();
     env.get(env_vars::internal::OSSC_VOLUME_VERSION).is_none()
@@ -37,7 +38,8 @@ pub(super) fn resolve(
 
     let default_port = settings.peers_listen.map_or(DEFAULT_PORT, |listen| listen.port());
     let mut seeds = seeds(&settings.seeds, default_port)?;
-    // The nodes of a seed have the same settings as this one, and so the same port.
+    // A seed is another node to contact first. All nodes have the same settings, so this node listens on the seed's
+    // port.
     let port = seeds.first().and_then(|seed| seed.rsplit_once(':')?.1.parse().ok()).unwrap_or(DEFAULT_PORT);
     let listen = settings.peers_listen.unwrap_or((Ipv4Addr::UNSPECIFIED, port).into());
     if seeds.is_empty()

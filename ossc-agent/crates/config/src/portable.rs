@@ -1,7 +1,8 @@
 //! Serializes settings for another process of the same program.
 //!
-//! The `Deserialize` of [`crate::Flags`] reads the configuration file, which lacks some flags and renames others. This
-//! format keeps every field, and also paths that are not UTF-8. Use it with `#[serde(with = "crate::portable")]`.
+//! The `Deserialize` of [`crate::Flags`] cannot be used for this purpose. It reads the configuration file, which lacks
+//! some flags and renames others. This module's format keeps every field, including paths that are not UTF-8. Use it
+//! with `#[serde(with = "crate::portable")]`.
 
 use std::ffi::OsString;
 use std::net::SocketAddr;

@@ -29,12 +29,12 @@ pub const DEFAULT_STATE_DIR: &str = "/var/lib/ossc";
 const MAX_THREADS: u32 = 1024;
 const MAX_CONNECTIONS: u32 = 1024;
 const MAX_ATTEMPTS: u32 = 1000;
-/// Number of tries and longest pause of [`retry_soon`]. Together, the tries last about a minute.
+/// The number of tries and the longest pause that [`retry_soon`] sets. Together, the tries last about a minute.
 const CLIENT_TRIES: NonZeroU32 = NonZeroU32::MIN.saturating_add(31);
 const CLIENT_RETRY_PAUSE: Duration = Duration::from_secs(4);
-/// An hour.
+/// The upper limit for the request timeout and the retry pause: one hour.
 const MAX_TIMEOUT_SECONDS: u32 = 3600;
-/// A year.
+/// The upper limit for the reader timeout: one year.
 const MAX_READER_TIMEOUT_SECONDS: u32 = 365 * 86_400;
 
 /// Builds the configuration of a run. Called by `cli` with the real environment, by tests with made-up ones.
@@ -48,8 +48,8 @@ pub fn resolve(flags: &Flags, env: &Environment) -> Result<Config, Error> {
     config.map_err(|error| explain_missing(error, env))
 }
 
-/// Merges the settings of `run`. A broken default file belongs to the node's service, and must not block a user's
-/// program.
+/// Merges the settings of `run`. A broken default file is ignored where possible, because it belongs to the node's
+/// service and must not keep a user's program from starting.
 pub(super) fn merge_for_run(flags: &Flags, env: &Environment) -> Result<Merged, Error> {
     let file_error = match read_file(flags, env) {
         Ok((file, path)) => return merge(flags, env, file, &path),
@@ -81,7 +81,7 @@ fn check_directories(spec: &mut LoadSpec, flags: &Flags, env: &Environment) -> R
     for source in &mut spec.sources {
         let Some(path) = source.path() else { continue };
 
-        // Other programs use an environment variable of that name, too.
+        // Refuse a local path in `OSS_PATH`, because unrelated programs also use a variable of that name.
         if let Some(text) = env.get("OSS_PATH")
             && text.starts_with(['/', '.'])
             && flags.from.is_empty()
@@ -112,7 +112,7 @@ fn check_directories(spec: &mut LoadSpec, flags: &Flags, env: &Environment) -> R
     Ok(())
 }
 
-/// Adds to the error of a missing setting that sudo may have removed its variable.
+/// Adds a hint to the error about a missing setting: sudo may have removed the setting's environment variable.
 fn explain_missing(error: Error, env: &Environment) -> Error {
     match error {
         Error::Setting(SettingError::Missing { .. }) | Error::NoModel { .. } | Error::LeftToEngine { .. }
@@ -124,7 +124,7 @@ fn explain_missing(error: Error, env: &Environment) -> Error {
     }
 }
 
-/// Validates the merged settings. Only the proxy is checked in the flags alone, before the merge.
+/// Validates the merged settings. The unmerged `flags` are checked only for a proxy password on the command line.
 pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result<Config, Error> {
     let Merged { settings, program, .. } = merged;
     let mut warnings = config_warnings(env, merged);
@@ -157,7 +157,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
 
     paths::normalize_all(&mut config, env)?;
 
-    // A wrapper may change the working directory.
+    // Pass an absolute path, because a wrapper may change the working directory before it starts the engine.
     let folder = std::path::absolute(&config.files.model_dir).unwrap_or(config.files.model_dir.clone());
     if let Some(copy) = &program.source_copy {
         config.command = copy.command(&folder);
@@ -171,7 +171,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
     Ok(config)
 }
 
-/// Keeps a setting that listens on an address only for the first model, which owns that address.
+/// Keeps a listening address only for the first model of `run`, because only one load can bind the address.
 fn for_first_model<T>(setting: Option<T>, flags: &Flags) -> Option<T> {
     if flags.model_index == 0 { setting } else { None }
 }
@@ -186,7 +186,8 @@ struct Placement {
     url_cache: Option<UrlCache>,
 }
 
-/// Chooses the model directory: that of a download, one in the user's cache, or that of the settings.
+/// Chooses the model directory: the target of `download`, a folder in the user's cache, or the directory in the
+/// settings.
 fn place_model(
     flags: &Flags,
     merged: &Merged,
@@ -222,7 +223,8 @@ fn place_model(
         return Ok(Placement { model_dir, chosen: None, url_cache: Some(url_cache) });
     }
 
-    // In Connector mode, the coordinator repeats a start with the version that it chose.
+    // A version may be chosen here too. In Connector mode (a program that preloads the library with the OSS Connector's
+    // variables), the coordinator process restarts a load with the version that it chose earlier.
     Ok(Placement { model_dir: settings.model_dir.clone(), chosen, url_cache: None })
 }
 
@@ -243,7 +245,8 @@ fn load_spec(
     warnings: &mut Vec<String>,
 ) -> Result<(LoadSpec, Option<UrlCache>), Error> {
     let Merged { settings, further, named_by, program, .. } = merged;
-    // A source that the settings name does not receive the keys and tokens of the program.
+    // Use the program's keys and tokens only if the program's command names the model, and not for a source from the
+    // settings.
     let engine_env = if named_by.is_some() { &program.env } else { env };
     let volume_version = env.get(env_vars::internal::OSSC_VOLUME_VERSION).map(str::to_owned);
     let is_volume = volume_version.is_some();
@@ -295,12 +298,12 @@ fn load_spec(
         ..LoadSpec::default()
     };
 
-    // An engine looks for a name in the cache only.
+    // An engine that is given a model's name looks for it only in the hub's cache, so the model must go there.
     let is_for_engine = (model_dir.is_none() || named_by.is_some()) && further.is_empty();
     let is_download = flags.subcommand == Subcommand::Download;
     let mut client = HubClient::None;
     if is_for_engine || (is_download && flags.model_dir.is_none()) {
-        // `run` sends no request that its program would not send.
+        // Respect the program's offline variables, so that `run` sends no request that the program would not send.
         let own_env = if flags.subcommand.is_run() { engine_env } else { env };
         let weights;
         (client, weights) = hub::use_cache(&mut spec, &settings.command, program, own_env);
@@ -341,12 +344,13 @@ fn load_spec(
     Ok((spec, url_cache))
 }
 
-/// The settings for readers. `client` is the one by which the program of `run` finds the model.
+/// Builds the settings that concern readers. `client` is the hub client by which the program of `run` finds the model.
 fn agent_settings(settings: &Flags, env: &Environment, client: HubClient) -> Result<AgentSettings, Error> {
     let on_change = settings.on_change.unwrap_or_default();
-    // The default is 0 for an online client: until the deadline, a later start without ossc would find the incomplete
-    // files, wait, and fail. Otherwise it is longer than a service manager takes to restart an agent, and shorter than
-    // a person waits before asking why.
+    // The takeover deadline is how long readers wait for another agent after this agent has died. For an online client
+    // the default is 0. Otherwise a program that is started without ossc before the deadline would find the incomplete
+    // files, wait, and fail. In the other cases, the default is longer than a service manager takes to restart an
+    // agent, and shorter than a person waits before asking why.
     let takeover_seconds = if client.is_online() && on_change == OnChange::Fail { 0 } else { 120 };
 
     Ok(AgentSettings {
@@ -408,14 +412,16 @@ fn anonymous_warnings(sources: &[ossc_origin::Config], merged: &Merged, env: &En
     warnings
 }
 
-/// Lets the engine's rule choose the files that go into the cache, unless `--include` chooses them. A pattern does not
-/// override the choice of one GGUF model if the PROGRAM names that model (`is_named`).
+/// Lets the engine's rule choose the files that go into the cache, unless `--include` chooses them.
+///
+/// If the program's command names one GGUF model (`is_named`), the engine's rule applies even with `--include`.
 fn choose_for_command(spec: &mut LoadSpec, weights: Weights, is_named: bool) {
     let [source] = &mut spec.sources[..] else { return };
     if (matches!(weights, Weights::Gguf { .. }) && is_named) || source.include.is_empty() {
         spec.weights = Some(weights);
         if source.include.is_empty() {
-            // Without a pattern, the listing contains only one format of the weights.
+            // Without a pattern, the listing would contain only one format of the weights. The rule must see all
+            // formats.
             source.include.push("*".to_owned());
         }
     }
@@ -444,12 +450,12 @@ pub fn peers_without_model(flags: &Flags, env: &Environment) -> Result<Option<os
     if flags.peers.seeds.is_empty() && env.get(env_vars::OSSC_PEERS).is_none() {
         return Ok(None);
     }
-    // Even without a key, a peer's refusal shows that it is reachable.
+    // Use a dummy key if there is none. The peer will refuse it, but the refusal shows that the peer is reachable.
     let key = env.get(env_vars::OSSC_PEERS_KEY).unwrap_or("this node has no key");
     let env = env.clone().with(env_vars::OSSC_PEERS_KEY, key);
 
     let (file, path) = match read_file(flags, &env) {
-        // Any user may try a peer, and the file of the node's service may be closed to all but root.
+        // Any user may test the connection to a peer, even if only root can read the default configuration file.
         Err(Error::Read { source, .. })
             if flags.config.is_none() && source.kind() == ErrorKind::PermissionDenied =>
         {
@@ -487,8 +493,8 @@ pub fn model_dir(flags: &Flags, env: &Environment) -> Result<PathBuf, Error> {
     Ok(env.path("MODEL_DIR", &named)?)
 }
 
-/// Resolves one directory. No other setting needs to be valid, and neither does the configuration file if a flag or an
-/// environment variable names the directory.
+/// Resolves one directory setting. The other settings need not be valid. The configuration file is read only if neither
+/// a flag nor an environment variable names the directory.
 fn directory(
     flag: Option<&PathBuf>,
     variable: &str,
@@ -600,8 +606,11 @@ fn fetch(settings: &Flags, is_volume: bool) -> Result<ossc_fetch::Config, Error>
     Ok(config)
 }
 
-/// Sets the retry defaults for a hub's client that waits at its locks. Such a client is not a reader, whose demand
-/// would shorten the pauses after a failure. More tries preserve the bytes of the blocks in flight through an outage.
+/// Sets shorter retry pauses and more tries, for a program that waits in a hub's client.
+///
+/// The request of a blocked reader shortens the pause after a failure. A client that waits at its locks makes no such
+/// request, so the pause itself must be short. With more tries, the bytes already received for unfinished blocks
+/// survive an outage.
 fn retry_soon(config: &mut ossc_fetch::Config, settings: &Flags) {
     if settings.request_tries.is_none() {
         config.tries = CLIENT_TRIES;
@@ -658,7 +667,7 @@ fn block_size(given: Option<ByteSize>) -> Result<Option<BlockSize>, Error> {
 /// Extracts the log settings.
 #[must_use]
 pub fn log(settings: &Flags) -> Log {
-    // As a path, standard error cannot be opened if it is a socket, such as that of journald.
+    // Do not open standard error by its path. That fails if standard error is a socket, as it is under journald.
     let is_stderr = |path: &&PathBuf| ["-", "/dev/stderr"].map(Path::new).contains(&path.as_path());
     Log {
         level: settings.log_level.unwrap_or(LogLevel::Info),

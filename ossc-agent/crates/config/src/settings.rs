@@ -18,14 +18,15 @@ pub const DEFAULT_CONFIG_PATH: &str = "/etc/oss-connector/config.json";
 
 /// The validated settings of a command. Dereferences to its [`LoadSpec`], which the crate `load` takes.
 ///
-/// Nothing changes it afterwards. Each process of `run` derives its own from the [`crate::ModelSettings`].
+/// A `Config` does not change after it is built. Each process of `run` derives its own `Config` from the
+/// [`crate::ModelSettings`].
 #[derive(Debug)]
 pub struct Config {
     /// What is loaded, and where.
     pub load: LoadSpec,
-    /// How readers are held and observed.
+    /// How the agent blocks and observes readers, which are the processes that read the model's files.
     pub agent: AgentSettings,
-    /// What the words of the PROGRAM say.
+    /// What the command of the program to start says about its models.
     pub run: RunSettings,
     /// Program to start once the files are visible; empty = none.
     pub command: Vec<OsString>,
@@ -43,7 +44,7 @@ pub struct Config {
     pub warnings: Vec<String>,
 }
 
-/// The settings for readers: how they are held and observed, and when their agent exits.
+/// The settings for readers: how they are blocked and observed, and when their agent exits.
 #[derive(Debug)]
 pub struct AgentSettings {
     /// Processes whose accesses are observed; empty = all.
@@ -64,7 +65,8 @@ pub struct AgentSettings {
     pub observe: bool,
     /// Exit with status 0 when every file is complete.
     pub exit_when_complete: bool,
-    /// Tests turn the gate off to check that they fail without it. No release build has this.
+    /// Whether the gate, which blocks readers until their bytes have arrived, is off. Tests turn it off to check that
+    /// they fail without it. Release builds lack this field.
     #[cfg(debug_assertions)]
     pub is_gate_disabled: bool,
 }
@@ -77,7 +79,7 @@ impl AgentSettings {
     }
 }
 
-/// What the words of the PROGRAM say about its models.
+/// What the command of the program to start says about its models.
 #[derive(Debug)]
 pub struct RunSettings {
     /// Number of hub models that `run` loads, each with its own `Config`; 1 for any other load. [`Flags::model_index`]
@@ -85,10 +87,10 @@ pub struct RunSettings {
     pub model_count: usize,
     /// The words of the PROGRAM that name the model, if no setting does.
     pub named_by: Option<String>,
-    /// The program as it was typed, if [`Config::command`] replaces its URL with the model directory. This command
-    /// needs no load.
+    /// The command as the user typed it, if [`Config::command`] has the model directory in place of a URL. This
+    /// original command works without a load.
     pub command_with_url: Option<Vec<OsString>>,
-    /// Set if that URL has no model directory yet, because `run` has to choose a version first.
+    /// Set if the URL in the command has no model directory yet, because `run` has to choose a version first.
     pub url_cache: Option<crate::UrlCache>,
     /// The version that `run` or the Connector's coordinator has chosen.
     pub chosen_version: Option<crate::ChosenVersion>,
@@ -107,8 +109,8 @@ pub struct RunSettings {
 pub enum Volume {}
 
 impl Volume {
-    /// How long readers wait for new keys. The kubelet passes a changed secret on within 90 s (`syncFrequency` and its
-    /// jitter).
+    /// How long readers wait for new credentials after the store has refused the old ones. The kubelet delivers a
+    /// changed secret within 90 s (`syncFrequency` and its jitter).
     pub const REFUSAL_TIMEOUT: Duration = Duration::from_secs(180);
 
     /// The variable with the `credentials`, or the default `endpoint`, of a volume's sources of one kind. The ordinary

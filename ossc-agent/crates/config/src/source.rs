@@ -112,8 +112,10 @@ pub fn secret_variables() -> Vec<&'static CStr> {
     secrets_of(|_| true)
 }
 
-/// The secret variables that only this load uses. A PROGRAM inherits the keys for stores other than OSS, and the tokens
-/// of hubs, which engines need to request the model by its name.
+/// Returns the secret variables that only this load needs, so that the program need not inherit them.
+///
+/// The program still inherits the keys of the stores that the load does not use, except for OSS. It also inherits the
+/// tokens of hubs, because an engine needs them to request the model by its name.
 #[must_use]
 pub fn secret_variables_of(config: &Config) -> Vec<&'static CStr> {
     let is_used = |kind: &Kind| config.sources.iter().any(|source| source.kind == kind);

@@ -11,7 +11,7 @@ pub(super) struct SourceUrl {
     pub(super) location: Location,
 }
 
-/// The settings of the OSS Connector name no kind.
+/// The default kind is OSS, because the settings of the OSS Connector name no kind.
 impl Default for SourceUrl {
     fn default() -> Self {
         Self { kind: &OSS, location: Location::default() }
@@ -68,7 +68,8 @@ pub(super) fn parse(text: &str) -> Result<SourceUrl, Error> {
     }
 }
 
-/// The URL for messages, without a password, and without the query of an address, which may be a signature.
+/// Returns the URL as messages may show it. The password is removed, and so is the query of an HTTP address, because
+/// the query may contain a signature.
 pub(super) fn shown(text: &str) -> String {
     let has_query = is_address(text) || text.contains("sig=");
     let url = if has_query { text.split('?').next().unwrap_or(text) } else { text };

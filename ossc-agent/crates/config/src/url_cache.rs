@@ -1,4 +1,4 @@
-//! Names the folders of a store's URL in a user's cache.
+//! Names the folders in the user's cache that hold the model of a store's URL.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -11,8 +11,8 @@ use crate::{Environment, Error, Weights};
 use ossc_base::env_vars;
 use ossc_origin::Variables as _;
 
-/// Maximum number of characters that a folder name takes from its URL. transformers makes a Python package of that
-/// name.
+/// Maximum number of characters that a folder name takes from its URL. The name is kept short because transformers
+/// creates a Python package with the folder's name.
 const MAX_NAME_LETTERS: usize = 32;
 /// The same limit in the folder names of release 0.4.
 const MAX_LEGACY_LETTERS: usize = 200;
@@ -25,20 +25,22 @@ pub struct UrlCache {
     /// Directories with this program's choice of files are named by this prefix and a number. The prefix contains only
     /// ASCII letters, digits and `_`, and is the same for all users.
     pub dir_prefix: String,
-    /// The prefixes of `download --cache`, with and without `--all-files`, whose copies may stand in for this choice.
+    /// The directory prefixes of `download --cache`, with and without `--all-files`. A copy with such a prefix can be
+    /// used in place of a copy with this program's choice of files.
     pub superset_prefixes: Vec<String>,
     /// The prefix of `download --cache --all-files`.
     pub all_files_prefix: String,
     /// The choice of files.
     pub weights: Weights,
-    /// The URL's folders in the other cache roots, and those of the root user. No load writes into them.
+    /// The URL's folders in the other cache roots, and the root user's folders for the URL. This load only reads them.
     pub other_folders: Vec<PathBuf>,
     /// The model directories that release 0.4 may have made for the URL.
     pub legacy_dirs: Vec<PathBuf>,
 }
 
 impl UrlCache {
-    /// The choice of `download --cache`, which knows no engine. It serves vLLM, SGLang and transformers.
+    /// The choice of files for `download --cache`, which does not know the engine. These files serve vLLM, SGLang and
+    /// transformers.
     pub const WEIGHTS: Weights = Weights::AllSafetensors;
 
     /// The directories that may contain models. New models go into the first one.
@@ -56,7 +58,7 @@ impl UrlCache {
         roots.sort_by_key(|root| !is_writable(root));
 
         let named_root = path_in(env_vars::OSSC_CACHE_DIR).transpose()?;
-        // Processes of `run` change their working directory.
+        // Make the paths absolute, because the processes of `run` change their working directory.
         let roots: Vec<_> = named_root.into_iter().chain(roots).flat_map(std::path::absolute).collect();
         if roots.is_empty() {
             return Err(Error::invalid_value(
@@ -68,14 +70,15 @@ impl UrlCache {
         Ok(roots)
     }
 
-    /// Whether this is a folder of this user or of root. Any other user could have put other files into theirs.
+    /// Whether the folder belongs to this user or to root. The folder of any other user might contain files that are
+    /// not the model's.
     #[must_use]
     pub fn is_trusted(folder: &Path) -> bool {
         folder.symlink_metadata().is_ok_and(|metadata| metadata.is_dir() && users().contains(&metadata.uid()))
     }
 
-    /// If all files are chosen, returns the same URL with the choice of `download --cache`. `None` if `--include`
-    /// overrides both.
+    /// If this value chooses all files, returns the same URL with the default choice of `download --cache`. Returns
+    /// `None` if `--include` overrides both choices.
     #[must_use]
     pub fn for_engines(&self) -> Option<Self> {
         let (Weights::All, [prefix]) = (&self.weights, &self.superset_prefixes[..]) else { return None };
@@ -117,7 +120,8 @@ impl UrlCache {
             _ if !source.include.is_empty() => &[],
             Weights::Consolidated | Weights::Indexed => &[Self::WEIGHTS, Weights::All],
             Weights::AllSafetensors => &[Weights::All],
-            // Most models have no other files, and Python's functions of release 0.5 created such copies.
+            // A copy with the default choice may do: most models have no further files, and the Python functions of
+            // release 0.5 created such copies.
             Weights::All => &[Self::WEIGHTS],
             _ => &[],
         };
@@ -145,7 +149,7 @@ impl UrlCache {
     }
 }
 
-/// This user, and root, who usually builds an image.
+/// The users whose folders are trusted: this user, and root, who usually builds a container image.
 fn users() -> [u32; 2] {
     [geteuid().as_raw(), 0]
 }
@@ -159,7 +163,7 @@ fn is_writable(folder: &Path) -> bool {
 /// The version of a URL that `run` chose for its program.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ChosenVersion {
-    /// Its directory in the [`UrlCache`].
+    /// The version's directory in the [`UrlCache`].
     pub model_dir: PathBuf,
     /// See [`ossc_base::version_of`].
     pub version: String,

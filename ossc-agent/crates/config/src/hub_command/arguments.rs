@@ -5,7 +5,7 @@ use std::path::Path;
 use ossc_base::text::unquote;
 use ossc_sys::small_file;
 
-/// Size limit of an engine's `--config` file; a larger file is something else.
+/// Size limit of an engine's `--config` file. A larger file cannot be meant as a configuration.
 const MAX_CONFIG_BYTES: u64 = 1 << 20;
 /// Prefixes of the options that take no value, in vLLM, transformers and `hf download`.
 const SWITCHES: [&str; 11] = [
@@ -84,11 +84,12 @@ impl Arguments {
         parsed
     }
 
-    /// Adds the lines `KEY: VALUE` of the YAML file after `--config`. The engine reports a file that cannot be read.
+    /// Parses the words, and adds the `KEY: VALUE` lines of the YAML file that `--config` names. An unreadable file is
+    /// ignored here, because the engine reports it.
     pub(super) fn with_config_file(words: &[String]) -> Self {
         let parsed = Self::new(words);
 
-        // A pipe can be read only once.
+        // Read only a regular file. A pipe can be read only once, and the engine needs its contents.
         let path = parsed.value("--config").map(Path::new).filter(|path| path.is_file());
         let bytes = path.and_then(|path| small_file::read(path, MAX_CONFIG_BYTES).ok()).unwrap_or_default();
 
@@ -119,14 +120,16 @@ impl Arguments {
         self.options.iter().any(|(name, _)| name == option)
     }
 
-    /// Whether there is one positional argument, and no option with a value but these.
+    /// Whether there is exactly one positional argument, and only these options have a value.
     pub(super) fn has_only(&self, options: &[&str]) -> bool {
         self.others.len() == 1
             && self.options.iter().all(|(name, value)| value.is_empty() || options.contains(&name.as_str()))
     }
 
-    /// The positional argument, which is the first word. Unless `is_first_only` is set, it may also stand among the
-    /// options, if it is the only word there that can be a name.
+    /// Returns the positional argument, which is usually the first word.
+    ///
+    /// Unless `is_first_only` is set, the argument may also stand among the options. It must then be the only word
+    /// there that could be a name.
     pub(super) fn positional(&self, is_first_only: bool) -> Option<&str> {
         let mut names =
             self.others.iter().filter(|(word, is_first)| *is_first || word.contains(char::is_alphabetic));

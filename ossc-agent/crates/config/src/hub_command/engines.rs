@@ -5,11 +5,12 @@ use ossc_spec::{MemoryUse, Weights};
 
 type Names = &'static [&'static str];
 
-/// An engine. Its settings are options or environment variables; of several, the first one that is set wins.
+/// Describes one engine. A setting is an option or an environment variable. Where a field lists several settings, the
+/// first setting that is set wins.
 pub(super) struct Engine {
     /// File names of the program, or modules after `python -m`.
     pub(super) programs: Names,
-    /// One of these must follow the program.
+    /// The subcommands that load a model. One of them must follow the program, and an empty string matches any words.
     pub(super) subcommands: Names,
     /// Whether the model may be an argument without an option.
     pub(super) is_positional: bool,
@@ -18,7 +19,7 @@ pub(super) struct Engine {
     /// Settings that name the model, and its revision.
     pub(super) model: Names,
     pub(super) revision: Names,
-    /// The same for the draft model of speculative decoding.
+    /// Settings that name the draft model of speculative decoding, and its revision.
     pub(super) draft: Names,
     pub(super) draft_revision: Names,
     /// Settings that are equivalent to an environment variable of huggingface_hub, each paired with that variable.
@@ -33,11 +34,12 @@ pub(super) struct Engine {
     pub(super) modelscope: (&'static str, Names),
     /// Prefixes of the URLs that are valid as `--served-model-name`. Empty if the engine accepts no model URL.
     pub(super) served_urls: Names,
-    /// Whether it downloads without huggingface_hub, and so ignores the locks of that client.
+    /// Whether the engine downloads without huggingface_hub, and so ignores the locks of that client.
     pub(super) has_own_client: bool,
     /// How the engine uses host memory, unless all weights go to a discrete GPU.
     pub(super) host_memory: MemoryUse,
-    /// Settings of which one must give all layers to the GPU. `None` if the engine does that by itself.
+    /// The settings for the number of layers on the GPU. The weights count as being on the GPU only if such a setting
+    /// covers all layers. `None` if the engine always puts all layers on the GPU.
     pub(super) gpu_layers: Option<Names>,
     /// Selects the files from the options and the TAG of `ORG/NAME:TAG`.
     pub(super) weights: fn(&Arguments, Option<&str>) -> Weights,
@@ -60,12 +62,13 @@ const DEFAULTS: Engine = Engine {
     modelscope: ("", &[]),
     served_urls: &[],
     has_own_client: false,
-    // vLLM (`utils/mem_utils.py`) and SGLang (`srt/utils/device.py`) treat `MemAvailable` as a unified GPU's memory.
+    // On a GPU with unified memory, vLLM (`utils/mem_utils.py`) and SGLang (`srt/utils/device.py`) treat `MemAvailable`
+    // as the GPU's memory.
     host_memory: MemoryUse::AllFree,
     gpu_layers: None,
     weights: |_, _| Weights::Indexed,
 };
-/// `engine/arg_utils.py` and `envs.py` of vLLM.
+/// The settings of vLLM, from its `engine/arg_utils.py` and `envs.py`.
 const VLLM: Engine = Engine {
     model: &["--model"],
     draft: &["--speculative-config.model", "-sc.model", "--spec-model"],
@@ -78,19 +81,19 @@ const VLLM: Engine = Engine {
     },
     ..DEFAULTS
 };
-/// `srt/arg_groups` and `srt/environ.py` of SGLang.
+/// The settings of SGLang, from its `srt/arg_groups` and `srt/environ.py`.
 const SGLANG: Engine = Engine {
     model: &["--model-path", "--model"],
     draft: &["--speculative-draft-model-path", "--speculative-draft-model"],
     draft_revision: &["--speculative-draft-model-revision"],
     variables: &[("--download-dir", "HF_HUB_CACHE")],
     modelscope: ("SGLANG_USE_MODELSCOPE", &["1", "true", "yes", "y", "on"]),
-    // In any other name, a colon begins the name of an adapter.
+    // In any other served name, SGLang reads the text after a colon as the name of an adapter.
     served_urls: &["s3://", "gs://", "az://"],
     weights: |arguments, _| by_load_format(arguments, &["auto", "safetensors"], Weights::AllSafetensors),
     ..DEFAULTS
 };
-/// `common/arg.cpp` and `common/common.cpp` of llama.cpp.
+/// The settings of llama.cpp, from its `common/arg.cpp` and `common/common.cpp`.
 pub(super) const LLAMA_CPP: Engine = Engine {
     programs: &["llama-server", "llama-cli"],
     model: &["-hf", "-hfr", "--hf-repo"],
@@ -127,7 +130,7 @@ pub(super) static ENGINES: &[Engine] = &[
         ..VLLM
     },
     Engine { programs: &["vllm.entrypoints.openai.api_server", "vllm.entrypoints.openai.run_batch"], ..VLLM },
-    // It downloads the repository with the crate hf-hub before it starts vLLM (`lib/llm/src/hub.rs`).
+    // Dynamo downloads the repository with the crate hf-hub before it starts vLLM (`lib/llm/src/hub.rs`).
     Engine {
         programs: &["dynamo.vllm"],
         variables: &[],

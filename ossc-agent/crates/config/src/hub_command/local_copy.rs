@@ -6,7 +6,8 @@ use std::path::Path;
 use super::start::Start;
 use crate::source_url;
 
-/// The option by which vLLM and SGLang keep the name that their clients use.
+/// The option of vLLM and SGLang that sets the model's name in their API. It lets API clients keep using the URL as the
+/// name.
 const SERVED_NAME: &str = "--served-model-name";
 /// The URLs that vLLM and SGLang can read by themselves, through Run:ai's streamer.
 const STREAMED_URLS: [&str; 3] = ["s3://", "gs://", "az://"];
@@ -49,7 +50,8 @@ impl LocalCopy {
                 Some(head) if !is_served_name && at > start.wrappers.len() => {
                     words.push(Word::before_folder(head.to_owned()));
                 }
-                // `sh -c` was rewritten to env(1), which cannot run this shell builtin.
+                // A `sh -c` command has been rewritten to env(1). Drop `exec`, because env(1) cannot run a shell
+                // builtin.
                 _ if word == "exec" && ends_in_env(&words) => {}
                 _ => words.push(Word::literal(word.clone())),
             }

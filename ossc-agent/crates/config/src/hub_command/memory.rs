@@ -1,4 +1,4 @@
-//! Tells from a command and its environment what its program does with memory.
+//! Estimates from a command and its environment how the program will use memory.
 
 use super::arguments::Arguments;
 use super::start::{Start, environment};
@@ -29,7 +29,7 @@ const HOST_SETTINGS: [&str; 16] = [
     "LLAMA_ARG_N_CPU_MOE",
     "GGML_CUDA_ENABLE_UNIFIED_MEMORY",
 ];
-/// The number of layers that people give llama.cpp to mean all of them.
+/// The number of GPU layers that users commonly pass to llama.cpp to mean "all layers".
 const ALL_LAYERS: u32 = 99;
 /// Options of numactl(8) that name nodes, short and long. The memory options precede the CPU option.
 const NUMA_OPTIONS: [(&str, &str); 6] = [
@@ -41,7 +41,7 @@ const NUMA_OPTIONS: [(&str, &str); 6] = [
     ("-N", "--cpunodebind"),
 ];
 
-/// `gpus` is the number of discrete GPUs that this process may open.
+/// Describes how the command will use memory. `gpus` is the number of discrete GPUs that this process may open.
 pub(super) fn of(
     words: &[String],
     start: Option<&Start<'_>>,
@@ -56,7 +56,8 @@ pub(super) fn of(
     let usage = match start {
         Some(start) if has_gpu && start.loads_to_gpu() => MemoryUse::Gpu,
         Some(start) => start.engine.host_memory,
-        // An engine in a script sizes its cache by the memory of the GPU.
+        // The command may be a script that starts an engine. That engine would size its cache by the memory of the GPU,
+        // and not by the free memory of the host.
         None if has_gpu => MemoryUse::Conversion,
         None => MemoryUse::AllFree,
     };

@@ -12,9 +12,9 @@ use ossc_spec::Weights;
 
 /// A model that a PROGRAM names.
 pub(crate) struct NamedModel {
-    /// As for `--from`.
+    /// The URL of the model, in the form that `--from` takes.
     pub(crate) url: String,
-    /// The words that name it, for the log.
+    /// The words of the command that name the model, for the log.
     pub(crate) argument: String,
     pub(crate) weights: Weights,
     /// Set if the model is named by the URL of a store.
@@ -106,7 +106,7 @@ impl Start<'_> {
         Ok(NamedModel { url, argument: format!("{program} {argument}"), weights, local_copy: None })
     }
 
-    /// The model at the URL of a store, or why the engine has to read that URL itself.
+    /// Returns the model that a store's URL names. The error explains why the engine has to read that URL itself.
     fn copied_model(&self, url: &str) -> Result<NamedModel, String> {
         let Self { program, engine, arguments, .. } = self;
         let has_draft_url = self.setting(engine.draft).is_some_and(|(_, draft)| draft.contains("://"));
@@ -119,7 +119,8 @@ impl Start<'_> {
             return Err("the workers of Ray may run on machines without the model's folder; each node gets one from `ossc-agent run --from URL --model-dir FOLDER ray start`".to_owned());
         }
         if format == Some("remote") || (format.is_none() && arguments.has("--model-loader-extra-config")) {
-            // vLLM chooses its streamer for a URL, and its loader of folders refuses the streamer's settings.
+            // For a URL, vLLM chooses its streamer. For a folder, it chooses its default loader, which refuses the
+            // streamer's settings.
             return Err(format!(
                 "with these options, {program} reads no folder; --load-format runai_streamer does"
             ));
@@ -131,7 +132,8 @@ impl Start<'_> {
             ));
         }
 
-        // The folder of a URL is private to this user and this machine, whatever cache the engine has.
+        // ossc loads a URL into a folder that is private to this user and this machine, regardless of the engine's
+        // cache.
         if let Some(wrapper) = self.nonlocal_wrapper() {
             return Err(format!("{wrapper} may start the engine as another user, or on another machine"));
         }
@@ -146,7 +148,7 @@ impl Start<'_> {
         Ok(NamedModel { url: url.to_owned(), argument, weights, local_copy: Some(local_copy) })
     }
 
-    /// Why the engine does not read the model from the cache.
+    /// Returns the reason why the engine would not read the model from the cache, if there is one.
     fn other_place(&self) -> Option<String> {
         let Self { program, engine, arguments, .. } = self;
         if let Some(wrapper) = self.foreign_wrapper() {

@@ -15,7 +15,7 @@ const OPTIONS: [&str; 5] =
 /// Environment variables of LeaderWorkerSet, Ray and PyTorch's launchers with that address.
 const VARIABLES: [&str; 3] = ["LWS_LEADER_ADDRESS", "RAY_ADDRESS", "MASTER_ADDR"];
 
-/// What a PROGRAM and its launcher say about other machines.
+/// What the program's command and environment say about other machines.
 #[derive(Default, Clone, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Nodes {
     /// Name or IP address of the first node, which may be this one.
@@ -48,7 +48,7 @@ impl Nodes {
         let is_remote = |host: &str| {
             host != "localhost" && !host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
         };
-        // A loopback address names no other machine, so it counts only if nothing else does.
+        // A loopback address names no other machine, so it is used only if there is no other address.
         let hosts = addresses.filter_map(host_of).map(str::to_owned).chain(slurm_host);
         let first = hosts.min_by_key(|host| !is_remote(host));
         let has_several_nodes = arguments.value("--nnodes").is_some_and(|count| count != "1");
@@ -72,7 +72,8 @@ pub(super) fn is_ray_start(words: &[String]) -> bool {
     strip_command(words, "ray start").is_some()
 }
 
-/// The host in `HOST`, `HOST:PORT` or a URL. `None` for placeholders by which a first node refers to itself.
+/// Extracts the host from `HOST`, `HOST:PORT` or a URL. Returns `None` for values such as `auto`, by which the first
+/// node refers to itself.
 fn host_of(address: &str) -> Option<&str> {
     let address = address.split_once("://").map_or(address, |(_, rest)| rest).trim_end_matches('/');
     let host = match address.strip_prefix('[') {

@@ -1,4 +1,7 @@
-//! Tells from a command whether the preloaded library can serve its program.
+//! Decides from a command whether the preloaded library can serve the program.
+//!
+//! `run` injects that library with `LD_PRELOAD`. The library makes a call on an incomplete file wait until the file has
+//! arrived.
 
 use std::ffi::OsString;
 
@@ -16,9 +19,10 @@ pub enum Preload {
     /// The program, its launcher or its loader is not known.
     #[default]
     Unknown,
-    /// The program reads and maps its weights through the C library, so it can receive their headers early.
+    /// The program reads and maps its weights through the C library, so it can read the headers of the weights before
+    /// the files are complete.
     Headers,
-    /// The program reads through other calls, such as io_uring, so its open(2) must wait.
+    /// The program reads through other calls, such as io_uring, so open(2) must wait until the whole file has arrived.
     WholeFiles,
     /// The workers inherit the environment of `ray start`, so they load the library only if `run` started Ray.
     RayWorkers,
@@ -53,7 +57,7 @@ impl Preload {
         }
 
         if is_ray_start(rest) {
-            // The loaders of its workers are not known.
+            // It is not known how Ray's workers will read their files, so they wait for whole files.
             return Self::WholeFiles;
         }
 

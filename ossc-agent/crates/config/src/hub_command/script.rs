@@ -1,6 +1,7 @@
 //! Searches a PROGRAM and its scripts for settings that keep a hub's client offline.
 //!
-//! An offline program cannot fetch a file that the load omits. Any assignment counts, even a conditional one.
+//! PROGRAM is the command that ossc starts for the user. An offline program cannot fetch a file that the load omits.
+//! Any assignment counts, even a conditional one.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -13,7 +14,8 @@ use ossc_sys::{small_file, user_path};
 const MAX_SCRIPT_BYTES: u64 = 256 << 10;
 /// The argument of huggingface_hub and transformers that forbids requests.
 pub(crate) const LOCAL_FILES_ONLY: &str = "local_files_only";
-/// The prefix of a model's folder in the Hugging Face cache, and the commands and the function that list that cache.
+/// Texts that show that a script inspects the Hugging Face cache: the prefix of a model's folder, and the commands and
+/// the function that list the cache.
 const LOOKUPS: [&str; 6] =
     ["models--", "cache ls", "cache list", "cache scan", "scan-cache", "scan_cache_dir"];
 

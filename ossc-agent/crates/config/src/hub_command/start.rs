@@ -15,9 +15,9 @@ use ossc_spec::Weights;
 pub(super) struct Start<'a> {
     /// All words of the PROGRAM.
     pub(super) words: &'a [String],
-    /// The programs that start it, with their arguments.
+    /// The words before the engine: wrapper programs such as env(1), with their arguments.
     pub(super) wrappers: &'a [String],
-    /// Whether `ossc-agent run` starts it.
+    /// Whether `ossc-agent run` starts the engine.
     pub(super) is_run: bool,
     pub(super) program: &'static str,
     pub(super) engine: &'static Engine,
@@ -27,7 +27,10 @@ pub(super) struct Start<'a> {
 }
 
 impl<'a> Start<'a> {
-    /// Finds the engine behind any programs, because an unknown one, such as `uv run`, usually starts it here.
+    /// Searches for a known engine at every position of the command.
+    ///
+    /// The words before the engine need not be known wrappers, because an unknown program such as `uv run` usually
+    /// starts the engine on this machine.
     pub(super) fn find(words: &'a [String], is_run: bool, env: &Environment) -> Option<Self> {
         (0..words.len()).find_map(|at| {
             let (wrappers, rest) = words.split_at(at);
@@ -74,9 +77,10 @@ impl<'a> Start<'a> {
             .find_map(|name| Some((*name, self.arguments.value(name).or_else(|| self.env.get(name))?)))
     }
 
-    /// The value that names the model, and the words around it.
+    /// Returns the name of the model, and the words of the command that specify it (for the log).
     pub(super) fn named(&self) -> Result<(&str, String), &'static str> {
-        // Beside that option, a later word is one of several values of an unknown option.
+        // If an option names the model, only the first word can be a positional name. A later word is then one of
+        // several values of an unknown option.
         let has_option = self.engine.model.iter().any(|option| self.arguments.is_given(option));
         let positional = if self.engine.is_positional { self.arguments.positional(has_option) } else { None };
         // Where the subcommand is optional, a name without an organization may be another subcommand.
@@ -91,7 +95,7 @@ impl<'a> Start<'a> {
         }
     }
 
-    /// The name in `ORG/NAME[:TAG]`, and its weights. Only GGUF models have tags.
+    /// Splits `ORG/NAME[:TAG]` into the name and the weights that the tag selects. Only GGUF models have tags.
     pub(super) fn split_tag<'n>(&self, named: &'n str) -> (&'n str, Weights) {
         let (name, tag) = named.split_once(':').filter(|(_, tag)| !tag.contains('/')).unzip();
         let weights = (self.engine.weights)(&self.arguments, tag);

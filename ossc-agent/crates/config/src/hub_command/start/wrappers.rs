@@ -1,4 +1,4 @@
-//! Decides whether an engine behind a wrapper such as gosu or srun finds a load.
+//! Decides whether an engine behind a wrapper, such as gosu, finds the loaded model.
 //!
 //! The model that a command names is loaded only into a cache that the engine will read. Behind gosu, that is the
 //! target user's cache. Behind a scheduler, it is a cache on a shared file system. `ossc_base::command_line` lists
@@ -26,7 +26,8 @@ impl Start<'_> {
             let finds_cache = match wrapper {
                 Wrapper::Local(_) => true,
                 Wrapper::OtherUser => user_finds_cache(user_of(arguments), &self.env),
-                // `run` can start the engine without a load. A service can only load the model or fail.
+                // `run` can skip the load and start the engine anyway, so it loads only into a shared cache. A service
+                // can only load the model or fail, so it always loads.
                 Wrapper::Scheduler => !self.is_run || self.has_shared_cache(),
                 Wrapper::Elsewhere => false,
             };
@@ -95,12 +96,13 @@ pub(super) fn engine_environment(wrappers: &[String], inherited: &Environment, i
         return env;
     };
 
-    // Beside a named cache, `HOME` only locates the token. A service uses its own, and `run` that of the engine.
+    // If a variable names the cache, `HOME` only determines which token is used. A service then uses its own token, and
+    // `run` uses the token of the engine's user.
     let takes_home = if names_cache(&env) { is_run } else { owns_home(&user) };
     if takes_home { env.with("HOME", &user.dir.to_string_lossy()) } else { env }
 }
 
-/// The environment with the home directory that the words set, if they begin with a wrapper such as gosu.
+/// If the words begin with a wrapper such as gosu, sets `HOME` to the home directory of that wrapper's target user.
 pub(crate) fn with_home(words: &[String], env: Environment) -> Environment {
     if matches!(command_line::wrapper(words), Some((Wrapper::OtherUser, _)))
         && let Some(user) = user_of(&words[1..])
@@ -132,7 +134,7 @@ fn user_of(arguments: &[String]) -> Option<User> {
     user.ok()?
 }
 
-/// Whether an engine that this user runs finds the models of the environment's cache.
+/// Whether the engine, when it runs as this user, reads the same cache that `env` selects.
 fn user_finds_cache(user: Option<User>, env: &Environment) -> bool {
     names_cache(env) || user.is_some_and(|user| env.home_dir() == Some(user.dir))
 }
@@ -141,7 +143,8 @@ fn names_cache(env: &Environment) -> bool {
     CACHE_VARIABLES.iter().any(|name| env.get(name).is_some())
 }
 
-/// False for a system account such as nobody, whose home directory is missing or belongs to root.
+/// Whether the user owns the home directory. False for a system account such as nobody, whose home directory is missing
+/// or belongs to root.
 fn owns_home(user: &User) -> bool {
     user.dir.metadata().is_ok_and(|home| home.is_dir() && home.uid() == user.uid.as_raw())
 }
