@@ -66,7 +66,8 @@ pub(super) fn remove_placeholders(file: &mut Json, is_for_hub: bool) {
     };
 
     remove("endpoint", EXAMPLE_ENDPOINT);
-    if remove("ossPath", EXAMPLE_SOURCE) && is_for_hub {
+    let had_example_source = remove("ossPath", EXAMPLE_SOURCE);
+    if had_example_source && is_for_hub {
         remove("modelDir", EXAMPLE_MODEL_DIR);
     }
 }

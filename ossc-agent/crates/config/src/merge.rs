@@ -98,7 +98,8 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
     let layers = Layers { flags, env, file, path, file_source, sources: urls.iter().map(parse).collect() };
 
     for (index, (url, source)) in urls.into_iter().zip(&layers.sources).enumerate() {
-        let (mut settings, unknown) = layers.merge_for(source, index > 0)?;
+        let is_further = index > 0;
+        let (mut settings, unknown) = layers.merge_for(source, is_further)?;
         settings.from = if url.is_empty() { Vec::new() } else { vec![url] };
 
         if index == 0 {
@@ -172,11 +173,8 @@ impl Merged {
 
         // Treat several hub URLs as separate models, each with its own folder in the cache. If a model directory is
         // set, the URLs are the sources of one model instead.
-        if flags.subcommand.is_run()
-            && urls.len() > 1
-            && !has_model_dir
-            && urls.iter().all(|url| source_url::is_hub_url(url))
-        {
+        let are_several_hub_urls = urls.len() > 1 && urls.iter().all(|url| source_url::is_hub_url(url));
+        if flags.subcommand.is_run() && are_several_hub_urls && !has_model_dir {
             self.model_count = urls.len();
             return Ok(vec![selected(urls, flags)?]);
         }

@@ -20,8 +20,11 @@ const DEFAULT_SERVE_SLOTS: u32 = 16;
 /// because that key may be meant for other loads.
 pub(super) fn has_key(flags: &Flags, env: &Environment) -> bool {
     let has_file = flags.peers.peers_psk_file.is_some() || env.get(env_vars::OSSC_PEERS_PSK_FILE).is_some();
-    env.get(env_vars::internal::OSSC_VOLUME_VERSION).is_none()
-        && (env.get(env_vars::OSSC_PEERS_KEY).is_some() || flags.subcommand.is_run() && has_file)
+    let is_volume = env.get(env_vars::internal::OSSC_VOLUME_VERSION).is_some();
+    let has_key_variable = env.get(env_vars::OSSC_PEERS_KEY).is_some();
+    let is_run_with_file = flags.subcommand.is_run() && has_file;
+
+    !is_volume && (has_key_variable || is_run_with_file)
 }
 
 /// Resolves the settings, or returns `None` if sharing is off. `first_node` is the host of an engine's first node.

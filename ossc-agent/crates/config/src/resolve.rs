@@ -417,7 +417,8 @@ fn anonymous_warnings(sources: &[ossc_origin::Config], merged: &Merged, env: &En
 /// If the program's command names one GGUF model (`is_named`), the engine's rule applies even with `--include`.
 fn choose_for_command(spec: &mut LoadSpec, weights: Weights, is_named: bool) {
     let [source] = &mut spec.sources[..] else { return };
-    if (matches!(weights, Weights::Gguf { .. }) && is_named) || source.include.is_empty() {
+    let is_named_gguf_model = is_named && matches!(weights, Weights::Gguf { .. });
+    if is_named_gguf_model || source.include.is_empty() {
         spec.weights = Some(weights);
         if source.include.is_empty() {
             // Without a pattern, the listing would contain only one format of the weights. The rule must see all
@@ -466,7 +467,8 @@ pub fn peers_without_model(flags: &Flags, env: &Environment) -> Result<Option<os
 
     let settings = merge(flags, &env, file, &path)?.settings;
     if settings.from.is_empty() {
-        super::peers::resolve(&settings.peers, &env, &[], true, None)
+        let has_key = true;
+        super::peers::resolve(&settings.peers, &env, &[], has_key, None)
     } else {
         Ok(None)
     }

@@ -185,7 +185,7 @@ impl HubFiles {
         if self.cache.hub == Hub::HuggingFace && spec.copy_dir.is_none() && shares_blobs {
             let mut blobs = HashSet::new();
             // The first object with a blob records that blob, and each later object with the same blob is a duplicate.
-let is_duplicate =
+            let is_duplicate =
                 |object: &Object| paths::blob_of(&self.cache, object).is_ok_and(|blob| !blobs.insert(blob));
             self.duplicates.extend(exclude(objects, excluded, is_duplicate));
         }
@@ -475,7 +475,7 @@ let is_duplicate =
         }
 
         let removes_moved = false;
-leftovers::link_unnamed_blobs(cache, removes_moved);
+        leftovers::link_unnamed_blobs(cache, removes_moved);
     }
 
     /// Makes the loaded version final, so that the branch is not rolled back. All files must be complete.
@@ -484,7 +484,7 @@ leftovers::link_unnamed_blobs(cache, removes_moved);
         paths::change(&self.cache, |folder| {
             // Run both steps, even if the first one fails.
             let is_update_complete = true;
-let concluded = reference::conclude(folder, is_update_complete);
+            let concluded = reference::conclude(folder, is_update_complete);
             let ended = stale_files::end_update(folder);
             concluded.and(ended)
         })

@@ -53,7 +53,7 @@ fn remove_links(folder: &Folder, is_unwanted: impl Fn(&Path, &Path, bool) -> boo
 /// that supports neither kind of link.
 pub(super) fn link_without_symlink(folder: &Folder, name: &Path, blob: &Path) -> io::Result<()> {
     // `parent_of` returns the open parent folder and the entry's path. The path is valid only while the folder is open.
-let (_snapshot, to) = folder.parent_of(name)?;
+    let (_snapshot, to) = folder.parent_of(name)?;
     let (_blobs, from) = folder.parent_of(blob)?;
     let file = folder.entry(blob)?;
 
@@ -70,8 +70,12 @@ pub(crate) fn withdraw<'a>(
     objects: impl IntoIterator<Item = &'a Object>,
 ) -> Result<()> {
     // Map each file of the model directory to the only entry of the cache that may link to it from now on.
-let mut new_destinations: HashMap<PathBuf, PathBuf> = HashMap::new();
-for object in objects { if let Ok(destination) = paths::destination(cache, object) { new_destinations.insert(paths::staged(object), destination); } }
+    let mut new_destinations: HashMap<PathBuf, PathBuf> = HashMap::new();
+    for object in objects {
+        if let Ok(destination) = paths::destination(cache, object) {
+            new_destinations.insert(paths::staged(object), destination);
+        }
+    }
 
     change(cache, |folder| {
         // `LOADED` names the commit that the ready files (the records of downloaded blocks) describe. From now on they
@@ -92,8 +96,9 @@ for object in objects { if let Ok(destination) = paths::destination(cache, objec
 
         remove_links(folder, |name, target, is_broken| {
             // Each version has its own blob, so a link with another name stands for another version of the file.
-let is_other_version = new_destinations.get(target).is_some_and(|destination| destination != name);
-target.starts_with(HubCache::MODEL_DIR) && (is_broken || is_other_version)
+            let is_other_version =
+                new_destinations.get(target).is_some_and(|destination| destination != name);
+            target.starts_with(HubCache::MODEL_DIR) && (is_broken || is_other_version)
         })
     })
 }
@@ -145,11 +150,13 @@ fn link_snapshot_entry(folder: &Folder, cache: &HubCache, commit: &str, object: 
     let path = folder.path().join(&name);
 
     // ModelScope usually stores the file itself in the snapshot, and then there is no blob to link to.
-if name == blob { return Ok(()); }
+    if name == blob {
+        return Ok(());
+    }
 
-let is_outdated = cache.hub == Hub::ModelScope && folder.target_of(&name).is_some();
-let is_up_to_date = !is_outdated && leads_to_file(&path);
-if is_up_to_date || !leads_to_file(&folder.path().join(&blob)) {
+    let is_outdated = cache.hub == Hub::ModelScope && folder.target_of(&name).is_some();
+    let is_up_to_date = !is_outdated && leads_to_file(&path);
+    if is_up_to_date || !leads_to_file(&folder.path().join(&blob)) {
         return Ok(());
     }
 

@@ -173,7 +173,7 @@ pub fn write_partial_files(cache: &HubCache, model: &ModelFiles, is_next: bool) 
     let free = FreeSpace::bytes_in(model.model_dir()).unwrap_or(u64::MAX);
     let spare = free.checked_sub(sum(|file| file.size()));
     let ready_bytes = sum(|file| file.ready().bytes());
-let has_room = spare.is_some_and(|spare| spare >= ready_bytes);
+    let has_room = spare.is_some_and(|spare| spare >= ready_bytes);
 
     let deadline = if is_next { None } else { Some(Instant::now() + COPY_TIMEOUT) };
     let mut given = Vec::new();

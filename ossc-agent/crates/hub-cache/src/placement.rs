@@ -162,7 +162,7 @@ fn move_to_model_dir(cache: &HubCache, file: &ossc_modeldir::File) -> io::Result
         return Ok(());
     }
     let expected_links = if is_staged { 2 } else { 1 };
-if !is_placed || metadata.nlink() != expected_links {
+    if !is_placed || metadata.nlink() != expected_links {
         return Err(io::Error::other("another program has changed the hard links of the file"));
     }
 
@@ -295,9 +295,9 @@ pub(crate) fn prepare(
     for record in records.iter().filter(|record| !is_needless(record)) {
         let Some(file) = file_to_link(record) else { continue };
 
-// A file that cannot be linked stays in the cache, and is simply not part of this load.
-let is_linked = staging.link(record, &file).is_ok();
-if is_linked {
+        // A file that cannot be linked stays in the cache, and is simply not part of this load.
+        let is_linked = staging.link(record, &file).is_ok();
+        if is_linked {
             linked.insert(record.object().name.clone());
         }
     }

@@ -134,6 +134,7 @@ impl Arguments {
         let mut names =
             self.others.iter().filter(|(word, is_first)| *is_first || word.contains(char::is_alphabetic));
         let (word, is_first) = names.next()?;
-        if *is_first || (!is_first_only && names.next().is_none()) { Some(word) } else { None }
+        let is_only_name = names.next().is_none();
+        if *is_first || (!is_first_only && is_only_name) { Some(word) } else { None }
     }
 }

@@ -35,7 +35,8 @@ impl Preload {
     #[must_use]
     pub fn of_command(command: &[OsString]) -> Self {
         let words = command_line::words(command);
-        Self::of(&words, Start::find(&words, true, &Environment::default()).as_ref())
+        let is_run = true;
+        Self::of(&words, Start::find(&words, is_run, &Environment::default()).as_ref())
     }
 
     pub(super) fn of(words: &[String], start: Option<&Start<'_>>) -> Self {
@@ -70,7 +71,9 @@ impl Preload {
         if start.has_ray_workers() {
             return Self::RayWorkers;
         }
-        if first != start.program && !first.starts_with("python") && !LAUNCHERS.contains(&first) {
+        let has_known_launcher =
+            first == start.program || first.starts_with("python") || LAUNCHERS.contains(&first);
+        if !has_known_launcher {
             return Self::Unknown;
         }
 

@@ -123,8 +123,11 @@ fn known_wrappers(words: &[String]) -> impl Iterator<Item = (Wrapper, &'static s
 /// The user that the arguments of a wrapper such as gosu name.
 fn user_of(arguments: &[String]) -> Option<User> {
     let options = Arguments::new(arguments);
-    let named =
-        options.value("-u").or_else(|| options.value("--user")).or_else(|| options.positional(false))?;
+    let is_first_only = false;
+    let named = options
+        .value("-u")
+        .or_else(|| options.value("--user"))
+        .or_else(|| options.positional(is_first_only))?;
     let name = named.split(':').next()?;
 
     let user = match name.parse::<u32>() {
