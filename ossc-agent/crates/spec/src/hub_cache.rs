@@ -1,4 +1,6 @@
 //! The folder of a model in the cache of its hub's clients.
+//!
+//! A hub is Hugging Face or ModelScope, and a client is a library such as huggingface_hub.
 
 use std::path::PathBuf;
 
@@ -13,21 +15,23 @@ pub struct HubCache {
     pub folder: PathBuf,
     /// Branch, tag or commit.
     pub revision: String,
-    /// Whether the folder holds the files of one revision, without snapshots: `models/ORG/NAME` of ModelScope before
-    /// 1.38.
+    /// Whether the folder directly holds the files of one revision, without snapshots. ModelScope's client before 1.38
+    /// uses this layout, in `models/ORG/NAME`.
     pub is_flat: bool,
-    /// Whether this process has the umask of the cache's user although it is root, as the agent of `run --sudo` has.
+    /// Whether this process runs as root but has the umask of the cache's user. This is true for the agent of `run
+    /// --sudo`.
     pub has_user_umask: bool,
     /// Whether the engine has its own client, which ignores the locks of huggingface_hub, as llama.cpp does.
     pub has_own_client: bool,
-    /// Whether the client keeps the files themselves in its snapshots: `HF_HUB_DISABLE_SYMLINKS`.
+    /// Whether the client stores the files themselves in its snapshots, instead of symbolic links
+    /// (`HF_HUB_DISABLE_SYMLINKS`).
     pub has_no_symlinks: bool,
     /// The user who started this process through sudo.
     pub caller: Option<ossc_modeldir::Owner>,
 }
 
 impl HubCache {
-    /// The model directory, below the folder of the model. Clients do not look at it.
+    /// The name of the subfolder of the model's folder that holds the files while they are loaded. Clients ignore it.
     pub const MODEL_DIR: &'static str = "ossc";
 
     /// Path of the model directory.

@@ -13,12 +13,13 @@ use crate::weights::Weights;
 pub struct LoadSpec {
     /// Location and settings of each source of the model, by `SourceId`. There is at least one.
     pub sources: Vec<ossc_origin::Config>,
-    /// Model directory as the settings name it, and block size. A load asks its destination for the directory.
+    /// The block size, and the model directory as the settings name it. Code in `load` asks its `Destination` for the
+    /// actual directory.
     pub files: ossc_modeldir::Config,
-    /// Where engines look for the model by its name, if the model directory is there.
+    /// The hub's cache, if the model is loaded into it. Engines look there for a model by its name.
     pub hub_cache: Option<HubCache>,
-    /// The weights that the program reads from the cache of a hub, or from the copy of its URL; None = the choice of
-    /// files does not depend on a program.
+    /// The weights that the program reads, either from a hub's cache or from the local copy of the URL in its command.
+    /// `None` if the choice of files does not depend on a program.
     pub weights: Option<Weights>,
     /// What the program does with memory.
     pub program_memory: ProgramMemory,
@@ -28,37 +29,43 @@ pub struct LoadSpec {
     pub fetch: ossc_fetch::Config,
     /// Sharing blocks with other nodes; None = off.
     pub peers: Option<ossc_peer::Config>,
-    /// Directory for what outlives a run besides the model: learned orders, sockets.
+    /// The directory for state that outlives this process, such as learned read orders and sockets.
     pub state_dir: PathBuf,
     /// Start from the files on disk without requests to the store.
     pub offline: bool,
-    /// The version that `run` or the CSI driver gave to programs (`ossc_base::version_of`). The load lays out no other
-    /// version.
+    /// The version that `run` or the CSI driver gave to programs (`ossc_base::version_of`). The load creates the files
+    /// of this version only.
     pub version: Option<String>,
     /// Set if the CSI driver chose the objects. The load then skips the check that they form a whole model.
     pub volume: Option<VolumeLayout>,
-    /// Model directories with other versions from the same source, whose equal files are copied.
+    /// Model directories with other versions from the same source. Identical files are copied from there instead of
+    /// fetched.
     pub other_copies: Vec<PathBuf>,
-    /// For a model directory: the model's folder in the cache of its hub's clients, whose equal files are copied.
+    /// The model's folder in the cache of its hub's clients, if the model is loaded somewhere else. Identical files are
+    /// copied from there instead of fetched.
     pub cached_copy: Option<HubCache>,
-    /// Keep files that were edited after they were loaded, if the bucket still has the same version; else they are
-    /// renamed.
+    /// Keep files that were edited after they were loaded, if the bucket still has the same version. Without this
+    /// setting, edited files are renamed.
     pub keep_edited: bool,
     /// Replace a loaded model without evidence that the source has a whole one.
     pub force_update: bool,
-    /// Keep the model in memory. An agent uses a tmpfs, which it mounts at the model directory if there is none. A
-    /// download for the preloaded library uses anonymous files.
+    /// Keep the model in memory.
+    ///
+    /// An agent uses a tmpfs, which it mounts at the model directory if there is none. A download for the preloaded
+    /// library uses anonymous files, which exist only in memory and have no path.
     pub in_memory: bool,
     /// Load into the model directory, even if memory would be faster or the disk is too small.
     pub on_disk: bool,
-    /// When the model directory gets a copy of anonymous files.
+    /// When a model in anonymous files is also copied into the model directory.
     pub copy_rule: CopyRule,
     /// Idle time after which an anonymous file is evicted, if the disk has no room for it.
     pub idle_timeout: Option<Duration>,
     /// Directory on a disk for a copy of a model in memory; None = no copy.
     pub copy_dir: Option<PathBuf>,
-    /// How long the hub's client of a program waits while no byte arrives; None = its defaults. The reader timeout in
-    /// `fetch` can only shorten those, because it may be meant for the readers of a service.
+    /// How long the program's hub client waits while no byte arrives. `None` means the default timeouts.
+    ///
+    /// The reader timeout in `fetch` can only shorten these defaults, because that timeout may be meant for the readers
+    /// of a service.
     pub client_timeout: Option<Duration>,
     /// Before the load ends, wait until the disk has stored all complete files.
     pub sync_at_exit: bool,
@@ -69,16 +76,17 @@ pub struct LoadSpec {
 /// When a model in anonymous files is copied into its directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum CopyRule {
-    /// If the disk keeps the reserve that the kubelet demands, and not into the pod's writable layer.
+    /// Copy the model if the disk keeps the free space that the kubelet demands, but never into the pod's writable
+    /// layer.
     InPod,
-    /// If it fits.
+    /// Copy the model if it fits.
     #[default]
     Always,
-    /// Never.
+    /// Never copy the model.
     Never,
 }
 
-/// The layout of the copy behind volumes of the CSI driver.
+/// How the files are arranged in a model directory that the CSI driver mounts as volumes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VolumeLayout {
     /// Folder of the model directory that contains the files, so that volumes do not show `.ossc`; None = the directory
@@ -87,7 +95,8 @@ pub struct VolumeLayout {
 }
 
 impl LoadSpec {
-    /// Whether `run` gave the version its own model directory, which may share files with an earlier version's.
+    /// Whether `run` created a model directory for just this version. It may share files with the directory of an
+    /// earlier version.
     #[must_use]
     pub fn has_own_version_dir(&self) -> bool {
         self.version.is_some() && self.volume.is_none()

@@ -1,8 +1,8 @@
 //! Who waits for a load, and how.
 //!
-//! A load has one [`WaitMode`]. `config` sets the one that needs no privileges, and `run` may choose another before the
-//! load begins. The crates below `run` mostly read its [`Policy`]. `load` also matches on the mode itself, for what
-//! only the preloaded library, `download` or the service needs.
+//! A load has one [`WaitMode`]. `config` sets the mode that needs no privileges, and `run` may choose a different mode
+//! before the load begins. The crates below `run` mostly read the mode's [`Policy`]. `load` also matches on the mode
+//! itself, for the steps that only the preloaded library, `download` or the service needs.
 
 use std::time::Duration;
 
@@ -13,13 +13,15 @@ const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
 /// The client by which the program of `run` finds a model in the cache of a hub.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HubClient {
-    /// The program reads a model directory, or `run` did not start it. It cannot do without the load.
+    /// There is no client: the program reads a model directory, or `run` did not start the program. Nothing else
+    /// fetches the files if the load fails.
     None,
     /// The client may read the cache without asking the hub, so it needs a whole snapshot.
     Offline,
     /// The client asks the hub, and fetches the files that the cache lacks.
     Online,
-    /// huggingface_hub, which also waits at the lock of a blob, and links the blobs that it finds.
+    /// The client is huggingface_hub. It is online, waits for the lock of each blob (a cached file), and links the
+    /// blobs that it finds into its snapshot.
     Locking,
 }
 
@@ -34,20 +36,20 @@ impl HubClient {
 /// Who waits for a load, and how.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum WaitMode {
-    /// The user of `download`, until the command exits.
+    /// The user of `download` waits until the command exits.
     #[default]
     User,
-    /// Any program, in the kernel, behind an agent without a subcommand.
+    /// The agent runs without a subcommand, and the kernel blocks any program that reads missing bytes.
     Service,
-    /// The program of `run`, in the kernel.
+    /// The kernel blocks the program of `run` when it reads missing bytes.
     Kernel(HubClient),
-    /// The program's huggingface_hub, at lock files that an agent holds.
+    /// The program's huggingface_hub waits for lock files that an agent holds.
     AgentLocks,
-    /// The program's huggingface_hub, at lock files that a detached download holds.
+    /// The program's huggingface_hub waits for lock files that a background download holds.
     DownloadLocks,
-    /// The program of `run`, in its preloaded library, which a detached download answers.
+    /// The program of `run` waits in the preloaded library, until a background download answers the library's request.
     Preload(HubClient),
-    /// `run`, which starts its program after the download.
+    /// `run` itself waits, and starts its program after the download.
     Launcher(HubClient),
 }
 
@@ -58,7 +60,7 @@ pub struct Policy {
     pub client: HubClient,
     /// The load holds the client's lock of each incomplete file, and shows no such file in the cache.
     pub holds_locks: bool,
-    /// New files reserve no space, because the client needs it if the load is killed.
+    /// New files reserve no disk space, because the client needs that space for its own download if the load is killed.
     pub is_sparse: bool,
     /// How long the listing may delay a program that can start without the load.
     pub listing_timeout: Option<Duration>,
@@ -66,12 +68,12 @@ pub struct Policy {
     pub awaits_other_download: bool,
     /// Programs run before the load is complete.
     pub has_running_program: bool,
-    /// The program starts on the complete files of its directory while their source is down.
+    /// If the source is down, the program starts with the complete files that are already in its directory.
     pub accepts_earlier_version: bool,
 }
 
 impl WaitMode {
-    /// The table of all ways to wait.
+    /// Returns the policy for this way of waiting.
     #[must_use]
     pub fn policy(self) -> Policy {
         match self {

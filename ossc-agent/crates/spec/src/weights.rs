@@ -1,29 +1,32 @@
 //! The rules by which engines choose their weights in a repository.
 
-/// The weights that a PROGRAM reads from the repository of a hub. `hub-cache` finds them in the listing.
+/// The weights that a program reads from the repository of a hub. `hub-cache` finds them in the listing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Weights {
     /// The program is not a known engine.
     #[default]
     Unknown,
-    /// Mistral's `consolidated*.safetensors` if the repository has them, else as [`Self::Indexed`].
+    /// Mistral's `consolidated*.safetensors` files if the repository has them, and otherwise the same files as
+    /// [`Self::Indexed`].
     Consolidated,
-    /// Those in `model.safetensors.index.json`, else all safetensors files, else all `.bin` files.
+    /// The files that `model.safetensors.index.json` lists. Without that index, all safetensors files, or else all
+    /// `.bin` files.
     Indexed,
-    /// As [`Self::Indexed`], and all other safetensors files, unless the snapshot has the indexed ones already.
+    /// The files of [`Self::Indexed`], plus all other safetensors files. The other files are not fetched if the
+    /// snapshot already contains the indexed files.
     AllSafetensors,
     /// One GGUF model.
     Gguf {
-        /// Its quantization, or the name of its file; None = the default of llama.cpp.
+        /// The model's quantization, or the name of its file. `None` means the default of llama.cpp.
         tag: Option<String>,
         /// Whether the engine loads the `mmproj` file of the repository.
         has_projector: bool,
     },
-    /// Every file, but only one GGUF model: a script that tries the cache assumes that it contains the whole
-    /// repository.
+    /// Every file, but only one GGUF model. This is for a script that tries the cache first, and assumes that the cache
+    /// contains the whole repository.
     AllFormats,
     /// Every file of the repository.
     All,
-    /// Options of the engine choose them by a rule that is not known here.
+    /// The engine's options choose the weights by a rule that ossc does not know.
     Other,
 }
