@@ -1,8 +1,11 @@
 //! The protocol between the preloaded library and a downloader.
 //!
-//! The name of an incomplete file is a *placeholder*: a symbolic link to `NAME/HIDDEN` and [`PLACEHOLDER_SUFFIX`],
-//! where `HIDDEN` is the relative path of the hidden file. The link leads through itself, so every access fails with
-//! ELOOP. In a hub's cache the link begins with [`DANGLING_PREFIX`] instead of `NAME`, so accesses fail with ENOENT.
+//! The downloader is the process of `run` that fetches the model. It writes each file as a *hidden file* in the state
+//! directory, and *publishes* the file under its real name when the file is complete.
+//!
+//! Until then, the name is a *placeholder*: a symbolic link to `NAME/HIDDEN` and [`PLACEHOLDER_SUFFIX`], where `HIDDEN`
+//! is the relative path of the hidden file. The link leads through itself, so every access fails with ELOOP. In a hub's
+//! cache the link begins with [`DANGLING_PREFIX`] instead of `NAME`, so accesses fail with ENOENT.
 //!
 //! A connection to [`SOCKET`] carries one request: offset and length as native 64-bit integers, the name of the hidden
 //! file, and [`REQUEST_END`]. The answer is [`READY`] or [`FAILED`]. The connection closes without an answer when the
@@ -16,8 +19,8 @@
 
 use crate::env_vars;
 
-/// Last byte of a request. The library of release 0.4 omits it, and is never answered, because it would take any
-/// answer for [`READY`].
+/// The last byte of a request. The library of release 0.4 omits this byte. Its requests are never answered, because
+/// that library would mistake any answer for [`READY`].
 pub const REQUEST_END: u8 = 0;
 /// The hidden file contains the requested bytes.
 pub const READY: u8 = 1;
@@ -35,16 +38,19 @@ pub const PLACEHOLDER_SUFFIX: &str = "/ossc-incomplete-file";
 pub const DANGLING_PREFIX: &str = "ossc-absent";
 /// Name of the socket in the state directory, of the type `SOCK_SEQPACKET`.
 pub const SOCKET: &str = "readers";
-/// Set for a program that maps or reads its weights through the C library, so that open(2) need not wait for them.
+/// The environment variable that is set for a program that maps or reads its weights through the C library, so that
+/// open(2) need not wait for them.
 pub const LAZY_OPEN_VARIABLE: &str = env_vars::internal::OSSC_LAZY_OPEN;
-/// Holds the absolute path of the load's model directory.
+/// The environment variable that holds the absolute path of the load's model directory.
 pub const MODEL_DIR_VARIABLE: &str = env_vars::internal::OSSC_RUN_DIR;
 /// What /proc shows before the name of a file in memory (`ossc_sys::anonymous_file`).
 pub const ANONYMOUS_PREFIX: &str = "/memfd:ossc-model/";
-/// A smaller file is never in memory.
+/// The minimum size of a file in memory. Smaller files always stay on the disk.
 pub const MIN_ANONYMOUS_BYTES: u64 = 1 << 20;
-/// Holds the process ID of the load's program, in each of its processes.
+/// The environment variable with the process ID of the program that `run` started. All of its descendants inherit it.
 pub const PROGRAM_VARIABLE: &str = env_vars::internal::OSSC_RUN_PID;
+/// The variable and value that raise vLLM's startup timeout to one day.
+///
 /// vLLM exits if its engine is not ready after this many seconds, by default 600 (its `envs.py`). A stalled load fails
 /// by itself, so a day is safe.
 pub const VLLM_READY_TIMEOUT: (&str, &str) = ("VLLM_ENGINE_READY_TIMEOUT_S", "86400");
@@ -83,7 +89,8 @@ impl core::fmt::Display for ColdFile {
 pub mod tree {
     use crate::env_vars;
 
-    /// Holds the name of the tree: the ID of its first process, a hyphen, and a secret random number.
+    /// The environment variable with the name of the tree: the ID of its first process, a hyphen, and a secret random
+    /// number.
     pub const VARIABLE: &str = env_vars::internal::OSSC_TREE;
     /// The variables that choose the files. Processes that differ in them have different coordinators.
     pub const SELECTING_VARIABLES: [&str; 5] = [
@@ -93,7 +100,7 @@ pub mod tree {
         env_vars::OSSC_EXCLUDE,
         "CONNECTOR_CONFIG_PATH",
     ];
-    /// No variable or path contains this byte.
+    /// The separator between fields. No environment variable or path can contain this byte.
     pub const SEPARATOR: u8 = 0;
     /// The process examines a file, as stat(2) does.
     pub const LOOK: u8 = 1;
@@ -103,7 +110,7 @@ pub mod tree {
     pub const START: u8 = 3;
     /// The process opens the path.
     pub const OPEN: u8 = 4;
-    /// An answer up to this one is the exit status of a failed start.
+    /// The largest answer that means a failure. Such an answer is the exit status of the load that failed to start.
     pub const MAX_STATUS: u8 = 127;
     /// Every file of the model is visible, or has a placeholder.
     pub const READY: u8 = 128;

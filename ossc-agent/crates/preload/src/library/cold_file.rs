@@ -1,13 +1,15 @@
-//! Redirects a program from a cold file on a slow disk to memory.
+//! Redirects a program from a file on a slow disk to a copy in memory.
 //!
-//! The file on the disk holds the same bytes, so the program falls back to it whenever the load offers no other.
+//! A *cold* file is a complete file on a slow disk. It holds the same bytes as the copy, so the program falls back to
+//! the disk whenever the load offers no copy in memory.
 
 use crate::connector;
 use crate::placeholder::{self, Bytes};
 use crate::protocol::{ColdFile, MIN_ANONYMOUS_BYTES};
 use crate::sys::{self, AT_FDCWD, CPath};
 
-/// These GNU programs refuse a file whose descriptor refers to another inode than its path (`copy_reg` in copy.c).
+/// GNU programs that are never redirected. They refuse a file if its descriptor and its path refer to different inodes
+/// (`copy_reg` in copy.c).
 const COMPARING_PROGRAMS: [&[u8]; 3] = [b"cp", b"install", b"mv"];
 
 /// Waits until these bytes of an open file are in memory. Returns `None` if no load puts them there.
@@ -20,7 +22,8 @@ pub(crate) fn wait(fd: i32, range: [isize; 2]) -> Option<Bytes> {
     ask(ColdFile { device: stat.device, inode: stat.inode, modified: stat.modified }, range)
 }
 
-/// Not inlined, so that its path buffers use no stack for smaller files.
+/// Asks the load for the copy in memory. This is not inlined, so that calls for smaller files use no stack for its path
+/// buffers.
 #[inline(never)]
 fn ask(file: ColdFile, range: [isize; 2]) -> Option<Bytes> {
     let model_dir = connector::served_model_dir()?;

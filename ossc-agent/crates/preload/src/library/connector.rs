@@ -1,9 +1,13 @@
 //! Joins the load of a process tree that uses the OSS Connector's variables.
 //!
-//! The first process names the tree in the environment. A process whose arguments name `MODEL_DIR` joins before its
-//! `main`, and any other at its first call in that directory. It asks the coordinator of the tree, and starts one if
-//! there is none. It also reports each file that it opens until it has opened weights, because the coordinator keeps a
-//! version for the processes that use it. `protocol::tree` defines the messages.
+//! The OSS Connector is another model loader, whose users set `LD_PRELOAD`, `OSS_PATH` and `MODEL_DIR` instead of
+//! calling `run`. The first process of such a tree stores a name for the tree in the environment. Each tree has a
+//! *coordinator*, an `ossc-agent` process that starts the load.
+//!
+//! To *join* the load, a process sends a request to the coordinator, and starts a coordinator if there is none. A
+//! process whose arguments name `MODEL_DIR` joins before its `main`. Any other process joins at its first call in that
+//! directory. A process also reports each file that it opens, until it has opened weights, because the coordinator
+//! keeps a version of the model for as long as processes use it. `protocol::tree` defines the messages.
 
 use core::ffi::c_char;
 use core::mem::transmute;
@@ -16,7 +20,8 @@ use crate::protocol::{
 };
 use crate::sys::{self, AT_FDCWD, CPath, Fd, O_CLOEXEC, errno, variable};
 
-/// Programs that see the directory as it is. The last ones start an engine as another user, who then owns the files.
+/// Programs that bypass the library, and see the directory as it is. The last four start an engine as another user, and
+/// that user should own the files.
 const EXCLUDED_PROGRAMS: [&[u8]; 14] = [
     b"ossc-agent",
     b"rm",
@@ -35,14 +40,15 @@ const EXCLUDED_PROGRAMS: [&[u8]; 14] = [
 ];
 /// Programs that only examine or list the files in their arguments, as in a health check.
 const LOOKING_PROGRAMS: [&[u8]; 4] = [b"test", b"[", b"stat", b"ls"];
-/// How often a process tries to reach or start the coordinator, while another one starts or exits.
+/// How many times a process tries to reach or start the coordinator. An attempt can fail while a coordinator is
+/// starting or exiting.
 const MAX_TRIES: u32 = 500;
 const RETRY_PAUSE_MICROSECONDS: u32 = 10_000;
-/// For how long calls fail at once after a failed start. A program often tries several paths before it gives up, and
-/// each new start would wait for the source again.
+/// How long calls fail immediately after the load has failed to start. A program often tries several paths before it
+/// gives up, and each attempt to start the load would wait for the source again.
 const FAILURE_PAUSE_MILLISECONDS: u64 = 1000;
 
-/// One of the values below.
+/// Whether this process has joined the load. The value is one of the constants below.
 static STATE: AtomicU8 = AtomicU8::new(WITHOUT_VARIABLES);
 const WITHOUT_VARIABLES: u8 = 0;
 const EXCLUDED: u8 = 1;
@@ -50,15 +56,16 @@ const NOT_JOINED: u8 = 2;
 const JOINED: u8 = 3;
 const JOINED_FOR_LAZY_OPEN: u8 = 4;
 
-/// After a failed start, the time of the monotonic clock from which on this process tries again.
+/// The time on the monotonic clock at which this process may try again, after the load has failed to start.
 static NEXT_TRY: AtomicU64 = AtomicU64::new(0);
 
-/// A request other than a look has succeeded.
+/// Whether a request other than [`tree::LOOK`] has succeeded.
 static HAS_STARTED: AtomicBool = AtomicBool::new(false);
 /// This process holds the lock that pins the version of the weights.
 static HAS_WEIGHTS: AtomicBool = AtomicBool::new(false);
 
-/// The random part of the name of the tree that this process begins. Its first half identifies the program.
+/// The random part of the tree's name, used if this process is the first of its tree. The first half also identifies
+/// the current program in requests.
 static SECRET: [AtomicU64; 2] = [const { AtomicU64::new(0) }; 2];
 
 /// Why a process could not join.
@@ -72,7 +79,7 @@ enum Failure {
 /// A `posix_spawn_file_actions_t`, which is 80 bytes long.
 type FileActions = [usize; 16];
 
-// SAFETY: as in `sys`.
+// SAFETY: the signatures are those of the manual pages, and functions are marked safe by the same rule as in `sys`.
 unsafe extern "C" {
     safe static environ: usize;
     safe fn getpid() -> i32;
@@ -99,7 +106,8 @@ unsafe extern "C" {
 #[unsafe(link_section = ".init_array")]
 static CONSTRUCTOR: extern "C" fn() = begin;
 
-/// Only this function changes the environment. Later, another thread could be reading it, and Python has copied it.
+/// Runs when the library is loaded. Only this function may change the environment: later, another thread could be
+/// reading the environment, and Python has already copied it.
 extern "C" fn begin() {
     // The Connector uses 2 for a node that fetches the model from another node.
     let is_enabled =
@@ -142,7 +150,8 @@ fn enter_tree(model_dir: &[u8]) {
 
 /// Sets an environment variable that is unset.
 ///
-/// This skips the program's own setenv(3): before its `main`, that of bash would hide all other variables.
+/// This calls the C library's setenv(3), even if the program defines its own. If bash's version were called before
+/// `main`, it would hide all other variables.
 fn export(name: &str, value: &[u8]) {
     type SetEnv = extern "C" fn(&CPath, &CPath, i32) -> i32;
 
@@ -174,7 +183,7 @@ fn model_dir<'a>() -> Option<&'a [u8]> {
     if path.is_empty() { None } else { Some(path) }
 }
 
-/// The rest of a path that is `folder` or leads through it.
+/// Returns the part of `path` after `folder`, if `path` is that folder or lies inside it.
 fn path_below<'a>(path: &'a [u8], folder: &[u8]) -> Option<&'a [u8]> {
     path.strip_prefix(folder).filter(|rest| rest.is_empty() || rest.starts_with(b"/"))
 }
@@ -217,14 +226,15 @@ pub(crate) fn provide(access: u8, at: i32, path: &[u8]) -> bool {
     !must_ask || join_for_path(access, at, path).unwrap_or(true)
 }
 
-/// Starts the load for a process that has only examined files so far, and misses one. The source's current version
-/// may contain that file. Returns whether to retry the call.
+/// Starts the load if a process has only examined files so far, and now fails to find a file. The source's current
+/// version may contain that file. Returns whether to retry the call.
 pub(crate) fn provide_absent_file(at: i32, path: &[u8]) -> bool {
     let has_only_looked = joined_model_dir().is_some() && !HAS_STARTED.load(SeqCst);
     has_only_looked && join_for_path(tree::LIST, at, path).is_some()
 }
 
-/// Returns whether the process may continue, or `None` for a path outside the model directory.
+/// Joins the load for a call on this path. Returns whether the process may continue, or `None` for a path outside the
+/// model directory.
 #[inline(never)]
 fn join_for_path(access: u8, at: i32, path: &[u8]) -> Option<bool> {
     let path = absolute(at, path)?;
@@ -245,7 +255,8 @@ fn absolute(at: i32, path: &[u8]) -> Option<CPath> {
     CPath::join(&[folder.bytes(), b"/", relative])
 }
 
-/// Waits until every file is visible or has a placeholder. The first success decides the state of this process.
+/// Waits until every file is visible or has a placeholder (a link that stands in for an incomplete file). The first
+/// successful call sets the [`STATE`] of this process.
 #[inline(never)]
 fn join(access: u8, name: &[u8]) -> Result<(), Failure> {
     const F_DUPFD: i32 = 0;
@@ -271,7 +282,8 @@ fn join(access: u8, name: &[u8]) -> Result<(), Failure> {
         HAS_STARTED.store(true, SeqCst);
     }
 
-    // A forked worker shares its parent's weights, and so inherits the lock. An executed program inherits neither.
+    // A forked worker shares its parent's weights, and so inherits the lock. A newly executed program inherits neither
+    // the weights nor the lock, so the descriptor is closed on exec.
     if let Some(lock) = version_lock
         && !HAS_WEIGHTS.swap(true, SeqCst)
     {
@@ -317,7 +329,8 @@ fn ask_coordinator(access: u8, name: &[u8]) -> Result<Option<Answer>, Failure> {
     Err(fail(b"libossc_preload.so: cannot reach ossc-agent by a Unix socket\n", 1))
 }
 
-/// Every user can see the address, so it contains only a hash of the tree's name: 64-bit FNV-1a.
+/// Builds the coordinator's socket address and the request. Every user can see the address, so it contains only a hash
+/// (64-bit FNV-1a) of the tree's secret name.
 #[inline(never)]
 fn address_and_request(access: u8, name: &[u8]) -> Option<(CPath, CPath)> {
     let tree_name = tree_name()?;
@@ -344,7 +357,8 @@ fn new_socket() -> Fd {
     Fd(sys::socket(AF_UNIX.into(), SOCK_SEQPACKET | O_CLOEXEC, 0))
 }
 
-/// Returns false if another process or thread bound the address first.
+/// Binds the address, and starts a coordinator on it. Returns false if another process or thread bound the address
+/// first.
 #[inline(never)]
 fn start_coordinator(address: &CPath) -> Result<bool, Failure> {
     const SOMAXCONN: i32 = 4096;

@@ -1,7 +1,11 @@
 //! The functions that replace those of the C library.
 //!
-//! Nearly all of them first make the original call, and act only if it fails. All arguments are integers or pointers
-//! in registers, so one signature serves every function.
+//! A *placeholder* is the link that has a file's name until the file is complete. Meanwhile, the bytes are written to a
+//! *hidden file* in the state directory. A *lazy* descriptor refers to an incomplete file, and the kernel refuses reads
+//! on it (see `lazy_file`).
+//!
+//! Nearly all hooks first make the original call, and act only if that call fails. All arguments are integers or
+//! pointers in registers, so one signature serves every function.
 //!
 //! SAFETY, for the whole file: each pointer is an argument of the program's call, or the result of that call. So it
 //! points to what the call's manual page says.
@@ -48,7 +52,7 @@ const FAILS_WITH_MINUS_ONE: isize = -1;
 const HUGE_PAGE: isize = 2 << 20;
 /// Bytes that a lazy stream reads at once.
 const STREAM_BUFFER: usize = 128 << 10;
-/// Offset of the buffer in the cookie of a lazy stream, behind the descriptor.
+/// The offset of the buffer in the cookie of a lazy stream. The descriptor comes first in the cookie.
 const STREAM_BUFFER_OFFSET: usize = 64;
 /// Offset of `_fileno` in glibc's `FILE` (bits/types/struct_FILE.h).
 const FILENO_OFFSET: usize = 112;
@@ -66,7 +70,7 @@ unsafe extern "C" {
     fn setvbuf(stream: *mut i32, buffer: *mut i32, mode: i32, size: usize) -> i32;
 }
 
-/// The next definition of a function (RTLD_NEXT), or 0. The name ends with a zero.
+/// Returns the address of the next definition of a function (RTLD_NEXT), or 0. `name` must end with a zero byte.
 unsafe fn find(name: &str) -> usize {
     let function = dlsym(sys::RTLD_NEXT, name.as_ptr());
     dlerror();
@@ -167,7 +171,9 @@ macro_rules! hooks {
 
             #[unsafe(no_mangle)]
             unsafe extern "C" fn $name(a: isize, b: isize, c: isize, d: isize, e: isize, f: isize) -> isize {
-                // The constructors of other libraries run earlier. Allocators call these two under their lock.
+                // The constructors of other libraries run earlier, and may call a hook before it is resolved. Do not
+                // resolve mmap(2) and readlink(2) here: allocators call them while holding their lock, and dlsym(3) may
+                // allocate.
                 if NEXT.load(Relaxed) == 0 && !matches!(stringify!($method), "map" | "read_link") {
                     resolve();
                 }
@@ -249,8 +255,8 @@ impl Call {
             // A looping placeholder leads through its own name, so the kernel reports ENOTDIR instead of ELOOP if the
             // file is published during the call.
             ELOOP | ENOTDIR => true,
-            // Programs look for many absent files, so a single system call must rule those out. EINVAL means that a
-            // file has replaced a dangling placeholder since the call.
+            // Programs look for many files that do not exist, so rule out a placeholder with a single system call.
+            // EINVAL means that a real file has replaced a dangling placeholder since the program's call.
             ENOENT => {
                 let mut byte = 0;
                 let length =
@@ -268,15 +274,15 @@ impl Call {
         connector::provide(access, self.folder(path), self.path(path))
     }
 
-    /// A call on a folder. `failure` is its result for an error.
+    /// Makes a call that takes the path of a folder. `failure` is the value that the call returns for an error.
     unsafe fn enter(self, failure: isize) -> isize {
         if self.may_access(tree::LIST, PathArg::Plain(0)) { self.run() } else { fail(EIO, failure) }
     }
 
-    /// Retries a call that met a placeholder, once the file is complete.
+    /// Retries a call that failed on a placeholder, once the file is complete.
     ///
-    /// `instead` may produce a result from the hidden file, which spares the wait. For a file in memory, `in_memory`
-    /// receives the call with the path of a descriptor.
+    /// `instead` is tried first, with the path of the hidden file. If it returns a result, there is no wait. If the
+    /// complete file is in memory, `in_memory` makes the call, whose path then names a descriptor of that file.
     #[inline(never)]
     unsafe fn retry(
         mut self,
@@ -285,7 +291,7 @@ impl Call {
         in_memory: impl FnOnce(Self) -> isize,
     ) -> isize {
         let at = self.folder(path);
-        // The file may have been published since the call.
+        // The complete file may have replaced the placeholder since the call.
         let Some(hidden) = hidden_file(at, self.path(path), MAX_LINKS) else { return self.run() };
         if let Some(result) = instead(&hidden) {
             return result;
@@ -318,7 +324,8 @@ impl Call {
         let flags = self.words[flags_index] as i32;
         let result = self.run();
 
-        // Other flags suggest another way to read, or a descriptor for another program.
+        // Open lazily only with exactly these flags. Other flags suggest that the program reads in a way that is not
+        // hooked, or passes the descriptor to another program.
         let may_be_lazy = flags == O_CLOEXEC && self.path(path).ends_with(b".safetensors");
         let open_lazily = |at, file: &CPath| if may_be_lazy { lazy_file::open(at, file) } else { None };
 
@@ -338,7 +345,8 @@ impl Call {
             Some(ManuallyDrop::new(lazy).0 as isize)
         };
         self.retry(path, open_hidden, |mut call| {
-            // The path of a descriptor is a link, and files in memory accept O_DIRECT only from Linux 6.6 on.
+            // Drop two flags: O_NOFOLLOW because the path of a descriptor is a link, and O_DIRECT because files in
+            // memory accept it only from Linux 6.6 on.
             call.words[flags_index] &= !(O_NOFOLLOW | O_DIRECT);
             call.run()
         })
@@ -379,7 +387,8 @@ impl Call {
 
     unsafe fn real_path(mut self, result_in: ResultIn) -> isize {
         let buffer = if result_in == ResultIn::BufferArg { self.words[1] } else { 0 };
-        // Before glibc 2.36, dlsym(3) finds the oldest version, which allocates no result (its bug 14932).
+        // Before glibc 2.36, dlsym(3) finds the oldest version of realpath(3), which cannot allocate its result (glibc
+        // bug 14932). Call `canonicalize_file_name` instead.
         if buffer == 0
             && let next @ 1.. = find("canonicalize_file_name\0")
         {
@@ -390,7 +399,7 @@ impl Call {
             return return_path(&path, buffer);
         }
 
-        // A file in memory has no path, so report that of its placeholder.
+        // A file in memory has no path, so report the path of its placeholder.
         let resolve_placeholder = |_| match placeholder::real_path(text(self.words[0]), MAX_LINKS) {
             Some(path) => return_path(&path, buffer),
             None => self.run(),
@@ -398,8 +407,8 @@ impl Call {
         self.for_pointer(tree::LOOK, || self.retry(PathArg::Plain(0), |_| None, resolve_placeholder))
     }
 
-    /// Describes the hidden file in place of a placeholder. The metadata must not reveal a link, which `cp -r` would
-    /// copy.
+    /// Makes a call such as stat(2) on the hidden file instead of its placeholder. The metadata must not reveal a link,
+    /// because `cp -r` would copy the link.
     unsafe fn inspect(self, path: PathArg, metadata: Option<MetadataArg>) -> isize {
         if !self.may_access(tree::LOOK, path) {
             return fail(EIO, -1);
@@ -447,7 +456,7 @@ impl Call {
         Some(result)
     }
 
-    /// Waits for the file first, because a hard link to a placeholder would never become the file.
+    /// Creates a hard link. Waits for the file first, because a hard link to a placeholder would never become the file.
     unsafe fn link(self, path: PathArg) -> isize {
         let at = self.folder(path);
         let find_hidden = || hidden_file(at, self.path(path), 0);
@@ -478,10 +487,11 @@ impl Call {
         if target.ends_with(PLACEHOLDER_SUFFIX.as_bytes()) { fail(EINVAL, -1) } else { length }
     }
 
-    /// Reports a placeholder as a regular file, and so the file that replaced it since the folder was read.
+    /// Reads a directory entry, and reports a placeholder as a regular file. The same applies if the complete file has
+    /// replaced the placeholder since the folder was read.
     ///
-    /// Skips the state directory of an incomplete load: `cp -aL` would copy a hidden file with its holes, and link the
-    /// name of the same inode to that copy.
+    /// Skips the state directory of an incomplete load. Otherwise `cp -aL` would copy a hidden file with its holes, and
+    /// would then create the model's file, which has the same inode, as a hard link to that copy.
     unsafe fn read_directory(self) -> isize {
         const DT_REG: u8 = 8;
         const DT_LNK: u8 = 10;
@@ -522,7 +532,7 @@ impl Call {
         let [fd, buffer, length, offset, ..] = self.words;
         let fd = fd as i32;
         if !is_lazy(fd) {
-            // Another thread may have made it readable.
+            // Another thread may have made the descriptor readable since the call, so try again.
             return self.run();
         }
 
@@ -556,8 +566,8 @@ impl Call {
 
     /// Suggests an address for a large mapping of a file in memory.
     ///
-    /// The kernel maps a huge page as a whole only at a multiple of its size, and does not choose such an address with
-    /// `shmem_enabled=never` (`shmem_get_unmapped_area` in mm/shmem.c).
+    /// The kernel maps a huge page as a whole only at an address that is a multiple of the page's size. It does not
+    /// choose such an address by itself with `shmem_enabled=never` (`shmem_get_unmapped_area` in mm/shmem.c).
     unsafe fn aligned(mut self) -> Self {
         const F_GET_SEALS: i32 = 1034;
         const PRIVATE_ANONYMOUS: isize = 0x22;
@@ -612,7 +622,8 @@ unsafe fn read_memory_link(link: &[u8], buffer: isize, capacity: isize) -> Optio
 
 /// Redirects a newly opened descriptor to memory, if a load keeps its file there.
 ///
-/// While that file is incomplete, `instead` receives the link of the descriptor, and its result spares the wait.
+/// If the file in memory is incomplete, `instead` is called with the descriptor's path in /proc. If it returns a
+/// result, this function returns that result without waiting.
 unsafe fn read_from_memory<T>(fd: i32, instead: impl FnOnce(&CPath) -> Option<T>) -> Option<T> {
     let saved_errno = errno().get();
     let mut result = None;
@@ -632,14 +643,15 @@ unsafe fn read_from_memory<T>(fd: i32, instead: impl FnOnce(&CPath) -> Option<T>
     result
 }
 
-/// Not inlined, so that the path buffer uses no stack in every open(2).
+/// Calls `work` with the descriptor's path in /proc. Not inlined, so that the path buffer uses no stack in every
+/// open(2).
 #[inline(never)]
 fn with_link<T>(fd: i32, work: impl FnOnce(&CPath) -> Option<T>) -> Option<T> {
     work(&CPath::of_fd(fd)?)
 }
 
-/// Replaces the metadata of a sparse hidden file by that of its file in memory, which open(2) would return. cp(1)
-/// compares the two.
+/// Replaces the metadata of a sparse hidden file with the metadata of its file in memory. open(2) would return the file
+/// in memory, and cp(1) compares the results of stat(2) and fstat(2).
 unsafe fn describe_memory(at: i32, hidden: &CPath, call: Call, metadata: MetadataArg) {
     const AT_EMPTY_PATH: isize = 0x1000;
     const STATX_ALL: isize = 0xfff;
@@ -656,7 +668,7 @@ unsafe fn describe_memory(at: i32, hidden: &CPath, call: Call, metadata: Metadat
     }
 }
 
-/// `cookie_io_functions_t` (fopencookie(3)). The cookie is the descriptor, which the buffer follows.
+/// `cookie_io_functions_t` (fopencookie(3)). The cookie holds the descriptor, followed by the stream's buffer.
 #[repr(C)]
 struct CookieFunctions([*const (); 4]);
 

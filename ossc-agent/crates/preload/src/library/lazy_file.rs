@@ -1,7 +1,10 @@
 //! Opens weights without waiting, so that an engine can read their headers early.
 //!
 //! A *lazy* descriptor uses access mode 3 (open(2)): the kernel allows fstat(2) and lseek(2), and refuses every read
-//! and mapping. Once the file is complete, a readable descriptor takes over its number.
+//! and mapping. The hooks catch these failures, and wait for the requested bytes. Once the file is complete, a readable
+//! descriptor takes over the number of the lazy descriptor.
+//!
+//! A *hidden file* is the file in the state directory that receives the bytes during the download.
 
 use crate::placeholder::{Bytes, WHOLE, wait};
 use crate::protocol::LAZY_OPEN_VARIABLE;
@@ -18,7 +21,8 @@ const F_GETFL: i32 = 3;
 
 /// Opens a hidden file lazily. Returns `None` if the program must wait for the whole file.
 pub(crate) fn open(at: i32, hidden: &CPath) -> Option<Fd> {
-    // A library in front of this one may make the system call itself, as tcmalloc does for mmap(2), and would fail.
+    // Another library that comes before this library may make a system call directly, as tcmalloc does for mmap(2).
+    // That call would bypass the hooks, and fail on a lazy descriptor.
     let are_calls_hooked = [c"mmap", c"mmap64", c"read", c"pread64"].into_iter().all(is_own_function);
     let is_allowed = variable(LAZY_OPEN_VARIABLE).is_some() || connector::allows_lazy_open();
     if !is_allowed || !are_calls_hooked {
@@ -29,7 +33,7 @@ pub(crate) fn open(at: i32, hidden: &CPath) -> Option<Fd> {
         return Some(lazy);
     }
 
-    // The access mode needs write permission, which the files of a model directory lack.
+    // Access mode 3 needs write permission, which the files of a model directory lack. Grant it briefly, under a lock.
     let file = Fd::open(at, hidden, O_RDONLY)?;
     flock(file.0, LOCK_EX);
     fchmod(file.0, 0o644);
@@ -49,7 +53,8 @@ pub(crate) fn complete(fd: i32) -> bool {
     !is_lazy(fd) || readable(fd, WHOLE).is_some()
 }
 
-/// Like [`complete`], for a path that may name a descriptor. The kernel would reopen its file, holes included.
+/// Like [`complete`], for a path that may name a descriptor. Opening such a path would otherwise give the program the
+/// incomplete file, including its holes.
 pub(crate) fn may_open(path: &[u8]) -> bool {
     match descriptor_named_by(path) {
         Some(fd) => complete(fd),
@@ -73,7 +78,8 @@ pub(crate) fn readable(fd: i32, range: [isize; 2]) -> Option<Fd> {
     let bytes = if is_hidden(&before) { wait(AT_FDCWD, &before, range) } else { cold_file::wait(fd, range) };
     let after = link.read_link(AT_FDCWD)?;
 
-    // If a later load replaced the file, its path ends with " (deleted)", and the answer is about the new one.
+    // If a later load replaced the file, the path now ends with " (deleted)". The answer then describes the new file,
+    // and not the file of this descriptor.
     let is_replaced = is_hidden(&after) && after.bytes() != before.bytes();
     if is_replaced || is_partial(&after) {
         return None;
@@ -104,7 +110,7 @@ fn is_hidden(path: &CPath) -> bool {
     folder.ends_with(b"/.ossc/incoming/")
 }
 
-/// Whether an ended load moved this hidden file among the partial files of a hub's client.
+/// Whether a load has ended, and has renamed this hidden file to a partial download in the cache of a hub's client.
 fn is_partial(path: &CPath) -> bool {
     let path = path.bytes().strip_suffix(b" (deleted)").unwrap_or(path.bytes());
     path.ends_with(b".incomplete") || path.ends_with(b".downloadInProgress")

@@ -7,7 +7,8 @@ use crate::protocol::ANONYMOUS_PREFIX;
 use crate::sys::{AT_FDCWD, CPath, errno};
 use crate::{connector, lazy_file, placeholder};
 
-/// The path that a link such as `/proc/self/fd/3` would show on a disk. `None` for any other path. Preserves errno.
+/// Returns the path that a link such as `/proc/self/fd/3` would show if its file in memory were on the disk. Returns
+/// `None` for any other path. Preserves errno.
 pub(crate) fn resolve(path: &[u8]) -> Option<CPath> {
     let fd = lazy_file::descriptor_named_by(path)?;
 

@@ -1,4 +1,8 @@
 //! Finds the hidden file behind a placeholder, and waits for it.
+//!
+//! A placeholder is the link that has a file's name until the file is complete. The hidden file is the file in the
+//! state directory that receives the bytes. To *publish* a file is to replace its placeholder with the complete file.
+//! The downloader is the process of `run` that fetches the model.
 
 use crate::protocol::{
     DANGLING_PREFIX, NO_BYTES, PART_IN_MEMORY, PLACEHOLDER_SUFFIX, READY, REQUEST_END, SOCKET,
@@ -9,7 +13,8 @@ use crate::sys::{self, CPath, Fd, LOCK_EX, LOCK_UN, O_RDONLY, SignalSet, Timespe
 
 /// An offset and a length that cover any file.
 pub(crate) const WHOLE: [isize; 2] = [0, isize::MAX];
-/// All signals except those that a user sends to end or stop a program: SIGHUP, SIGINT, SIGQUIT, SIGTERM and SIGTSTP.
+/// The signals that are blocked during a wait. These are all signals except the ones that end or stop a program:
+/// SIGHUP, SIGINT, SIGQUIT, SIGTERM and SIGTSTP.
 const DEFERRED_SIGNALS: u64 = !0x8_4007;
 const ALL_SIGNALS: SignalSet = [!0; 16];
 const NO_SIGNALS: SignalSet = [0; 16];
@@ -18,7 +23,7 @@ const SIG_SETMASK: i32 = 2;
 pub(crate) const AF_UNIX: u16 = 1;
 pub(crate) const SOCK_SEQPACKET: i32 = 5;
 const O_PATH: i32 = 0o10_000_000;
-/// The time between two requests while a downloader takes over.
+/// The pause between two requests while a new downloader takes over from an earlier downloader.
 const RETRY_PAUSE: Timespec = [0, 50_000_000];
 
 /// The hidden file of the placeholder at `path`. Up to `links` further symbolic links may lead to that placeholder.
@@ -46,7 +51,8 @@ pub(crate) fn real_path_in(folder: &[u8], name: &[u8]) -> Option<CPath> {
     CPath::join(&[folder, b"/", name])
 }
 
-/// Follows links up to a placeholder, and passes its folder, its name and its target without the suffix to `found`.
+/// Follows links until it reaches a placeholder. Calls `found` with the placeholder's folder, its name, and its target
+/// without the suffix.
 fn follow(
     at: i32,
     path: &[u8],
@@ -118,7 +124,8 @@ pub(crate) fn wait(at: i32, hidden: &CPath, range: [isize; 2]) -> Option<Bytes> 
     None
 }
 
-/// The signal mask for a wait. Programs do not expect a timer or the exit of a child to interrupt the read of a file.
+/// The signal mask for a wait. It defers most signals, because programs do not expect a timer or the exit of a child to
+/// interrupt the read of a file.
 fn with_deferred_signals(mask: SignalSet) -> SignalSet {
     mask.map(|word| word | DEFERRED_SIGNALS)
 }
@@ -140,7 +147,7 @@ fn ask(address: &CPath, request: &CPath, blocked: &SignalSet) -> Answer {
     }
 
     if !sys::connect_and_send(&socket, address, request) {
-        // A process of another user may not connect.
+        // EACCES means that this process belongs to another user and may not connect, so a retry is useless.
         return if errno().get() == sys::EACCES { Answer::Failed } else { Answer::None };
     }
     if !poll(socket.0, None, blocked) {
@@ -152,7 +159,7 @@ fn ask(address: &CPath, request: &CPath, blocked: &SignalSet) -> Answer {
         Some((answer @ (PART_IN_MEMORY | WHOLE_IN_MEMORY), Some(file))) => {
             Answer::Ready(Bytes::InMemory { file, is_whole: answer == WHOLE_IN_MEMORY })
         }
-        // This includes an answer whose descriptor was dropped because the program is at its limit.
+        // This includes an answer whose descriptor was dropped because the program has reached its limit of open files.
         Some(_) => Answer::Failed,
         None => Answer::None,
     }
@@ -160,7 +167,7 @@ fn ask(address: &CPath, request: &CPath, blocked: &SignalSet) -> Answer {
 
 /// Waits for a message. Returns false after a signal that would also interrupt a [`wait`] for a file.
 pub(crate) fn wait_for_input(socket: &Fd) -> bool {
-    // Blocking no signal only reads the mask.
+    // Blocking an empty set changes nothing, so this call only reads the mask.
     let mut program_mask = NO_SIGNALS;
     sys::sigprocmask(SIG_BLOCK, &NO_SIGNALS, Some(&mut program_mask));
 

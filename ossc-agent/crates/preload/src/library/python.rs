@@ -1,16 +1,17 @@
 //! Lets a Python program see KeyboardInterrupt when Ctrl-C ends its wait.
 //!
 //! CPython runs signal handlers between bytecodes. The error of the failed call would unwind the program before the
-//! next bytecode, and safetensors turns every errno into FileNotFoundError. So the handlers run here, and a trace
-//! function replaces that error by their exception. It displaces a debugger's trace function. The calls use the
-//! Python/C API of 3.8 and later.
+//! next bytecode, and safetensors turns every errno into FileNotFoundError. So this module runs the handlers itself,
+//! and installs a trace function that replaces the call's error with the handler's exception. That trace function
+//! displaces any trace function of a debugger. The calls use the Python/C API of 3.8 and later.
 
 use core::mem::transmute;
 use core::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use crate::sys::dlsym;
 
-/// Type, value and traceback of a handler's exception. Only the main thread runs handlers.
+/// Type, value and traceback of a handler's exception. One static is enough, because only the main thread runs
+/// handlers.
 static EXCEPTION: [AtomicUsize; 3] = [const { AtomicUsize::new(0) }; 3];
 
 /// Calls a function of the interpreter. Returns 0 in a process without it.
@@ -39,7 +40,7 @@ pub(crate) fn run_signal_handlers() {
         }
 
         let gil = call("PyGILState_Ensure\0", [0; 3]);
-        // An `int` leaves the upper half of its register undefined.
+        // The result is 0 or -1. Test only one bit, because an `int` leaves the upper half of its register undefined.
         if call("PyErr_CheckSignals\0", [0; 3]) & 1 != 0 {
             call("PyErr_Fetch\0", EXCEPTION.each_ref().map(|part| part.as_ptr() as usize));
             call("PyEval_SetTrace\0", [raise as *const () as usize, 0, 0]);

@@ -17,7 +17,7 @@ pub(crate) const SEEK_CUR: i32 = 1;
 pub(crate) const O_RDONLY: i32 = 0;
 pub(crate) const O_CLOEXEC: i32 = 0o2_000_000;
 pub(crate) const IS_X86: bool = cfg!(target_arch = "x86_64");
-/// The handle with which dlsym(3) finds the definition behind this library.
+/// The handle with which dlsym(3) finds the next definition of a function after this library's definition.
 pub(crate) const RTLD_NEXT: isize = -1;
 const PATH_MAX: usize = 4096;
 // Arm uses other values for these two (arch/arm64/include/uapi/asm/fcntl.h).
@@ -65,7 +65,7 @@ unsafe extern "C" {
     ) -> i32;
     /// The words are a `struct msghdr`.
     fn recvmsg(fd: i32, message: &mut [usize; 7], flags: i32) -> isize;
-    /// Makes the calls whose C functions this library hooks.
+    /// Makes a system call directly. This is used where the C function would lead back into this library's hooks.
     pub(crate) fn syscall(number: isize, ...) -> isize;
     pub(crate) fn dlsym(handle: isize, name: *const u8) -> usize;
     /// The result is a `Dl_info`, which begins with the path and the address of the library.
