@@ -158,6 +158,7 @@ fn read_with_progress(reading: &Reading<'_>, count: usize) -> Vec<io::Result<Fil
     tracing::info!(event = "file_comparison_started", files = count, bytes = %total, "comparing existing files by checksum");
 
     std::thread::scope(|scope| {
+        // The sender is dropped when this closure returns, which ends the loop of the logging thread.
         let (_running, is_done) = channel::<()>();
         scope.spawn(move || {
             while is_done.recv_timeout(PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout) {
@@ -316,10 +317,14 @@ impl UnidentifiedFile {
             self.object.as_ref().filter(|object| object.size == stat.size && stat.size >= LARGE_FILE)?;
 
         let loaded = self.known.complete_records(stat).next();
-        let is_plausible = self.known.complete_records(stat).all(|record| is_same_version(record, object))
-            // The gate can block the readers of an inode on behalf of only one file, so the inode must not be shared. A
-            // file from a registry's layer may have several names with the same inode.
-            && (self.entry.is_ours && !object.is_unpacked() || self.links(directories) == 1)
+        let has_no_other_version =
+            self.known.complete_records(stat).all(|record| is_same_version(record, object));
+
+        // The gate can block the readers of an inode on behalf of only one file, so the inode must not be shared.
+        // A file from a registry's layer may have several names with the same inode.
+        let has_own_inode = || self.entry.is_ours && !object.is_unpacked() || self.links(directories) == 1;
+        let is_plausible = has_no_other_version
+            && has_own_inode()
             && self.recorded_checksums(cache_epoch, compared).is_none();
         let crc64 = object.crc64().or_else(|| loaded.map(ReadyRecord::file_crc64))?;
         if !is_plausible {
@@ -543,7 +548,9 @@ impl<'a> Reading<'a> {
         let is_due = progress.recorded_at.elapsed() >= RECORD_INTERVAL;
         let is_slow = self.started.elapsed() >= RECORD_INTERVAL;
         let is_last = progress.missing == 0 && (is_slow || size >= LARGE_FILE);
-        if size < MIN_RECORDED_FILE || file.digest.is_some() || !(is_due || is_last) {
+        let is_recordable = size >= MIN_RECORDED_FILE && file.digest.is_none();
+        let should_record = is_recordable && (is_due || is_last);
+        if !should_record {
             return;
         }
 
@@ -564,7 +571,8 @@ impl FileToRead<'_> {
             digest: progress.digest.clone(),
             ..unnamed_object(self.name, self.stat, self.polynomial)
         };
-        let whole = self.checksums(progress).to_record(self.name, object, false, self.stat, cache_epoch);
+        let verified = false;
+        let whole = self.checksums(progress).to_record(self.name, object, verified, self.stat, cache_epoch);
         if progress.missing == 0 {
             return whole;
         }

@@ -117,7 +117,8 @@ impl ControlSocket {
             .and_then(|()| socket::connect(client.as_raw_fd(), &server));
         match (connected, linked) {
             (Err(errno), _) => {
-                remove_if_exists(dir, &proof).unwrap_or_default();
+                // A leftover link is removed later, together with the socket.
+                remove_if_exists(dir, &proof).ok();
                 Err(errno.into())
             }
             (Ok(()), Err(Errno::EROFS)) => Err(Errno::EROFS.into()),
@@ -135,7 +136,7 @@ impl ControlSocket {
     pub fn authorizer(self, model_dir: &Path) -> io::Result<impl Fn(BorrowedFd<'_>) -> bool + Send + use<>> {
         let dir = state_dir(model_dir)?;
         Ok(move |client: BorrowedFd<'_>| {
-            let has_proof = || {
+            let consume_proof = || {
                 let address = socket::getpeername::<UnixAddr>(client.as_raw_fd()).ok()?;
                 let proof = self.proof_name(address.as_abstract()?);
                 unlinkat(&dir, proof.as_str(), UnlinkatFlags::NoRemoveDir).ok()
@@ -145,7 +146,7 @@ impl ControlSocket {
                 procfs::is_local_administrator(pid.try_into().ok()?).ok()
             };
             matches!(unauthorized_uid(client), Ok(None))
-                && (has_proof().is_some() || is_administrator() == Some(true))
+                && (consume_proof().is_some() || is_administrator() == Some(true))
         })
     }
 

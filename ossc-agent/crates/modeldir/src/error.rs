@@ -134,7 +134,7 @@ pub enum Error {
     /// A keeper is still blocking readers. Until its deadline, only an agent can continue the load. A plain download
     /// cannot, because it does not serve blocked readers.
     #[error(
-        "an agent has exited, and its keeper still holds readers in {path:?}; \
+        "an agent has exited, and its keeper process is still blocking the programs that read {path:?}; \
          hint: start that agent again, or wait for its --takeover-deadline"
     )]
     HeldByKeeper { path: PathBuf },
@@ -157,7 +157,10 @@ pub enum Error {
     #[error("cannot write {path:?} at byte {offset}")]
     Write { path: PathBuf, offset: u64, source: io::Error },
     /// The disk reported that it lost bytes of a complete file.
-    #[error("the disk could not store {path:?}; it is hidden, and will be fetched again at the next start")]
+    #[error(
+        "the disk could not store {path:?}; ossc hides the file from programs, \
+         and will fetch it again at the next start"
+    )]
     Lost { path: PathBuf, source: io::Error },
     /// `File::finalize` was called before all blocks were ready: a bug in the caller.
     #[error("{path:?} is not complete: {ready} of {blocks} blocks are ready")]

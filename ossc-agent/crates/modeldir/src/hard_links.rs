@@ -37,11 +37,17 @@ pub fn link_equal_files(model_dir: &Path, objects: &[Object], others: &[PathBuf]
             }
 
             let mut folders = Rollback::default();
-            model.make_directories(name, false, &mut folders)?;
+            model.make_directories(name, /* itself */ false, &mut folders)?;
             // Skip the file if linking fails, because some file systems have no hard links.
-            if fs::hard_link(other.path_of(name), model.path_of(name)).is_ok() {
+            let linked = fs::hard_link(other.path_of(name), model.path_of(name));
+            if linked.is_ok() {
                 folders.disarm();
-                state.write_record_as(&name.hash(), record, false, true)?;
+                state.write_record_as(
+                    &name.hash(),
+                    record,
+                    /* sync */ false,
+                    /* is_last */ true,
+                )?;
                 missing.remove(name.as_str());
             }
         }
@@ -67,14 +73,15 @@ pub fn copy_equal_files(model_dir: &Path, objects: &[Object], other: &Path) -> R
         }
 
         let mut folders = Rollback::default();
-        model.make_directories(name, false, &mut folders)?;
-        if fs::copy(other.path_of(name), model.path_of(name)).is_err() {
+        model.make_directories(name, /* itself */ false, &mut folders)?;
+        let copied = fs::copy(other.path_of(name), model.path_of(name));
+        if copied.is_err() {
             // Remove the partial copy. The load fetches the file instead, and reports the error if it occurs again.
             fs::remove_file(model.path_of(name)).ok();
             continue;
         }
         folders.disarm();
-        state.write_record_as(&name.hash(), record, false, true)?;
+        state.write_record_as(&name.hash(), record, /* sync */ false, /* is_last */ true)?;
     }
     Ok(())
 }

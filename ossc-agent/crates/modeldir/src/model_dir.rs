@@ -369,7 +369,8 @@ impl ModelDir {
     /// Removes the folder with this name, if it is empty.
     pub(super) fn remove_if_empty(&self, name: &ObjectPath) {
         if let Ok(parent) = self.parent_of(name) {
-            unlinkat(&*parent, name.file_name(), UnlinkatFlags::RemoveDir).unwrap_or_default();
+            // The call is expected to fail for a folder that is not empty.
+            unlinkat(&*parent, name.file_name(), UnlinkatFlags::RemoveDir).ok();
         }
     }
 

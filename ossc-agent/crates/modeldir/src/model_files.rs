@@ -146,7 +146,8 @@ impl ModelFiles {
         let state = &self.directories.state;
         let kept = Mutex::new(self.kept_earlier.clone());
         parallel::for_each(&self.aside, |hash| {
-            if state.keep_aside(hash) {
+            let is_marked = state.keep_aside(hash);
+            if is_marked {
                 lock(&kept).insert(hash.clone());
             }
             Ok(())
@@ -208,9 +209,10 @@ impl ModelFiles {
         let sync_all = || self.directories.model.sync();
         // If the sync of the file system fails, sync each file, because only that shows which file lost bytes.
         if pending.len() > MAX_SINGLE_SYNCS && sync_all().is_ok() {
-            parallel::for_each(&pending, |file| file.make_durable(true, is_cancelled)).and(sync_all())
+            parallel::for_each(&pending, |file| file.make_durable(/* synced */ true, is_cancelled))
+                .and(sync_all())
         } else {
-            for_each_file(&pending, |file| file.make_durable(false, is_cancelled))
+            for_each_file(&pending, |file| file.make_durable(/* synced */ false, is_cancelled))
         }
     }
 
@@ -282,7 +284,8 @@ impl ModelFiles {
     pub fn stand_in(&self, cold: &HashSet<String>) -> Result<Option<Self>> {
         let needs_memory = |file: &Arc<File>| {
             let is_cold = file.is_complete() && file.is_visible() && cold.contains(file.name());
-            file.size() >= MIN_ANONYMOUS_BYTES && (file.lacks_bytes() && !file.ready().is_full() || is_cold)
+            let has_missing_blocks = file.lacks_bytes() && !file.ready().is_full();
+            file.size() >= MIN_ANONYMOUS_BYTES && (has_missing_blocks || is_cold)
         };
         if !self.files.iter().any(needs_memory) {
             return Ok(None);
@@ -489,13 +492,15 @@ impl ModelFiles {
     /// Hides incomplete files, calls `on_hidden`, and undoes the changes of this start. The directory is then as
     /// before, except that incomplete files are hidden. Does nothing the second time.
     pub fn roll_back(&self, on_hidden: impl FnOnce()) -> Result<()> {
-        if std::mem::replace(&mut self.pending().is_rolled_back, true) {
+        let was_rolled_back = std::mem::replace(&mut self.pending().is_rolled_back, true);
+        if was_rolled_back {
             return Ok(());
         }
 
         let hidden = self.hide_incomplete();
         on_hidden();
         let flushed = self.flush_records();
+        // Dropping a `Rollback` runs its undo steps.
         drop(Rollback(std::mem::take(&mut self.pending().undo_steps)));
         hidden.and(flushed)
     }

@@ -72,7 +72,7 @@ pub(crate) fn remove_for(model_dir: &File) {
 /// with symbolic links resolved.
 pub fn remove_named(name: &Path) {
     // Ignore a failure, because there may be no link.
-    remove_below(Path::new(RUN), name).unwrap_or_default();
+    remove_below(Path::new(RUN), name).ok();
 }
 
 fn path_of(directory: &File) -> io::Result<PathBuf> {
@@ -101,7 +101,7 @@ fn open_parent<'a>(run: &Path, name: &'a Path, create: bool) -> io::Result<Optio
 }
 
 fn create_below(run: &Path, name: &Path) -> io::Result<()> {
-    let Some((parent, leaf)) = open_parent(run, name, true)? else { return Ok(()) };
+    let Some((parent, leaf)) = open_parent(run, name, /* create */ true)? else { return Ok(()) };
     match readlinkat(&parent, leaf) {
         Ok(target) if target == name => return Ok(()),
         Ok(_) => unlinkat(&parent, leaf, UnlinkatFlags::NoRemoveDir)?,
@@ -114,7 +114,7 @@ fn create_below(run: &Path, name: &Path) -> io::Result<()> {
 }
 
 fn remove_below(run: &Path, name: &Path) -> io::Result<()> {
-    let Some((parent, leaf)) = open_parent(run, name, false)? else { return Ok(()) };
+    let Some((parent, leaf)) = open_parent(run, name, /* create */ false)? else { return Ok(()) };
     // Remove only a link, never the socket of the keeper service.
     readlinkat(&parent, leaf)?;
     Ok(unlinkat(&parent, leaf, UnlinkatFlags::NoRemoveDir)?)

@@ -140,7 +140,7 @@ pub(super) fn open(
     for record in damaged_models {
         // Skip a file that the agent removed to free its space.
         if start.directories.model.identity_of(&record.name).is_some() {
-            start.directories.state.write_record(&record, true)?;
+            start.directories.state.write_record(&record, /* sync */ true)?;
         }
     }
 

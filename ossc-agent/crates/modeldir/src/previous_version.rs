@@ -135,7 +135,9 @@ pub(super) fn prepare(
             // Sync the list, because no ready file of the update may survive a power loss without it. If the write
             // fails, continue without the list: a full disk is reported later, or the old version is removed to make
             // room.
-            if state.write_note(PREVIOUS, &bytes, true).is_err() {
+            let sync = true;
+            let written = state.write_note(PREVIOUS, &bytes, sync);
+            if written.is_err() {
                 state.remove_ready(PREVIOUS)?;
             }
         }
@@ -176,7 +178,8 @@ fn new_files(model: &ModelDir, records: &Records, old: &Inodes) -> Inodes {
         // Without privileges, only the ready file proves that a load created a file. If a power loss has damaged the
         // ready file, the update must have just written it. So a read-only file with that name belongs to the update.
         let is_read_only = entry.stat.is_file && entry.stat.mode & !0o111 == DATA_MODE.bits();
-        if !damaged.contains(&name.hash()) || !(entry.is_ours || is_read_only) {
+        let belongs_to_update = damaged.contains(&name.hash()) && (entry.is_ours || is_read_only);
+        if !belongs_to_update {
             return None;
         }
 
@@ -222,11 +225,11 @@ fn restore(directories: &Directories) -> Result<bool> {
             if let Some(record) = records.earlier.get(&hash)
                 && !records.by_hash.contains_key(&hash)
             {
-                state.write_record(record, false)?;
+                state.write_record(record, /* sync */ false)?;
             }
 
             let backup = directories.find_backup(name, *identity).unwrap_or_default();
-            directories.show_backup(name, &backup, true)?;
+            directories.show_backup(name, &backup, /* may_replace */ true)?;
         }
         Ok(())
     };
@@ -284,14 +287,14 @@ fn discard_hidden(Directories { model, state }: &Directories) -> Result<()> {
         match (visible, earlier.get(hash)) {
             (None, _) => state.remove_record(hash)?,
             (Some(visible), Some(earlier)) if visible != record.identity => {
-                state.write_record(earlier, false)?;
+                state.write_record(earlier, /* sync */ false)?;
                 state.remove_temporaries(hash)?;
             }
             // The update kept this file, and may have given it another key and URL.
             (_, Some(earlier)) if earlier.identity == record.identity => {
                 let mut record = ReadyRecord { loaded_from: earlier.loaded_from.clone(), ..record.clone() };
                 record.object.key.clone_from(&earlier.object.key);
-                state.write_record(&record, false)?;
+                state.write_record(&record, /* sync */ false)?;
             }
             _ => continue,
         }
@@ -343,7 +346,8 @@ impl ModelFiles {
     /// Rolls this load back if it is an unfinished update. This must be the last step of the load: the ready files must
     /// already be written, and no gate may be blocking readers.
     pub fn roll_back_update(&self) -> Result<()> {
-        if restore(&self.directories)? {
+        let was_restored = restore(&self.directories)?;
+        if was_restored {
             self.create_link();
         }
         Ok(())
@@ -381,7 +385,7 @@ impl ModelFiles {
 
         let pids = living_readers(&self.directories.model).into_iter().chain(pids.iter().copied());
         let lines = Vec::from_iter(pids.filter_map(line_of).collect::<HashSet<_>>());
-        self.directories.state.write_note(READERS, lines.join("\n").as_bytes(), false)
+        self.directories.state.write_note(READERS, lines.join("\n").as_bytes(), /* sync */ false)
     }
 }
 

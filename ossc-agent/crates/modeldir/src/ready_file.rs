@@ -427,6 +427,7 @@ pub(super) fn combine_crcs(
     let power = |bytes| polynomial.power(8 * bytes);
     let full = power(layout.block_size().bytes());
     let last = power(layout.size() % layout.block_size().bytes());
+    // If the size is a multiple of the block size, the remainder above is 0, and the last block is a full one.
     let tail = if last == Polynomial::ONE { full } else { last };
 
     let mut crc = 0;

@@ -174,8 +174,11 @@ impl Directories {
 
         let leaf = earlier_name(&name.hash());
         self.state.remove_data(&leaf)?;
-        if self.move_aside(name, &leaf, |entry| entry.identity() == former.identity)? {
-            self.add_undo(rollback, name, move |it, name| it.show_backup(name, &leaf, false));
+        let was_moved = self.move_aside(name, &leaf, |entry| entry.identity() == former.identity)?;
+        if was_moved {
+            self.add_undo(rollback, name, move |it, name| {
+                it.show_backup(name, &leaf, /* may_replace */ false)
+            });
         }
         Ok(())
     }
@@ -209,7 +212,9 @@ impl Directories {
             self.state.remove_data(&leaf)?;
             link(self.state.incoming(), &leaf)?;
         }
-        self.add_undo(rollback, name, move |it, name| it.show_backup(name, &leaf, false));
+        self.add_undo(rollback, name, move |it, name| {
+            it.show_backup(name, &leaf, /* may_replace */ false)
+        });
         Ok(())
     }
 
@@ -233,7 +238,7 @@ impl Directories {
     pub(super) fn show_backup(&self, name: &ObjectPath, leaf: &str, may_replace: bool) -> Result<()> {
         let mut created = Rollback::default();
         self.model.remove_empty_folders(name);
-        self.model.make_directories(name, false, &mut created)?;
+        self.model.make_directories(name, /* itself */ false, &mut created)?;
         created.disarm();
 
         let parent = self.model.parent_of(name)?;
@@ -253,9 +258,13 @@ impl Directories {
     /// Does nothing if another file has the visible name.
     pub(super) fn hide(&self, name: &ObjectPath, ino: u64) -> Result<()> {
         let is_expected = |entry: Entry| entry.is_ours && entry.stat.ino == ino;
-        if self.model.find(name)?.is_some_and(is_expected)
-            && self.move_aside(name, &self.state.data_name(name), is_expected)?
-        {
+        let is_visible = self.model.find(name)?.is_some_and(is_expected);
+        if !is_visible {
+            return Ok(());
+        }
+
+        let was_moved = self.move_aside(name, &self.state.data_name(name), is_expected)?;
+        if was_moved {
             placeholder::create(&self.model, &*self.model.parent_of(name)?, name);
         }
         Ok(())

@@ -34,7 +34,7 @@ use ossc_sys::procfs::fd_path;
 #[derive(Debug)]
 pub struct FileRecord {
     record: ReadyRecord,
-    is_of_this_epoch: bool,
+    is_current_epoch: bool,
 }
 
 /// What a ready file says about a file, wherever that is.
@@ -68,7 +68,7 @@ pub fn file_records(model_dir: &Path) -> Result<Vec<FileRecord>> {
 fn records_of(model: &ModelDir) -> Result<Vec<FileRecord>> {
     let cache_epoch = model.cache_epoch()?;
     let wrap =
-        |record: ReadyRecord| FileRecord { is_of_this_epoch: record.cache_epoch == *cache_epoch, record };
+        |record: ReadyRecord| FileRecord { is_current_epoch: record.cache_epoch == *cache_epoch, record };
     Ok(state_dir::read_unlocked(model)?.by_hash.into_values().map(wrap).collect())
 }
 
@@ -88,7 +88,7 @@ impl FileRecord {
     /// The number of ready bytes that a load can keep when it resumes the incomplete file.
     #[must_use]
     pub fn resumable_bytes(&self) -> u64 {
-        if self.is_of_this_epoch && !self.is_complete() { self.record.ready_bytes() } else { 0 }
+        if self.is_current_epoch && !self.is_complete() { self.record.ready_bytes() } else { 0 }
     }
 
     /// Whether its load was completed.
@@ -112,7 +112,7 @@ impl FileRecord {
             Condition::Edited
         } else if self.record.is_wrong {
             Condition::Damaged
-        } else if self.is_of_this_epoch || completion.durable {
+        } else if self.is_current_epoch || completion.durable {
             Condition::Complete { verified: completion.verified, durable: completion.durable }
         } else if has_hole() {
             Condition::Damaged
@@ -143,7 +143,8 @@ impl ModelFiles {
 impl Staging {
     /// Locks the model directory `root`. Waits up to `timeout` for the lock of an agent that has exited.
     pub fn lock(model_dir: &Path, root: fs::File, timeout: Duration) -> Result<Self> {
-        let model = ModelDir::open(model_dir, Some(root), true, &mut Rollback::default())?;
+        let model =
+            ModelDir::open(model_dir, Some(root), /* is_ungated */ true, &mut Rollback::default())?;
         Ok(Self(Arc::new(Directories::lock(model.shared_with_team(), timeout)?)))
     }
 
@@ -157,7 +158,7 @@ impl Staging {
         let model = &self.0.model;
         let name = &record.record.name;
         let mut rollback = Rollback::default();
-        model.make_directories(name, false, &mut rollback)?;
+        model.make_directories(name, /* itself */ false, &mut rollback)?;
 
         let parent = model.parent_of(name)?;
         linkat(AT_FDCWD, &fd_path(file), &*parent, name.file_name(), AtFlags::AT_SYMLINK_FOLLOW)

@@ -191,7 +191,7 @@ impl StateDir {
         for (hash, record) in &records.earlier {
             if !records.by_hash.contains_key(hash) && model.identity_of(&record.name) == Some(record.identity)
             {
-                self.write_record(record, true)?;
+                self.write_record(record, /* sync */ true)?;
                 records.by_hash.insert(hash.clone(), record.clone());
             }
         }
@@ -229,13 +229,18 @@ impl StateDir {
 
         match overwrite() {
             Ok(true) => Ok(()),
-            _ => self.write_record_as(&hash, record, false, true),
+            _ => self.write_record_as(&hash, record, /* sync */ false, /* is_last */ true),
         }
     }
 
     /// Writes the ready file of a complete version that a newer version is about to replace.
     pub(super) fn write_earlier(&self, record: &ReadyRecord) -> Result<()> {
-        self.write_record_as(&earlier_name(&record.name.hash()), record, false, true)
+        self.write_record_as(
+            &earlier_name(&record.name.hash()),
+            record,
+            /* sync */ false,
+            /* is_last */ true,
+        )
     }
 
     /// Renames the current ready file of a name, if there is one, so that it describes the earlier version.
@@ -248,7 +253,12 @@ impl StateDir {
 
     /// Keeps the checksums of a file that was read, so that no later start reads it again.
     pub(super) fn write_compared(&self, record: &ReadyRecord) -> Result<()> {
-        self.write_record_as(&format!("{}{COMPARED_SUFFIX}", record.name.hash()), record, false, true)
+        self.write_record_as(
+            &format!("{}{COMPARED_SUFFIX}", record.name.hash()),
+            record,
+            /* sync */ false,
+            /* is_last */ true,
+        )
     }
 
     /// Writes a ready file under any name. See [`Self::write_record`] for the meaning of `is_last`.
@@ -269,7 +279,7 @@ impl StateDir {
     /// The note's name must end like the name of an earlier version, or in [`LAYER_SUFFIX`], so that it is not read as
     /// a ready file.
     pub(super) fn write_note(&self, name: &str, bytes: &[u8], sync: bool) -> Result<()> {
-        let written = self.write_ready(name, bytes, sync, true);
+        let written = self.write_ready(name, bytes, sync, /* is_last */ true);
         self.remove_temporaries(name).and(written)
     }
 

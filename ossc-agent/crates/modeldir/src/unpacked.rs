@@ -190,13 +190,13 @@ impl UnpackedFiles {
             let to = Part::Verified.name(&file.etag, &self.cache_epoch);
             state.rename_data(&from, &to)?;
         }
-        state.write_note(&format!("{id}{LAYER_SUFFIX}"), index, false)
+        state.write_note(&format!("{id}{LAYER_SUFFIX}"), index, /* sync */ false)
     }
 
     /// Records that these files were unpacked from a listing of layers of this `version`, for [`listed_version`].
     pub fn record_version(&self, objects: &[Object], version: &str) -> Result<()> {
         let name = format!("{}{LAYER_SUFFIX}", version_of(objects));
-        self.directories.state.write_note(&name, version.as_bytes(), true)
+        self.directories.state.write_note(&name, version.as_bytes(), /* sync */ true)
     }
 }
 

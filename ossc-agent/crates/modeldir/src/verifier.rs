@@ -69,6 +69,7 @@ pub(super) fn compute(
         let mut found = Vec::new();
         loop {
             let Some((own, mut hasher)) = lock(&tasks).next() else { return found };
+            // For the first piece, the index wraps around, so there is no piece before it.
             if let (Some(hasher), Some(before)) = (&mut hasher, pieces.get(own.start.wrapping_sub(1)))
                 && hasher.missing().start() < before.1.end()
             {

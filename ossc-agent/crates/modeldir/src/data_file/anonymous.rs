@@ -228,6 +228,7 @@ impl File {
     fn read_ahead(&self, is_cancelled: &AtomicBool) {
         let mut buffer = vec![0; READ_SIZE];
         let mut offset = 0;
+        // Stop when cancelled, at the end of the file, or after an error.
         while let (false, Ok(count @ 1..)) =
             (is_cancelled.load(Ordering::Relaxed), self.read_at(offset, &mut buffer))
         {

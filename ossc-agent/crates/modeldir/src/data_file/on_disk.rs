@@ -75,7 +75,7 @@ impl File {
             // Empty the journal. The kernel reports a loss only once, so the next run would trust any journal entries
             // of the lost blocks.
             self.truncate_journal()?;
-            return self.write_record(&self.lock(), false);
+            return self.write_record(&self.lock(), /* sync */ false);
         }
 
         for (block, crc) in record.ready_blocks() {
@@ -105,8 +105,20 @@ impl File {
             && !record.is_unlisted;
         // Replace the ready file by a plain rename (`is_last`), which a power loss does not tear on ext4. If the write
         // fails, the next `persist` retries it and reports the error.
-        let save = || self.directories.state.write_record_as(&self.name.hash(), &current, false, true);
-        self.record.set_dirty(!is_known && save().is_err());
+        let save = || {
+            self.directories.state.write_record_as(
+                &self.name.hash(),
+                &current,
+                /* sync */ false,
+                /* is_last */ true,
+            )
+        };
+        if is_known {
+            self.record.set_dirty(false);
+        } else {
+            let saved = save();
+            self.record.set_dirty(saved.is_err());
+        }
         Ok(())
     }
 
@@ -183,7 +195,12 @@ impl File {
     }
 
     fn hide(&self, disk: &DiskState) -> Result<()> {
-        if disk.completion.is_some() || self.is_unproven() || !self.visible.swap(false, Ordering::AcqRel) {
+        if disk.completion.is_some() || self.is_unproven() {
+            return Ok(());
+        }
+
+        let was_visible = self.visible.swap(false, Ordering::AcqRel);
+        if !was_visible {
             return Ok(());
         }
         let hidden = self.directories.hide(&self.name, self.stat.ino);
@@ -221,7 +238,12 @@ impl File {
         // Another thread may still be writing the record of a file that just became complete.
         let Ok(_recording) = self.record.writer.try_lock() else { return Ok(()) };
         let is_recorded = disk.completion.is_some() && !self.record.is_dirty.load(Ordering::Acquire);
-        if is_recorded && self.record.needs_cleanup.swap(false, Ordering::AcqRel) {
+        if !is_recorded {
+            return Ok(());
+        }
+
+        let needed_cleanup = self.record.needs_cleanup.swap(false, Ordering::AcqRel);
+        if needed_cleanup {
             if let Err(error) = self.remove_temporaries() {
                 self.record.needs_cleanup.store(true, Ordering::Release);
                 return Err(error);
@@ -245,13 +267,14 @@ impl File {
     pub fn flush_record(&self) -> Result<()> {
         let disk = self.lock();
         let _recording = lock(&self.record.writer);
-        if !self.record.set_dirty(false) {
+        let was_dirty = self.record.set_dirty(false);
+        if !was_dirty {
             return Ok(());
         }
 
         let record = self.to_record(disk.completion);
         drop(disk);
-        self.write_ready_file(&record, false)
+        self.write_ready_file(&record, /* sync */ false)
     }
 
     /// Like [`Self::flush_record`], for a file that has just become complete.
@@ -294,7 +317,8 @@ impl File {
         }
 
         let _recording = lock(&self.record.writer);
-        let is_recorded = !self.record.set_dirty(true);
+        let was_dirty = self.record.set_dirty(true);
+        let is_recorded = !was_dirty;
         disk.completion = Some(Completion { durable: true, ..completion });
 
         let record = self.to_record(disk.completion);
@@ -359,7 +383,7 @@ impl File {
 
     /// Writes the ready file. A failure is logged, and the next `persist` retries.
     pub(super) fn try_write_record(&self, disk: &DiskState) {
-        if let Err(error) = self.write_record(disk, false) {
+        if let Err(error) = self.write_record(disk, /* sync */ false) {
             tracing::warn!(
                 event = "progress_save_failed",
                 error = ossc_base::error_chain(&error),
@@ -371,11 +395,8 @@ impl File {
     /// Writes the ready file if it is out of date. The caller's lock prevents changes during the write.
     pub(super) fn write_record(&self, disk: &DiskState, sync: bool) -> Result<()> {
         let _recording = lock(&self.record.writer);
-        if self.record.set_dirty(false) {
-            self.write_ready_file(&self.to_record(disk.completion), sync)
-        } else {
-            Ok(())
-        }
+        let was_dirty = self.record.set_dirty(false);
+        if was_dirty { self.write_ready_file(&self.to_record(disk.completion), sync) } else { Ok(()) }
     }
 
     fn write_ready_file(&self, record: &ReadyRecord, sync: bool) -> Result<()> {
@@ -550,7 +571,7 @@ impl File {
 
         disk.completion = None;
         self.record.set_dirty(true);
-        if let Err(error) = self.write_record(&disk, true) {
+        if let Err(error) = self.write_record(&disk, /* sync */ true) {
             disk.completion = Some(completion);
             self.restore_ready();
             return Err(error);

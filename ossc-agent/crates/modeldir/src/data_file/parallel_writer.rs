@@ -28,8 +28,11 @@ impl ParallelWriter {
     pub(super) fn write_at(&self, file: &fs::File, size: u64, bytes: &[u8], offset: u64) -> io::Result<()> {
         let take_one = |count| (count < MAX_PWRITES).then_some(count + 1);
         let must_wait = self.pwrites.fetch_update(Ordering::AcqRel, Ordering::Acquire, take_one).is_err();
-        if must_wait && self.mapping(file, size).is_some_and(|mapping| mapping.write_at(bytes, offset)) {
-            return Ok(());
+        if must_wait && let Some(mapping) = self.mapping(file, size) {
+            let was_written = mapping.write_at(bytes, offset);
+            if was_written {
+                return Ok(());
+            }
         }
 
         let outcome = file.write_all_at(bytes, offset);

@@ -283,7 +283,14 @@ impl File {
     /// It opens no file, because open(2) may wait for a virus scanner that is itself waiting for this file. The ready
     /// file is written separately, by [`Self::flush_record`].
     pub fn finalize(&self) -> Result<FinalizeOutcome> {
-        while !self.needs_hashing() && self.hash_next_block()? {}
+        // Hash a small file right here. The caller hashes a large file.
+        while !self.needs_hashing() {
+            let has_hashed = self.hash_next_block()?;
+            if !has_hashed {
+                break;
+            }
+        }
+
         self.finalize_with(self.pending_digest())
     }
 

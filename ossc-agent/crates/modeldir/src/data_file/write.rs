@@ -168,7 +168,7 @@ impl File {
 
     /// Sets the modification time of the object again. An error does not matter: `finalize` sets it, too.
     fn restore_time(&self) {
-        self.open().and_then(|file| file.set_modified(self.object.modified)).unwrap_or_default();
+        self.open().and_then(|file| file.set_modified(self.object.modified)).ok();
     }
 
     /// Number of times that blocks were invalidated. Bytes written in an earlier generation may be lost.
@@ -364,7 +364,7 @@ impl File {
         if let Some(record) = record {
             self.restore_digests(record);
             // Ignore a failure, because `fetch` then finalizes the file.
-            self.finalize().and_then(|_| self.persist()).unwrap_or_default();
+            self.finalize().and_then(|_| self.persist()).ok();
         }
         Ok(())
     }

@@ -96,7 +96,7 @@ impl Start {
 
         parallel::for_each(&unused.in_place, |(hash, _)| state.remove_data(hash))?;
         for name in &folders {
-            model.make_directories(name, true, rollback)?;
+            model.make_directories(name, /* itself */ true, rollback)?;
         }
         let unused = unused.other_objects.into_iter().map(|(name, _)| name);
         let unused = plan.hidden_to_remove(self.options.gating, unused);
@@ -198,7 +198,7 @@ impl Start {
             _ => state.open_data(&name)?,
         };
         if !visible {
-            model.make_directories(&name, false, rollback)?;
+            model.make_directories(&name, /* itself */ false, rollback)?;
         }
 
         let path = model.path_of(&name);
@@ -321,7 +321,8 @@ impl Start {
 
         self.mark(&handle, name)?;
         handle.set_len(size).context("set the size of", &path)?;
-        if size > 0 && !self.options.is_sparse && !self.options.in_memory && model.is_on_disk() {
+        let reserves_space = !self.options.is_sparse && !self.options.in_memory && model.is_on_disk();
+        if size > 0 && reserves_space {
             file::preallocate(&handle, size).context("reserve space for", &path)?;
         }
         Ok(handle)
@@ -377,7 +378,12 @@ impl Start {
         let from = state.data_name(first);
         let to = state.data_name(name);
         let incoming = state.incoming();
-        if !is_provable || linkat(incoming, from.as_str(), incoming, to.as_str(), AtFlags::empty()).is_err() {
+        if !is_provable {
+            return Ok(None);
+        }
+
+        let linked = linkat(incoming, from.as_str(), incoming, to.as_str(), AtFlags::empty());
+        if linked.is_err() {
             return Ok(None);
         }
 
@@ -416,7 +422,7 @@ impl Start {
             let earlier = earlier_name(&record.name.hash());
             if state_dir::read_note(model, &earlier).is_none() {
                 // Ignore a failure here. A full disk is reported later.
-                state.write_record_as(&earlier, record, *sync, true).unwrap_or_default();
+                state.write_record_as(&earlier, record, *sync, /* is_last */ true).ok();
             }
             Ok(())
         })
@@ -437,7 +443,7 @@ impl Start {
         if !file.is_on_disk() {
             // Persist now, which removes the temporary ready file. That file would take a page of memory that the new
             // files need. After a failure, the next `persist` reports the error.
-            file.persist().unwrap_or_default();
+            file.persist().ok();
         }
         Ok(())
     }
@@ -483,7 +489,7 @@ impl Start {
 fn restore_records(state: &StateDir, name: &ObjectPath, known: &VersionRecords) -> Result<()> {
     let current = match &known.current {
         Some(record) => {
-            state.write_record(record, false).and_then(|()| state.remove_temporaries(&name.hash()))
+            state.write_record(record, /* sync */ false).and_then(|()| state.remove_temporaries(&name.hash()))
         }
         None => state.remove_record(&name.hash()),
     };

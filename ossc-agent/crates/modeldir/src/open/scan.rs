@@ -177,7 +177,8 @@ impl Start {
         if let Some(record) = known.for_inode(&hidden.stat)
             && !record.is_unlisted
         {
-            state.write_record(&ReadyRecord { is_unlisted: true, ..record.clone() }, false)?;
+            state
+                .write_record(&ReadyRecord { is_unlisted: true, ..record.clone() }, /* sync */ false)?;
         }
         Ok(true)
     }

@@ -95,7 +95,7 @@ impl Access {
         self.set_file_mode(&self.dir, LOCK_FILE)?;
 
         *is_shared = true;
-        self.set_modes(true)
+        self.set_modes(/* is_shared */ true)
     }
 
     /// Denies other users access to the directories, for at least as long as the caller keeps the guard. Even a process
@@ -103,7 +103,7 @@ impl Access {
     pub(super) fn close(&self) -> io::Result<MutexGuard<'_, bool>> {
         let mut is_shared = lock(&self.is_shared);
         if *is_shared {
-            self.set_modes(false)?;
+            self.set_modes(/* is_shared */ false)?;
             *is_shared = false;
         }
         Ok(is_shared)

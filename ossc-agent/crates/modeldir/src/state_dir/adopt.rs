@@ -34,7 +34,7 @@ const NEW_STATE_DIR: &str = ".ossc.new";
 /// Mode bit of a directory in which users can replace only their own files.
 const STICKY: u32 = 0o1000;
 /// The write bits for the group and for all other users.
-const WRITABLE_BY_OTHERS: u32 = 0o022;
+const WRITABLE_BY_GROUP_OR_OTHERS: u32 = 0o022;
 /// Mode bit of a directory that its group may change.
 const WRITABLE_BY_GROUP: u32 = 0o020;
 
@@ -46,11 +46,20 @@ pub(super) fn is_allowed(model: &ModelDir, state: &File) -> io::Result<bool> {
     let model = model.root().metadata()?;
     let state = state.metadata()?;
 
-    let sharing = if model.mode() & STICKY == 0 { model.mode() & WRITABLE_BY_OTHERS } else { 0 };
-    Ok(match state.mode() & WRITABLE_BY_OTHERS {
+    // In a sticky directory, the right to write does not include the right to replace the files of other users.
+    let is_sticky = model.mode() & STICKY != 0;
+    let replace_bits = if is_sticky { 0 } else { model.mode() & WRITABLE_BY_GROUP_OR_OTHERS };
+    let non_owners_may_replace = replace_bits != 0;
+    let group_may_replace = replace_bits & WRITABLE_BY_GROUP != 0;
+
+    Ok(match state.mode() & WRITABLE_BY_GROUP_OR_OTHERS {
+        // Only this user can write in the state directory.
         0 if state.uid() == geteuid().as_raw() => true,
-        0 => geteuid().is_root() && (model.uid() == state.uid() || sharing != 0),
-        WRITABLE_BY_GROUP => sharing & WRITABLE_BY_GROUP != 0 && model.gid() == state.gid(),
+        // Only its owner, who is another user, can write in it. Emptying it takes root.
+        0 => geteuid().is_root() && (model.uid() == state.uid() || non_owners_may_replace),
+        // Its group can write in it, so the same group must be able to replace the model's files.
+        WRITABLE_BY_GROUP => group_may_replace && model.gid() == state.gid(),
+        // Every user can write in it.
         _ => false,
     })
 }
@@ -76,14 +85,17 @@ pub(super) fn has_closed_lock(state: &File) -> bool {
 /// directory.
 pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc<File>> {
     let failed = || Error::io("take over", path);
-    let locked = open_for_reading(old, LOCK_FILE).ok();
-    if let Some(lock) = &locked
-        && matches!(lock.try_lock(), Err(TryLockError::WouldBlock))
-    {
-        return Err(busy(lock, path));
+
+    // Lock the old directory if its lock file can be opened. The lock is held until the file is closed.
+    let lock_file = open_for_reading(old, LOCK_FILE).ok();
+    if let Some(lock) = &lock_file {
+        let attempt = lock.try_lock();
+        if matches!(attempt, Err(TryLockError::WouldBlock)) {
+            return Err(busy(lock, path));
+        }
     }
 
-    let is_of_other_user = old.metadata().map_err(failed())?.uid() != geteuid().as_raw();
+    let belonged_to_other_user = old.metadata().map_err(failed())?.uid() != geteuid().as_raw();
     let mut rollback = Rollback::default();
     let new = open_directory(model.root(), NEW_STATE_DIR, &model.path().join(NEW_STATE_DIR), &mut rollback)?;
     if new.metadata().map_err(failed())?.uid() != geteuid().as_raw() {
@@ -92,18 +104,25 @@ pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc
             problem: "it belongs to another user",
         });
     }
-    model.pass_group_on(&new).unwrap_or_default();
+
+    // Setting the group is best effort, here and below: this user can use the new directories with any group.
+    model.pass_group_on(&new).ok();
 
     for name in [READY_DIR, INCOMING_DIR] {
         let to = open_directory(&new, name, &path.join(name), &mut rollback)?;
-        model.pass_group_on(&to).unwrap_or_default();
+        model.pass_group_on(&to).ok();
         let Ok(from) = open_dir(old, name) else {
             continue;
         };
         move_files(&from, &to).map_err(failed())?;
-        let owned = if name == INCOMING_DIR { change_owner(&to) } else { copy_files_of_others(&to) };
-        owned.map_err(failed())?;
-        unlinkat(old, name, UnlinkatFlags::RemoveDir).unwrap_or_default();
+        if name == INCOMING_DIR {
+            change_owner(&to).map_err(failed())?;
+        } else {
+            copy_files_of_others(&to).map_err(failed())?;
+        }
+
+        // If this fails, the removal of the old state directory below fails too, and reports it.
+        unlinkat(old, name, UnlinkatFlags::RemoveDir).ok();
     }
 
     marker::copy_all(old, &new);
@@ -118,7 +137,7 @@ pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc
     if exchanged == Err(Errno::EINVAL) {
         // NFS and some other file systems cannot exchange names. Empty the old directory, and rename the new directory
         // over it.
-        drop(locked);
+        drop(lock_file);
         empty_old(old, &new).map_err(failed())?;
         renameat(root, NEW_STATE_DIR, root, STATE_DIR).context("take over", path)?;
     } else {
@@ -128,12 +147,12 @@ pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc
             tracing::warn!(
                 event = "old_state_dir_kept",
                 %error,
-                "cannot remove the empty {NEW_STATE_DIR} of a download"
+                "cannot remove the replaced state directory, which was renamed to {NEW_STATE_DIR}"
             );
         }
     }
 
-    if is_of_other_user {
+    if belonged_to_other_user {
         tracing::info!(
             event = "download_taken_over",
             "taking over the files that another user has downloaded"
@@ -148,9 +167,15 @@ fn empty_old(old: &File, new: &File) -> io::Result<()> {
         let metadata = open_path(old, &name).and_then(|found| found.metadata());
         let is_own_socket =
             metadata.is_ok_and(|it| it.file_type().is_socket() && it.uid() == geteuid().as_raw());
-        if !is_own_socket || renameat(old, name.as_str(), new, name.as_str()).is_err() {
-            remove_if_exists(old, &name).unwrap_or_default();
+        if is_own_socket {
+            let moved = renameat(old, name.as_str(), new, name.as_str());
+            if moved.is_ok() {
+                continue;
+            }
         }
+
+        // If an entry remains, the caller cannot remove the directory, and reports that.
+        remove_if_exists(old, &name).ok();
     }
     Ok(())
 }
@@ -175,9 +200,13 @@ fn move_files(from: &File, to: &File) -> io::Result<()> {
 /// changed, the file is replaced by a copy. A file that cannot be read for copying is removed.
 fn copy_files_of_others(ready: &File) -> io::Result<()> {
     for name in file_names(ready)? {
-        if open_path(ready, &name)?.metadata()?.uid() == geteuid().as_raw()
-            || fchownat(ready, name.as_str(), Some(geteuid()), None, AtFlags::AT_SYMLINK_NOFOLLOW).is_ok()
-        {
+        let owner = open_path(ready, &name)?.metadata()?.uid();
+        if owner == geteuid().as_raw() {
+            continue;
+        }
+
+        let chowned = fchownat(ready, name.as_str(), Some(geteuid()), None, AtFlags::AT_SYMLINK_NOFOLLOW);
+        if chowned.is_ok() {
             continue;
         }
 
@@ -196,7 +225,8 @@ fn copy_files_of_others(ready: &File) -> io::Result<()> {
 fn change_owner(incoming: &File) -> io::Result<()> {
     for name in file_names(incoming)? {
         let flags = AtFlags::AT_SYMLINK_NOFOLLOW;
-        if fchownat(incoming, name.as_str(), Some(geteuid()), None, flags).is_err() {
+        let chowned = fchownat(incoming, name.as_str(), Some(geteuid()), None, flags);
+        if chowned.is_err() {
             remove_if_exists(incoming, &name)?;
         }
     }

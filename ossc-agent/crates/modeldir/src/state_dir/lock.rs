@@ -84,7 +84,7 @@ impl Lock {
             };
             let lock = lock.map_err(failed)?;
             if has_other_users {
-                unless_dictated(fchmod(&lock, TEAM_FILE_MODE), false).map_err(failed)?;
+                unless_dictated(fchmod(&lock, TEAM_FILE_MODE), /* is_required */ false).map_err(failed)?;
             }
             Ok::<_, Error>(lock)
         };

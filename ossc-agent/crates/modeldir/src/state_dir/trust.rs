@@ -36,25 +36,27 @@ pub(super) fn establish(model: &ModelDir, dir: Arc<File>, path: &Path) -> Result
     let failed = || Error::io("examine", path);
     let metadata = dir.metadata().map_err(failed())?;
     let is_own = metadata.uid() == geteuid().as_raw();
-    let is_of_team = model.is_team() && metadata.gid() == model.root().metadata().map_err(failed())?.gid();
+    let has_team_group =
+        model.is_team() && metadata.gid() == model.root().metadata().map_err(failed())?.gid();
 
-    let other_writers = if is_of_team { Mode::S_IWOTH } else { Mode::S_IWGRP | Mode::S_IWOTH };
-    let is_closed = metadata.mode() & other_writers.bits() == 0;
+    let other_writers = if has_team_group { Mode::S_IWOTH } else { Mode::S_IWGRP | Mode::S_IWOTH };
+    let excludes_outsiders = metadata.mode() & other_writers.bits() == 0;
     let is_open_to_team =
-        is_of_team && metadata.mode() & Mode::S_IWGRP.bits() != 0 && !adopt::has_closed_lock(&dir);
-    let lacks_group = model.is_team() && !is_of_team;
+        has_team_group && metadata.mode() & Mode::S_IWGRP.bits() != 0 && !adopt::has_closed_lock(&dir);
+    let lacks_group = model.is_team() && !has_team_group;
 
-    if is_closed && (is_open_to_team || is_own && !lacks_group && !adopt::has_files_of_root(&dir)) {
-        return Ok((dir, is_of_team));
+    let is_usable_by_owner = || is_own && !lacks_group && !adopt::has_files_of_root(&dir);
+    if excludes_outsiders && (is_open_to_team || is_usable_by_owner()) {
+        return Ok((dir, has_team_group));
     }
 
     // Accept the directory if the file system dictates its owner or mode, because a new directory would look the same.
     // No agent loads into such a file system.
     if !model.is_local()
         && let Ok(new) = probe(model)
-        && let has_modes = new.mode() & 0o777 & !FILE_MODE.bits() == 0
-        && (!has_modes || new.uid() != geteuid().as_raw())
-        && (is_closed || !has_modes)
+        && let honours_modes = new.mode() & 0o777 & !FILE_MODE.bits() == 0
+        && (!honours_modes || new.uid() != geteuid().as_raw())
+        && (excludes_outsiders || !honours_modes)
         && new.uid() == metadata.uid()
     {
         return Ok((dir, true));
@@ -65,7 +67,7 @@ pub(super) fn establish(model: &ModelDir, dir: Arc<File>, path: &Path) -> Result
     }
 
     let path = path.to_owned();
-    Err(match (is_own, is_of_team) {
+    Err(match (is_own, has_team_group) {
         (true, _) => Error::UntrustedStateDir { path, problem: "other users may write in it" },
         (false, false) => Error::UntrustedStateDir { path, problem: "it belongs to another user" },
         (false, true) => Error::StateDirNotShared { path, owner: metadata.uid() },
@@ -88,7 +90,7 @@ pub(super) fn open_team_directory(
 
     if dir.metadata().is_ok_and(|metadata| metadata.mode() & 0o777 == DIRECTORY_MODE.bits()) {
         let opened_up = model.pass_group_on(&dir).and(fchmod(&*dir, TEAM_DIRECTORY_MODE - Mode::S_IRWXO));
-        unless_dictated(opened_up, false).context("set the mode of", path)?;
+        unless_dictated(opened_up, /* is_required */ false).context("set the mode of", path)?;
     }
     Ok(dir)
 }
