@@ -38,7 +38,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use crate::agent;
 use ossc_base::env_vars;
 use ossc_base::error_chain;
-use ossc_config::{Environment, Flags, Volume};
+use ossc_config::{Environment, Flags};
 use ossc_sys::privileges;
 
 pub use exit::Exit;
