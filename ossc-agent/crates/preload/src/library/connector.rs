@@ -223,10 +223,12 @@ pub(crate) fn provide(access: u8, at: i32, path: &[u8]) -> bool {
             _ => false,
         },
     };
-    if !must_ask { return true; }
+    if !must_ask {
+        return true;
+    }
 
-// A call on a path outside the model directory may always proceed.
-join_for_path(access, at, path).unwrap_or(true)
+    // A call on a path outside the model directory may always proceed.
+    join_for_path(access, at, path).unwrap_or(true)
 }
 
 /// Starts the load if a process has only examined files so far, and now fails to find a file. The source's current
@@ -279,9 +281,9 @@ fn join(access: u8, name: &[u8]) -> Result<(), Failure> {
 
     let state = if byte == tree::READY_FOR_LAZY_OPEN { JOINED_FOR_LAZY_OPEN } else { JOINED };
     let is_first_join = STATE.compare_exchange(NOT_JOINED, state, SeqCst, SeqCst).is_ok();
-if is_first_join {
+    if is_first_join {
         // The duplicate is never closed: the open connection tells the coordinator that the tree is alive.
-sys::fcntl(connection.0, F_DUPFD, FIRST_DESCRIPTOR);
+        sys::fcntl(connection.0, F_DUPFD, FIRST_DESCRIPTOR);
     }
     if access != tree::LOOK {
         HAS_STARTED.store(true, SeqCst);

@@ -581,7 +581,7 @@ impl Call {
             let free = Self { words: [0, room, 0, PRIVATE_ANONYMOUS, -1, 0], ..self }.run();
             if free != -1 && syscall(SYS_MUNMAP, free, room) == 0 {
                 // Choose the first address that has the same position within a huge page as the file's offset.
-self.words[0] = free + (offset.wrapping_sub(free) & (HUGE_PAGE - 1));
+                self.words[0] = free + (offset.wrapping_sub(free) & (HUGE_PAGE - 1));
             }
         }
 
@@ -659,7 +659,7 @@ unsafe fn describe_memory(at: i32, hidden: &CPath, call: Call, metadata: Metadat
 
     let Metadata { start, size, blocks, .. } = metadata.locate(call);
     // stat(2) counts blocks of 512 bytes.
-let is_sparse = *blocks < *size / 512;
+    let is_sparse = *blocks < *size / 512;
     if is_sparse && let Some(Bytes::InMemory { file, .. }) = wait(at, hidden, NO_BYTES) {
         match metadata {
             MetadataArg::Stat(_) => syscall(SYS_FSTAT, file.0, start),
