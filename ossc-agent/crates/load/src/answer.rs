@@ -1,7 +1,8 @@
-//! The answer of a source to one listing, which all plans of a start share.
+//! The result of listing a source, which is shared by all plans of one command.
 //!
-//! The launcher of `run` lists the source to choose how the program starts. The load that follows, in the same process
-//! or in a helper, applies its own rules to that answer and does not ask again.
+//! The launcher (the `run` process that the user starts) lists the source in order to choose how the program starts.
+//! The load follows in the same process or in a helper process. It applies its own rules to the same answer, and does
+//! not list the source again.
 
 use std::time::Duration;
 
@@ -14,20 +15,21 @@ use ossc_origin::SavedClient;
 /// What a source has answered.
 #[derive(Debug)]
 pub enum SourceAnswer {
-    /// It has listed the model.
+    /// The source has listed the model.
     Listed(SavedListing),
-    /// It has refused, or has not responded. A second request would double the time until the error.
+    /// The source has refused, or has not responded. The error is kept, because a second request would double the time
+    /// until the user sees the error.
     Failed(Error),
 }
 
-/// A listing that another process can use. It does not depend on the files that a destination has.
+/// A listing that another process can use. It does not depend on which files the destination already contains.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SavedListing {
     /// The objects that the program reads.
     pub(crate) objects: Vec<Object>,
     pub(crate) excluded: Vec<Object>,
     pub(crate) client: SavedClient,
-    /// A long time indicates a distant store.
+    /// How long the listing took. A long time indicates a distant store.
     pub(crate) took: Duration,
 }
 

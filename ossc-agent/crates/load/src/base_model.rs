@@ -1,8 +1,9 @@
-//! Refuses a source that only extends a model, unless that model is there, too.
+//! Refuses a source that only extends a model, unless the base model is available too.
 //!
-//! The ModelKit of an adapter refers to its base. ossc does not follow that reference, because the base may be in
-//! another registry with other credentials. The user names the base as an additional source, or loads it into the
-//! directory first. It may come from a mirror, so any other weights count. `plan` calls this.
+//! An adapter that is packaged as a ModelKit (an OCI artifact for models) refers to its base model. ossc does not
+//! follow that reference, because the base may be in another registry with other credentials. The user either names the
+//! base as an additional source, or loads it into the directory first. The base may come from a mirror, so any other
+//! weights count as the base. `plan` calls this module.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -13,7 +14,8 @@ use ossc_modeldir::{all_files, is_weights, loaded_files};
 use ossc_origin::Client;
 use ossc_spec::LoadSpec;
 
-/// Fails if the listed files need a base that is neither in a source nor in `model_dir`. `None` means a new directory.
+/// Fails if the listed files need a base model that is neither in a source nor in `model_dir`. A `model_dir` of `None`
+/// means a new directory.
 pub(crate) fn check(
     spec: &LoadSpec,
     client: &Client,

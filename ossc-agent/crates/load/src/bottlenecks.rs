@@ -1,6 +1,6 @@
 //! Finds the limits of a machine that slow a large load, whatever its settings.
 //!
-//! The start of a load logs them, and `doctor` reports them.
+//! A load logs these limits when it starts, and `ossc-agent doctor` reports them.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -14,13 +14,14 @@ use ossc_spec::LoadSpec;
 use ossc_sys::file::FileSystem;
 use ossc_sys::memory;
 
-/// A smaller load or file loses only seconds.
+/// The size from which a load or a file is worth a warning. Below this size, a bottleneck costs only seconds.
 const LARGE: u64 = 16 << 30;
-/// About this many files on a disk are needed to absorb 100 Gbit/s (docs/bench/large.md).
+/// The approximate number of files that must be written in parallel for a disk to keep up with 100 Gbit/s
+/// (docs/bench/large.md).
 const FILES_FOR_LINK: u64 = 8;
 const IN_MEMORY: &str = "if the link is faster than that, load into memory, with --in-memory or on a tmpfs";
 
-/// What was found, and what helps.
+/// The description of a bottleneck, and the advice for it.
 pub type Bottleneck = (String, &'static str);
 
 /// Finds the bottlenecks of a load into `dir`, or into memory if that is `None`. `missing` lists the bytes that each
@@ -40,7 +41,7 @@ pub fn find(spec: &LoadSpec, dir: Option<&Path>, missing: &[u64], is_measured: b
         found = of_disk(missing, if is_measured { None } else { dirty_limit });
     }
 
-    // Bridges, tunnels and the links of containers have no device.
+    // Count only physical interfaces. Bridges, tunnels and the links of containers have no `device` entry.
     let is_usable = |nic: &InterfaceAddress| {
         nic.flags.contains(InterfaceFlags::IFF_RUNNING)
             && nic.address.is_some_and(|address| address.as_sockaddr_in().is_some())

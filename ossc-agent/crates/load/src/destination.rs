@@ -1,6 +1,7 @@
-//! The place to which the files of a load go.
+//! Describes where the files of a load go: a directory, or a hub's cache.
 //!
-//! A plan resolves it once, before the load. Each `match` lists every variant.
+//! A plan resolves the destination once, before the load. Each `match` in this file lists every variant, so that a new
+//! variant cannot be overlooked.
 
 #![deny(clippy::wildcard_enum_match_arm)]
 
@@ -21,7 +22,7 @@ use ossc_modeldir::{ModelFiles, Owner};
 use ossc_spec::{HubCache, LoadSpec};
 use ossc_sys::file::{open_beneath, open_with_flags};
 
-/// Folder in the state directory for the empty model directories of caches that cannot be loaded into.
+/// The folder in the state directory that holds the empty model directories of [`Destination::CompleteCache`].
 const UNUSED_MODEL_DIRS: &str = "complete-models";
 
 /// Where programs find the files of a load.
@@ -30,10 +31,10 @@ const UNUSED_MODEL_DIRS: &str = "complete-models";
 pub enum Destination {
     /// In the model directory itself.
     Directory(PathBuf),
-    /// In a hub cache. The model directory is inside that cache, and stages the files while they load.
+    /// In a hub cache. The model directory is inside that cache, and holds the files until they are complete.
     HubCache { cache: HubCache, model_dir: PathBuf },
-    /// In a hub cache that cannot be loaded into, and so serves only a complete model. The model directory is
-    /// elsewhere, and stays empty.
+    /// In a hub cache that a load cannot fill, for example because the cache is read-only. Such a cache can serve only
+    /// a model that is already complete. The model directory is elsewhere, and stays empty.
     CompleteCache { cache: HubCache, model_dir: PathBuf },
 }
 
@@ -55,8 +56,8 @@ impl Destination {
         }
     }
 
-    /// The destination of a load whose readers wait in the kernel. Creates the folders of a cache, and those of the
-    /// user who ran sudo.
+    /// The destination of a load whose readers are blocked in the kernel. Creates the folders of a cache. Under sudo,
+    /// also creates the model directory on behalf of the user who ran sudo.
     pub fn for_readers(spec: &LoadSpec) -> Result<Self> {
         match Self::of(spec) {
             Self::HubCache { cache, .. }
@@ -126,19 +127,20 @@ impl Destination {
         self.target().is_some()
     }
 
-    /// Creates and opens the model directory, if another user can change where its path leads.
+    /// Creates and opens the model directory if it is inside a hub cache, where another user can change where its path
+    /// leads. Returns `None` for any other destination.
     pub fn open(&self) -> Result<Option<fs::File>> {
         let Some(cache) = self.target() else { return Ok(None) };
         Ok(Some(ossc_hub_cache::open_model_dir(cache)?))
     }
 
-    /// The version that offline programs find, for [`Self::close`].
+    /// The commit that offline programs currently find in the cache. The caller later passes it to [`Self::close`].
     pub fn version(&self) -> Option<String> {
         ossc_hub_cache::cached_commit(self.target()?)
     }
 
-    /// Returns the destination to its user. Without a `model`, does nothing while another process holds the model
-    /// directory.
+    /// Hands the destination back to its user, who then owns the files. Without a `model`, does nothing while another
+    /// process holds the model directory.
     pub fn release(&self, model: Option<&ModelFiles>) {
         let given = match self {
             Self::HubCache { cache, .. } => return ossc_hub_cache::release_cache(cache, model),
@@ -153,8 +155,10 @@ impl Destination {
         }
     }
 
-    /// Undoes the layout of a load that cannot start. With `is_takeover`, a keeper holds readers, so root keeps the
-    /// destination.
+    /// Undoes the creation of the files, for a load that cannot start.
+    ///
+    /// `is_takeover` means that a keeper (the process that keeps readers blocked while the agent restarts) is still
+    /// blocking readers. In that case, root stays the owner of the destination.
     pub(crate) fn undo(&self, model: &ModelFiles, is_takeover: bool) -> Result<()> {
         model.roll_back(|| ())?;
         if !is_takeover {
@@ -163,7 +167,8 @@ impl Destination {
         Ok(())
     }
 
-    /// Removes what only a running program needs. After a load into memory, restores the `earlier` version, or none.
+    /// Removes from a hub cache what only a running program needs. After a load into memory, points the branch back to
+    /// the `earlier` commit, or removes the branch if there is no such commit.
     pub fn close(self, spec: &LoadSpec, earlier: Option<&str>) {
         let Some(cache) = self.cache() else { return };
         if spec.in_memory {

@@ -1,7 +1,7 @@
 //! Decides whether to copy a model from memory to disk, and records the speed.
 //!
-//! Later starts rely on that copy, so it is made whenever it fits. The exception is a pod, where the copy must not
-//! make the kubelet evict anything. The record tells a later start that the network would deliver the model faster
+//! Later loads rely on that copy, so the copy is made whenever it fits. The exception is a pod, where the copy must not
+//! make the kubelet evict anything. The speed record tells a later load that the network would deliver the model faster
 //! than the copy (`memory_load`).
 
 use std::fs::{self, File};
@@ -12,32 +12,34 @@ use ossc_modeldir::{ModelFiles, STATE_DIR};
 use ossc_spec::CopyRule;
 use ossc_sys::file::{FileSystem, FreeSpace, ignore_missing};
 
-/// The share of a disk that stays free in a pod. The kubelet evicts pods below 15 % (`imagefs.available` in Kubernetes'
-/// "Node-pressure Eviction").
+/// The percentage of a disk that the copy must leave free in a pod. The kubelet evicts pods below 15 %
+/// (`imagefs.available` in Kubernetes' "Node-pressure Eviction").
 pub const RESERVE_PERCENT: u64 = 16;
-/// Empty file in the state directory of a model whose copy was slower than its download.
+/// The name of the empty marker file in the state directory that says that the disk copy was slower than the download.
 const SLOW_DISK: &str = "slow-disk";
-/// The time of a smaller transfer says more about latency than about speed.
+/// The minimum size of a transfer whose speed is compared. The duration of a smaller transfer says more about latency
+/// than about speed.
 const MIN_SAMPLE_BYTES: u64 = 32 << 20;
-/// A disk that costs a start less than this is not worth a second download.
+/// The minimum delay for which a disk counts as slow. A shorter delay is not worth downloading the model again.
 const MIN_DELAY: Duration = Duration::from_secs(1);
 
 /// Why a model is not copied to its directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NoCopy {
-    /// The settings forbid it.
+    /// The settings forbid a copy.
     #[error("gets no copy")]
     Declined,
-    /// The kubelet counts that layer against `ephemeral-storage`, and a restart of the container empties it.
+    /// The directory is in the pod's writable layer. The kubelet counts that layer against `ephemeral-storage`, and a
+    /// restart of the container empties it.
     #[error("gets no copy in the pod's writable layer; hint: mount a volume there to keep a copy")]
     WritableLayer,
-    /// It would take the reserve.
+    /// The copy would leave less than [`RESERVE_PERCENT`] of the disk free.
     #[error(
         "has no room for a copy that leaves {RESERVE_PERCENT} % of the disk free; \
          hint: use --disk-copy on to fill that space too"
     )]
     Reserve,
-    /// It does not fit.
+    /// The copy does not fit on the disk.
     #[error("has no room for a copy")]
     NoRoom,
 }
@@ -74,7 +76,8 @@ pub(crate) struct Transfer {
     pub(crate) time: Duration,
 }
 
-/// Whether the link would have delivered the bytes of a copy clearly sooner. `None` if the transfers are too small.
+/// Whether the network would have delivered the copied bytes clearly sooner than the disk stored them. `None` if the
+/// transfers are too small.
 fn is_slower(copy: Transfer, download: Transfer) -> Option<bool> {
     if copy.bytes.min(download.bytes) < MIN_SAMPLE_BYTES {
         return None;
@@ -89,7 +92,7 @@ pub(crate) fn record_path(model_dir: &Path) -> PathBuf {
     model_dir.join(STATE_DIR).join(SLOW_DISK)
 }
 
-/// Records how the copy compares with the download. Without a record, a later start only reads the disk.
+/// Records whether the copy was slower than the download. Without such a record, a later load simply reads the disk.
 pub(crate) fn record_speed(model_dir: &Path, copy: Transfer, download: Transfer) {
     let Some(is_slow) = is_slower(copy, download) else { return };
 

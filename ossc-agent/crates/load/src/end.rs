@@ -1,4 +1,7 @@
-//! The ways in which a load ends, and what each does with its files. Pure.
+//! Lists the ways in which a load ends, and what happens to its files.
+//!
+//! This module does no I/O. A *client* is the hub library of the program, such as huggingface_hub, which can fetch
+//! missing files by itself.
 
 use ossc_spec::HubClient;
 
@@ -13,7 +16,8 @@ pub enum End {
     Stopped,
     /// Like `Stopped`, but the container or machine is shutting down, so there is no time for copies.
     Shutdown,
-    /// The load cannot fetch the rest, so it falls back to the client of a program that is running or about to start.
+    /// The load cannot fetch the remaining files, and leaves them to the client of a program that is running or about
+    /// to start.
     Fallback,
 }
 
@@ -22,7 +26,7 @@ pub enum End {
 pub(super) enum Version {
     /// The previous version is removed.
     Confirm,
-    /// Both stay, and the next load continues the update.
+    /// Both versions stay, and the next load continues the update.
     Keep,
     /// The previous version is restored.
     RollBack,
@@ -31,13 +35,15 @@ pub(super) enum Version {
 /// What happens to the incomplete files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rest {
-    /// They stay for the next load.
+    /// The files stay for the next load.
     Keep,
-    /// They stay, without the space of their missing blocks.
+    /// The files stay, but the disk space that was reserved for their missing blocks is freed.
     Trim,
-    /// They are trimmed, and their beginnings become the client's partial files.
+    /// The files are trimmed, and the beginning of each file becomes a partial download from which the client can
+    /// resume.
     Offer,
-    /// The client takes over their beginnings and their space.
+    /// The client receives the beginning of each file as a partial download. The files are then removed, to free their
+    /// space for the client.
     HandOver,
 }
 

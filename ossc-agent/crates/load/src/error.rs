@@ -14,10 +14,10 @@ pub enum Error {
     /// The store refused a request or cannot be reached.
     #[error(transparent)]
     Origin(#[from] ossc_origin::Error),
-    /// The source is too slow for a program that waits.
+    /// The listing took too long for a program that is waiting to start.
     #[error("listing {url} timed out after {seconds} s")]
     ListingTimeout { url: String, seconds: u64 },
-    /// An operator cancelled the load before its files were laid out.
+    /// An operator cancelled the load before its files were created.
     #[error("the load was cancelled; hint: start again to resume it")]
     Cancelled,
     /// The disk ran out of room for the copy of a model in memory.
@@ -32,7 +32,7 @@ pub enum Error {
          hint: {advice} (the files loaded so far are kept)"
     )]
     Missing { missing: usize, all: usize, files: String, advice: &'static str },
-    /// The files of the source are loaded, but are not a whole checkpoint.
+    /// The files of the source are loaded, but an index names shards that the source lacks.
     #[error(
         "{url} is not a whole model: {missing}; \
          hint: start again when the upload has finished, or skip that file with --exclude (the files \
@@ -46,22 +46,22 @@ pub enum Error {
          hint: start again when the upload has finished, or add --force-update to replace them anyway", model_dir.display()
     )]
     IncompleteUpdate { url: String, missing: String, model_dir: PathBuf },
-    /// The source has another version than the one that a program was given.
+    /// The source's version differs from the version that a program was given.
     #[error("{url} changed during startup; hint: start again to load the new version")]
     VersionChanged { url: String },
-    /// The source of a volume has other objects than those that its pods were given.
+    /// The objects in the source of a CSI volume differ from the objects that the volume's pods were given.
     #[error(
         "{url} has changed since its load began; hint: delete the pod, and the next one loads the new version"
     )]
     VolumeChanged { url: String },
-    /// A running agent has other weights in the directory than the source.
+    /// A running agent serves weights in the directory that differ from the source's weights.
     #[error(
         "another ossc-agent serves another model or an earlier version of {url} in {}; \
          hint: stop that process first, or use a different --model-dir",
         model_dir.display()
     )]
     ServedVersionOutdated { url: String, model_dir: PathBuf },
-    /// Only root or the other user can continue the load.
+    /// Another user left an unfinished load, which only that user or root can continue.
     #[error(
         "the last load into {0}, with sudo or by another user, may be incomplete, and this user cannot \
          access its state; hint: `ossc-agent run --sudo` resumes it, and `sudo ossc-agent hide {0}` \
@@ -69,19 +69,19 @@ pub enum Error {
         model_dir.display()
     )]
     AbandonedLoad { model_dir: PathBuf },
-    /// The locks of a shared file system do not keep the loads of two nodes apart.
+    /// Another node replaced the files. This can happen if the locks of a shared file system do not work across nodes.
     #[error("another node replaced files in {}; hint: try again when its load is complete", model_dir.display())]
     Overtaken { model_dir: PathBuf },
-    /// The state directory is closed until the other user's load is complete.
+    /// This user may not enter the state directory until another user's load is complete.
     #[error(
         "another user is loading into {}, and this user cannot access its state until that load is \
          complete; hint: start again then, or use another directory", model_dir.display()
     )]
     LoadOfOtherUser { model_dir: PathBuf },
-    /// The state directory is another user's.
+    /// The state directory belongs to another user.
     #[error("cannot update {}: {cause}, or use another directory", model_dir.display())]
     OfOtherUser { model_dir: PathBuf, cause: &'static str },
-    /// An offline start needs an earlier load.
+    /// Starting offline requires the files of an earlier load.
     #[error(
         "cannot start offline: {} has no complete copy of this model from an earlier load; \
          hint: start without --offline",
@@ -134,7 +134,7 @@ pub enum Error {
     System(#[from] ossc_sys::Error),
 }
 
-/// Maps each kind of error to one variant, so that callers can match on it.
+/// Unwraps the errors that this crate also has, so that each kind of error has one variant for callers to match on.
 impl From<ossc_hub_cache::Error> for Error {
     fn from(error: ossc_hub_cache::Error) -> Self {
         match error {

@@ -1,7 +1,9 @@
 //! The handle of a running load: its progress, priorities, cancellation and end.
 //!
-//! A driver calls [`Load::next_event`] in a loop, beside its own sources of events, and then [`Load::finish`].
-//! `download` is the driver that needs no privileges. The agent is the other one, and adds the gate and the probes.
+//! The code that drives a load (its *driver*) calls [`Load::next_event`] in a loop, alongside its own sources of
+//! events, and then calls [`Load::finish`]. There are two drivers. `download` needs no privileges. The agent adds the
+//! gate (the fanotify listener that blocks readers until their bytes have arrived) and the probes (eBPF programs that
+//! observe the readers).
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -24,10 +26,11 @@ use ossc_origin::Client;
 use ossc_peer::Peers;
 use ossc_telemetry::metrics::RequestMetrics;
 
-/// A load whose files are laid out, and whose fetch threads run.
+/// A load whose files have been created, and whose fetch threads are running.
 #[derive(Debug)]
 pub struct Load {
-    /// The files. In memory, they stand in for those of the placement.
+    /// The files that receive the bytes. For a load into memory, they stand in for the files on the disk, which
+    /// `placement` manages.
     pub model: Arc<ModelFiles>,
     /// Where the bytes go.
     pub medium: Medium,
@@ -35,15 +38,16 @@ pub struct Load {
     pub no_copy: Option<NoCopy>,
     /// Moves the files to their destination.
     pub placement: Placement,
-    /// Fetches their bytes.
+    /// Fetches the bytes of the files.
     pub fetcher: Fetcher,
-    /// The exchange of blocks with other nodes; None = off.
+    /// The exchange of blocks with other nodes, or `None` if sharing is off.
     pub peers: Option<Peers>,
     /// The files that are still to be reported as complete or failed.
     pub pending: PendingFiles,
-    /// To be run when every file is complete.
+    /// The check for missing shards, which the driver runs when every file is complete.
     pub shards: ShardCheck,
-    /// Lists the source again before an update is final. None = the objects are those of an earlier load.
+    /// The client for listing the source again before an update becomes final. `None` if the objects come from the
+    /// records of an earlier load.
     pub source: Option<Client>,
     /// Counts the requests to the source.
     pub requests: RequestMetrics,
@@ -53,11 +57,11 @@ pub struct Load {
     pub started: Instant,
     /// Bytes that were ready before anything was fetched.
     pub initial_bytes_ready: u64,
-    /// Causes a [`LoadEvent::Fetch`], for a file that the driver completes by itself.
+    /// Lets the driver send itself a [`LoadEvent::Fetch`], for a file that it completes without the fetcher.
     pub event_sender: UnboundedSender<Event>,
     /// Does what [`Self::cancel`] does, from any thread. A clone does not keep the load alive.
     pub cancel_sender: UnboundedSender<()>,
-    /// Bytes of layers that were fetched before the layout.
+    /// The bytes of OCI image layers that were fetched before the files were created.
     pub(super) layer_bytes: u64,
     pub(super) events: UnboundedReceiver<Event>,
     pub(super) cancellations: UnboundedReceiver<()>,
@@ -99,7 +103,8 @@ impl Load {
         self.placement.model.is_complete()
     }
 
-    /// The path of the slow-disk record, if that record makes this load refetch files that are already on disk.
+    /// The path of the marker file that says that the disk is slow. Returns `None` unless that marker makes this load
+    /// fetch files that are already on the disk.
     #[must_use]
     pub fn slow_disk_record(&self) -> Option<PathBuf> {
         let stored = &self.placement.model;
@@ -116,7 +121,7 @@ impl Load {
             self.model.files().iter().find(|file| file.object().etag == duplicate.etag)
         };
 
-        // Each call puts its file in front of all others.
+        // Go in reverse order, because each call puts its file in front of all other files.
         for file in names.iter().rev().filter_map(|name| self.model.find(name).or_else(|| identical(name))) {
             self.fetcher.plan_first(file.id());
         }
@@ -132,7 +137,7 @@ impl Load {
         self.trace.end(&self.progress(), self.pending.count());
     }
 
-    /// Leaves the blocks that this node owns to its peers, which it still serves.
+    /// Lets the peers fetch the blocks that were assigned to this node. This node keeps serving the blocks that it has.
     pub fn drain_peers(&self) {
         if let Some(peers) = &self.peers {
             peers.drain();
@@ -147,10 +152,13 @@ impl Load {
         }
     }
 
-    /// Ends a load whose files were never published, and undoes its layout. `is_takeover` means that a keeper holds
+    /// Ends a load whose files never became visible, and undoes their creation.
+    ///
+    /// `is_takeover` means that a keeper (the process that keeps readers blocked while the agent restarts) is blocking
     /// readers of these files.
     ///
     /// # Errors
+    ///
     /// If incomplete files cannot be hidden.
     pub fn undo(self, is_takeover: bool) -> Result<()> {
         let destination = self.placement.destination.clone();
@@ -159,11 +167,12 @@ impl Load {
         destination.undo(&model, is_takeover)
     }
 
-    /// Ends the load, whose fetch threads are idle and whose incomplete files are hidden. `readers` are the processes
-    /// that have read its files.
+    /// Ends the load. The fetch threads must be idle, and the incomplete files must be hidden. `readers` are the
+    /// processes that have read the files.
     ///
     /// # Errors
-    /// If the progress cannot be saved, or a hub's client cannot get the incomplete files.
+    ///
+    /// If the progress cannot be saved, or the incomplete files cannot be passed on to a hub's client.
     pub fn finish(self, end: End, readers: &[u32]) -> Result<()> {
         self.placement.finish(end, readers)
     }

@@ -1,4 +1,7 @@
 //! Lays out the files of a listing, and starts the threads that fetch them.
+//!
+//! To *lay out* the files is to create each new file in the model directory, or to resume the file that an earlier load
+//! left. New files stay hidden in the state directory until the caller makes them visible.
 
 use std::collections::HashSet;
 use std::fs::Permissions;
@@ -28,11 +31,14 @@ use ossc_origin::{Client, Observers};
 use ossc_peer::Peers;
 use ossc_spec::LoadSpec;
 
-/// Descriptors besides those of the files: sockets, events of held readers, probes, log.
+/// The descriptors that a load needs in addition to those of its files: for sockets, the fanotify events of blocked
+/// readers, eBPF programs and the log.
 const DESCRIPTORS_BESIDES_FILES: u64 = 512;
 
-/// Creates or resumes the files, on a separate thread. That may read and compare all existing files, and meanwhile the
-/// agent must ask the service manager to extend its timeout.
+/// Creates or resumes the files, on a separate thread.
+///
+/// That work may read and compare all existing files. Meanwhile, the agent's own thread must stay free to ask the
+/// service manager to extend its timeout.
 pub(crate) async fn lay_out(
     spec: &LoadSpec,
     destination: &Destination,
@@ -51,17 +57,18 @@ pub(crate) async fn lay_out(
     let has_descriptors = required_descriptors(&listing.objects, spec.files.block_size, false) <= limit;
     let in_memory =
         start.in_memory && required_descriptors(&listing.objects, spec.files.block_size, true) <= limit;
-    // A gate needs a descriptor of each file.
+    // The gate (the fanotify listener that blocks readers) needs an open descriptor for each file. Other loads can
+    // close and reopen files.
     if !has_descriptors && start.gating == Gating::Gated {
         return Err(Error::TooManyFiles { files: listing.objects.len(), limit });
     }
-    // A file may take a second descriptor for its journal.
+    // Divide by two, because a file may need a second descriptor for its journal.
     let descriptor_budget = usize::try_from(limit.saturating_sub(DESCRIPTORS_BESIDES_FILES) / 2).ok();
 
     let shards = ShardCheck::of(spec, destination, &listing);
     let start = match destination.open()? {
         None => start,
-        // The cache of a hub only stages its files there.
+        // In a hub's cache, the model directory holds the files only until they are complete.
         directory => StartOptions { directory, role: DirectoryRole::Staging, keep_edited: true, ..start },
     };
     if !listing.excluded.is_empty() {
@@ -69,7 +76,8 @@ pub(crate) async fn lay_out(
         listing.excluded.retain(|object| !mixed.contains(&object.name));
     }
 
-    // Objects that are downloaded one by one belong together.
+    // If each source is a single object, the other files in the directory probably belong to the same model. They are
+    // then not reported as another model.
     let names_objects = shards::names_objects(spec, &listing);
     let replaces_commit = update::replaces_commit(spec, &listing);
     let Listing { objects, excluded, is_recorded, hub, layer_bytes, .. } = listing;
@@ -88,7 +96,8 @@ pub(crate) async fn lay_out(
     };
 
     let files = ossc_modeldir::Config { model_dir: destination.model_dir().to_owned(), ..spec.files };
-    // Peers must not receive bytes that a user of this machine provided.
+    // With peers, do not resume from the client's partial files: peers must not receive bytes that a user of this
+    // machine provided.
     let cache = if spec.peers.is_none() { destination.cache().cloned() } else { None };
     let cached_copy = spec.cached_copy.clone();
     let resume = move |model: &ModelFiles| {
@@ -122,7 +131,7 @@ pub(crate) async fn lay_out(
     })
 }
 
-/// Files that are laid out. The new ones are hidden.
+/// The files after they have been laid out. New files are still hidden.
 #[derive(Debug)]
 pub(crate) struct Layout {
     /// The files.
@@ -131,7 +140,7 @@ pub(crate) struct Layout {
     destination: Destination,
     shards: ShardCheck,
     hub: Option<HubFiles>,
-    /// Every file stays open, as uploads to peers require.
+    /// Whether the descriptor limit allows every file to stay open. Uploads to peers require that.
     has_descriptors: bool,
     started: Instant,
     layer_bytes: u64,
@@ -143,20 +152,21 @@ pub(crate) struct FetchOptions {
     pub(crate) settings: ossc_fetch::Config,
     /// Whether peers take part.
     pub(crate) peers: PeerUse,
-    /// Receive the requests between peers, and the spans of files.
+    /// The audit log for the requests between peers, and the exporter for the spans of files.
     pub(crate) observers: Observers,
-    /// A keeper holds readers of these files, so a failed start leaves the destination as it is.
+    /// Whether a keeper (the process that keeps readers blocked while the agent restarts) is blocking readers of these
+    /// files. If so, a load that fails to start does not hand the destination back to its user.
     pub(crate) is_takeover: bool,
-    /// The objects are those of an earlier load.
+    /// Whether the objects come from the records of an earlier load, and not from a listing.
     pub(crate) is_recorded: bool,
-    /// The medium of the plan.
+    /// Whether the plan chose the disk or memory.
     pub(crate) medium: Medium,
 }
 
 /// Whether a load exchanges blocks with the peers of its settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PeerUse {
-    /// Never.
+    /// The load never uses peers.
     Off,
     /// The load continues without peers if the exchange cannot start, for example because a local agent uses the
     /// address.
@@ -285,7 +295,7 @@ fn start_peers(
 /// Sets the mode of the files that are executable at their source.
 fn mark_executables(stored: &ModelFiles, client: &Client) {
     for file in stored.files().iter().filter(|file| client.is_executable(file.object())) {
-        // Some file systems dictate the mode.
+        // Some file systems dictate the mode, so an error is ignored.
         file.open().and_then(|file| file.set_permissions(Permissions::from_mode(0o555))).ok();
     }
 }
@@ -301,7 +311,7 @@ fn log_bottlenecks(spec: &LoadSpec, model: &ModelFiles, medium: Medium) {
     }
 }
 
-/// Whether an earlier load left blocks on disk that an anonymous file can reuse.
+/// Whether an earlier load left blocks on disk that a file in memory can reuse.
 pub(super) fn has_blocks_on_disk(model: &ModelFiles, stored: &ModelFiles) -> bool {
     model
         .files()
@@ -315,7 +325,7 @@ pub fn count_unverified(model: &ModelFiles) -> usize {
     model.files().iter().filter(|file| file.is_unverified()).count()
 }
 
-/// The suffix for the last line of a load with this many unverified files.
+/// The text to append to the final message of a load that has this many unverified files.
 pub fn unverified_note(files: usize) -> String {
     match files {
         0 => String::new(),
@@ -324,8 +334,8 @@ pub fn unverified_note(files: usize) -> String {
     }
 }
 
-/// The descriptors that a load needs: one per file, one per journal of a file with several blocks, and one per
-/// anonymous file.
+/// The number of descriptors that a load needs. Each file needs one, a file with several blocks needs another for its
+/// journal, and a file in memory needs one more.
 fn required_descriptors(objects: &[Object], block_size: Option<BlockSize>, in_memory: bool) -> u64 {
     let total = ossc_base::total_size(objects);
     let block = block_size.unwrap_or_else(|| BlockSize::for_model(total)).bytes();

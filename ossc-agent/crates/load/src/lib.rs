@@ -1,9 +1,12 @@
 //! The steps of every load: plan, lay out, fetch and verify.
 //!
+//! A load brings one model from its store into its folder. To *lay out* the files is to create or resume them in the
+//! model directory, and to *publish* a file is to make it visible under its name.
+//!
 //! The input is a [`LoadSpec`]. [`plan()`] decides which objects to load and where to put them. [`start()`] turns that
 //! plan into a [`Load`], the handle for progress, priorities, cancellation and shutdown. [`download::download`] drives
-//! a load and publishes each file once it is verified. The agent instead puts a gate in front of the files and
-//! publishes them immediately.
+//! a load and publishes each file once it is verified. The agent instead publishes the files immediately, behind the
+//! gate (the fanotify listener that blocks readers until their bytes have arrived).
 //!
 //! This crate does not use the command line, signals, environment variables or the terminal. The caller provides a
 //! tokio runtime, and catches SIGIO and SIGXFSZ, which file operations may raise. A load raises the soft limit on open

@@ -1,6 +1,6 @@
 //! Lists the objects in the sources of a model.
 //!
-//! `plan` calls this, and decides whether a start uses them.
+//! `plan` calls this module, and decides whether the load uses the listed objects.
 
 mod checksums;
 
@@ -23,7 +23,8 @@ use ossc_modeldir::{Location, is_weights};
 use ossc_origin::{Client, LayerEntry, LayerIndexes, Observers};
 use ossc_spec::{LoadSpec, WaitMode};
 
-/// Connections that a node with peers opens in advance. The nodes split one node's connections, and may share a NAT.
+/// The number of connections that a node with peers opens in advance. The number is small because the nodes together
+/// need only as many connections as a single node would, and they may share a NAT.
 const CONNECTIONS_AMONG_PEERS: u32 = 2;
 
 /// The objects of a model.
@@ -33,11 +34,11 @@ pub struct Listing {
     pub objects: Vec<Object>,
     /// Objects that patterns leave out.
     pub excluded: Vec<Object>,
-    /// Whether an earlier load recorded the objects, so that the bucket may hold different ones.
+    /// Whether the objects come from the records of an earlier load. If so, the bucket may now hold different objects.
     pub is_recorded: bool,
     /// The objects' state in a hub cache. `None` outside such a cache, or if the cache is used as it is.
     pub hub: Option<HubFiles>,
-    /// Bytes of the layers that this load fetched to find the objects.
+    /// The bytes of OCI image layers that this load fetched in order to find the objects.
     pub layer_bytes: u64,
     /// The name of this version, if the source listed layers in place of some files.
     pub(crate) layered_version: Option<String>,
@@ -73,7 +74,8 @@ impl Listing {
         }
     }
 
-    /// Whether layers of a registry stand for files of the model (`unpack`).
+    /// Whether some objects are layers of an OCI image that must still be unpacked into the model's files (see
+    /// `unpack`).
     pub fn has_layers(&self) -> bool {
         self.objects.iter().any(Object::is_layer)
     }
@@ -84,7 +86,7 @@ impl Listing {
         ossc_base::version_of(&Vec::from_iter(self.all_objects().cloned()))
     }
 
-    /// Number and size of all objects of the model, also of those that need no load.
+    /// The number and total size of all objects of the model, including the objects that are already cached.
     pub fn totals(&self) -> (usize, u64) {
         (self.all_objects().count(), total_size(self.all_objects()))
     }
@@ -99,14 +101,15 @@ impl Listing {
 /// The connections that are opened during a listing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Preconnect {
-    /// No load follows.
+    /// No connections are opened, because no load follows.
     None,
-    /// A load follows, and begins with these connections.
+    /// A load follows, so its first connections are opened in advance.
     ForLoad,
 }
 
 impl Preconnect {
-    /// The number of connections, from a near store to a distant one.
+    /// The number of connections to open. The range goes from the number for a near store to the number for a distant
+    /// store.
     fn connections(self, spec: &LoadSpec) -> RangeInclusive<u32> {
         match (self, &spec.peers) {
             (Self::None, _) => 0..=0,
@@ -116,7 +119,8 @@ impl Preconnect {
     }
 }
 
-/// Connections to open in advance to a distant store. Leaves most descriptors for the files.
+/// The number of connections to open in advance to a distant store. It is capped so that most descriptors remain for
+/// the files.
 fn distant_connections(spec: &LoadSpec, object_bytes: u64) -> u32 {
     let descriptors = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft);
     let most = u32::try_from(descriptors / ossc_fetch::DESCRIPTOR_RATIO).unwrap_or(u32::MAX);
@@ -159,7 +163,7 @@ pub(crate) async fn ask_source(
     Ok(listed)
 }
 
-/// Continues with the listing of another client, as if this one had asked.
+/// Continues from a listing that another client made, as if this client had made the listing.
 pub(crate) async fn resume(
     spec: &LoadSpec,
     client: &Client,
@@ -171,7 +175,8 @@ pub(crate) async fn resume(
         return ask_source(spec, client, preconnect).await;
     }
 
-    // Most starts on earlier weights fetch nothing, and the program would wait for their name lookups to end.
+    // If the folder already has weights, the load usually fetches nothing. Do not connect ahead in that case, because
+    // the program would have to wait for the DNS lookups of those connections.
     let may_be_complete =
         matches!(spec.wait_mode, WaitMode::Launcher(_)) && has_earlier_weights(spec.folder());
     if preconnect == Preconnect::ForLoad && !may_be_complete {
@@ -184,7 +189,8 @@ pub(crate) async fn resume(
     Ok(listed)
 }
 
-/// Opens more connections to a distant store while the files are laid out. Small objects need them.
+/// Opens more connections to a distant store while the files are being created. A model with small objects needs these
+/// connections.
 fn connect_if_distant(spec: &LoadSpec, client: &Client, listed: &SavedListing, opened: u32) {
     if spec.peers.is_some() || listed.took <= ossc_origin::DISTANT_FROM {
         return;
@@ -199,7 +205,8 @@ fn connect_if_distant(spec: &LoadSpec, client: &Client, listed: &SavedListing, o
     }
 }
 
-/// Leaves out the objects that the cache of a hub has, and gives the others their names in the model directory.
+/// Leaves out the objects that a hub's cache already contains, and names the remaining objects as they will appear in
+/// the model directory.
 pub(crate) async fn select_missing(
     spec: &LoadSpec,
     client: &Client,
@@ -220,7 +227,8 @@ pub(crate) async fn select_missing(
 /// The client of all sources of the model.
 pub(crate) fn connect(spec: &LoadSpec, observers: Observers) -> Result<Client> {
     let client = Client::for_sources(spec.sources.iter(), observers)?;
-    // A pinned version is that of a listing without a model directory.
+    // A pinned version was computed from a listing without a model directory, and so without the stored layer indexes.
+    // Use the indexes only if no version is pinned.
     if spec.version.is_none() {
         use_layer_indexes(&client, &spec.files.model_dir);
     }

@@ -1,6 +1,6 @@
 //! Starts a program on the files of a directory, offline and without a load.
 //!
-//! The directory may be read-only, a copy, or filled by another program, so only its names count.
+//! The directory may be read-only, a copy, or filled by another program, so only the names of its files are checked.
 
 use std::collections::HashSet;
 
@@ -11,20 +11,24 @@ use crate::plan::Plan;
 use ossc_modeldir::{NewFiles, roll_back_update, series_of};
 
 impl Plan<'_> {
-    /// Carries out a plan for [`Purpose::LocalFiles`](crate::Purpose::LocalFiles): rolls an unfinished update back.
+    /// Carries out a plan for [`Purpose::LocalFiles`](crate::Purpose::LocalFiles). Rolls back an unfinished update, and
+    /// checks that the files exist.
     ///
     /// # Errors
-    /// If the load of the files is unfinished, or they have only some shards of a series.
+    ///
+    /// If the load of the files is unfinished, or only some shards of a sharded file exist.
     pub fn use_local_files(self) -> Result<()> {
         let Destination::Directory(model_dir) = &self.destination else { return Ok(()) };
         let objects = &self.listing.objects;
 
-        // The state may be another user's, or that of a running update.
+        // Check nothing more if an update was rolled back, or if the rollback fails. It fails if the state directory
+        // belongs to another user or to a running update.
         let Ok(false) = roll_back_update(model_dir, self.spec().key_prefix(), NewFiles::Keep) else {
             return Ok(());
         };
 
-        // A copy of the directory has other inodes, and a user may have edited a file.
+        // Check only that the files exist, because a copy of the directory has other inodes, and a user may have edited
+        // a file.
         let (there, missing): (Vec<_>, Vec<_>) =
             objects.iter().map(|it| &it.name).partition(|name| model_dir.join(name).exists());
         let begun: HashSet<_> = there.iter().filter_map(|name| series_of(name)).collect();
@@ -41,7 +45,7 @@ impl Plan<'_> {
             return Err(error);
         }
 
-        // The program may need only the others, and notices a file that is missing.
+        // Only warn: the program may not need the missing files, and it reports a missing file that it does need.
         tracing::warn!(event = "offline_files_missing", "{error}");
         Ok(())
     }

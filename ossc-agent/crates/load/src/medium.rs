@@ -1,7 +1,8 @@
 //! Decides whether a model goes to the disk or into memory.
 //!
-//! [`MemoryFacts::choose`] is the rule, and is pure. It applies to a program that starts during the load and that the
-//! preloaded library serves.
+//! [`MemoryFacts::choose`] is the rule, and does no I/O. The rule applies only if the program starts during the load
+//! and uses the preloaded library, which can redirect it to *anonymous files*. Such files exist only in memory and have
+//! no path.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -19,9 +20,11 @@ use ossc_sys::numa::Nodes;
 
 /// Space for the directories and the lock, which a load creates before it checks the space for its files.
 const STATE_BYTES: u64 = 256 << 10;
-/// The free memory divided by this is reserved for the load and its program, even with `--in-memory`.
+/// Determines how much of the free memory (one twentieth) is reserved for the load and its program. The reserve applies
+/// even with `--in-memory`.
 const MEMORY_RESERVE_DIVISOR: u64 = 20;
-/// Memory that a program needs besides a small model: llama.cpp with its buffers, and Python with PyTorch.
+/// The memory that a program needs in addition to a small model. The first constant is for llama.cpp with its buffers,
+/// and the second for Python with PyTorch.
 const LLAMA_CPP_BYTES: u64 = 256 << 20;
 const PYTORCH_BYTES: u64 = 1 << 30;
 
@@ -60,14 +63,14 @@ fn numa_nodes(spec: &LoadSpec) -> Option<Nodes> {
 pub enum Medium {
     /// Into the model directory.
     Disk {
-        /// `--in-memory` would help, but may leave too little memory to the program.
+        /// Whether to suggest `--in-memory`, which would help but may leave too little memory for the program.
         suggests_memory: bool,
     },
     /// Into anonymous files.
     Memory,
 }
 
-/// All that the choice depends on. Sizes are in bytes.
+/// The facts on which the choice between disk and memory depends. Sizes are in bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct MemoryFacts {
     missing: u64,
@@ -81,25 +84,26 @@ pub struct MemoryFacts {
     free_space: u64,
     /// Bytes that incomplete files already occupy.
     hidden: u64,
-    /// `None` for a directory on a tmpfs.
+    /// How many bytes the kernel buffers before it makes writers wait for the disk. `None` for a directory on a tmpfs.
     dirty_limit: Option<u64>,
     /// Free memory of the machine or the cgroup.
     free_memory: u64,
-    /// What the program's job and its NUMA nodes allow. Neither proves that `--in-memory` would fail.
+    /// The memory that the program's job and its NUMA nodes allow. Exceeding this limit does not prove that
+    /// `--in-memory` would fail.
     program_limit: u64,
     usage: MemoryUse,
-    /// The program starts even if the disk has no room.
+    /// Whether the program can read the model's URL by itself, and so can start even if the disk has no room.
     can_stream: bool,
-    /// The user wants no copy on the disk, whose real limit may be far below its free space.
+    /// Whether the user wants no copy on the disk. The real limit of such a disk may be far below its free space.
     declines_copy: bool,
     setback: Option<Setback>,
 }
 
 impl MemoryFacts {
-    /// For a load of these objects into the model directory of `spec`.
+    /// Collects the facts for a load of these objects into the model directory of `spec`.
     #[must_use]
     pub fn of_objects(spec: &LoadSpec, objects: &[Object]) -> Self {
-        // Layers are unpacked into the model directory.
+        // Leave out the layers of OCI images, because they are always unpacked into the model directory.
         let objects: Vec<_> =
             objects.iter().filter(|it| !it.is_layer() && !it.is_unpacked()).cloned().collect();
         let whole = ossc_base::total_size(&objects);
@@ -108,7 +112,7 @@ impl MemoryFacts {
         Self { whole, needed, ..Self::of(spec, ossc_base::total_size(&missing)) }
     }
 
-    /// For a load that lacks `missing` bytes.
+    /// Collects the facts for a load that lacks `missing` bytes.
     #[must_use]
     pub fn of(spec: &LoadSpec, missing: u64) -> Self {
         let model_dir = &spec.files.model_dir;
@@ -141,24 +145,27 @@ impl MemoryFacts {
         }
     }
 
-    /// The same load, which also fills memory with `bytes` of complete files. `whole` is the size of the model,
-    /// including the files already in a hub cache.
+    /// Adds `bytes` of complete files that the load also puts into memory. `whole` is the size of the model, including
+    /// the files already in a hub cache.
     #[must_use]
     pub(crate) fn with_cold_bytes(self, bytes: u64, whole: u64) -> Self {
         Self { missing: self.missing.saturating_add(bytes), whole, ..self }
     }
 
-    /// The same load, for which an earlier version would free `bytes` on disk.
+    /// Adds the `bytes` of disk space that the removal of an earlier version would free.
     #[must_use]
     pub(crate) fn with_replaced_bytes(self, bytes: u64) -> Self {
         Self { free_space: self.free_space.saturating_add(bytes), ..self }
     }
 
-    /// Checks that the model fits into memory. A tmpfs may be larger than the limit of the cgroup that its files count
-    /// against, and the kernel would kill the load.
+    /// Checks that a model directory on a tmpfs fits into memory.
+    ///
+    /// The files of a tmpfs count against the memory limit of the cgroup. The tmpfs may be larger than that limit, and
+    /// the kernel would then kill the load.
     ///
     /// # Errors
-    /// If the model directory is on a tmpfs with room for the model, and the memory is too small.
+    ///
+    /// If the model directory is on a tmpfs with room for the model, but the memory is too small.
     pub fn check_tmpfs(self) -> Result<()> {
         let need = self.missing.saturating_sub(self.hidden);
         let have = self.free_memory;
@@ -195,7 +202,7 @@ impl MemoryFacts {
         self.missing == 0 || self.needed <= self.free_space
     }
 
-    /// Whether an earlier load went wrong in memory, and this one has a better way.
+    /// Whether to avoid memory because an earlier load into memory went wrong. That requires an alternative that works.
     fn heeds_setback(self) -> bool {
         match self.setback {
             _ if self.in_memory => false,
@@ -205,23 +212,25 @@ impl MemoryFacts {
         }
     }
 
-    /// The setback without which the model would go into memory.
+    /// Returns the earlier failure that keeps the model out of memory, if the model would go into memory without it.
     pub(crate) fn decisive_setback(self) -> Option<Setback> {
         let would_use_memory = matches!(Self { setback: None, ..self }.choose(), Ok(Medium::Memory));
         if would_use_memory && self.heeds_setback() { self.setback } else { None }
     }
 
-    /// Whether the program has enough memory beside the missing files, which the kernel cannot reclaim.
+    /// Whether the program still has enough memory after the missing files are loaded into memory. The kernel cannot
+    /// reclaim the memory of these files.
     fn can_spare(self) -> bool {
         let free = self.free_memory.min(self.program_limit);
         let models = |count: u64, further: u64| self.whole.saturating_mul(count).saturating_add(further);
         let for_program = match self.usage {
             MemoryUse::Gpu => free / 2,
-            // One copy, and twice as much for the context.
+            // The program needs one copy of the model, and twice the model's size for its context.
             MemoryUse::Copy => models(3, LLAMA_CPP_BYTES),
-            // Each byte would be missing from the cache, so only as much is taken as the free memory varies anyway.
+            // The program sizes its cache by the free memory, so each byte of the model would shrink that cache. Take
+            // only 1 %, by which the free memory varies anyway.
             MemoryUse::AllFree => free - free / 100,
-            // float32 takes twice as much as bfloat16, and the context as much again.
+            // Weights in float32 take twice the size of bfloat16, and the context takes as much again.
             MemoryUse::Conversion => models(4, PYTORCH_BYTES),
         };
         self.missing <= free.saturating_sub(for_program)

@@ -1,6 +1,8 @@
-//! Finds the missing and the cold files of a plan that go into memory.
+//! Decides which missing and cold files of a plan go into memory.
 //!
-//! `medium` defines the rule, which is the same for a first load, an update and a later start.
+//! A *cold* file is complete, but lies on a slow disk and is mostly not in the page cache. A *placeholder* is the link
+//! that has a file's name until the file is complete. `medium` defines the rule, which is the same for a first load, an
+//! update, and a model that is already complete.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -39,9 +41,11 @@ impl Plan<'_> {
             && (fills_memory() || has_placeholders(model_dir) && ossc_modeldir::is_locked(model_dir))
     }
 
-    /// Where the missing files go if the preloaded library serves the program, beside these [`Self::cold_files`].
+    /// Chooses where the missing files go if the preloaded library serves the program. `cold` names the
+    /// [`Self::cold_files`] that go into memory too.
     ///
     /// # Errors
+    ///
     /// If the settings ask for memory, and the model does not fit there.
     pub(crate) fn medium(&self, cold: &HashSet<String>) -> Result<Medium> {
         match self.memory_facts(cold) {
@@ -50,7 +54,7 @@ impl Plan<'_> {
         }
     }
 
-    /// Logs why a model that would go into memory does not, if earlier loads are the reason.
+    /// Logs a warning if the model stays out of memory only because earlier loads into memory went wrong.
     pub(crate) fn log_setback(&self) {
         let model_dir = self.destination.model_dir();
         let is_for_run = !matches!(self.spec().wait_mode, WaitMode::User | WaitMode::Service);
@@ -66,7 +70,7 @@ impl Plan<'_> {
 
     /// The facts for the choice of the medium. `None` if an update must go to the disk in any case.
     fn memory_facts(&self, cold: &HashSet<String>) -> Option<MemoryFacts> {
-        // The cache of a hub keeps its earlier commits.
+        // An update frees no space in a hub's cache, because the cache keeps its earlier commits.
         let replaced_bytes = if self.listing.hub.is_none() { self.comparison().replaced_bytes() } else { 0 };
         if replaced_bytes > 0 && self.must_keep_old_version_visible() {
             return None;
@@ -81,11 +85,12 @@ impl Plan<'_> {
 
     /// Whether the disk has room for both versions of an update, and the old one must stay usable.
     ///
-    /// An update into memory puts placeholders at the names of the old files. They are errors for a running program,
-    /// and after a kill for any program without ossc. So only `--in-memory` hides a version, and only an unused one.
+    /// An update into memory puts placeholders at the names of the old files. A program that is already running cannot
+    /// open these placeholders. After a kill, neither can any program that runs without ossc. Therefore the old version
+    /// is hidden only with `--in-memory`, and only if no program is using it.
     fn must_keep_old_version_visible(&self) -> bool {
         let model_dir = self.destination.model_dir();
-        // The old version is hidden already, and the running programs read the new one.
+        // The old version is hidden already, and the running programs read the new version.
         if has_placeholders(model_dir) {
             return false;
         }
@@ -125,7 +130,8 @@ impl Plan<'_> {
         cold.map(|object| object.name.clone()).collect()
     }
 
-    /// The names of the large files that the load will certainly fetch. Another program's files are compared first.
+    /// The names of the large files that the load will certainly fetch. Files that another program created are not
+    /// included, because the load first compares them with the source.
     fn large_missing_files(&self) -> HashSet<String> {
         let listing = &self.listing;
         let model_dir = self.destination.model_dir();
@@ -141,8 +147,10 @@ impl Plan<'_> {
         update::compare(self.spec(), self.destination.model_dir(), &self.listing, Loader::Download)
     }
 
-    /// Whether the client of a hub needs files on the disk: it copies them without symbolic links, and an update of
-    /// ModelScope's snapshot has no rollback.
+    /// Whether the files must be on the disk for the sake of a hub's client.
+    ///
+    /// There are two cases. A client that uses no symbolic links copies the files. And an update of ModelScope's
+    /// snapshot cannot be rolled back.
     fn has_fixed_files(&self) -> bool {
         self.listing.hub.as_ref().is_some_and(|hub| {
             hub.cache.has_no_symlinks
@@ -151,7 +159,9 @@ impl Plan<'_> {
     }
 }
 
-/// Returns false if the hub cache holds a version of the model, and the rule would put another version of that size on
+/// Whether the load may need the preloaded library, as far as can be told without a listing.
+///
+/// Returns false if the hub cache holds a version of the model, and a new version of the same size would go to the
 /// disk. The program then need not wait for a listing.
 #[must_use]
 pub fn may_need_library(spec: &LoadSpec) -> bool {
@@ -171,7 +181,7 @@ pub fn may_need_library(spec: &LoadSpec) -> bool {
 
 /// Whether a program has weights of this directory open or mapped. This finds programs that ossc has not started.
 fn has_open_weights(model_dir: &Path) -> bool {
-    // Opening an incomplete file could wait for an agent.
+    // Do not open the files while an agent serves the directory, because opening an incomplete file could block.
     if ossc_modeldir::UsageLock::is_held(model_dir) {
         return false;
     }
@@ -184,7 +194,8 @@ fn has_open_weights(model_dir: &Path) -> bool {
     all_files(model_dir).any(|name| is_weights(&name, 0) && is_open(&name))
 }
 
-/// Files of compressed layers are unpacked onto the disk.
+/// Whether an object is eligible for memory. Small files are not, and the files of compressed image layers are always
+/// unpacked onto the disk.
 fn is_large(object: &Object) -> bool {
     object.size >= MIN_ANONYMOUS_BYTES && !object.is_layer() && !object.is_unpacked()
 }

@@ -1,4 +1,7 @@
-//! Examines the load of another process or user, whose state directory may be closed.
+//! Examines the load of another process or user, whose state directory may be inaccessible.
+//!
+//! Other users cannot enter the state directory until its load is complete. A *keeper* is the process that keeps
+//! readers blocked while an agent restarts.
 
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -21,7 +24,7 @@ pub fn is_unfinished(model_dir: &Path) -> bool {
     fs::metadata(model_dir.join(STATE_DIR)).is_ok_and(|state| state.mode() & OPEN_TO_OTHERS == 0)
 }
 
-/// Whether the directory has weights that no unfinished load accounts for.
+/// Whether the directory contains weights, and has no unfinished load that could have put them there.
 #[must_use]
 pub fn has_earlier_weights(model_dir: &Path) -> bool {
     !is_unfinished(model_dir)
@@ -32,13 +35,13 @@ fn owner_of(path: &Path) -> Option<Uid> {
     Some(path.metadata().ok()?.uid().into())
 }
 
-/// Whether a load has not been completed, and neither an agent nor a keeper looks after it.
+/// Whether a load has not been completed, and neither an agent nor a keeper is running for it.
 pub fn is_abandoned(model_dir: &Path) -> bool {
     is_unfinished(model_dir) && !UsageLock::is_held(model_dir)
 }
 
-/// Whether the state directory belongs to another user and is closed, as it is from the start of a load until its
-/// completion. Only that user can query its agent.
+/// Whether the state directory belongs to another user and is inaccessible, as it is from the start of a load until its
+/// completion. Only that user can query the agent.
 pub fn is_loaded_by_other_user(model_dir: &Path) -> bool {
     let state = model_dir.join(STATE_DIR);
     owner_of(&state).is_some_and(|owner| owner != geteuid()) && fs::read_dir(state).is_err()
@@ -59,13 +62,15 @@ pub fn is_writable(model_dir: &Path) -> bool {
     is_open(model_dir) && is_open(&model_dir.join(STATE_DIR))
 }
 
-/// Whether the model directory is held by an unfinished load, or by a process without a socket there.
+/// Whether the model directory is in use by an unfinished load, or is locked by a process that has no socket in the
+/// state directory.
 fn is_taken(model_dir: &Path) -> bool {
     let state = model_dir.join(STATE_DIR);
     let is_loading = is_unfinished(model_dir) && UsageLock::is_held(model_dir);
     let has_socket = || {
         let mut entries = fs::read_dir(&state).into_iter().flatten().flatten();
-        // Root's keeper leaves its socket in the state that it returns to a user.
+        // Count only the sockets of the directory's owner. A keeper that ran as root leaves its socket behind when it
+        // returns the state directory to a user.
         let owner = owner_of(&state).map(Uid::as_raw);
         entries.any(|entry| {
             entry.metadata().is_ok_and(|it| it.file_type().is_socket() && Some(it.uid()) == owner)
@@ -74,7 +79,7 @@ fn is_taken(model_dir: &Path) -> bool {
     is_loading || ossc_modeldir::is_locked(model_dir) && !has_socket()
 }
 
-/// Waits until the download that caused this error ends. Returns false if there is none.
+/// Waits until the download that caused this error ends. Returns false if no other download caused the error.
 pub(super) async fn wait_for_other_download(
     error: &Error,
     model_dir: &Path,
@@ -82,10 +87,11 @@ pub(super) async fn wait_for_other_download(
 ) -> bool {
     let Error::ModelDir(error) = error else { return false };
 
-    // The agent of another user cannot be asked, and counts as a download until its load is complete.
+    // The agent of another user cannot be queried, so it counts as a download until its load is complete.
     let has_other_download = async || is_taken(model_dir) && !is_served(model_dir).await;
     if !has_other_download().await {
-        // The other download may have ended since. In a hub cache, it also releases the lock between two steps.
+        // The other download may have ended since the error, so a retry may succeed. In a hub cache, a download also
+        // releases the lock briefly between two steps.
         let has_ended = matches!(error, DirError::Busy { .. } | DirError::HeldByKeeper { .. })
             && (!ossc_modeldir::is_locked(model_dir) || has_other_download().await);
         tokio::time::sleep(if has_ended { POLL_INTERVAL } else { Duration::ZERO }).await;

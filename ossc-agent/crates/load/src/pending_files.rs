@@ -1,7 +1,7 @@
 //! Tracks the files that a load waits for, and why some cannot be loaded.
 //!
-//! `agent` and `download` pass in the fetcher's events. A download fails when only refused files are left. Any other
-//! load continues, and retries them periodically.
+//! `agent` and `download` pass in the fetcher's events. A download fails when the source has refused all remaining
+//! files. Any other load continues, and retries the refused files periodically.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,13 +16,13 @@ use ossc_spec::LoadSpec;
 /// How long a load waits while no byte arrives.
 #[derive(Debug, Clone, Copy)]
 pub struct IdleTimeouts {
-    /// While the host refuses connections, and no file is partly fetched.
+    /// The timeout while the host refuses connections, and no file is partly fetched.
     refused: Duration,
-    /// While it refuses them in the middle of a file.
+    /// The timeout while the host refuses connections, and a file is partly fetched.
     refused_within_file: Duration,
-    /// While no file is partly fetched, so that giving up loses nothing.
+    /// The timeout while no file is partly fetched, so that giving up loses nothing.
     at_start: Duration,
-    /// In the middle of a file.
+    /// The timeout while a file is partly fetched.
     pub within_file: Duration,
 }
 
@@ -36,8 +36,9 @@ impl IdleTimeouts {
     /// The timeouts for a program with its own hub client, which may have a route to the hub that this process lacks.
     ///
     /// In the middle of a file, that client retries 5 times with pauses of 1 s, and each attempt waits 10 s on a silent
-    /// link (`http_get` in its `file_download.py`). It would restart that file, so the load waits twice as long for
-    /// such a link, and for a server that restarts. Only the reader timeout's flag raises these timeouts.
+    /// link (`http_get` in its `file_download.py`). If the load gave up, the client would download that file from its
+    /// start. Therefore the load waits twice as long as the client would, both for a silent link and for a server that
+    /// restarts. Only the flag `--reader-timeout` raises these timeouts.
     #[must_use]
     pub fn for_client(spec: &LoadSpec) -> Self {
         if let Some(timeout) = spec.client_timeout {
@@ -55,7 +56,7 @@ impl IdleTimeouts {
     }
 }
 
-/// The files of a load that have not been complete yet.
+/// The files of a load that have not yet been reported as complete.
 #[derive(Debug)]
 pub struct PendingFiles {
     model: Arc<ModelFiles>,
@@ -67,7 +68,8 @@ pub struct PendingFiles {
 }
 
 impl PendingFiles {
-    /// To be called before the fetcher starts, which finalizes full files of an earlier run at once.
+    /// Collects the incomplete files. Call this before the fetcher starts: the fetcher at once completes the files for
+    /// which an earlier run had downloaded all blocks.
     pub fn of(model: &Arc<ModelFiles>) -> Self {
         Self {
             model: Arc::clone(model),
@@ -83,17 +85,18 @@ impl PendingFiles {
         }
     }
 
-    /// Number of the files.
+    /// The number of pending files.
     pub fn count(&self) -> usize {
         self.incomplete.len()
     }
 
-    /// The files that need no event of the fetcher.
+    /// The files that are not pending, and for which the caller therefore awaits no event of the fetcher.
     pub fn others(&self) -> impl Iterator<Item = &Arc<File>> {
         self.model.files().iter().filter(|file| !self.incomplete.contains(&file.id()))
     }
 
-    /// Records an event of the fetcher. Returns the file that became complete, which may have been evicted before.
+    /// Records an event of the fetcher. Returns the file that became complete. A file can become complete more than
+    /// once if it is evicted in between.
     pub fn on_event(&mut self, event: Event) -> Option<Arc<File>> {
         match event {
             Event::Complete(id) => {
@@ -141,7 +144,8 @@ impl PendingFiles {
         }
     }
 
-    /// Whether bytes of an incomplete file have arrived. On a slow link they may all belong to blocks in flight.
+    /// Whether bytes of an incomplete file have arrived. Bytes in flight count too, because on a slow link no block may
+    /// be finished yet.
     fn is_within_file(&self, fetcher: &Fetcher) -> bool {
         let Progress { bytes_ready, bytes_in_flight, .. } = fetcher.progress();
         let complete = self.model.files().iter().filter(|file| file.is_complete());
@@ -176,7 +180,7 @@ impl PendingFiles {
             return None;
         }
 
-        // The files usually fail for one reason.
+        // Report only the first file's reason, because the files usually fail for the same reason.
         let reason = refused.get(incomplete.first()?)?;
         let names: Vec<_> = incomplete.iter().filter_map(|file| self.name(*file)).collect();
         let files = ossc_origin::summarize_names(&names, names.len());

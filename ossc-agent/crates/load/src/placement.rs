@@ -1,4 +1,7 @@
 //! Puts the files of a running load into their destination, and ends the load.
+//!
+//! A *hub's client* is a library such as huggingface_hub, which looks for the files in its cache. A *placeholder* is
+//! the link that has a file's name until the file is complete.
 
 #![deny(clippy::wildcard_enum_match_arm)]
 
@@ -30,8 +33,10 @@ pub struct Placement {
 }
 
 impl Placement {
-    /// Lets programs find all files, which are visible in the model directory. The incomplete ones are behind a gate,
-    /// or behind the locks of a hub's client.
+    /// Makes all files available to programs. The files must already be visible in the model directory.
+    ///
+    /// A program that reads an incomplete file waits either at the gate (the fanotify listener that blocks readers
+    /// until their bytes have arrived), or at the locks of a hub's client.
     pub fn show_gated(&mut self) -> Result<()> {
         if let Some(hub) = &self.hub {
             self.locks = hub.show_all(&self.model, self.policy.holds_locks)?;
@@ -39,10 +44,13 @@ impl Placement {
         Ok(())
     }
 
-    /// Lets the preloaded library find all files of `load`, which may stand in for these, and records `program` as
-    /// their reader. Returns the files by the names under which the library requests them.
+    /// Creates the placeholders by which the preloaded library finds the files, and records `program` as their reader.
+    ///
+    /// `load` holds the files that receive the bytes. For a load into memory, they stand in for the files on the disk.
+    /// Returns these files by the names under which the library requests them.
     ///
     /// # Errors
+    ///
     /// If the folder does not support symbolic links.
     pub fn show_placeholders(
         &self,
@@ -74,12 +82,12 @@ impl Placement {
         self.locks.is_some()
     }
 
-    /// Names of the files for which that client has begun to wait.
+    /// Names of the files for which the program's client has begun to wait.
     pub fn new_demands(&mut self) -> Vec<String> {
         self.locks.iter_mut().flat_map(BlobLocks::new_demands).collect()
     }
 
-    /// Releases a complete file to that client. After an error, the client fetches the file itself.
+    /// Releases a complete file to the program's client. After an error, the client fetches the file itself.
     pub fn unlock(&mut self, file: &File) -> Result<()> {
         if let Some(locks) = &mut self.locks {
             locks.release_file(file)?;
@@ -124,7 +132,7 @@ impl Placement {
             (Destination::HubCache { .. }, Some(hub)) if !self.model.files().is_empty() => {
                 hub.confirm(self.model.files()).map_err(Error::from)
             }
-            // A start from what the cache shows has not completed an update.
+            // The load only used what the cache already contained, so there is no update to confirm.
             (Destination::HubCache { .. } | Destination::CompleteCache { .. }, _) => Ok(()),
             (Destination::Directory(_), _) => self.model.confirm_update().map_err(Error::from),
         };

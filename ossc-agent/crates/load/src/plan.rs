@@ -1,8 +1,12 @@
-//! Plans a start: which objects, on what basis, in which place and medium.
+//! Plans a load: which objects, on what basis, in which place and medium.
+//!
+//! The *basis* says why a version of the model was chosen, and the *medium* is the disk or memory. A *start* is one
+//! attempt to provide the model, which may need several plans. A *pinned* version is a version that programs have
+//! already been given.
 //!
 //! [`plan`] queries the source, reads the records of earlier loads, and writes nothing. `version` chooses among the
-//! results, and `start` carries out the plan. The launcher of `run` makes the first plan of a start, and passes the
-//! source's answer on to the process that loads ([`plan_from`]).
+//! results, and `start` carries out the plan. The launcher (the `run` process that the user starts) makes the first
+//! plan. It passes the source's answer on to the process that loads ([`plan_from`]).
 
 use std::cell::RefCell;
 use std::collections::HashSet;
@@ -26,22 +30,23 @@ use ossc_spec::{HubClient, LoadSpec, WaitMode};
 /// What a plan is made for.
 #[derive(Debug, Clone, Copy)]
 pub enum Purpose<'a> {
-    /// A load that shows only complete files.
+    /// A load that makes only complete files visible.
     Download(Target),
-    /// The preview of such a load.
+    /// The preview of a download.
     DryRun(Target),
-    /// A load behind a gate.
+    /// A load whose files are visible at once. The gate (a fanotify listener) blocks readers until their bytes have
+    /// arrived.
     Agent(Agent<'a>),
-    /// A program reads the files of another process's agent, if those are the version of the source.
+    /// A program reads the files that another process's agent serves, provided that they match the source's version.
     Join,
-    /// The version of a URL, before it has a model directory in the user's cache.
+    /// Finding the version of a URL, before that version has a model directory in the user's cache.
     Cache(&'a dyn CachedVersions),
     /// A comparison of local files with the source.
     Comparison,
     /// The launcher of `run` chooses how its program starts. The load that follows checks an update, and logs why it
     /// falls back to a copy.
     Launch {
-        /// An agent may follow, which also falls back to the complete copy in a hub cache.
+        /// Whether an agent may do the load. An agent can also fall back to the complete copy in a hub cache.
         has_agent: bool,
     },
     /// A program reads the files already in its directory, offline and without an agent.
@@ -53,7 +58,7 @@ pub enum Purpose<'a> {
 pub struct Agent<'a> {
     /// Where programs find the files.
     pub destination: &'a Destination,
-    /// A keeper holds the readers of an unfinished load.
+    /// Whether this agent takes over an unfinished load, whose readers a keeper process has kept blocked.
     pub is_takeover: bool,
     /// A service manager runs the agent, so no user would see its error.
     pub is_service: bool,
@@ -63,7 +68,8 @@ pub struct Agent<'a> {
 
 /// The model directories that a cache holds for one URL.
 pub trait CachedVersions: std::fmt::Debug {
-    /// The newest directory whose files are all complete, and its objects, if a start may use it on this basis.
+    /// Returns the newest directory whose files are all complete, and its objects. Returns `None` if no directory may
+    /// be used on this basis.
     fn newest_complete(&self, basis: Basis) -> Option<(PathBuf, Vec<Object>)>;
     /// The directories that a new version would replace.
     fn replaced(&self) -> Vec<PathBuf>;
@@ -74,11 +80,11 @@ pub trait CachedVersions: std::fmt::Debug {
 pub struct Plan<'a> {
     /// The objects.
     pub listing: Listing,
-    /// The reason for their version.
+    /// Why this version of the objects was chosen.
     pub basis: Basis,
-    /// Where programs find their files.
+    /// Where programs find the files.
     pub destination: Destination,
-    /// Complete files that also go into memory. The start chooses them.
+    /// The names of the complete files on a slow disk that also go into memory. `start` chooses them.
     pub(crate) cold_files: HashSet<String>,
     /// If set, the plan describes the version before an abandoned update. That version is still hidden.
     pub(crate) rollback: Option<Rollback>,
@@ -90,7 +96,7 @@ pub struct Plan<'a> {
 /// The rollback that a plan needs.
 #[derive(Debug)]
 pub(crate) struct Rollback {
-    /// The source's error. The start fails with it unless the rollback restores a complete model.
+    /// The source's error. The start fails with this error unless the rollback restores a complete model.
     cause: Option<Error>,
 }
 
@@ -132,7 +138,7 @@ pub async fn plan_from<'a>(
 ) -> Result<Plan<'a>> {
     let started = Instant::now();
     let client = match purpose {
-        // An image for offline use may lack root certificates.
+        // Create a client without sources, because a container image for offline use may lack root certificates.
         Purpose::LocalFiles => Client::for_sources([], observers.clone())?,
         _ => listing::connect(spec, observers.clone())?,
     };
@@ -150,7 +156,8 @@ pub async fn plan_from<'a>(
     });
     let silence = async {
         let time = version::silence(spec, &planner.client, planner.rules().silence_limit).await;
-        // The check of an update reads indexes, whose bytes may take longer.
+        // Once the listing has arrived, silence no longer counts as an outage. The check of an update reads indexes,
+        // whose bytes may take longer to arrive.
         if saved.borrow().is_some() { pending().await } else { time }
     };
     let find_copy = |basis| match &*saved.borrow() {
@@ -174,10 +181,12 @@ pub async fn plan_from<'a>(
 }
 
 impl<'a> Plan<'a> {
-    /// The plan of a launcher for a version that it has listed before that had a model directory. Sends no request.
+    /// Builds the launcher's plan from a listing that it made before the version had a model directory. Sends no
+    /// request.
     ///
     /// # Errors
-    /// None in practice: its client has no source.
+    ///
+    /// None in practice, because the plan's client has no source.
     pub fn for_version(spec: &'a LoadSpec, listed: &SavedListing) -> Result<Self> {
         let observers = Observers::default();
         let client = Client::for_sources([], observers.clone())?;
@@ -248,7 +257,7 @@ impl<'a> Plan<'a> {
             planner.check_update(Candidate { listing, destination, needs_rollback: false }).await
         });
 
-        // The pinned version is the one that cannot be unpacked.
+        // Do not fall back to the pinned version, because that is the version that could not be unpacked.
         let rules = Rules { is_in_use: false, ..planner.rules() };
         let find_copy = |basis| planner.find_copy(basis, &[]);
         let mut choice = version::choose(planner.spec, rules, ask, pending(), find_copy).await?;
@@ -272,7 +281,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Which copies each entry point may fall back to.
+    /// The rules that say, for each purpose, when the plan may fall back to a local copy.
     fn rules(&self) -> Rules {
         let spec = self.spec;
         let policy = spec.wait_mode.policy();
@@ -298,7 +307,7 @@ impl<'a> Planner<'a> {
             Purpose::Download(Target::Cache) => {
                 Rules { accepts_outage: true, silence_limit: SilenceLimit::RequestTimeout, ..strict }
             }
-            // During an outage, the client of a hub finds its copy without ossc.
+            // An outage needs no fallback here, because the hub's client then finds its cached copy without ossc.
             Purpose::Download(_) => {
                 Rules { accepts_incomplete_source: policy.client != HubClient::None, ..strict }
             }
@@ -314,12 +323,15 @@ impl<'a> Planner<'a> {
             },
         };
 
-        // The configuration file of the node's agent may be offline, and `download` has no such mode.
+        // `download` has no offline mode, so it ignores that setting, which may come from the configuration file of the
+        // node's agent.
         Rules { is_offline: spec.offline && spec.wait_mode != WaitMode::User, ..rules }
     }
 
-    /// Whether an agent falls back to its complete copy after any retryable error. No user would see the error of a
-    /// service, and `--copy-dir` and a hub cache exist to keep a model for later starts.
+    /// Whether an agent falls back to its complete copy after any retryable error.
+    ///
+    /// A service does, because no user would see its error. So does an agent with `--copy-dir` or a hub cache, because
+    /// these exist to keep a model for later starts.
     fn relies_on_copy(&self, agent: Agent<'_>) -> bool {
         agent.is_service || self.spec.copy_dir.is_some() || self.spec.hub_cache.is_some()
     }
@@ -344,7 +356,7 @@ impl<'a> Planner<'a> {
         let spec = self.spec;
         let Listing { objects, excluded, hub, .. } = listing;
 
-        // Without ossc, an offline program reads the version that the cache has.
+        // An offline program that runs without ossc would read the version in the cache. Keep that version for it.
         let keeps_cache = spec.hub_client() == HubClient::Offline
             && hub
                 .as_ref()
@@ -367,7 +379,8 @@ impl<'a> Planner<'a> {
         let client = &self.client;
         let destination = match self.purpose {
             Purpose::Download(target) | Purpose::DryRun(target) => {
-                // A program fetches what it needs of these files.
+                // Add files such as `.gitattributes` only for `download`. A program's client fetches those that it
+                // needs.
                 if spec.wait_mode == WaitMode::User
                     && let Some(hub) = &mut listing.hub
                 {
@@ -378,7 +391,7 @@ impl<'a> Planner<'a> {
             _ => self.destination(),
         };
 
-        // A cache names a version by its layers.
+        // The user's cache identifies a version by its layers, so its listing keeps the layers.
         if listing.has_layers() && !matches!(self.purpose, Purpose::Cache(_)) {
             let layered_version = Some(version_of(&listing.objects));
             listing::use_layer_indexes(client, destination.model_dir());
@@ -388,7 +401,7 @@ impl<'a> Planner<'a> {
         Ok(Candidate { listing, destination, needs_rollback: false })
     }
 
-    /// Fails if the listing would replace a model, and is provably not a whole one.
+    /// Fails if the listing would replace a model, but is provably not a whole model itself.
     async fn check_update(&self, mut candidate: Candidate) -> Result<Candidate> {
         let Candidate { listing, destination, .. } = &mut candidate;
         // A cache gives each URL a directory of its own.
@@ -408,7 +421,8 @@ impl<'a> Planner<'a> {
             return Ok(candidate);
         };
 
-        // The weights of a side folder, such as `original`, are no model for the engine.
+        // Hide the excluded files in subfolders, such as `original`, from the check. The engine cannot use the weights
+        // there as its model.
         let side_files: Vec<_> = listing.excluded.extract_if(.., |it| it.name.contains('/')).collect();
         for earlier in cache.replaced() {
             update::check(self.spec, &Destination::Directory(earlier), &self.client, listing, loader).await?;
@@ -424,7 +438,8 @@ impl<'a> Planner<'a> {
         let is_takeover = matches!(self.purpose, Purpose::Agent(Agent { is_takeover: true, .. }));
 
         let listing = match (self.purpose, basis) {
-            // A download lists even a commit, because its patterns may differ from those of the earlier load.
+            // Only an agent skips the listing for a commit. A download lists even a commit, because its patterns may
+            // differ from the patterns of the earlier load.
             (Purpose::Agent(_) | Purpose::Launch { has_agent: true }, Basis::Immutable) => {
                 recorded::immutable_listing(spec, &destination)?
             }
@@ -452,11 +467,12 @@ impl<'a> Planner<'a> {
                     needs_rollback: true,
                 }));
             }
-            // No record tells whether a snapshot that the hub's client fetched is whole.
+            // Accept only a snapshot that a load has recorded. For a snapshot that the hub's client fetched, no record
+            // tells whether it is whole.
             (Purpose::Download(Target::Cache), _) => {
                 recorded::complete_listing(spec, &destination)?.filter(|listing| listing.hub.is_some())
             }
-            // The layout finds out which files are complete.
+            // Completeness is not checked here, because that is found out when the files are opened.
             (_, Basis::Offline) => Some(recorded::listing(spec, &destination)?),
             (_, Basis::Outage | Basis::IncompleteSource) => recorded::complete_listing(spec, &destination)?,
         };

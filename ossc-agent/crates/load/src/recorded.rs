@@ -1,7 +1,8 @@
 //! Finds the versions of a model that earlier loads have recorded.
 //!
-//! A start without its source needs one of them, in the model directory or in its disk copy. `plan` calls this module,
-//! which writes nothing.
+//! A load that cannot use its source needs such a version, either in the model directory or in the disk copy of a model
+//! in memory. A *pinned* version is a version that programs have already been given. `plan` calls this module, which
+//! writes nothing.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -23,11 +24,11 @@ pub(crate) fn is_pinned_version(spec: &LoadSpec, objects: &[Object]) -> bool {
     })
 }
 
-/// The load's pinned version, if an earlier load laid it out. Its missing bytes still come from the source.
+/// The load's pinned version, if an earlier load created its files. Any missing bytes still come from the source.
 pub(crate) fn pinned_listing(spec: &LoadSpec) -> Option<Listing> {
     let model_dir = &spec.files.model_dir;
     let objects = match spec.volume {
-        // The driver may have given the first agent another URL of these objects.
+        // Accept all recorded objects, because the CSI driver may have given the first agent a different URL for them.
         Some(_) => ossc_modeldir::recorded_objects(model_dir).ok()?,
         None => objects(spec, model_dir, None).ok()?,
     };
@@ -38,7 +39,8 @@ pub(crate) fn pinned_listing(spec: &LoadSpec) -> Option<Listing> {
     Some(Listing { objects, ..Listing::default() })
 }
 
-/// The load's pinned version, if its disk copy is complete. A reboot leaves nothing else of a model in memory.
+/// The load's pinned version, if its disk copy is complete. After a reboot, the disk copy is all that remains of a
+/// model in memory.
 pub(crate) fn pinned_copy(spec: &LoadSpec, destination: &Destination) -> Option<Listing> {
     let copy = complete_listing(spec, destination).ok()??;
     (spec.version.is_some() && is_pinned_version(spec, &copy.objects)).then_some(copy)
@@ -66,7 +68,8 @@ pub(crate) fn complete_listing(spec: &LoadSpec, destination: &Destination) -> Re
     }
 
     if destination.cache().is_none() {
-        // An unfinished update recorded files of this URL, while programs still see the version of another one.
+        // An unfinished update may have recorded files of this URL, while programs still see the version from another
+        // URL.
         let loaded = loaded_files(destination.model_dir(), &locations(spec), &listing.objects);
         let sources: HashSet<_> = listing.objects.iter().map(|object| object.source.0).collect();
         if sources.len() < spec.sources.len() || loaded.iter().flatten().any(|file| file.is_superseded) {
@@ -75,7 +78,7 @@ pub(crate) fn complete_listing(spec: &LoadSpec, destination: &Destination) -> Re
     }
 
     let missing = missing_files(destination.model_dir(), listing.objects.clone())?;
-    // After a reboot, only their checksums prove files that were not flushed.
+    // After a reboot, a file that was not flushed counts as complete only if its checksum matches.
     let are_intact = || {
         destination.cache().is_none()
             && ossc_modeldir::compare_read_only(destination.model_dir(), &missing).is_some()
@@ -102,7 +105,8 @@ pub(crate) fn listing(spec: &LoadSpec, destination: &Destination) -> Result<List
         Vec::new()
     };
     if spec.sources.iter().all(|source| source.include.is_empty()) {
-        // Only a download fetches these files, and the learned order belongs to the model without them.
+        // Drop files such as `.gitattributes`. Only a download fetches them, and the learned read order belongs to the
+        // model without them.
         objects.retain(|object| !ossc_origin::is_default_excluded(&object.name));
     }
 
@@ -113,8 +117,10 @@ pub(crate) fn listing(spec: &LoadSpec, destination: &Destination) -> Result<List
     }
 }
 
-/// The objects that earlier loads of this URL have recorded. `None` if the directory is empty, or has another model.
-/// The client of a hub examines its cache by itself.
+/// The objects that earlier loads of this URL have recorded.
+///
+/// `None` if the directory is empty, or has another model. For a hub's cache the listing is empty, because the hub's
+/// client examines its cache by itself.
 pub(crate) fn local_listing(spec: &LoadSpec, destination: &Destination) -> Option<Listing> {
     let Destination::Directory(model_dir) = destination else { return Some(Listing::recorded(Vec::new())) };
     let objects = objects(spec, model_dir, None).unwrap_or_default();
@@ -130,7 +136,8 @@ pub(crate) fn local_listing(spec: &LoadSpec, destination: &Destination) -> Optio
 pub fn objects(spec: &LoadSpec, model_dir: &Path, copy_dir: Option<&Path>) -> Result<Vec<Object>> {
     for directory in [Some(model_dir), copy_dir].into_iter().flatten() {
         let mut objects = match spec.hub_cache {
-            // All revisions of a repository share its files, and the cache tells which ones a revision has.
+            // All revisions of a repository share its files, so take all records. The cache tells which files belong to
+            // a revision.
             Some(_) => ossc_modeldir::recorded_objects(directory)?,
             None => ossc_modeldir::objects_loaded_from(directory, &locations(spec))?,
         };
@@ -161,7 +168,7 @@ pub(crate) fn is_copied(spec: &LoadSpec, destination: &Destination, objects: Vec
     }
 }
 
-/// The copy on a disk, if there is one. A model that is on a disk itself has none.
+/// The copy on a disk, if there is one. A model directory that is itself on a disk has no such copy.
 pub(crate) fn copy_dir<'a>(spec: &'a LoadSpec, destination: &Destination) -> Option<&'a Path> {
     let is_on_disk =
         || File::open(destination.model_dir()).and_then(FileSystem::of).is_ok_and(FileSystem::is_disk);

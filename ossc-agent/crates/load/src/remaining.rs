@@ -1,4 +1,4 @@
-//! Tells how many bytes a load has left to fetch, for its first line.
+//! Estimates how many bytes a load has left to fetch, for its first message.
 
 use std::collections::HashMap;
 
@@ -8,8 +8,8 @@ use crate::recorded::missing_files;
 use ossc_base::Object;
 
 impl Plan<'_> {
-    /// An estimate of the bytes that the start will fetch: the missing files, less what earlier loads and the hub's
-    /// client have left of them.
+    /// An estimate of the bytes that the load will fetch. This is the size of the missing files, minus the parts that
+    /// earlier loads and the hub's client have already downloaded.
     #[must_use]
     pub fn bytes_to_fetch(&self) -> u64 {
         let model_dir = self.destination.model_dir();
@@ -36,7 +36,7 @@ impl Plan<'_> {
 }
 
 impl Load {
-    /// The bytes that the files lack, less those that a load into memory resumes from the disk.
+    /// The bytes that the files lack, minus the bytes that a load into memory resumes from the disk.
     #[must_use]
     pub fn bytes_to_fetch(&self) -> u64 {
         let mut bytes = 0;

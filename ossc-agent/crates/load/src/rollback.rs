@@ -1,8 +1,9 @@
 //! Restores the previous version when an update stays incomplete.
 //!
-//! An agent publishes a new version before its bytes arrive. A Hugging Face branch returns to its earlier commit
-//! however the load ends ([`Destination::release`]). In a directory, both versions use the same names, so a program
-//! that is still reading the new one would read a mixture. A ModelScope snapshot cannot be rolled back.
+//! An agent makes a new version visible before its bytes arrive. A Hugging Face branch returns to its earlier commit
+//! however the load ends ([`Destination::release`]). In a directory, both versions use the same names. A program that
+//! is still reading the new version would read a mixture after a rollback, so the directory is rolled back only if no
+//! such program is alive. A ModelScope snapshot cannot be rolled back.
 
 use ossc_base::{Object, error_chain};
 use ossc_modeldir::{ModelFiles, NewFiles, has_placeholders, loaded_files, roll_back_update};
@@ -15,13 +16,13 @@ use crate::listing;
 pub(crate) const UNKNOWN_PID: u32 = 0;
 
 impl Destination {
-    /// Finds a running process among `readers`, or among those that read an earlier attempt at the update.
+    /// Finds a running process among `readers`, or among the processes that read an earlier attempt at the update.
     pub fn living_reader(&self, readers: &[u32]) -> Option<u32> {
         let own = readers.iter().copied().find(|pid| *pid == UNKNOWN_PID || ossc_sys::procfs::is_alive(*pid));
         own.or_else(|| ossc_modeldir::reader_of_update(self.model_dir()))
     }
 
-    /// Records programs that have read an update, for the loads that follow a kill or a failure of this one.
+    /// Records the programs that have read an update. The next loads need this record if this load is killed or fails.
     pub fn add_readers(&self, model: &ModelFiles, readers: &[u32]) {
         if let Err(error) = model.add_update_readers(readers) {
             tracing::warn!(
@@ -33,8 +34,8 @@ impl Destination {
         }
     }
 
-    /// Rolls back a load that ends incomplete, unless a program that has read the update is alive. `readers`
-    /// have read this load. The next load continues the update.
+    /// Rolls back a load that ends incomplete, unless a program that has read the update is alive. `readers` are the
+    /// processes that have read this load's files. The next load continues the update.
     pub(super) fn roll_back(&self, model: &ModelFiles, readers: &[u32]) {
         if !model.has_previous_version() {
             return;
@@ -48,7 +49,7 @@ impl Destination {
     }
 
     /// The objects that a rollback would restore, if an earlier load abandoned an update of this URL. While a program
-    /// that read the update is alive, only `--offline` returns to them. Writes nothing.
+    /// that read the update is alive, only `--offline` returns to these objects. Writes nothing.
     pub(crate) fn version_before_abandoned_update(&self, spec: &LoadSpec) -> Option<Vec<Object>> {
         if let Some(pid) = self.living_reader(&[])
             && !spec.offline
@@ -65,17 +66,19 @@ impl Destination {
         is_abandoned.then(|| loaded.into_iter().map(|file| file.object).collect())
     }
 
-    /// Whether a load for the preloaded library ended and left placeholders that [`Self::withdraw_load`] removes.
+    /// Whether a load for the preloaded library ended and left placeholders (links that stand in for incomplete files)
+    /// that [`Self::withdraw_load`] removes.
     #[must_use]
     pub fn has_load_to_withdraw(&self, spec: &LoadSpec) -> bool {
         let loaded = || loaded_files(self.model_dir(), &listing::locations(spec), &[]).unwrap_or_default();
         has_placeholders(self.model_dir()) && (self.moves_files() || loaded().iter().any(|it| it.is_previous))
     }
 
-    /// Shows the earlier version again when the program of an incomplete load has ended. `commit` is that of a hub's
-    /// branch before the load.
+    /// Makes the earlier version visible again, after the program of an incomplete load has ended. `commit` is the
+    /// commit that the hub's branch named before the load.
     pub fn withdraw_load(&self, spec: &LoadSpec, commit: Option<&str>) {
-        // The load's threads may still hold the lock. Another load withdraws its files itself.
+        // Wait for the lock, because the load's threads may still hold it. If another load holds it, that load
+        // withdraws its own files.
         if ossc_modeldir::check_unlocked(self.model_dir(), ossc_modeldir::LOCK_TIMEOUT).is_err() {
             return;
         }
@@ -84,8 +87,8 @@ impl Destination {
             Some(cache) => {
                 ossc_modeldir::remove_placeholders(self.model_dir());
                 self.release(None);
-                // The client moved the branch to a snapshot without weights, and `hf cache prune` would remove the
-                // other one.
+                // The client has moved the branch to a snapshot without weights. Move it back, or `hf cache prune`
+                // would remove the complete snapshot.
                 if let Some(commit) = commit {
                     ossc_hub_cache::return_to_commit(cache, commit).ok();
                 }

@@ -13,7 +13,7 @@ pub(crate) const TICK: Duration = Duration::from_millis(250);
 /// How long a download without a reader timeout waits while no byte arrives.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Builds the tokio runtime for a command without readers.
+/// Builds the tokio runtime for a command that blocks no readers.
 pub fn runtime() -> Result<Runtime> {
     Ok(ossc_sys::wait::event_loop().map_err(ossc_sys::Error::context("start the event loop"))?)
 }

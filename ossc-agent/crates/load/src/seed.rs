@@ -1,4 +1,4 @@
-//! Serves a complete model to peers, without a lock and without a write.
+//! Serves a complete model to peers, without locking or writing anything.
 //!
 //! Each block is sent with the checksum that its load recorded, so a peer detects a file that changed since. A file
 //! that a hub's client fetched has no record, so the peer verifies the whole file against the hub's checksum.
@@ -21,7 +21,8 @@ use ossc_spec::LoadSpec;
 #[derive(Debug)]
 pub struct Seed<'a> {
     spec: &'a LoadSpec,
-    /// The listing of a hub cache, whose records may omit files. Its `objects` are the missing ones.
+    /// The listing, if the model is in a hub cache, where some files may have no record. Its `objects` are the files
+    /// that the cache lacks.
     listing: Option<Listing>,
 }
 
@@ -111,7 +112,8 @@ fn open_in_cache(spec: &LoadSpec, listing: &mut Listing, records: &Records<'_>) 
     Some(hub.open_downloaded().into_iter().filter_map(complete).collect())
 }
 
-/// Whether a file still matches its record. A copied directory, as in an image, has other inodes than were recorded.
+/// Whether a file still matches its record. An unknown inode is accepted, because a copied directory, as in a container
+/// image, has different inodes than were recorded.
 fn is_unchanged(record: &FileRecord, file: &File) -> bool {
     file.metadata().is_ok_and(|about| about.len() == record.object().size)
         && !matches!(record.condition_of(file), Condition::Edited | Condition::Damaged)

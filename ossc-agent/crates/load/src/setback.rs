@@ -1,10 +1,10 @@
 //! Remembers loads into memory that went wrong, so that the next start avoids memory.
 //!
 //! The kernel may kill a whole container at once, so no process can be relied on to record its own end. Instead, a load
-//! writes a marker *before* it takes a risk, and removes it when the risk has passed. A marker that is left is the
-//! evidence.
+//! writes a marker *before* it takes a risk, and removes the marker when the risk has passed. A marker that is left
+//! behind shows that the load went wrong.
 //!
-//! Errors are ignored throughout: without a marker, the next start only chooses as the first one did.
+//! Errors are ignored throughout: without a marker, the next load merely makes the same choice as the first load did.
 
 use std::path::Path;
 
@@ -12,15 +12,18 @@ use ossc_modeldir::Marker;
 use ossc_sys::file::boot_id;
 use ossc_sys::memory::OomCounter;
 
-/// Exists while a model is in memory. It holds the boot ID and the machine's count of out-of-memory (OOM) kills, or
-/// [`KILLED`].
+/// The marker that exists while a model is in memory. It holds the boot ID and the machine's count of out-of-memory
+/// (OOM) kills, or [`KILLED`].
 const OOM: Marker = Marker::Oom;
 const KILLED: &str = "killed";
 
-/// Holds the number of loads into memory that began since the last complete one.
+/// The marker that holds the number of loads into memory that began since the last complete load.
 const ATTEMPTS: Marker = Marker::MemoryAttempts;
-/// One interruption is often a typo in the engine's options, after which memory is still the fastest way. More of them
-/// suggest a health check. Each start would then spend its time refilling memory, and might never finish.
+/// The number of interrupted loads after which memory is avoided.
+///
+/// One interruption is often a typo in the engine's options, after which memory is still the fastest way. Repeated
+/// interruptions suggest that a health check kills the program. Each restart would then spend its time refilling
+/// memory, and the load might never finish.
 const MAX_ATTEMPTS: u32 = 2;
 
 /// What went wrong with earlier loads into memory.
@@ -60,7 +63,8 @@ impl Setback {
     }
 }
 
-/// Whether the text of [`OOM`] shows a kill: its watcher saw one, or vanished before the machine counted one.
+/// Whether the text of the [`OOM`] marker shows a kill. Either the watcher process saw the kill, or the watcher
+/// vanished and the machine's count of kills has risen since.
 fn shows_kill(text: &str) -> bool {
     let Some((boot, kills)) = text.split_once(' ') else { return text == KILLED };
     let is_same_boot = boot_id().is_ok_and(|id| id == boot);

@@ -1,8 +1,8 @@
 //! Finds the shards that an index or a numbered series names, but the source lacks.
 //!
 //! A first load has nothing to lose, so it does not wait for the indexes: [`ShardCheck`] reads them once they are
-//! loaded. `update` reads them from the source. Neither applies to a program whose own client asks Hugging Face for the
-//! newest commit.
+//! loaded. For an update, the module `update` reads the indexes from the source beforehand. Neither check applies to a
+//! program whose own client asks Hugging Face for the newest commit.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs;
@@ -34,9 +34,10 @@ struct Index {
 /// The absent shards of an index.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Gap {
-    /// For messages.
+    /// The description of the missing shards, for messages.
     pub(super) description: String,
-    /// No shard is there, but other weights are: the index is a leftover of another format.
+    /// Whether all shards are missing while the folder has other weights. The index is then a leftover of another
+    /// format.
     pub(super) has_other_weights: bool,
 }
 
@@ -50,7 +51,8 @@ pub struct ShardCheck {
     listed: Names,
     /// All files of the source.
     names: Names,
-    /// Set for a hub, whose client accepts such a commit, too.
+    /// Whether a missing shard causes only a warning. This is set for a hub, because the hub's client accepts such a
+    /// commit too.
     only_warns: bool,
 }
 
@@ -71,8 +73,10 @@ impl ShardCheck {
         }
     }
 
-    /// Fails if an index of the complete load names a shard that is neither in the source nor in the directory. Warns
-    /// about a gap in other numbered shards. With a `model`, reads through its descriptors, which no gate holds.
+    /// Fails if an index of the complete load names a shard that is neither in the source nor in the directory.
+    ///
+    /// Warns about a gap in other numbered shards. If a `model` is given, the indexes are read through its descriptors,
+    /// on which the agent never blocks a read.
     pub fn run(&self, model: Option<&ModelFiles>) -> Result<()> {
         let mut indexed = Names::new();
         let mut names = self.names.clone();
@@ -150,7 +154,7 @@ pub(super) fn names_objects(spec: &LoadSpec, listing: &Listing) -> bool {
     listing.hub.is_none() && listing.objects.iter().all(is_named)
 }
 
-/// Some uploaders create an empty object first.
+/// Whether an object has been uploaded. Empty weights have not, because some uploaders create an empty object first.
 pub(super) fn is_uploaded(object: &&Object) -> bool {
     object.size > 0 || !is_weights(&object.name, 0)
 }
@@ -167,7 +171,8 @@ pub(super) fn shards_of(index: &str, bytes: &[u8]) -> Names {
     valid.map(|leaf| format!("{}{leaf}", split_folder(index).0)).collect()
 }
 
-/// Whether the folder has the unsplit file that the index stands for, which engines prefer.
+/// Whether the folder contains the model as one unsplit file, such as `model.safetensors`. Engines prefer that file to
+/// the index.
 pub(super) fn has_unsplit_file(index: &str, names: &Names) -> bool {
     index.rsplit_once(".index.").is_some_and(|(unsplit, _)| names.contains(unsplit))
 }
@@ -189,8 +194,10 @@ pub(super) fn find_gap(index: &str, bytes: &[u8], names: &Names) -> Option<Gap> 
     })
 }
 
-/// Describes `listed` weights whose name, such as `model-00001-of-00003.gguf`, counts more shards than `names`
-/// contains. Skips the `indexed` ones, for which their index decides.
+/// Finds a gap in numbered shards, and describes it.
+///
+/// A name such as `model-00001-of-00003.gguf` states the number of shards. There is a gap if a `listed` file states
+/// more shards than `names` contains. The `indexed` files are skipped, because their index decides for them.
 pub(super) fn find_numbering_gap<'a>(
     listed: impl Iterator<Item = &'a String>,
     names: &Names,

@@ -1,7 +1,8 @@
-//! Carries out a plan, up to a load whose fetch threads run.
+//! Carries out a plan, until the fetch threads of the load are running.
 //!
-//! Every entry point uses the same order: roll back, unpack, prepare the destination, lay out, fetch. They differ in
-//! who waits for the files, and [`Readers`] covers that part.
+//! Every command takes the same steps: it rolls back an abandoned update, unpacks image layers, prepares the
+//! destination, lays out (creates or resumes) the files, and starts to fetch. The commands differ in who waits for the
+//! files, and [`Readers`] covers that difference.
 
 use std::ops::ControlFlow;
 
@@ -19,7 +20,7 @@ use ossc_modeldir::Error::NoSpace;
 use ossc_modeldir::{Condition, Gating, ModelFiles, StartOptions};
 use ossc_spec::{LoadSpec, WaitMode};
 
-/// The part of a start that depends on who waits for its files.
+/// The part of starting a load that depends on who waits for the files.
 #[expect(async_fn_in_trait, reason = "a start stays on one thread")]
 pub trait Readers {
     /// What the start returns for a model that needs no load.
@@ -29,10 +30,13 @@ pub trait Readers {
     async fn prepare(&self, plan: &mut Plan<'_>) -> Result<ControlFlow<Self::Complete, StartOptions>>;
 }
 
-/// Starts the load of a plan. No new file is visible afterwards; the caller shows them, or calls [`Load::undo`].
-/// `monitor` reports the layers, which are unpacked first.
+/// Starts the load of a plan.
+///
+/// No new file is visible afterwards. The caller either makes the files visible, or calls [`Load::undo`]. `monitor`
+/// reports the progress of the image layers, which are unpacked first.
 ///
 /// # Errors
+///
 /// If layers cannot be unpacked, or the destination cannot store the files. The destination is then unchanged, except
 /// for verified layers.
 pub async fn start<R: Readers>(
@@ -78,7 +82,7 @@ pub async fn start<R: Readers>(
 
     let policy = spec.wait_mode.policy();
     let peers = match purpose {
-        // The store may not be reachable.
+        // The files are restored from the disk copy. Do not fetch or use peers, because the store may not be reachable.
         Purpose::Agent(_) if is_recorded && needs_copy(spec, &destination, &layout.model)? => PeerUse::Off,
         Purpose::Agent(_) => PeerUse::Required,
         _ => PeerUse::Optional,
@@ -100,11 +104,14 @@ pub async fn start<R: Readers>(
 }
 
 impl Plan<'_> {
-    /// Provides the model directory with the files of earlier loads that the listing needs. Files that left that
-    /// directory rejoin the load if their condition is `wanted`. Returns whether anything was written.
+    /// Prepares the model directory of a hub cache, and returns whether anything was written.
+    ///
+    /// Files that earlier loads have moved from that directory into the cache become part of the load again, if their
+    /// condition is `wanted`.
     ///
     /// # Errors
-    /// If the hub cache cannot be loaded into.
+    ///
+    /// If a load cannot fill the hub cache.
     pub fn prepare_destination(&mut self, wanted: impl Fn(Condition) -> bool) -> Result<bool> {
         let Listing { objects, excluded, is_recorded, hub, .. } = &mut self.listing;
         Ok(match (&self.destination, hub) {
@@ -149,7 +156,7 @@ async fn unpack<'a>(plan: Plan<'a>, monitor: &mut dyn UnpackMonitor) -> Result<P
     plan.with_files(async |listing| unpacker.expand(listing, monitor).await).await
 }
 
-/// Chooses between disk and memory. Only the preloaded library can serve anonymous files to a program.
+/// Chooses between disk and memory. Only the preloaded library can serve files in memory to a program.
 fn choose_medium(plan: &Plan<'_>) -> Result<Medium> {
     let Planner { spec, purpose, .. } = plan.planner;
     if gating_of(purpose) == Gating::Ungated && medium::is_on_tmpfs(plan.destination.model_dir()) {
@@ -163,8 +170,8 @@ fn choose_medium(plan: &Plan<'_>) -> Result<Medium> {
     }
 }
 
-/// Whether a start without the store must restore incomplete files from the disk copy. If that copy lacks any of them,
-/// undoes the layout and fails.
+/// Whether a load that does not use the store must restore incomplete files from the disk copy. If that copy lacks any
+/// of them, undoes the layout and fails.
 fn needs_copy(spec: &LoadSpec, destination: &Destination, model: &ModelFiles) -> Result<bool> {
     let incomplete: Vec<_> = model.files().iter().filter(|file| !file.is_complete()).collect();
     let objects = incomplete.iter().map(|file| file.object().clone()).collect();

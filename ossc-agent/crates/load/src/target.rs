@@ -46,7 +46,8 @@ pub(super) fn resolve(spec: &LoadSpec, kind: Target, objects: &mut [Object]) -> 
     Destination::of(spec)
 }
 
-/// The file name of a target that is an existing file, or that does not exist and has the object's extension.
+/// Returns the file name of `target`, if the target names a file and not a directory. That is the case if it is an
+/// existing file, or if it does not exist and has the object's extension.
 fn file_name<'a>(target: &'a Path, object: &str) -> Option<&'a str> {
     let has_extension = target.extension().is_some_and(|own| Some(own) == Path::new(object).extension());
     let has_slash = target.as_os_str().as_encoded_bytes().ends_with(b"/");
@@ -54,7 +55,8 @@ fn file_name<'a>(target: &'a Path, object: &str) -> Option<&'a str> {
     if is_file { target.file_name()?.to_str() } else { None }
 }
 
-/// The default directory of a download, chosen as `git clone` does. Each tag or digest of a registry uses its own.
+/// The default directory of a download, chosen as `git clone` does. Each tag or digest of a registry uses its own
+/// directory.
 fn default_dir(bucket: &str, prefix: &str, revision: Option<&str>) -> String {
     // The prefix has no file name if it ends in `..`.
     let name = Path::new(prefix).file_name().or(Path::new(bucket).file_name()).unwrap_or_default().display();

@@ -11,12 +11,12 @@ use ossc_telemetry::spans::{TraceExporter, int_value};
 #[derive(Debug)]
 pub struct LoadTrace {
     spans: Option<TraceExporter>,
-    /// The start of the spans of files.
+    /// The time at which the span of each file starts.
     since: SystemTime,
 }
 
 impl LoadTrace {
-    /// The spans of files begin at this moment.
+    /// Creates the trace. The span of each file begins at this moment.
     #[must_use]
     pub fn start(observers: &Observers) -> Self {
         Self { spans: observers.spans.clone(), since: SystemTime::now() }

@@ -1,8 +1,10 @@
-//! Turns the layers of a listing into their files, before the layout.
+//! Unpacks the layers of an OCI image into the model's files.
+//!
+//! A layer is an archive in a registry. Layers are unpacked before the load creates its other files.
 //!
 //! An ordinary fetcher downloads the blocks of the layers (`stream`). Each layer uses two threads: one hashes its
-//! blocks, and the other decodes them and writes the files (`archive`). No layer is stored. A layer's files count only
-//! once its digest matches, and the layout then adopts them (`ossc_modeldir::UnpackedFiles`).
+//! blocks, and the other decodes them and writes the files (`archive`). The layer itself is never stored. A layer's
+//! files are valid only once its digest matches, and the load then adopts them (`ossc_modeldir::UnpackedFiles`).
 
 mod archive;
 mod stream;
@@ -29,7 +31,7 @@ use ossc_modeldir::{File, Gating, UnpackedFiles, compare_read_only, layer_index,
 use ossc_origin::{Client, PackedLayer};
 use ossc_spec::{LoadSpec, WaitMode};
 
-/// Maximum attempts at a layer whose bytes are wrong in a different way each time.
+/// The maximum number of attempts at a layer whose bytes are wrong. The attempts end earlier if the same fault repeats.
 const TRIES: u32 = 3;
 
 /// Reports the unpacking of layers to an operator. The monitor `()` reports nothing.
@@ -42,7 +44,8 @@ pub trait UnpackMonitor {
         ControlFlow::Continue(())
     }
 
-    /// Called when fetching these layers stops. The monitor may keep their parts until the files are laid out.
+    /// Called when fetching these layers stops. The monitor may keep its references to the layers until the model's
+    /// files are created.
     fn unpacking_ended(&mut self) {}
 }
 
@@ -52,7 +55,8 @@ impl UnpackMonitor for () {}
 #[derive(Debug)]
 struct Job {
     layer: PackedLayer,
-    /// The ETags of the files to keep. `None` while the layer is unknown: those that the patterns admit.
+    /// The ETags of the files to keep. `None` if the layer's contents are not known yet, in which case the files that
+    /// match the patterns are kept.
     wanted: Option<HashSet<String>>,
 }
 
@@ -63,7 +67,7 @@ pub(crate) struct Unpacker<'a> {
     pub(crate) spec: &'a LoadSpec,
     /// The client that made the listing.
     pub(crate) client: &'a Client,
-    /// Receives the files.
+    /// The directory that receives the files.
     pub(crate) model_dir: &'a Path,
     /// Whether incomplete files will be visible.
     pub(crate) gating: Gating,
@@ -84,7 +88,8 @@ impl Unpacker<'_> {
         let mut files = None;
         let mut fetched = 0;
 
-        // An earlier version in another directory may hold some of the layers. The layout copies their files.
+        // An earlier version in another directory may hold some of the layers. The files of these layers are later
+        // copied from there.
         let layers =
             listing.objects.iter().filter(|it| it.is_layer()).filter_map(|it| self.client.layer_of(it));
         for layer in layers {
@@ -97,7 +102,8 @@ impl Unpacker<'_> {
             listing = list().await?;
         }
 
-        // A known layer can show that an image needs its other layers as streams, too.
+        // Make two rounds, because the contents of one layer can show that the other layers of the image must be
+        // unpacked too.
         for _ in 0..2 {
             let layers =
                 listing.objects.iter().filter(|it| it.is_layer()).filter_map(|it| self.client.layer_of(it));
@@ -142,8 +148,8 @@ impl Unpacker<'_> {
         Ok(Arc::clone(files.insert(Arc::new(opened))))
     }
 
-    /// The files of layers that are neither in the directory nor in another copy. After a reboot, this reads those that
-    /// were not flushed.
+    /// The files of layers that are neither in the directory nor in another copy. After a reboot, this reads the files
+    /// that were not flushed.
     async fn missing_files(self, listing: &Listing) -> Result<Vec<Object>> {
         let objects: Vec<_> =
             listing.objects.iter().filter(|it| it.is_unpacked() && it.size > 0).cloned().collect();
@@ -165,7 +171,7 @@ impl Unpacker<'_> {
         .await
     }
 
-    /// Returns the fetched bytes. Dropping the future ends the threads.
+    /// Unpacks the layers of these jobs, and returns the number of fetched bytes. Dropping the future ends the threads.
     async fn unpack(
         self,
         files: Arc<UnpackedFiles>,
@@ -236,7 +242,8 @@ impl Unpacker<'_> {
     }
 }
 
-/// Aborts the fetcher that the decoders and the monitor share, which fails the decoders' reads.
+/// Aborts the fetcher on drop, which makes the reads of the decoder threads fail. Dropping is not enough by itself,
+/// because the decoders and the monitor share the fetcher.
 struct AbortOnDrop<'a>(&'a Fetcher);
 
 impl Drop for AbortOnDrop<'_> {

@@ -1,7 +1,7 @@
 //! Compares a listing with the loaded version, before a load changes anything.
 //!
-//! A bucket has no commits, so a listing may catch an upload halfway. This module collects the facts from the
-//! destination and the source, and `rules` decides.
+//! A bucket has no commits, so a listing may be taken while an upload is only half done. This module collects the facts
+//! from the destination and the source, and `rules` decides.
 
 mod rules;
 mod truncated;
@@ -31,17 +31,18 @@ use ossc_sys::small_file;
 /// Sizes of a Git LFS pointer file (see its specification): 124 bytes, plus the digits of the size.
 const POINTER_BYTES: std::ops::Range<u64> = 125..145;
 
-/// Timeout of an agent's second listing. It handles no signal meanwhile, and container runtimes kill it after 10 s.
+/// Timeout of an agent's second listing. The agent handles no signal during that listing, and container runtimes kill a
+/// process that has not stopped after 10 s.
 const SECOND_LISTING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The kind of load, which decides what it may cost.
+/// The kind of load, which determines which loaded files it may remove.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Loader {
-    /// Keeps the files of other URLs.
+    /// A download, which keeps the files of other URLs.
     Download,
-    /// Removes all loaded files that it does not list, except those of other models.
+    /// An agent, which removes all loaded files that its listing lacks, except for the files of other models.
     Agent,
-    /// An agent that continues an unfinished load, which has only its previous version to lose.
+    /// An agent that continues an unfinished load. Only the version from before that load is at risk.
     Takeover,
 }
 
@@ -55,7 +56,8 @@ pub(super) struct Comparison {
     intact: HashMap<String, PathBuf>,
     /// Files that patterns leave out, and that stay at an earlier version.
     outdated: Vec<String>,
-    /// Excluded shards whose series the load partly replaces. They must be removed with the rest of it.
+    /// Excluded shards whose other shards the load replaces. They must be removed, so that shards of two versions are
+    /// not mixed.
     pub(super) mixed: Vec<String>,
 }
 
@@ -70,7 +72,8 @@ impl Comparison {
         if self.update.has_weights() { self.update.fetched.into_iter().collect() } else { BTreeSet::new() }
     }
 
-    /// Reads the listed files whose bytes may be a proof: indexes, and weights that are as small as a pointer.
+    /// Reads the listed files whose bytes may prove that the source is not whole: the indexes, and any weights that are
+    /// as small as a Git LFS pointer.
     async fn read_contents(&mut self, client: &Client, listing: &Listing, model_dir: &Path) -> Result<()> {
         let is_replacement = self.update.is_replacement();
         let is_needed = |object: &&Object| {
@@ -111,7 +114,8 @@ impl Comparison {
         Ok(bytes.map(|bytes| (object.name.clone(), bytes)))
     }
 
-    /// Finds out which of the loaded indexes that unreadable ones would replace are readable.
+    /// For each listed index that cannot be parsed, checks whether the loaded index that it would replace can be
+    /// parsed.
     fn read_predecessors(&mut self) {
         let predecessors: BTreeSet<_> =
             self.update.unreadable_indexes().flat_map(|index| self.update.predecessors(index)).collect();
@@ -135,8 +139,9 @@ impl Comparison {
     }
 }
 
-/// Fails with [`Error::IncompleteUpdate`] if the load would change a model, and the source is provably not whole. A
-/// truncated file on a share also fails a first load.
+/// Fails with [`Error::IncompleteUpdate`] if the load would change a model, and the source is provably not whole.
+///
+/// If the source is a directory, such as a network share, a truncated file also fails a first load.
 pub(crate) async fn check(
     spec: &LoadSpec,
     destination: &Destination,
@@ -144,12 +149,13 @@ pub(crate) async fn check(
     listing: &Listing,
     loader: Loader,
 ) -> Result<()> {
-    // The load checks again when it knows the files.
+    // The files inside image layers are not known yet. The load checks again after it has unpacked them.
     if listing.has_layers() {
         return Ok(());
     }
 
-    // A share lists a file while it is still being written, and its headers are cheap to read.
+    // A source directory, such as a network share, lists a file while it is still being written. The file's header is
+    // cheap to read there, so always check it.
     let is_share = spec.sources.iter().any(|source| source.path().is_some());
     if is_share
         && !spec.force_update
@@ -175,7 +181,8 @@ pub(crate) async fn check(
     if !spec.force_update {
         let mut fault = update.find_fault();
         if fault.is_none() && is_replacement && !is_share {
-            // Retrained weights have the size of the loaded ones, and need no request.
+            // Check only the files whose size has changed. Retrained weights have the same size as the loaded weights,
+            // so they need no request.
             let resized = listing.objects.iter().filter(|it| update.loaded.get(&it.name) != Some(&it.size));
             fault = truncated::find(client, destination.model_dir(), resized).await;
         }
@@ -188,7 +195,8 @@ pub(crate) async fn check(
         return Ok(());
     }
 
-    // A listing does not prove the permission to read, and the old version may have to make room.
+    // If the old version must be removed to make room, first check that the new version can be read. A successful
+    // listing does not prove that permission.
     let fetched = listing.objects.iter().filter(|it| update.fetched.contains(&it.name) && !it.is_unpacked());
     if let Some(largest) = fetched.clone().max_by_key(|object| object.size)
         && !FreeSpace::has_room(&directory, ossc_base::total_size(fetched))
@@ -207,10 +215,12 @@ pub(crate) async fn check(
     Ok(())
 }
 
-/// Lists the source again before the old version is removed. Fails if an upload changed weights, an index or a
-/// configuration meanwhile: the files that it had not reached at the first listing belong to the previous version.
+/// Lists the source again before the old version is removed.
+///
+/// Fails if an upload has meanwhile changed weights, an index or a configuration. The first listing then saw a mixture,
+/// because the files that the upload had not reached yet still belonged to the previous version.
 pub(super) async fn check_unchanged(spec: &LoadSpec, client: &Client, model: &ModelFiles) -> Result<()> {
-    // A hub lists one commit.
+    // A hub lists one commit, which cannot be a mixture of versions.
     if spec.force_update || spec.sources.iter().all(|source| source.is_hub()) {
         return Ok(());
     }
@@ -220,7 +230,8 @@ pub(super) async fn check_unchanged(spec: &LoadSpec, client: &Client, model: &Mo
     let is_changed =
         |it: &&Object| is_essential(&it.name, it.size) && current.get(&it.key) != Some(&&it.etag);
 
-    // A version in its own directory stays as it is, unless a file that it took from the previous one was outdated.
+    // If the version has its own directory, check only the files that it shares with the previous version. Only these
+    // files can have been outdated.
     let files = model.files().iter().filter(|file| !spec.has_own_version_dir() || file.has_other_name());
     match files.map(|file| file.object()).find(is_changed) {
         Some(object) => {
@@ -230,8 +241,10 @@ pub(super) async fn check_unchanged(spec: &LoadSpec, client: &Client, model: &Mo
     }
 }
 
-/// Lists the source again after an agent completed an update that is already visible. After a refusal, the update
-/// counts as unfinished. A source that does not respond stops no program.
+/// Lists the source again after an agent completed an update that is already visible.
+///
+/// If the source has changed, the update counts as unfinished. If the source does not respond, the update stands, so
+/// that no program is stopped.
 pub async fn check_shown(spec: &LoadSpec, client: &Client, model: &ModelFiles) -> Result<()> {
     if model.is_complete()
         && (model.has_previous_version() || shares_files(spec, model))
@@ -244,8 +257,8 @@ pub async fn check_shown(spec: &LoadSpec, client: &Client, model: &ModelFiles) -
     Ok(())
 }
 
-/// Whether a program's version shares files with an earlier one. An upload may not have reached them by the time of
-/// the listing.
+/// Whether the version shares files with an earlier version. These files may be outdated, because an upload may not
+/// have reached them by the time of the listing.
 pub(super) fn shares_files(spec: &LoadSpec, model: &ModelFiles) -> bool {
     spec.has_own_version_dir() && model.files().iter().any(|file| file.has_other_name())
 }
@@ -374,7 +387,7 @@ pub(crate) fn is_first_load(model_dir: &Path, objects: &[Object]) -> bool {
 pub struct Preview {
     /// The new and changed files, with their sizes.
     pub fetched: Vec<(String, u64)>,
-    /// The loaded files that programs would no longer find. `None` if only unpacking a layer would tell.
+    /// The loaded files that programs would no longer find. `None` if that is unknown until an image layer is unpacked.
     pub removed: Option<Vec<String>>,
     /// Why the download would not begin.
     pub refusal: Option<Error>,

@@ -1,10 +1,11 @@
-//! Chooses the version of a model that a start loads.
+//! Chooses which version of a model to load.
 //!
-//! A start loads the source's current version. [`choose`] implements every exception, and each entry point calls it:
-//! `plan` for directories and caches, and the CSI driver for its copies. The caller queries the source, finds its
-//! copies, and logs the result.
+//! A *start* is one attempt to provide the model, and it normally loads the source's current version. [`choose`]
+//! implements every exception to that rule. `plan` calls it for directories and caches, and the CSI driver calls it for
+//! its copies. The caller queries the source, finds the local copies, and logs the result. A *pinned* version is a
+//! version that programs have already been given.
 //!
-//! A refusal is not an outage: with credentials that the store rejects, a start fails unless programs already use its
+//! A refusal is not an outage: if the store rejects the credentials, a start fails unless programs already use its
 //! version. The exception is a temporary refusal, such as status 401, for an agent whose [`Rules`] accept it.
 
 use std::future::pending;
@@ -16,8 +17,10 @@ use crate::error::Error;
 use ossc_origin::Client;
 use ossc_spec::LoadSpec;
 
-/// How long a source may stay silent before a start falls back to a copy. The program starts within 10 s, and the
-/// resolver has time for its retry, which comes after 5 s (resolv.conf(5)).
+/// How long a source may stay silent before a start falls back to a copy.
+///
+/// The value is short enough for the program to start within 10 s. It is long enough for the DNS resolver's retry,
+/// which comes after 5 s (resolv.conf(5)).
 const SILENCE: Duration = Duration::from_secs(7);
 
 /// Why a start uses its version.
@@ -29,7 +32,8 @@ pub enum Basis {
     Offline,
     /// The start names a version that cannot change, and that version is complete here. The source is not asked.
     Immutable,
-    /// Programs already use this version, and the source holds another one or did not confirm it.
+    /// Programs already use this version, and the source either holds a different version or did not confirm this
+    /// version.
     Pinned,
     /// The source is down, empty or refuses for the moment, and this version is complete here.
     Outage,
@@ -40,7 +44,7 @@ pub enum Basis {
 /// Why a source did not provide a start with its version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Failure {
-    /// The source has another version than the pinned one.
+    /// The source's version differs from the pinned version.
     OtherVersion,
     /// The source is down, silent, or limits requests.
     Outage,
@@ -74,21 +78,21 @@ impl SourceError for Error {
     }
 }
 
-/// When a start accepts a version that its source did not confirm. By default, it accepts only a pinned version that
-/// the source replaced.
+/// When a start accepts a version that its source did not confirm. By default, the only such version is a pinned
+/// version that the source has since replaced.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Rules {
     /// The source must not be asked.
     pub is_offline: bool,
-    /// Programs read the pinned version already, so it stays after any failure.
+    /// Programs read the pinned version already, so that version is kept after any failure.
     pub is_in_use: bool,
-    /// A complete copy serves during an outage.
+    /// A complete copy is used during an outage.
     pub accepts_outage: bool,
-    /// A complete copy serves after a refusal that may pass.
+    /// A complete copy is used after a refusal that may be temporary.
     pub accepts_temporary_refusal: bool,
-    /// A complete copy serves while the source is empty.
+    /// A complete copy is used while the source is empty.
     pub accepts_empty_source: bool,
-    /// A complete copy serves while the source has no whole model.
+    /// A complete copy is used while the source has no whole model.
     pub accepts_incomplete_source: bool,
     /// When a silent source counts as down.
     pub silence_limit: SilenceLimit,
@@ -100,13 +104,15 @@ pub enum SilenceLimit {
     /// A few seconds, because a program is waiting to start.
     #[default]
     Short,
-    /// The request timeout, if that is longer. The current version matters more than a few seconds: a service keeps
-    /// its version until it is restarted, and a download is run to fetch the current one.
+    /// The request timeout, if that is longer.
+    ///
+    /// This is for callers that would rather wait than miss the current version. A service keeps its version until it
+    /// is restarted, and the purpose of a download is to fetch the current version.
     RequestTimeout,
 }
 
 impl Rules {
-    /// The basis on which a copy serves after this failure. `None`: the start fails.
+    /// The basis on which a local copy may be used after this failure. `None` means that the start fails.
     fn basis_after(self, failure: Failure) -> Option<Basis> {
         match failure {
             _ if self.is_in_use => Some(Basis::Pinned),
@@ -125,7 +131,7 @@ impl Rules {
 pub struct Choice<V, E> {
     /// The chosen version.
     pub version: V,
-    /// The reason for it.
+    /// Why this version was chosen.
     pub basis: Basis,
     /// The source's error, if that is why the start falls back to a copy.
     pub cause: Option<E>,
@@ -133,11 +139,13 @@ pub struct Choice<V, E> {
 
 /// Chooses the version of a start.
 ///
-/// `ask` requests the source's version. `silence` returns the time after which a silent source counts as down.
-/// `find_copy` returns the local version that fits a basis.
+/// `ask` requests the source's version. `silence` resolves, with the time that it waited, once a silent source counts
+/// as down. `find_copy` returns the local version that fits a basis.
 ///
 /// # Errors
-/// That of `ask`, if the rules accept no copy or none exists. Before the source is asked, also those of `find_copy`.
+///
+/// The error of `ask`, if the rules accept no copy or no copy exists. An error of `find_copy` is returned only before
+/// the source is asked.
 pub async fn choose<V, E: SourceError>(
     spec: &LoadSpec,
     rules: Rules,
@@ -190,7 +198,8 @@ pub(crate) async fn silence(spec: &LoadSpec, client: &Client, limit: SilenceLimi
     silence_for(client, time).await
 }
 
-/// Returns `time` once the client's sources are silent for that long. Responses that indicate an outage do not count.
+/// Returns `time` once the client's sources are silent for that long. A response that indicates an outage counts as
+/// silence.
 pub async fn silence_for(client: &Client, time: Duration) -> Duration {
     let mut answers = client.answers();
     let mut since = Instant::now();

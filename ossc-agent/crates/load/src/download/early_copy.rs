@@ -1,7 +1,8 @@
 //! Copies blocks from memory to disk while the download is still running.
 //!
-//! Memory is lost when a load is stopped, and a kill leaves no time to save it. So a thread writes the blocks as fast as
-//! the disk takes them, and the next start resumes from there. Neither the fetcher nor a program waits for that thread.
+//! The blocks in memory are lost when a load is stopped, and a kill leaves no time to save them. So a thread writes the
+//! blocks as fast as the disk accepts them, and the next load resumes from the disk. Neither the fetcher nor a program
+//! waits for that thread.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,7 +21,7 @@ use ossc_sys::io_priority::IoPriority;
 /// How often to poll for new blocks while the copy is up to date.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The thread that copies. Dropping this stops it.
+/// The thread that copies the blocks. Dropping this value stops the thread.
 #[derive(Debug, Default)]
 pub(super) struct EarlyCopy {
     is_stopped: Arc<AtomicBool>,
@@ -40,12 +41,13 @@ impl EarlyCopy {
         let stored = Arc::clone(&load.placement.model);
         let work = move || copy(&stand_in, &stored, rule, &stop_flag);
 
-        // Without the thread, the whole model is copied after the download.
+        // An error is harmless: without the thread, the whole model is copied after the download.
         let thread = thread::Builder::new().name("ossc-early-copy".into()).spawn(work).ok();
         Self { is_stopped, thread }
     }
 
-    /// Waits for the write in progress. Returns what was copied, and for how long that kept the disk busy.
+    /// Stops the copy, and waits for the write in progress. Returns what was copied, and for how long that kept the
+    /// disk busy.
     pub(super) fn stop(&mut self) -> Transfer {
         self.is_stopped.store(true, Ordering::Relaxed);
         let Some(thread) = self.thread.take() else { return Transfer::default() };
@@ -62,7 +64,7 @@ impl Drop for EarlyCopy {
 }
 
 fn copy(stand_in: &ModelFiles, stored: &ModelFiles, rule: CopyRule, is_stopped: &AtomicBool) -> Transfer {
-    // The copy also works at normal priority.
+    // An error is harmless, because the copy also works at normal priority.
     IoPriority::Idle.apply().ok();
     let mut buffer = AlignedBuffer::default();
     let mut copied = Transfer::default();

@@ -9,16 +9,18 @@ use crate::unpack::UnpackMonitor;
 use ossc_base::{FileId, Object};
 use ossc_origin::Observers;
 
-/// Takes part in a download, for programs that wait for its files.
+/// Receives the events of a download on behalf of the programs that wait for its files.
 #[expect(async_fn_in_trait, reason = "a download stays on one thread")]
 pub trait DownloadObserver {
-    /// Called after planning, before anything is written. May remove objects that this download must not fetch. For a
-    /// hub cache, the plan lists only the objects that the cache lacks, one per blob.
+    /// Called after planning, before anything is written.
+    ///
+    /// May remove objects that this download must not fetch. For a hub cache, the plan lists only the objects that the
+    /// cache lacks, and lists identical files only once.
     async fn planned(&mut self, _plan: &mut Plan<'_>) -> Result<()> {
         Ok(())
     }
 
-    /// Called once the files are laid out. An update publishes none of them until all are complete.
+    /// Called once the files have been created. An update makes none of the files visible until all are complete.
     fn started(&mut self, _load: &Load, _is_update: bool) {}
 
     /// Called once a file is complete and visible to clients.
@@ -27,7 +29,7 @@ pub trait DownloadObserver {
     /// Called once a file has failed for good, for example because of its checksum.
     fn failed(&mut self, _file: FileId) {}
 
-    /// Names of files to fetch next, or None to end the download as interrupted. Cancel safe.
+    /// Waits for the names of the files to fetch next. `None` ends the download as interrupted. Cancel safe.
     async fn next_demand(&mut self) -> Option<Vec<String>>;
 
     /// Returns when copying a model from memory to disk must stop. The copy may outlast the program.
@@ -36,7 +38,7 @@ pub trait DownloadObserver {
         while self.next_demand().await.is_some() {}
     }
 
-    /// Whether a running program may have read files of the download. If so, no rollback changes the version.
+    /// Whether a running program may have read files of the download. If so, an incomplete update is not rolled back.
     fn has_readers(&self) -> bool {
         false
     }
@@ -63,7 +65,8 @@ pub trait DownloadMonitor: UnpackMonitor {
     /// Called when fetching stops.
     fn fetched(&mut self) {}
 
-    /// The load is over. The model directory stays locked until the monitor drops its parts of the load.
+    /// Called when the load is over. The model directory stays locked until the monitor drops its references to the
+    /// load.
     fn ended(&mut self) {}
 }
 

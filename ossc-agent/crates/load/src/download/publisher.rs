@@ -1,8 +1,10 @@
 //! Decides when the complete files of a download become visible under their names.
 //!
 //! An update on disk publishes nothing until all of its files are complete, so programs see the old version until then.
-//! Any other load publishes each file immediately. In a directory the indexes come first, because an engine that finds
-//! shards without their index takes them for the whole model.
+//! Any other load publishes each file immediately.
+//!
+//! To *publish* a file is to make it visible under its name. In a directory, the indexes are published first, because
+//! an engine that finds some shards without their index would mistake them for the whole model.
 
 use std::sync::Arc;
 
@@ -21,13 +23,13 @@ pub(super) struct Publisher {
     first: Vec<Arc<File>>,
     waiting: Vec<Arc<File>>,
     pub(super) is_update: bool,
-    /// The number of incomplete weight files, if the source is listed again at the end. The last one waits for that
-    /// listing.
+    /// The number of incomplete weight files. It is set only if the source is listed again at the end, and the last
+    /// weight file is not published until that listing.
     missing_weights: Option<usize>,
 }
 
 impl Publisher {
-    /// Also tells the fetcher to fetch the indexes first.
+    /// Creates the publisher, and tells the fetcher to fetch the indexes first.
     pub(super) fn new(load: &Load, spec: &LoadSpec) -> Self {
         let mut first = Vec::new();
         let stored = &load.placement.model;
@@ -37,7 +39,8 @@ impl Publisher {
             let is_index = |file: &&Arc<File>| FileRole::of(file.name()) == FileRole::Index;
             first.extend(hidden.into_iter().filter(is_index).cloned());
 
-            // An additional index may divert engines from the existing weights.
+            // A new index beside existing weights also counts as an update, because it may divert engines from those
+            // weights.
             stored.is_update()
                 || stored.has_previous_version()
                 || !first.is_empty() && visible.iter().any(|file| is_weights(file.name(), file.size()))
@@ -50,7 +53,8 @@ impl Publisher {
         }
 
         let hidden_weights = load.model.files().iter().filter(|file| is_hidden_weights(file)).count();
-        // In memory, the placeholders replace the old version's files immediately.
+        // A load into memory does not hold files back: its placeholders (links that stand in for incomplete files)
+        // replace the old version's files immediately.
         let is_update = replaces_files && matches!(load.medium, Medium::Disk { .. });
         let is_listed_again = replaces_files && !is_update || update::shares_files(spec, &load.model);
         let missing_weights = is_listed_again.then_some(hidden_weights);
@@ -83,7 +87,8 @@ impl Publisher {
         }
 
         if self.is_update {
-            // After a kill, the next download completes the switch without a request for bytes.
+            // Flush the records first, so that after a kill the next download can complete the switch without fetching
+            // any bytes.
             load.model.flush_records()?;
             if let Some(source) = &load.source {
                 update::check_unchanged(spec, source, &load.model).await?;
@@ -110,8 +115,8 @@ impl Publisher {
         files.sort_by_key(|file| FileRole::of(file.name()));
 
         for file in &files {
-            // After a kill, the next load hides a file whose ready file is incomplete. A failed write is retried at
-            // the end.
+            // Flush the ready file (the record of downloaded blocks) first. After a kill, the next load would hide a
+            // file whose ready file is incomplete. An error is harmless here, because the write is retried at the end.
             file.flush_record().unwrap_or_default();
             load.model.publish(file.id())?;
             if let Some(hub) = &load.placement.hub

@@ -11,7 +11,7 @@ pub struct Download {
     pub is_complete: bool,
     /// The directory in which programs find the files.
     pub model_dir: PathBuf,
-    /// What is present, and what this run fetched.
+    /// The bytes that are present, and the bytes that this download fetched.
     pub progress: LoadProgress,
     /// Number of complete files that were not verified against a checksum from their source.
     pub unverified: usize,

@@ -1,4 +1,4 @@
-//! The event loop of a download, from its layout to its end.
+//! Runs the event loop of a download whose files have been created.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,7 +25,8 @@ use ossc_modeldir::File;
 use ossc_peer::Peers;
 use ossc_spec::LoadSpec;
 
-/// How long an interrupted download waits for blocks in flight: less than a person waits before the next Ctrl-C.
+/// How long an interrupted download waits for the blocks in flight. It is less than a person waits before pressing
+/// Ctrl-C again.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Hands a complete file to the publisher, and tells the observer which files became visible.
@@ -41,7 +42,7 @@ fn publish(
     Ok(())
 }
 
-/// A download whose files are laid out.
+/// A download whose files have been created or resumed.
 pub(super) struct RunningDownload {
     load: Load,
     /// The progress of the whole model. A hub cache may hold files that are not part of the load.
@@ -63,7 +64,7 @@ impl RunningDownload {
         Self { load, whole, sync, timeouts }
     }
 
-    /// Fetches until every file is complete, the rest cannot be fetched, or the observer ends it.
+    /// Fetches until every file is complete, the rest cannot be fetched, or the observer ends the download.
     pub(super) async fn run(
         mut self,
         observer: &mut impl DownloadObserver,
@@ -74,7 +75,8 @@ impl RunningDownload {
         self.load.prioritize(demanded);
         let mut publisher = Publisher::new(&self.load, spec);
         if self.fills_only_memory() {
-            // Other users and programs must find a complete model.
+            // The disk already has all files. Publish them now, because other users and programs must find a complete
+            // model.
             let stored = &self.load.placement.model;
             stored.publish_all().and_then(|()| stored.persist())?;
         } else if self.load.medium == Medium::Memory {
@@ -105,7 +107,8 @@ impl RunningDownload {
         self.load.drain_peers();
         self.load.fetcher.drain(DRAIN_TIMEOUT);
 
-        // The last blocks may have completed a file. After an error, the next load publishes it.
+        // The last blocks may have completed a file, so publish it if the download was merely interrupted. After an
+        // error, the next load publishes the file.
         while let (Ok(false), Ok(event)) = (&result, self.load.events.try_recv()) {
             if let Some(file) = self.load.pending.on_event(event) {
                 // The download is already interrupted, and the next load publishes the file if this fails.
@@ -170,7 +173,7 @@ impl RunningDownload {
         self.load.medium == Medium::Memory && self.load.is_stored()
     }
 
-    /// Returns whether every file is complete.
+    /// Runs the event loop, and returns whether every file is complete.
     async fn fetch(
         &mut self,
         publisher: &mut Publisher,

@@ -1,6 +1,8 @@
-//! Prepares the start of a download, whose programs see only complete files.
+//! Prepares a download, whose programs see only complete files.
 //!
-//! A complete model needs no load, lock or write, so it may be read-only or belong to another user.
+//! "Ungated" means that there is no gate, the fanotify listener that blocks readers until their bytes have arrived. If
+//! the model is already complete, the download takes no lock and writes nothing. A complete model may therefore be
+//! read-only, or belong to another user.
 
 use std::cell::Cell;
 use std::collections::HashSet;
@@ -23,7 +25,7 @@ use ossc_modeldir::{Completeness, Condition, LoadedFile, StartOptions};
 use ossc_origin::Client;
 use ossc_spec::LoadSpec;
 
-/// The readers of a download.
+/// The [`Readers`] of a download. No reader is blocked, because programs see only complete files.
 #[derive(Debug, Default)]
 pub(super) struct Ungated {
     /// Set by [`Readers::prepare`].
@@ -40,7 +42,7 @@ pub(super) struct Totals {
 }
 
 impl Readers for Ungated {
-    /// The files of these objects are in the model directory.
+    /// The result of a download that had nothing to do, and the objects whose files are in the model directory.
     type Complete = (Download, Vec<Object>);
 
     async fn prepare(&self, plan: &mut Plan<'_>) -> Result<ControlFlow<Self::Complete, StartOptions>> {
@@ -59,7 +61,8 @@ impl Readers for Ungated {
         };
         let shard_check = ShardCheck::of(spec, &plan.destination, &plan.listing);
         let is_changed = match plan.prepare_destination(needs_load) {
-            // The cache may be read-only, or in use by an agent.
+            // The cache already has all files, so the error does not matter. The cache may be read-only, or in use by
+            // an agent.
             Err(_) if is_cached && !plan.listing.hub.as_ref().is_some_and(HubFiles::has_stale_files) => false,
             is_changed => is_changed?,
         };
@@ -90,7 +93,8 @@ impl Readers for Ungated {
     }
 }
 
-/// The number of unverified files, if the model is complete, and nothing is left of an earlier version.
+/// Returns the number of unverified files if the model is complete and nothing is left of an earlier version. Returns
+/// `None` if a load is needed.
 async fn unverified_if_complete(
     spec: &LoadSpec,
     client: &Client,
@@ -106,7 +110,8 @@ async fn unverified_if_complete(
         return Ok(None);
     };
 
-    // Identical files that came from another URL need ready files that name this URL.
+    // If identical files came from another URL, a load must rewrite their ready files (the per-file records of
+    // downloaded blocks) to name this URL.
     let needs_records = loaded.iter().any(|file| file.is_superseded) && other_users::is_writable(model_dir);
     if loaded.iter().any(is_gone) || needs_records || other_users::has_own_leftovers(model_dir) {
         return Ok(None);

@@ -1,7 +1,8 @@
 //! Continues a download whose files are all in memory.
 //!
-//! It completes the copy that `early_copy` began, and publishes the files. Without a copy, the download keeps running
-//! as long as its programs do, because the files disappear when it exits.
+//! This module completes the disk copy that `early_copy` began, and makes the copied files visible. If there is no disk
+//! copy, the download keeps running as long as its programs do, because the files in memory disappear when the download
+//! exits.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -23,7 +24,8 @@ use ossc_modeldir::EvictOutcome;
 use ossc_spec::{CopyRule, LoadSpec};
 use ossc_sys::io_priority::IoPriority;
 
-/// Returns whether the model directory holds all files. `download` is the transfer that filled the memory.
+/// Copies the model to the disk, or else keeps it in memory while programs use it. Returns whether the model directory
+/// holds all files. `download` is the transfer that filled the memory.
 pub(super) async fn run(
     load: &mut Load,
     spec: &LoadSpec,
@@ -102,14 +104,14 @@ async fn copy(
     let model = Arc::clone(stored);
     let cancel_flag = Arc::clone(&is_cancelled);
     let mut copied = pin!(on_thread(move || {
-        // The copy also works at normal priority.
+        // An error is harmless, because the copy also works at normal priority.
         IoPriority::Idle.apply().ok();
         model.write_behind(&stand_in, &cancel_flag).map(|()| model.is_complete())
     }));
 
     let write = async {
         while !stored.is_complete() {
-            // Other programs fill the disk, too.
+            // Check for room repeatedly, because other programs fill the disk too.
             check_room()?;
             if timeout(TICK, observer.stopped()).await.is_ok() {
                 return Ok(false);
@@ -129,7 +131,8 @@ async fn copy(
         return Ok(result??);
     }
 
-    // The thread goes on to read cold files ahead, which only a running program needs.
+    // After the copy, the thread goes on to read ahead the complete files on a slow disk. Only a running program
+    // benefits from that, so wait for the thread only while the program runs.
     if let Ok(true) = is_written {
         tokio::select! {
             result = &mut copied => return Ok(result??),
@@ -142,7 +145,7 @@ async fn copy(
     is_written.map(|_| is_complete)
 }
 
-/// Evicts the anonymous files that no program used for `timeout`. Opening such a file fetches it again.
+/// Evicts the files in memory that no program used for `timeout`. Opening such a file fetches it again.
 fn evict_idle(
     load: &Load,
     last_uses: &mut [Instant],
@@ -163,7 +166,8 @@ fn evict_idle(
             if let Ok(EvictOutcome::Freed(freed)) = outcome {
                 tracing::info!(event = "file_evicted", file = file.name(), freed = %ByteSize(freed), "file evicted");
             } else {
-                // A program may have found the file incomplete meanwhile.
+                // The file was not evicted. A program may have found it incomplete during the attempt, so report it as
+                // complete again.
                 observer.completed(file.object());
             }
         }

@@ -1,7 +1,8 @@
 //! Requests the checksums of objects whose files already exist.
 //!
-//! With them, `ModelFiles` can adopt a matching file. A bucket returns the checksum in its response to HEAD. If the
-//! source provides none and another tool created the file, the checksum is computed from the source's bytes.
+//! With these checksums, `ModelFiles` can adopt a file that matches its object instead of fetching it. A bucket returns
+//! the checksum in its response to HEAD. If the source provides none and another tool created the file, the checksum is
+//! computed from the source's bytes.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -43,7 +44,8 @@ pub(crate) async fn add_checksums(
         }
         object.digest = current.digest;
 
-        // An unidentified file of an earlier load is replaced, which costs no more than this comparison.
+        // Read the source's bytes only for a file that another tool created. If an earlier load left a file that cannot
+        // be identified, that file is replaced, which costs no more than this comparison would.
         let is_foreign = !recorded.contains(&object.name) && model_dir.join(&object.name).exists();
         if object.digest.is_none() && is_foreign {
             let mut crc64 = Crc64::new(object.polynomial);

@@ -13,11 +13,12 @@ use ossc_base::{ByteSize, validate_object_name};
 use ossc_modeldir::{UnpackedFile, UnpackedFiles};
 use ossc_origin::{LayerEntry, PackedLayer, SparseFile};
 
-/// A layer may unpack to a fixed amount, plus this many times its size. Weights shrink to a half at most, and gzip
-/// packs zeros 1032 to 1.
+/// The two parts of the limit on a layer's unpacked size: a fixed amount, plus a multiple of the layer's size. Weights
+/// compress to half their size at best, whereas gzip packs zeros 1032 to 1.
 const FREE_BYTES: u64 = 1 << 30;
 const MAX_RATIO: u64 = 100;
-/// Limits on a layer's entries in the model's folder, and on the bytes of all their names. They stay in memory.
+/// Limits on a layer's entries in the model's folder, and on the bytes of all their names. The limits are needed
+/// because the entries stay in memory.
 const MAX_ENTRIES: usize = 100_000;
 const MAX_NAME_BYTES: usize = 16 << 20;
 /// Limit on the header bytes of one entry. The tar library keeps a long name in memory, whatever its length.
@@ -30,9 +31,9 @@ const OPAQUE: &str = ".wh..wh..opq";
 /// Why a layer is not unpacked.
 #[derive(Debug)]
 pub(super) enum Fault {
-    /// Its bytes are wrong, or exceed a limit.
+    /// The layer's bytes are wrong, or exceed a limit.
     Invalid(String),
-    /// Its files cannot be stored.
+    /// The layer's files cannot be stored.
     Local(ossc_modeldir::Error),
 }
 
@@ -153,11 +154,12 @@ pub(super) fn unpack<'a>(
     Ok((entries, unpacked))
 }
 
-/// zstd refuses a window of more than 128 MiB (`ZSTD_WINDOWLOG_LIMIT_DEFAULT` in zstd.h).
+/// Chooses the decompressor by the first bytes. zstd refuses a window of more than 128 MiB
+/// (`ZSTD_WINDOWLOG_LIMIT_DEFAULT` in zstd.h).
 fn decoder<'a>(bytes: &'a mut impl BufRead) -> io::Result<Box<dyn Read + 'a>> {
     Ok(match bytes.fill_buf()? {
         [0x1f, 0x8b, ..] => Box::new(MultiGzDecoder::new(bytes)),
-        // A frame, or a skippable one.
+        // The magic number of a zstd frame, or of a skippable frame.
         [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
             Box::new(zstd::Decoder::with_buffer(bytes)?)
         }
@@ -188,7 +190,7 @@ fn classify(kind: EntryType, path: &[u8], link: &[u8], folder: &str) -> Result<O
     };
     let (above, leaf) = normal.rsplit_once('/').unwrap_or(("", &normal));
 
-    // A file or link with the name of the folder replaces that, too.
+    // A file or link with the same name as the model's folder also replaces that whole folder.
     let replaces_folder =
         kind != EntryType::Directory && folder.strip_suffix('/') == Some(leaf.trim_start_matches(WHITEOUT));
     if above.is_empty() && (leaf == OPAQUE || replaces_folder) {
@@ -225,7 +227,8 @@ fn classify(kind: EntryType, path: &[u8], link: &[u8], folder: &str) -> Result<O
             LayerEntry::File { name, size: 0, crc64: 0 }
         }
         (EntryType::Link, _) => LayerEntry::HardLink { name, target: in_model(&target)? },
-        // Only an image has a root.
+        // An absolute target is meaningful only in an image, which has a root directory. Without a `folder`, pass `..`,
+        // which is always refused.
         (EntryType::Symlink, _) if target.starts_with('/') => {
             LayerEntry::Symlink { name, target: in_model(if folder.is_empty() { ".." } else { &target })? }
         }

@@ -1,7 +1,9 @@
 //! Reads layers in order, while an ordinary fetcher downloads their blocks.
 //!
-//! Each layer is a streamed file. Its reader plans a window of blocks ahead of itself, and demands the one that it
-//! waits for. So retries, rate limits, NICs and metrics are those of any load, and only the windows take memory.
+//! A layer is an archive in an OCI registry. Each layer is a streamed file, whose blocks stay in memory only until they
+//! are read. The layer's reader asks the fetcher for a *window* of blocks ahead of its position, and urgently demands
+//! the block that it is waiting for. So retries, rate limits, NICs and metrics work as in any load, and only the
+//! windows take memory.
 
 use std::io::{self, BufRead, Read};
 use std::num::NonZeroU32;
@@ -22,9 +24,11 @@ use ossc_spec::LoadSpec;
 use ossc_sys::sha256::Sha256;
 use ossc_telemetry::metrics::RequestMetrics;
 
-/// Maximum number of layers at a time. Their decoders together are faster than the blocks that fit into memory.
+/// The maximum number of layers that are unpacked at a time. This many decoders together already consume blocks faster
+/// than the windows in memory can deliver them.
 pub(super) const MAX_PARALLEL_LAYERS: usize = 8;
-/// Blocks of 2 MiB in all windows. At a round trip of 100 ms, they deliver more than a gzip decoder consumes.
+/// The total number of 2 MiB blocks in all windows. At a round trip of 100 ms, this many blocks deliver more than a
+/// gzip decoder consumes.
 const MAX_BLOCKS: NonZeroU32 = NonZeroU32::new(24).unwrap();
 /// The smallest window: one block is decoded while the next one arrives.
 const MIN_WINDOW: u64 = 2;
@@ -32,7 +36,7 @@ const MIN_WINDOW: u64 = 2;
 /// The layers that a load unpacks, and their fetcher.
 #[derive(Debug)]
 pub struct LayerStreams {
-    /// A streamed file for each layer. They do not lock the model directory.
+    /// A streamed file for each layer. These files do not lock the model directory.
     pub model: Arc<ModelFiles>,
     /// Fetches their bytes.
     pub fetcher: Fetcher,
@@ -52,9 +56,10 @@ impl LayerStreams {
     ) -> Result<Self> {
         let model = Arc::new(files.streams(layers)?);
         let settings = ossc_fetch::Config {
-            // More would take turns, and lose their congestion windows while they are idle (RFC 5681, section 4.1).
+            // Use at most one connection per block. More connections would take turns, and would lose their congestion
+            // windows while they are idle (RFC 5681, section 4.1).
             max_connections: spec.fetch.max_connections.min(MAX_BLOCKS),
-            // No program is held yet, so a failed start loses nothing.
+            // Give up early: no program is blocked on the files yet, so a failure loses nothing.
             reader_timeout: Some(spec.fetch.reader_timeout.unwrap_or(IDLE_TIMEOUT).min(IDLE_TIMEOUT)),
             refusal_timeout: Duration::ZERO,
             ..spec.fetch.clone()
@@ -112,7 +117,7 @@ impl LayerStreams {
         Ok((has_digest, consumed))
     }
 
-    /// The window of a layer among those that are being read.
+    /// The number of blocks in this layer's window, given the other layers that are being read.
     fn window_of(&self, layer: &File) -> u32 {
         let active = self.model.files().iter().filter(|file| !file.is_complete()).take(MAX_PARALLEL_LAYERS);
         window(layer.size(), &Vec::from_iter(active.map(|file| file.size())))
@@ -120,20 +125,20 @@ impl LayerStreams {
 }
 
 /// Blocks that a layer of this size may have in memory. The `active` layers share [`MAX_BLOCKS`] by their sizes, so
-/// that they end together.
+/// that they finish at the same time.
 fn window(size: u64, active: &[u64]) -> u32 {
     let shared = u64::from(MAX_BLOCKS.get()).saturating_sub(MIN_WINDOW * active.len() as u64);
     let share = size.saturating_mul(shared) / active.iter().sum::<u64>().max(size).max(1);
     u32::try_from(MIN_WINDOW + share).unwrap_or(MAX_BLOCKS.get())
 }
 
-/// The bytes of a layer, in order. They end early after a failure.
+/// The bytes of a layer, in order. After a failure, the reader reports the end of the bytes early.
 #[derive(Debug)]
 pub(super) struct LayerReader<'a> {
     streams: &'a LayerStreams,
     layer: &'a File,
     hasher: SyncSender<Arc<StreamedBlock>>,
-    /// The block after `current`, and the first one that is not planned.
+    /// `next` is the block after `current`, and `planned` is the first block that the fetcher has not been asked for.
     next: u32,
     planned: u32,
     current: Option<Arc<StreamedBlock>>,
@@ -178,7 +183,7 @@ impl LayerReader<'_> {
 impl BufRead for LayerReader<'_> {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
         if self.current.as_ref().is_none_or(|block| self.position == block.len()) {
-            // The next block may need the memory of this one.
+            // Drop the current block first, because the next block may need its memory.
             self.current = None;
             self.current = self.next_block();
             self.position = 0;

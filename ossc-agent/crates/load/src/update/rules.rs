@@ -1,13 +1,15 @@
-//! Decides whether a listing may replace the loaded version. Pure.
+//! Decides whether a listing may replace the loaded version.
 //!
-//! An update mirrors its source, so it is refused only on proof that the source is not whole. Sizes, formats and
-//! folders may change in any way. `truncated` provides the one proof that needs the bytes of the weights.
+//! An update mirrors its source, so it is refused only on proof that the source is not a whole model. Sizes, formats
+//! and folders may change in any way. This module does no I/O. `truncated` provides the one proof that needs the bytes
+//! of the weights.
 //!
-//! Files that patterns leave out count as present, and prove nothing themselves. An index proves nothing if its folder
-//! has the single file that it stands for. A new file of an unknown kind may be weights in another format.
+//! Files that patterns leave out count as present, but are not themselves examined for faults. Missing shards prove
+//! nothing if the index's folder also has the model as a single file. A new file of an unknown kind may be weights in
+//! another format.
 //!
-//! An index that cannot be parsed is proof only if it replaces one that could, because other tools use such names for
-//! other formats.
+//! An index that cannot be parsed is proof only if it replaces an index that can be parsed, because other tools use the
+//! same file names for other formats.
 
 use std::collections::BTreeMap;
 
@@ -20,10 +22,10 @@ use ossc_origin::may_be_weights;
 
 /// The start of a Git LFS pointer file (see its specification).
 const POINTER: &[u8] = b"version https://git-lfs";
-/// Names the components of a pipeline of diffusers, each of which has a folder.
+/// The file that lists the components of a diffusers pipeline. Each component has its own folder.
 const PIPELINE_INDEX: &str = "model_index.json";
-/// Formats that make a folder a model even without a configuration. Data and compiled kernels also come as `.bin` or
-/// `.npz`.
+/// Formats that make a folder a model even without a configuration. `.bin` and `.npz` are not among them, because data
+/// and compiled kernels also use these extensions.
 const MODEL_FORMATS: [&str; 6] = ["safetensors", "gguf", "onnx", "pt", "pth", "ckpt"];
 
 /// Paths of files with their sizes.
@@ -36,7 +38,7 @@ pub(super) struct Update {
     pub(super) loaded: Sizes,
     /// The files of the new version.
     pub(super) listed: Sizes,
-    /// Those of them that are new or have changed.
+    /// The files of the new version that are new or have changed.
     pub(super) fetched: Names,
     /// Files of the source that patterns leave out.
     pub(super) excluded: Sizes,
@@ -52,7 +54,7 @@ pub(super) struct Update {
 }
 
 impl Update {
-    /// Whether there is something to lose.
+    /// Whether the loaded version has weights that an update could destroy.
     pub(super) fn has_weights(&self) -> bool {
         any_weights(&self.loaded)
     }
@@ -81,7 +83,8 @@ impl Update {
             .map(|(name, _)| name)
     }
 
-    /// The loaded indexes that a listed one replaces: that of the same name, else those that its folder loses.
+    /// The loaded indexes that a listed index replaces. This is the index of the same name, or else all indexes that
+    /// are removed from the same folder.
     pub(super) fn predecessors(&self, index: &str) -> Vec<&String> {
         if let Some((name, _)) = self.loaded.get_key_value(index) {
             return vec![name];
@@ -108,7 +111,7 @@ impl Update {
                 return Some(format!("{name} lists a missing component: {component}"));
             }
 
-            // The index of an upload may come before its first shard, while the source still has the old ones.
+            // An upload may replace the index before its first shard, while the source still has the old shards.
             let is_ahead = self.loaded.contains_key(name) && self.fetched.contains(name) && !has_new_weights;
             if let Some(gap) = find_gap(name, bytes, &names).filter(|gap| !gap.has_other_weights || is_ahead)
             {
@@ -136,9 +139,11 @@ impl Update {
             .find(|index| self.predecessors(index).into_iter().any(|old| self.readable_before.contains(old)))
     }
 
-    /// Finds removed weights of a model, if the source has none. A folder that is no model has no such weights.
+    /// If the source has no weights at all, finds a loaded weights file that the update would remove. Returns `None` if
+    /// the loaded files do not look like a model.
     fn find_last_weights(&self) -> Option<&String> {
-        // A new file of an unknown kind may be the model in another format. Uploads hide their unfinished files.
+        // A new file of an unknown kind may be the model in another format. A name that begins with a dot does not
+        // count, because uploads give such names to their unfinished files.
         let may_be_model = |(name, size): (&String, &u64)| {
             let is_other = *size == 0 || is_training_state(name) || split_folder(name).1.starts_with('.');
             self.fetched.contains(name) && may_be_weights(name, *size) && !is_other

@@ -15,20 +15,20 @@ use ossc_base::Object;
 use ossc_order::model_header::{HeaderError, is_model_file, min_file_len};
 use ossc_origin::Client;
 
-/// Bytes of the first request, which are enough for most headers of safetensors. Those of GGUF have several MiB.
+/// The size of the first request, which is enough for most safetensors headers. GGUF headers are several MiB long.
 const FIRST_BYTES: u64 = 64 << 10;
-/// Each further request is at least this many times as large.
+/// The factor by which each further request at least grows.
 const GROWTH: u64 = 4;
 /// Timeout for one header. The load itself recovers from a stalled request in other ways.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Describes the first truncated file among these objects. Skips those that were once complete in `model_dir`.
+/// Describes the first truncated file among these objects. Skips the files that were once complete in `model_dir`.
 pub(super) async fn find(
     client: &Client,
     model_dir: &Path,
     objects: impl Iterator<Item = &Object>,
 ) -> Option<String> {
-    // Lazy, because it reads all ready files.
+    // Compute this lazily, because it reads the record of every file in the directory.
     let known = LazyLock::new(|| ossc_modeldir::complete_etags(model_dir).unwrap_or_default());
     let new = objects.filter(|object| is_model_file(&object.name) && !known.contains(object.etag.as_str()));
 
