@@ -202,9 +202,10 @@ fn create_for(owner: Owner, path: &Path) -> io::Result<()> {
         folder = open_beneath(folder.as_fd(), part.as_ref(), OFlag::O_RDONLY | OFlag::O_DIRECTORY, mode)?;
 
         let inherited = Mode::from_bits_truncate(above.mode()) & (Mode::S_ISGID | Mode::S_IWGRP);
-        let is_team = inherited.contains(Mode::S_ISGID);
-        fchmod(&folder, if is_team { mode | inherited } else { mode })?;
-        fchown(&folder, Some(owner.user), (!is_team).then_some(owner.group))?;
+        // A setgid folder is shared by a group, so the new folder keeps that group and its write permission.
+        let is_shared = inherited.contains(Mode::S_ISGID);
+        fchmod(&folder, if is_shared { mode | inherited } else { mode })?;
+        fchown(&folder, Some(owner.user), (!is_shared).then_some(owner.group))?;
     }
     Ok(())
 }

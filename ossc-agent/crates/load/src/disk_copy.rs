@@ -84,6 +84,7 @@ fn is_slower(copy: Transfer, download: Transfer) -> Option<bool> {
     }
 
     let link_seconds = download.time.as_secs_f64() * copy.bytes as f64 / download.bytes as f64;
+    // "Clearly" means by 10 %, in addition to the minimum delay.
     Some(copy.time.saturating_sub(MIN_DELAY).as_secs_f64() > link_seconds * 1.1)
 }
 

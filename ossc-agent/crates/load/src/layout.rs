@@ -54,9 +54,12 @@ pub(crate) async fn lay_out(
 
     let limit = ossc_sys::process::raise_nofile_limit()
         .map_err(ossc_sys::Error::context("raise the open file limit"))?;
-    let has_descriptors = required_descriptors(&listing.objects, spec.files.block_size, false) <= limit;
-    let in_memory =
-        start.in_memory && required_descriptors(&listing.objects, spec.files.block_size, true) <= limit;
+    let has_descriptors = required_descriptors(&listing.objects, spec.files.block_size) <= limit;
+
+    // In memory, each file needs one more descriptor.
+    let in_memory = start.in_memory
+        && required_descriptors(&listing.objects, spec.files.block_size) + listing.objects.len() as u64
+            <= limit;
     // The gate (the fanotify listener that blocks readers) needs an open descriptor for each file. Other loads can
     // close and reopen files.
     if !has_descriptors && start.gating == Gating::Gated {
@@ -306,7 +309,8 @@ fn log_bottlenecks(spec: &LoadSpec, model: &ModelFiles, medium: Medium) {
     let missing = Vec::from_iter(files.map(|file| file.size() - file.ready().bytes()));
     let directory = matches!(medium, Medium::Disk { .. }).then(|| model.model_dir());
 
-    for (seen, advice) in bottlenecks::find(spec, directory, &missing, false) {
+    let is_measured = false;
+    for (seen, advice) in bottlenecks::find(spec, directory, &missing, is_measured) {
         tracing::warn!(event = "bottleneck_expected", "{seen}; hint: {advice}");
     }
 }
@@ -334,13 +338,13 @@ pub fn unverified_note(files: usize) -> String {
     }
 }
 
-/// The number of descriptors that a load needs. Each file needs one, a file with several blocks needs another for its
-/// journal, and a file in memory needs one more.
-fn required_descriptors(objects: &[Object], block_size: Option<BlockSize>, in_memory: bool) -> u64 {
+/// The number of descriptors that a load on a disk needs. Each file needs one, and a file with several blocks needs
+/// another for its journal.
+fn required_descriptors(objects: &[Object], block_size: Option<BlockSize>) -> u64 {
     let total = ossc_base::total_size(objects);
     let block = block_size.unwrap_or_else(|| BlockSize::for_model(total)).bytes();
     let journals = objects.iter().filter(|object| object.size > block).count();
-    (objects.len() * (1 + usize::from(in_memory)) + journals) as u64 + DESCRIPTORS_BESIDES_FILES
+    (objects.len() + journals) as u64 + DESCRIPTORS_BESIDES_FILES
 }
 
 /// Logs which files `ModelFiles` found, and which of them it replaces, hides or keeps.

@@ -169,8 +169,9 @@ impl MemoryFacts {
     pub fn check_tmpfs(self) -> Result<()> {
         let need = self.missing.saturating_sub(self.hidden);
         let have = self.free_memory;
-        let is_too_large =
-            self.dirty_limit.is_none() && self.missing <= self.free_space && (1..need).contains(&have);
+        let is_tmpfs_with_room = self.dirty_limit.is_none() && self.missing <= self.free_space;
+        // A free memory of 0 means that the amount is unknown.
+        let is_too_large = is_tmpfs_with_room && have > 0 && have < need;
         if is_too_large { Err(Error::TmpfsBeyondLimit { need, have }) } else { Ok(()) }
     }
 
@@ -182,16 +183,17 @@ impl MemoryFacts {
         let Self { missing, free_memory, .. } = self;
         let has_room = self.has_room();
         let usable = free_memory - free_memory / MEMORY_RESERVE_DIVISOR;
-        let is_wanted = !has_room
-            || self
-                .dirty_limit
-                .is_some_and(|limit| self.in_memory || missing > limit || self.declines_copy && missing > 0);
+        let avoids_disk = self.declines_copy && missing > 0;
+        // A tmpfs has no dirty limit. Its files are in memory anyway, so only a lack of room counts there.
+        let prefers_memory =
+            self.dirty_limit.is_some_and(|limit| self.in_memory || missing > limit || avoids_disk);
+        let is_wanted = !has_room || prefers_memory;
 
         if self.in_memory && missing > usable {
             Err(Error::NotEnoughMemory { need: missing, have: usable })
         } else if self.on_disk || !is_wanted || self.heeds_setback() {
             Ok(Medium::Disk { suggests_memory: false })
-        } else if self.in_memory || self.can_spare() || !has_room && self.is_worth_trying() {
+        } else if self.in_memory || self.can_spare() || (!has_room && self.is_worth_trying()) {
             Ok(Medium::Memory)
         } else {
             Ok(Medium::Disk { suggests_memory: missing <= usable.min(self.program_limit) })

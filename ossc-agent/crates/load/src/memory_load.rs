@@ -32,13 +32,15 @@ impl Plan<'_> {
         let model_dir = self.destination.model_dir();
         let fills_memory = || {
             let is_memory = matches!(self.medium(&HashSet::new()), Ok(Medium::Memory));
-            is_memory && !self.large_missing_files().is_empty() || !self.cold_files().is_empty()
+            let fetches_into_memory = is_memory && !self.large_missing_files().is_empty();
+            fetches_into_memory || !self.cold_files().is_empty()
         };
+        let has_other_load = || has_placeholders(model_dir) && ossc_modeldir::is_locked(model_dir);
 
         self.uses_source()
             && is_writable(model_dir)
             && !self.has_fixed_files()
-            && (fills_memory() || has_placeholders(model_dir) && ossc_modeldir::is_locked(model_dir))
+            && (fills_memory() || has_other_load())
     }
 
     /// Chooses where the missing files go if the preloaded library serves the program. `cold` names the

@@ -76,7 +76,7 @@ fn is_taken(model_dir: &Path) -> bool {
             entry.metadata().is_ok_and(|it| it.file_type().is_socket() && Some(it.uid()) == owner)
         })
     };
-    is_loading || ossc_modeldir::is_locked(model_dir) && !has_socket()
+    is_loading || (ossc_modeldir::is_locked(model_dir) && !has_socket())
 }
 
 /// Waits until the download that caused this error ends. Returns false if no other download caused the error.

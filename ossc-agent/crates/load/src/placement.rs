@@ -69,7 +69,8 @@ impl Placement {
         }
 
         if let Some(hub) = &self.hub {
-            hub.show_all(&self.model, false).map_err(io::Error::other)?;
+            let holds_locks = false;
+            hub.show_all(&self.model, holds_locks).map_err(io::Error::other)?;
         }
 
         let of_load = |(name, id)| Some((name, Arc::clone(load.file(id)?)));

@@ -22,6 +22,7 @@ pub fn runtime() -> Result<Runtime> {
 pub(crate) async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
     let (sender, done) = oneshot::channel();
     let run = async {
+        // Sending fails only if the caller has stopped waiting, so that error is dropped.
         thread::Builder::new().name("ossc-layout".into()).spawn(move || drop(sender.send(work())))?;
         done.await.map_err(|_| std::io::Error::other("it panicked"))
     };

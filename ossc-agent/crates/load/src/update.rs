@@ -164,7 +164,8 @@ pub(crate) async fn check(
         return Err(refusal(spec, &fault, destination.model_dir()));
     }
 
-    if !shards::applies(spec, listing) || listing.hub.is_some() && !replaces_commit(spec, listing) {
+    let keeps_cached_version = || listing.hub.is_some() && !replaces_commit(spec, listing);
+    if !shards::applies(spec, listing) || keeps_cached_version() {
         return Ok(());
     }
     let directories = [Some(destination.model_dir()), recorded::copy_dir(spec, destination)];
@@ -342,8 +343,9 @@ fn compare_with_directory(
         let successor = listed.get(&object.name);
         let is_excluded =
             update.excluded.contains_key(&object.name) && successor.is_some_and(|it| it.key == object.key);
-        let is_of_other_url = is_other_model || loader == Loader::Download && !is_in_scope;
-        if is_excluded || is_of_other_url && !update.fetched.contains(&object.name) {
+        let is_from_other_url = is_other_model || (loader == Loader::Download && !is_in_scope);
+        let is_replaced = update.fetched.contains(&object.name);
+        if is_excluded || (is_from_other_url && !is_replaced) {
             update.kept.insert(object.name.clone());
         }
 

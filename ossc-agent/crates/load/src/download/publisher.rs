@@ -41,9 +41,9 @@ impl Publisher {
 
             // A new index beside existing weights also counts as an update, because it may divert engines from those
             // weights.
-            stored.is_update()
-                || stored.has_previous_version()
-                || !first.is_empty() && visible.iter().any(|file| is_weights(file.name(), file.size()))
+            let adds_index_to_weights =
+                !first.is_empty() && visible.iter().any(|file| is_weights(file.name(), file.size()));
+            stored.is_update() || stored.has_previous_version() || adds_index_to_weights
         } else {
             load.placement.hub.as_ref().is_some_and(|hub| !hub.outdated(stored).is_empty())
         };
@@ -56,7 +56,8 @@ impl Publisher {
         // A load into memory does not hold files back: its placeholders (links that stand in for incomplete files)
         // replace the old version's files immediately.
         let is_update = replaces_files && matches!(load.medium, Medium::Disk { .. });
-        let is_listed_again = replaces_files && !is_update || update::shares_files(spec, &load.model);
+        let replaces_files_at_once = replaces_files && !is_update;
+        let is_listed_again = replaces_files_at_once || update::shares_files(spec, &load.model);
         let missing_weights = is_listed_again.then_some(hidden_weights);
 
         Self { first, waiting: Vec::new(), is_update, missing_weights }
@@ -117,7 +118,7 @@ impl Publisher {
         for file in &files {
             // Flush the ready file (the record of downloaded blocks) first. After a kill, the next load would hide a
             // file whose ready file is incomplete. An error is harmless here, because the write is retried at the end.
-            file.flush_record().unwrap_or_default();
+            file.flush_record().ok();
             load.model.publish(file.id())?;
             if let Some(hub) = &load.placement.hub
                 && !file.is_anonymous()

@@ -113,7 +113,9 @@ async fn copy(
         while !stored.is_complete() {
             // Check for room repeatedly, because other programs fill the disk too.
             check_room()?;
-            if timeout(TICK, observer.stopped()).await.is_ok() {
+            // This wait is also the pause between two checks.
+            let is_stopped = timeout(TICK, observer.stopped()).await.is_ok();
+            if is_stopped {
                 return Ok(false);
             }
         }
