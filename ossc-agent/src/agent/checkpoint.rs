@@ -1,7 +1,8 @@
 //! Saves the progress of a load in the background.
 //!
-//! The records of ready blocks are written every few seconds. Complete files are synced less often, which protects them
-//! against a power loss without slowing the load down. `load` drives the saves, and `modeldir` writes the files.
+//! The records of which blocks are downloaded are written every few seconds. Complete files are synced less often,
+//! which protects them against a power loss without slowing the load down. `load` drives the saves, and `modeldir`
+//! writes the files.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,8 +11,10 @@ use tokio::task::{JoinHandle, spawn_blocking};
 
 use ossc_modeldir::ModelFiles;
 
-/// Interval at which complete files are synced while others are fetched. Writing to the disk takes CPU time and memory
-/// from the load, and the kernel's own writeback does not start earlier either (vm.dirty_expire_centisecs).
+/// The interval at which complete files are synced while other files are still being fetched.
+///
+/// Writing to the disk takes CPU time and memory from the load, and the kernel's own writeback does not start earlier
+/// either (vm.dirty_expire_centisecs).
 const SYNC_EVERY: Duration = Duration::from_secs(30);
 
 /// Runs one save at a time, and remembers the time of the last sync.
@@ -39,7 +42,8 @@ impl Checkpointer {
 
         let model = Arc::clone(&self.model);
         self.running = Some(spawn_blocking(move || {
-            // The last file may complete meanwhile, and the source must be listed before the old version is removed.
+            // Only a load that was already complete may call `persist`. The last file may complete during this save,
+            // and the source must be listed again before the old version is removed.
             let saved = if is_complete {
                 model.persist()
             } else if with_sync {

@@ -1,12 +1,14 @@
 //! Starts the PROGRAM of a load, forwards signals to it, and waits for its exit.
 //!
-//! If the program leaves processes behind that may read the model, the load continues for them.
+//! PROGRAM is the command that the user asked the agent to start. If the program leaves processes behind that may read
+//! the model, the load continues for those processes.
 //!
-//! The program starts while the kernel attaches the eBPF probes. Once attached, the probes find the program and its
-//! child processes. Until then, the gate reports its accesses to incomplete files.
+//! The program starts while the kernel is still attaching the probes (eBPF programs that observe file accesses). Once
+//! attached, the probes find the program and its child processes. Until then, the program's accesses to incomplete
+//! files are reported by the gate (the fanotify listener that blocks readers until their bytes have arrived).
 //!
-//! With `run --sudo`, the launcher starts the program. The agent sends the launcher a line when the files are visible,
-//! and the launcher sends back the exit status.
+//! With `run --sudo`, the launcher (the user's unprivileged `run` process) starts the program. The agent sends the
+//! launcher a line when the files are visible, and the launcher sends back the program's exit status.
 
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::process::ExitStatusExt;
@@ -31,7 +33,7 @@ pub(super) struct LoadCommand<'a> {
     config: &'a Config,
     /// Process id of the launcher that starts the program, if this process does not.
     launcher: Option<u32>,
-    /// Whether the program's hub client waits on the lock files of the blobs.
+    /// Whether the program's hub client waits for incomplete files at the lock files in its cache.
     waits_at_locks: bool,
     /// Bytes that the load has to fetch.
     missing: u64,
@@ -48,7 +50,7 @@ pub(super) struct LoadCommand<'a> {
 /// The state after the program exited.
 struct ProgramExit {
     status: ExitStatus,
-    /// The programs that it left behind.
+    /// The programs that the PROGRAM left behind.
     remaining: RemainingPrograms,
 }
 
@@ -73,8 +75,10 @@ impl<'a> LoadCommand<'a> {
         }
     }
 
-    /// Starts the program, unless it was already started. Before the program runs, `watch` is called with the id of its
-    /// parent process, which also adopts the processes that the program leaves behind.
+    /// Starts the program, unless it was already started.
+    ///
+    /// Before the program runs, `watch` is called with the id of the program's parent process. That parent also adopts
+    /// the processes that the program leaves behind.
     pub(super) fn start_once(&mut self, watch: impl FnOnce(u32) + Send) -> Result<(), Error> {
         if !std::mem::take(&mut self.is_waiting) {
             return Ok(());
@@ -127,11 +131,12 @@ impl<'a> LoadCommand<'a> {
         }
     }
 
-    /// Forwards a signal to the program. If no program is running, a shutdown signal ends the load, and its outcome is
-    /// returned.
+    /// Forwards a signal to the program. If no program is running, a shutdown signal ends the load, and this function
+    /// returns the load's outcome.
     pub(super) fn on_signal(&mut self, caught: CaughtSignal) -> Option<Outcome> {
         if let Some(child) = &mut self.child {
-            // Only an administrator sends SIGTERM to an elevated agent. Other signals are not for the program.
+            // Under sudo, the launcher passes signals to the program itself. Forward only SIGTERM, which only an
+            // administrator sends to the agent.
             if self.launcher.is_none() || caught.is_sigterm() {
                 child.forward_signal(caught.0);
             }
@@ -159,7 +164,8 @@ impl<'a> LoadCommand<'a> {
         }
     }
 
-    /// Waits for the program after the load ended, and forwards signals to it. Also returns what still needs the model.
+    /// Waits for the program after the load ended, and forwards signals to it. Also returns the reason why the model is
+    /// still needed, if there is one.
     pub(super) async fn wait_for_end(mut self, mut signals: Signals) -> (Outcome, Option<Need>) {
         while self.child.is_some() {
             tokio::select! {
@@ -177,7 +183,8 @@ impl<'a> LoadCommand<'a> {
     /// Records the exit of the program.
     pub(super) fn on_exit(&mut self, status: ExitStatus) {
         self.child = None;
-        // A killed launcher cannot ask the agent to exit, so the load continues for the remaining programs.
+        // A status with a code means that the launcher is alive. A killed launcher cannot ask the agent to exit, so in
+        // that case the load continues for the remaining programs.
         if self.launcher.is_some() && status.code().is_some() {
             interrupt_when_launcher_asks();
         }
@@ -185,8 +192,10 @@ impl<'a> LoadCommand<'a> {
         self.exit = Some(ProgramExit { status, remaining: RemainingPrograms::new() });
     }
 
-    /// Whether the program exited by itself, and a hub client may have returned paths that must stay readable. Every
-    /// client treats the link to an incomplete file as the file, whatever the program's exit status.
+    /// Whether the load must be completed because a hub client may have handed out paths into the cache.
+    ///
+    /// These paths must stay readable after the program has exited by itself. Every client treats the link to an
+    /// incomplete file as the file itself, so this holds for links whatever the program's exit status is.
     fn has_promised_model(&self) -> bool {
         let has_links =
             Destination::of(self.config).moves_files() && !self.waits_at_locks && !self.config.in_memory;
@@ -201,8 +210,8 @@ impl<'a> LoadCommand<'a> {
         !self.is_stopped && self.exit.as_ref().is_some_and(|exit| exit.status.success())
     }
 
-    /// Returns the exit status and what still needs the model, or `None` if the program did not exit yet. `is_awaited`
-    /// means that the load could deliver more files.
+    /// Returns the exit status and the reason why the model is still needed. Returns `None` if the program has not
+    /// exited yet. `is_awaited` means that the load could deliver more files.
     pub(super) fn ended(
         &mut self,
         readers: &[u32],
@@ -253,12 +262,12 @@ impl<'a> LoadCommand<'a> {
     }
 }
 
-/// Whether `run` started this agent, in which case the caller treats the agent as the program.
+/// Whether `run` started this agent, in which case the user's shell treats the agent as if it were the program.
 fn is_of_run(config: &Config) -> bool {
     config.wait_mode != WaitMode::Service
 }
 
-/// Waits for the exit status that the launcher sends. A launcher that sends none was killed.
+/// Waits for the exit status that the launcher sends. If the pipe closes without a status, the launcher was killed.
 fn status_from_launcher() -> ExitStatus {
     let mut code = [0];
     match io::stdin().read_exact(&mut code) {
@@ -267,17 +276,19 @@ fn status_from_launcher() -> ExitStatus {
     }
 }
 
-/// Sends SIGINT to the agent when the launcher closes the pipe. Call this only after the event loop received the exit
-/// status, because an earlier signal would count as the cause of the program's exit.
+/// Sends SIGINT to the agent when the launcher closes the pipe.
+///
+/// Call this only after the event loop received the exit status, because an earlier SIGINT would be mistaken for the
+/// cause of the program's exit.
 fn interrupt_when_launcher_asks() {
     let interrupt = || io::copy(&mut io::stdin(), &mut io::sink()).map(|_| kill(Pid::this(), Signal::SIGINT));
-    // If the thread cannot start, the agent exits when the remaining programs do.
+    // An error is harmless: without the thread, the agent exits when the remaining programs do.
     std::thread::Builder::new().spawn(interrupt).ok();
 }
 
 /// Environment variables that the program does not inherit.
 fn agent_only_variables(config: &Config) -> Vec<&'static str> {
-    // The agent emptied the secret variables that it used.
+    // The agent has emptied the secret variables that it used, so an empty value identifies them.
     let is_used =
         |name: &&str| !is_of_run(config) && std::env::var_os(name).is_some_and(|value| value.is_empty());
     let secrets =

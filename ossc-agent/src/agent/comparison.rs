@@ -1,9 +1,10 @@
-//! Compares files that other programs created or changed with their objects.
+//! Compares existing files with their objects, if other programs created or changed them.
 //!
-//! The model is visible meanwhile, and readers of these files wait. Files with waiting readers are compared first.
+//! The model is visible during the comparison, but a process that reads such a file is blocked until the file is
+//! compared. Files with blocked readers are compared first.
 //!
-//! If a file differs from the listed object, its readers fail. The agent restarts when all files are compared, because
-//! only a new start can move a file aside or report all conflicting files.
+//! If a file differs from the listed object, its readers get an error. The agent then restarts after all files are
+//! compared, because only the agent's startup can move a file aside or report all conflicting files.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
@@ -26,7 +27,8 @@ pub(super) struct Comparison {
     /// Number of files that are not compared yet.
     left: AtomicUsize,
     has_other_bytes: AtomicBool,
-    /// Files whose readers must fail, with the error unless a restart helps.
+    /// The files whose readers must get an error. The text is the error of the comparison, or `None` if the file
+    /// differs and a restart will replace it.
     failed: Mutex<Vec<(FileId, Option<String>)>>,
 }
 
@@ -60,12 +62,13 @@ impl Comparison {
         self.left.load(Relaxed) > 0
     }
 
-    /// Takes the files that failed since the last call, each with its error unless a restart helps.
+    /// Takes the files that failed since the last call. Each comes with its error, or with `None` if a restart will
+    /// replace it.
     pub(super) fn take_failed(&self) -> Vec<(FileId, Option<String>)> {
         std::mem::take(&mut lock(&self.failed))
     }
 
-    /// Whether all files are compared, and one is not the listed object.
+    /// Whether all files are compared, and at least one file differs from its object.
     pub(super) fn needs_restart(&self) -> bool {
         !self.is_running() && self.has_other_bytes.load(Relaxed)
     }
@@ -95,7 +98,7 @@ impl Comparison {
             match file.compare() {
                 Ok(true) => {
                     fetcher.resume_file(id);
-                    // The receiver is gone when the load ends.
+                    // An error is harmless: the receiver is gone only when the load has ended.
                     events.send(Event::Complete(id)).ok();
                 }
                 Ok(false) => {

@@ -1,10 +1,10 @@
 //! Keeps a disk copy of a model that is loaded into memory.
 //!
-//! The next start fills memory from the copy and from the object store at the same time.
+//! The next load fills memory from the copy and from the object store at the same time.
 //!
-//! The copy is a model directory like any other. It is written when the load is complete, at the speed of the disk and
-//! without filling the page cache, so that it never slows down a load or a reader. Errors of the copy are only logged,
-//! because the load does not need it.
+//! The copy is a model directory like any other. The copy is written when the load is complete, at the speed of the
+//! disk and without filling the page cache, so that it never slows down a load or a reader. Errors of the copy are only
+//! logged, because the load does not need it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -96,8 +96,8 @@ impl DiskCopy {
 }
 
 impl Drop for DiskCopy {
-    /// Stops the copy after the current blocks; the next load continues it. A thread that is still comparing files of
-    /// the copy ends with the process.
+    /// Stops the copy after the current blocks; the next load continues the copy. A thread that is still comparing
+    /// files of the copy is not waited for, and ends with the process.
     fn drop(&mut self) {
         self.state.is_cancelled.store(true, Relaxed);
         let Some(thread) = self.thread.take() else { return };
@@ -142,10 +142,11 @@ fn run_copy(
         fetcher.fill_from(&copy)?;
     }
 
-    // An evicted file is not fetched again for the copy.
+    // Wait until the load is complete. An evicted file counts as loaded, and is not fetched again for the copy.
     loop {
         let is_load_complete = fetcher.file_counts().is_load_complete();
-        // Threads that fill memory from the copy may have found a damaged file, but cannot hide it.
+        // The threads that fill memory from the copy may have found a damaged file in it. They cannot hide that file,
+        // so hide it here.
         copy.hide_incomplete()?;
         if is_load_complete {
             break;
@@ -182,7 +183,7 @@ fn run_copy(
     Ok(())
 }
 
-/// Creates the copy, or opens the existing one.
+/// Creates the copy, or opens the existing copy.
 fn open_copy(directory: &Path, locations: Vec<Location>, model: &ModelFiles) -> Result<ModelFiles, BoxError> {
     let objects: Vec<_> = model.files().iter().map(|file| file.object().clone()).collect();
     let block_size = model.files().first().map(|file| file.layout().block_size());
@@ -198,13 +199,15 @@ fn open_copy(directory: &Path, locations: Vec<Location>, model: &ModelFiles) -> 
     Ok(ModelFiles::open_with(&config, objects, StartOptions { locations, ..StartOptions::default() })?)
 }
 
-/// Writes the blocks that the copy lacks, and finalizes the files that are then full. Returns the bytes written.
+/// Writes the blocks that the copy lacks, and verifies and completes the files that then have all their blocks. Returns
+/// the bytes written.
 fn write_missing_blocks(state: &CopyState, model: &ModelFiles, copy: &ModelFiles) -> Result<u64, BoxError> {
     let mut missing = Vec::new();
     let files = model.files().iter().zip(copy.files());
     for (source, target) in files.filter(|(_, target)| !target.is_complete()) {
         if source.layout() != target.layout() {
-            // The block sizes differ. The next version of the model will use one block size for all files.
+            // The block sizes differ, so blocks cannot be copied. The next version of the model will use one block size
+            // for all files.
             continue;
         }
         target.copy_digests(source);
@@ -223,7 +226,7 @@ fn write_missing_blocks(state: &CopyState, model: &ModelFiles, copy: &ModelFiles
                 break;
             }
             let (Some(source), Some(target)) = (model.file(id), copy.file(id)) else { continue };
-            // The file may be evicted at any time.
+            // Skip the block if it is gone, because the file may be evicted at any time.
             let Some(expected) = source.block_crc64(block) else { continue };
             match target.copy_block(&*source.open()?, block, Some(expected), &mut buffer) {
                 Err(CopyError::Checksum) => continue,

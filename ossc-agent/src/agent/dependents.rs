@@ -7,6 +7,9 @@
 //! - The program of another `run`, which inherits a shared flock(2) on the model directory. Any user can take the lock.
 //! - Readers, which the gate or the watch on the client's locks reports. They are the only sign of a container that the
 //!   PROGRAM started.
+//!
+//! PROGRAM is the command that the user asked ossc to start. The gate is the fanotify listener that blocks readers
+//! until their bytes have arrived.
 
 use std::fs::{File, TryLockError};
 use std::path::Path;
@@ -20,8 +23,9 @@ use super::first_line::RUN_TARGET;
 use ossc_modeldir::UsageLock;
 use ossc_sys::procfs;
 
-/// Timeout for the first read of a program that another service starts for the PROGRAM. It is several times as long as
-/// a container with an inference engine takes.
+/// How long to wait for the first read by a program that another service starts on behalf of the PROGRAM.
+///
+/// The value is several times as long as a container with an inference engine takes to start reading.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long an engine's worker processes may take to exit after the engine, before the model's memory can be freed.
 pub(super) const END_TIMEOUT: Duration = Duration::from_secs(10);
@@ -29,7 +33,8 @@ pub(super) const END_TIMEOUT: Duration = Duration::from_secs(10);
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of programs that a log line names.
 const MAX_NAMED: usize = 5;
-/// Number and interval of the attempts to join a load. [`has_joined_program`] holds the lock for a moment.
+/// The number of attempts to join a load, and the pause between them. An attempt can fail because
+/// [`has_joined_program`] holds the lock for a moment.
 const JOIN_TRIES: u32 = 100;
 const JOIN_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -42,7 +47,7 @@ pub(crate) struct Evidence {
     pub(crate) has_joined_program: bool,
     /// A signal asked the PROGRAM and its processes to exit.
     pub(crate) is_stopped: bool,
-    /// The PROGRAM, a process of it or a reader is alive.
+    /// The PROGRAM, one of its descendants, or a reader of the model is alive.
     pub(crate) has_programs: bool,
     /// The PROGRAM may have started a program elsewhere that has not read yet.
     pub(crate) expects_reader: bool,
@@ -76,7 +81,9 @@ impl Evidence {
     }
 }
 
-/// Joins the load that another process runs in this directory, if any. The descriptor stays open across execve(2).
+/// Joins the load that another process runs in this directory, if there is such a load.
+///
+/// The returned descriptor holds a shared lock, which keeps that load running. It stays open across execve(2).
 pub(crate) fn join_load(model_dir: &Path) -> Option<File> {
     let directory = File::open(model_dir).ok()?;
     if !UsageLock::is_held(model_dir) || !lock_shared_with_retry(&directory) {
@@ -110,7 +117,7 @@ pub(super) struct RemainingPrograms {
     /// When the PROGRAM exited.
     since: Instant,
     scanned: Option<ProcessScan>,
-    /// The need and the program names that were logged last.
+    /// The reason and the program names that were logged last.
     logged: Option<(Need, String)>,
 }
 
@@ -134,8 +141,10 @@ impl RemainingPrograms {
         self.since.elapsed() < END_TIMEOUT
     }
 
-    /// Adds the living programs to the `known` evidence, and returns the need. `readers` are the processes that read
-    /// the model. If the load `is_awaited`, logs why it continues. Cheap enough for several calls a second.
+    /// Adds the living programs to the `known` evidence, and returns why the load is still needed.
+    ///
+    /// `readers` are the processes that have read the model. If `is_awaited` is set, this also logs why the load
+    /// continues. The function is cheap enough to call several times a second.
     pub(super) fn need(&mut self, known: Evidence, readers: &[u32], is_awaited: bool) -> Option<Need> {
         let is_stale =
             |scan: &ProcessScan| scan.at.elapsed() >= SCAN_INTERVAL || scan.reader_count != readers.len();
@@ -174,7 +183,10 @@ pub(super) fn adopt_orphans() {
     }
 }
 
-/// Reaps the adopted processes that exited. The PROGRAM and the keeper are left to the threads that wait for them.
+/// Reaps the adopted processes that exited.
+///
+/// The PROGRAM and the keeper (the process that keeps readers blocked while the agent restarts) are not reaped, because
+/// other threads wait for them.
 pub(super) fn reap_orphans(command: Option<u32>) {
     let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG;
     while let Ok(WaitStatus::Exited(pid, _) | WaitStatus::Signaled(pid, ..)) =
@@ -196,7 +208,7 @@ pub(super) fn has_children() -> bool {
     !living_programs(&[]).is_empty()
 }
 
-/// Names the processes that the PROGRAM left behind, and those of `readers` that are alive.
+/// Names the processes that the PROGRAM left behind, and the `readers` that are alive.
 fn living_programs(readers: &[u32]) -> String {
     reap_orphans(None);
 

@@ -1,9 +1,9 @@
 //! Detects that the disk, not the network, limits the speed of a load.
 //!
-//! It also estimates how long the load would take in memory.
+//! This module also estimates how long the load would take in memory.
 //!
-//! The kernel counts the bytes that each disk wrote and the time it was busy. [`DiskBottleneckDetector`] compares
-//! these counters every few seconds, and logs a bottleneck once.
+//! The kernel counts the bytes that each disk wrote and the time it was busy. [`DiskBottleneckDetector`] compares these
+//! counters every few seconds, and logs a bottleneck once.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,9 +17,9 @@ use ossc_sys::{file, memory};
 
 /// Minimum time between two samples that are compared.
 const WINDOW: Duration = Duration::from_secs(4);
-/// A disk that is the bottleneck is busy for at least this share of the time, in percent.
+/// The percentage of the time for which a disk must be busy to count as the bottleneck.
 const MIN_BUSY_PERCENT: u64 = 80;
-/// No warning is logged for a load that completes sooner than this.
+/// The minimum remaining time of a load for which a warning is logged.
 const MIN_SECONDS_LEFT: u64 = 10;
 /// Bytes of a sector in the kernel's counters, on every disk (Documentation/block/stat.rst).
 const SECTOR_BYTES: u64 = 512;
@@ -43,7 +43,7 @@ pub(super) struct DiskBottleneckDetector {
     stat_path: Option<PathBuf>,
     began: Instant,
     last: Option<Sample>,
-    /// Highest rate so far, in bytes per second.
+    /// The highest download rate so far, in bytes per second.
     peak_network_rate: u64,
     is_logged: bool,
     /// The advice to log if the model fits into memory.
@@ -62,8 +62,10 @@ impl DiskBottleneckDetector {
         Self { stat_path, began: Instant::now(), last: None, peak_network_rate: 0, is_logged: false, advice }
     }
 
-    /// Compares the counters with the last sample, and logs the first bottleneck. `None` if the last sample is too
-    /// recent or there are no counters; `Some(None)` if the disk is not the bottleneck.
+    /// Compares the counters with the last sample, and logs the first bottleneck.
+    ///
+    /// Returns `None` if nothing was compared, because the last sample is too recent or there are no counters. Returns
+    /// `Some(None)` if the disk is not the bottleneck.
     pub(super) fn check(&mut self, progress: &LoadProgress) -> Option<Option<DiskBottleneck>> {
         let now = self.began.elapsed();
         if self.last.is_some_and(|last| now.saturating_sub(last.at) < WINDOW) {
@@ -119,7 +121,8 @@ fn detect_bottleneck(
     let written = speed(now.written.saturating_sub(last.written));
 
     let is_busy = now.busy_ms.saturating_sub(last.busy_ms).saturating_mul(100) / millis >= MIN_BUSY_PERCENT;
-    // Until the page cache reaches its limit of dirty pages, the network sets the rate.
+    // The network sets the rate until the page cache reaches its limit of dirty pages, so the peak rate is the
+    // network's. A rate that is a quarter below that peak is then caused by the disk.
     let is_slow = fetched < *peak_network_rate - *peak_network_rate / 4 && written > 0;
     let left_seconds = left.checked_div(written).unwrap_or(0);
 

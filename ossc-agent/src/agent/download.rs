@@ -37,7 +37,7 @@ pub(crate) fn download(
     })
 }
 
-/// Downloads with all reports that the settings ask for. Begins with the source's `answer`, if there is one.
+/// Downloads with all reports that the settings ask for. If the source has already been listed, `answer` is the result.
 pub(crate) async fn with_monitor(
     config: &Config,
     answer: Option<SourceAnswer>,
@@ -46,7 +46,7 @@ pub(crate) async fn with_monitor(
     Ok(download_from(answer, config, Target::ModelDir, observer, &mut Monitor::start(config)).await?)
 }
 
-/// Logs the end of a download of `run` that has fetched the rest of its model.
+/// Logs the end of a download of `run`, if the download is complete and has fetched any bytes.
 pub(crate) fn log_completion(download: &Download) {
     if download.is_complete && download.progress.fetched > 0 {
         let size = ByteSize(download.progress.fetched);
@@ -55,19 +55,22 @@ pub(crate) fn log_completion(download: &Download) {
     }
 }
 
-/// Runs `work` on an event loop of its own. Fails with [`Error::Interrupted`] if SIGINT or SIGTERM arrives, even in
-/// process 1 of a container, which has no default actions.
+/// Runs `work` on its own event loop, and fails with [`Error::Interrupted`] if SIGINT or SIGTERM arrives.
+///
+/// This also works in process 1 of a container, for which signals have no default actions.
 pub(crate) fn unless_stopped<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
     block_on(async {
         let mut stop = StopSignals::listen()?;
-        // A running download sees the signal first, and shuts down cleanly.
+        // Poll `work` first, so that a running download sees the signal before this function does, and shuts down
+        // cleanly.
         let result = tokio::select! {
             biased;
             result = work => Some(result),
             _ = stop.next_demand() => None,
         };
 
-        // The signal also overrides an error, after which the program might start without its model.
+        // The signal takes precedence over an error, because after an error the caller might start the program without
+        // its model.
         match (stop.finish().await, result) {
             (None, Some(result)) => result,
             (signal, _) => Err(Error::Interrupted(signal.unwrap_or(Signal::SIGTERM))),
@@ -86,12 +89,13 @@ pub(crate) fn block_on<T>(download: impl Future<Output = Result<T, Error>>) -> R
 /// Catches the signals that file operations raise, so that they do not kill this process. Needs a tokio runtime.
 pub(super) fn catch_file_signals() -> Result<(), Error> {
     signals::catch_file_size_signal().map_err(ossc_sys::Error::context("receive SIGXFSZ"))?;
-    // Sent when a process opens a file whose lease this one requests (`sys::lease`).
+    // The kernel sends SIGIO when another process opens a file on which this process has a lease (`sys::lease`).
     drop(signal(SignalKind::io()).map_err(ossc_sys::Error::context("receive SIGIO"))?);
     Ok(())
 }
 
-/// The signals that stop a download gracefully. Others keep their default action, which loses only blocks in flight.
+/// The signals that stop a download gracefully. Other signals keep their default action, which loses only the blocks in
+/// flight.
 pub(crate) struct StopSignals {
     interrupt: SignalStream,
     terminate: SignalStream,
@@ -112,7 +116,8 @@ impl StopSignals {
     pub(crate) async fn finish(mut self) -> Option<Signal> {
         start_state::suspend_handlers([Signal::SIGINT, Signal::SIGTERM]).ok();
 
-        // The event loop polls for signals only while it waits. The timeout expires if no signal is pending.
+        // The event loop polls for signals only while it waits, so sleep briefly. Then check for a signal without
+        // waiting: the timeout expires if none is pending.
         tokio::time::sleep(Duration::from_millis(1)).await;
         tokio::time::timeout(Duration::ZERO, self.next_demand()).await.ok();
         self.received

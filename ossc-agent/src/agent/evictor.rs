@@ -1,13 +1,16 @@
 //! Evicts complete files that are not in use.
 //!
-//! This frees memory and disk space when files are idle for long (`expireTimeSec`), when all files together take too
-//! much memory (`--memory-budget`), or when an operator asks for it (`ossc-agent evict`). For files on a disk, the
-//! first two release only the page cache. On a tmpfs, and for the operator, the file's data is removed, and its readers
-//! are held until it is fetched again.
+//! Eviction frees memory and disk space. It has three causes: a file is idle for long (`expireTimeSec`), all files
+//! together take too much memory (`--memory-budget`), or an operator asks for it (`ossc-agent evict`). For a file on a
+//! disk, the first two causes release only the page cache. On a tmpfs, and at an operator's request, the file's data is
+//! removed. A process that reads the file is then blocked until the data is fetched again.
 //!
 //! A file with an open descriptor or a mapping is never evicted. The loop of `load` drives the evictor, one file at a
-//! time; blocking steps run on a thread of the runtime. The order of the steps keeps readers from seeing a hole:
-//! the gate holds readers, and the keeper holds its copies of the descriptors, before [`File::evict`] is called.
+//! time, and blocking steps run on a thread of the runtime.
+//!
+//! The order of the steps keeps readers from seeing zeros. Before [`File::evict`] is called, the gate (the fanotify
+//! listener that blocks readers) watches the file again. By then, the keeper (the process that keeps readers blocked
+//! while the agent restarts) also has its copy of the file's descriptor.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -28,7 +31,7 @@ use ossc_telemetry::metrics::{self, EvictionCause};
 /// When a file was last used.
 #[derive(Debug, Clone, Copy)]
 struct FileUse {
-    /// When it became complete, or was last seen in use.
+    /// When the file became complete, or was last seen in use.
     last_used: Instant,
     /// Whether the file was evicted since then, or its eviction failed.
     is_evicted: bool,
@@ -150,7 +153,8 @@ impl Evictor {
         })
     }
 
-    /// Handles the result of a job. Returns the file that was to be emptied, if it is still complete.
+    /// Handles the result of a job. If the job should have removed a file's data but the file is still complete,
+    /// returns that file.
     pub(super) fn on_job_result(
         &mut self,
         result: JobResult,
@@ -190,7 +194,8 @@ impl Evictor {
         }
     }
 
-    /// Starts the next eviction, unless a job is running. `protect` makes gate and keeper hold the file's readers.
+    /// Starts the next eviction, unless a job is running. `protect` makes the gate and the keeper block the file's
+    /// readers.
     pub(super) fn start_next(
         &mut self,
         fetcher: &Fetcher,
@@ -201,7 +206,7 @@ impl Evictor {
         {
             let file = Arc::clone(&task.file);
             let skipped = match file.is_in_use() {
-                // No request could fetch the bytes again.
+                // The file was unpacked from an image layer, so no request could fetch its bytes again.
                 _ if task.is_data_removed() && file.object().is_unpacked() => {
                     Some(Ok(EvictOutcome::NotEvictable))
                 }
@@ -277,7 +282,7 @@ impl Evictor {
         }
 
         if let Some(request) = request {
-            // The client may have disconnected.
+            // An error is harmless: the client may have disconnected.
             request.reply.send(outcome.map_err(|error| error_chain(&error))).ok();
         }
     }
@@ -361,7 +366,7 @@ struct IdleFile {
     memory_bytes: u64,
 }
 
-/// Selects the files that are idle for longer than the limit. Of the others, selects those idle for longest until
+/// Selects the files that are idle for longer than the limit. Then selects further files, longest idle first, until
 /// `memory_bytes` is within the budget.
 fn select_files(
     mut files: Vec<IdleFile>,

@@ -1,7 +1,7 @@
-//! The first line of `ossc-agent run`, which says how the program starts.
+//! Builds the first message of `ossc-agent run`, which says how the program starts.
 //!
-//! Every form of that line is here. The process that first knows the number of bytes logs it: the launcher, its
-//! downloader or the agent.
+//! Every form of that line is in this file. The line is logged by whichever process first knows the number of bytes to
+//! download: the `run` process itself (the launcher), its downloader process, or the agent.
 
 use ossc_base::ByteSize;
 use ossc_config::{LoadSpec, Weights};
@@ -24,7 +24,7 @@ pub(crate) enum FirstLine<'a> {
     Memory { bytes: u64, load: &'a Load },
     /// The program starts after the download, for this reason.
     DownloadFirst { bytes: u64, reason: &'a str },
-    /// The same for an update, which may be refused or need only a few bytes.
+    /// The program starts after an update, which may still be refused or may need only a few bytes.
     UpdateFirst { reason: &'a str },
     /// The model directory has a file for each listed object.
     Copy,
@@ -36,7 +36,7 @@ pub(crate) enum FirstLine<'a> {
     NoFiles,
     /// Another process loads the model.
     OtherLoad,
-    /// The hub's client was faster than the downloader.
+    /// The hub's client began its own download before the downloader could begin.
     ClientIsLoading,
     /// The load has failed while the program runs, and the hub's client fetches the rest.
     LeftToClient { cause: &'a str },
@@ -128,7 +128,7 @@ impl FirstLine<'_> {
     }
 }
 
-/// The line of a download into anonymous files.
+/// The line of a download into memory.
 fn memory_text(spec: &LoadSpec, bytes: u64, load: &Load) -> String {
     let size = ByteSize(bytes);
     let url = spec.urls();

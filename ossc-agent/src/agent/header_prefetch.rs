@@ -1,7 +1,8 @@
 //! Prefetches the metadata header of every model file.
 //!
-//! The default plan fetches the first bytes of each file. When they are ready, [`HeaderPrefetch`] parses them and plans
-//! the rest of the header, until it is complete. The loop of `load`, or the downloader of `run`, drives the prefetch.
+//! To *plan* a range is to queue it for the fetcher. The first bytes of each file are planned by default. When they
+//! have arrived, [`HeaderPrefetch`] parses them and plans the rest of the header, and repeats this until the header is
+//! complete. The loop of `load`, or the downloader of `run`, drives the prefetch.
 
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
@@ -13,13 +14,13 @@ use ossc_gate::Mode;
 use ossc_modeldir::{File, ModelFiles};
 use ossc_order::Plan;
 
-/// Longest header that is read into memory, in bytes. The largest seen is 6 MB (GGUF, 152 000 tokens).
+/// The maximum size of a header that is read into memory, in bytes. The largest seen is 6 MB (GGUF, 152 000 tokens).
 const MAX_HEADER: u64 = 64 << 20;
 
 /// Bytes that are read first. They suffice to detect an unknown format, and contain most safetensors headers.
 const SHORT_HEADER: u64 = 64 << 10;
 
-/// The first bytes of a file, up to `end`, are ready.
+/// A message that the first bytes of a file, up to `end`, have arrived.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HeaderReady {
     file: FileId,
@@ -35,7 +36,8 @@ pub(crate) struct HeaderPrefetch {
 }
 
 impl HeaderPrefetch {
-    /// Plans the initial order of the load: header and end of every file, the learned order, and the weights.
+    /// Queues the initial order of the load. First come the header and the end of every file, then the order in which
+    /// earlier runs read the model, and then the weights.
     pub(crate) fn start(
         model: &ModelFiles,
         fetcher: &Fetcher,
@@ -49,7 +51,7 @@ impl HeaderPrefetch {
         let default: Plan =
             ossc_order::default_plan(model.files().iter().map(|file| (file.id(), file.size())));
 
-        // The files of a volume share one top-level folder.
+        // The files of a CSI volume share one top-level folder. Strip it, so that the names are relative to the model.
         let top_folder = model.files().first().and_then(|file| file.name().split_inclusive('/').next());
         let common_folder =
             top_folder.filter(|top| model.files().iter().all(|file| file.name().starts_with(top)));
@@ -64,7 +66,7 @@ impl HeaderPrefetch {
             fetcher.plan(file, range);
         }
 
-        // Plans the headers again, to be notified when they are ready.
+        // Plan the first bytes of the files again, this time with a notification for when they have arrived.
         let has_rest = |file, range: &ByteRange| {
             model.file(file).is_some_and(|file| file.lacks_bytes() && range.end() < file.size())
         };
@@ -80,12 +82,12 @@ impl HeaderPrefetch {
     pub(crate) async fn next(&mut self) -> HeaderReady {
         match self.receiver.recv().await {
             Some(ready) => ready,
-            // `self.sender` lives as long as the receiver.
+            // This cannot happen, because `self.sender` lives as long as the receiver.
             None => std::future::pending().await,
         }
     }
 
-    /// Parses the first bytes of the file and plans the rest of its header, before the learned order and the weights.
+    /// Parses the first bytes of the file and queues the rest of its header ahead of everything else.
     pub(crate) fn on_ready(&mut self, model: &ModelFiles, fetcher: &Fetcher, ready: HeaderReady) {
         let Some(file) = model.file(ready.file) else { return };
         let name = file.name();
@@ -106,7 +108,8 @@ impl HeaderPrefetch {
     fn plan_and_notify(&self, fetcher: &Fetcher, file: FileId, range: ByteRange) {
         let sender = self.sender.clone();
         let done = move |outcome: Result<(), _>| {
-            // The fetcher reports a failed header; a closed channel means that the agent is shutting down.
+            // Both errors can be ignored. The fetcher itself reports a failed header, and a closed channel means that
+            // the agent is shutting down.
             if outcome.is_ok() {
                 sender.send(HeaderReady { file, end: range.end() }).ok();
             }

@@ -1,7 +1,8 @@
 //! Logs programs that search incomplete files for holes.
 //!
-//! With pre-content events, the gate cannot hold such a search: the program sees missing bytes as holes, and a copy
-//! that it makes contains zeros there. The eBPF probes report the searches.
+//! The gate is the fanotify listener that blocks readers until their bytes have arrived. If it uses fanotify's
+//! pre-content events, it cannot block a search for holes. The program then sees the missing bytes as holes, and a copy
+//! that the program makes contains zeros there. The agent's eBPF programs report these searches.
 
 use std::collections::HashSet;
 

@@ -1,8 +1,10 @@
 //! Mounts a tmpfs at the model directory, for a model in memory.
 //!
 //! A tmpfs that is mounted there already is used as it is. Otherwise the agent mounts one, and unmounts it when the
-//! model is no longer needed and no process has a file of it open. Its size is the memory that is available at the
-//! start, so that the load's check of free space checks the memory.
+//! model is no longer needed and no process has a file of it open.
+//!
+//! The size of the tmpfs is the memory that is available when the agent starts. The load's usual check for free space
+//! then also checks that the model fits into memory.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -17,11 +19,12 @@ use ossc_sys::file::{FileSystem, create_public_dirs};
 use ossc_sys::procfs::fd_path;
 use ossc_sys::{memory, tmpfs};
 
-/// The memory divided by this number stays free for other programs.
+/// Determines how much of the memory (one twentieth) stays free for other programs.
 const RESERVE_DIVISOR: u64 = 20;
 /// Minimum size in bytes, because 0 would mean no limit.
 const MIN_SIZE: u64 = 1 << 20;
-/// How long the unmount is retried, because the keeper holds files open until it exits.
+/// How long the unmount is retried. It can fail at first, because the keeper (the process that keeps readers blocked
+/// while the agent restarts) has files open until it exits.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(3);
 const UNMOUNT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -29,7 +32,7 @@ const UNMOUNT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub(super) struct TmpfsModelDir {
     model_dir: PathBuf,
-    /// An agent mounted the tmpfs, in this run or in an earlier one.
+    /// Whether an agent mounted the tmpfs, in this run or in an earlier one.
     is_agent_mount: bool,
     /// The tmpfs was mounted in this run.
     pub(super) is_new_mount: bool,
@@ -38,8 +41,10 @@ pub(super) struct TmpfsModelDir {
 }
 
 impl TmpfsModelDir {
-    /// Mounts a tmpfs at the model directory, unless it is already on one. `directory` is the open directory, if
-    /// another user can change where its path leads.
+    /// Mounts a tmpfs at the model directory, unless it is already on one.
+    ///
+    /// If another user can change where the path leads, the caller passes the open `directory`, which is then used
+    /// instead of the path.
     pub(super) fn mount_if_needed(
         model_dir: &Path,
         directory: Option<File>,
@@ -73,7 +78,7 @@ impl TmpfsModelDir {
                 "reusing the tmpfs that an earlier agent mounted at the model directory"
             );
 
-            // Never smaller, because another agent may be loading into it.
+            // Never shrink the tmpfs, because another agent may be loading into it.
             if let Err(error) = tmpfs::resize(&model_dir, tmpfs_size(used).max(size)) {
                 tracing::warn!(
                     event = "tmpfs_resize_failed",
@@ -130,7 +135,7 @@ impl TmpfsModelDir {
             let new_directory = self.is_new_directory.then(|| self.model_dir.clone());
             self.unmount_with_retry();
             if let Some(directory) = new_directory {
-                // A directory that is not empty stays.
+                // This fails if the directory is not empty, and then the directory should stay.
                 fs::remove_dir(directory).ok();
             }
         }
@@ -178,7 +183,8 @@ impl TmpfsModelDir {
     }
 }
 
-/// Warns if an earlier agent left its tmpfs at the model directory. A load without `--in-memory` uses it as well.
+/// Warns if an earlier agent left its tmpfs at the model directory. A load without `--in-memory` would use that tmpfs
+/// as well.
 pub(super) fn warn_of_old_mount(model_dir: &Path) {
     // If the directory does not exist yet, nothing is mounted there.
     if tmpfs::is_agent_mount(model_dir).unwrap_or(false) {

@@ -1,4 +1,6 @@
-//! What passes between the launcher of `ossc-agent run` and its agent.
+//! Defines what passes between the launcher of `ossc-agent run` and its agent.
+//!
+//! The launcher is the `run` process that the user starts.
 
 use ossc_base::env_vars::{self, internal};
 use ossc_load::SourceAnswer;
@@ -13,8 +15,8 @@ pub(crate) const RUN_VARIABLES: [&str; 3] =
 /// What the launcher gives an agent. The default is that of an agent without a launcher.
 #[derive(Debug, Default)]
 pub struct FromLauncher {
-    /// The process of `run --sudo`, which starts the PROGRAM in place of the agent.
+    /// The process id of `run --sudo`. That process starts the user's program, and the agent does not.
     pub pid: Option<u32>,
-    /// The source's answer, if the launcher has listed it.
+    /// The result of listing the source, if the launcher has already listed it.
     pub answer: Option<SourceAnswer>,
 }

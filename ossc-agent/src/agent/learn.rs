@@ -1,12 +1,14 @@
 //! Learns the order in which readers access the model, and prefetches in this order.
 //!
-//! [`AccessLearner`] receives every access, from the gate's thread and from the probes' thread. It records the access
-//! for later loads, and prefetches what the reader is likely to need next. The loop of `load` saves the recording when
-//! the load is complete, and again at the end of the run.
+//! [`AccessLearner`] receives every access from two threads. One belongs to the gate (the fanotify listener that blocks
+//! readers until their bytes have arrived), and the other to the probes (eBPF programs that observe file accesses). The
+//! learner records each access for later loads, and prefetches what the reader is likely to need next. The loop of
+//! `load` saves the recording when the load is complete, and again when the agent exits.
 //!
-//! A node that does not know the order of a model yet uses the order of other nodes (`shared_order`).
+//! A *run* is one such recording. The *learned order* is the list of ranges that is merged from the recorded runs. A
+//! node that does not know the order of a model yet uses the order of other nodes (`shared_order`).
 //!
-//! A learned order that cannot be read or saved is only logged, because the load works without it.
+//! If a learned order cannot be read or saved, the error is only logged, because the load works without the order.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -22,9 +24,11 @@ use ossc_order::{AccessRecorder, AccessStep, Model, Plan, PlanStore, Readahead, 
 use ossc_status::PositionTracker;
 use ossc_telemetry::metrics::PrefetchMetrics;
 
-/// The order of all readers together is stored under this name, if no command or process was chosen.
+/// The name under which the order of all readers together is stored, if the user chose no command or process to
+/// observe.
 const ALL_READERS: &str = "everybody";
-/// A run that read a smaller percentage of the model is not saved: it ended early, or was not a load.
+/// The percentage of the model that a run must have read in order to be saved. A run that read less ended early, or did
+/// not load the model.
 const MIN_PERCENT: u64 = 10;
 
 /// Records and predicts the accesses of one load.
@@ -82,7 +86,7 @@ impl AccessLearner {
         }
     }
 
-    /// Counts of accesses whose bytes were ready, and of those that had to wait.
+    /// Counts of accesses whose bytes were ready, and of accesses that had to wait.
     pub(super) fn prefetch_metrics(&self) -> PrefetchMetrics {
         lock(&self.readahead).prefetch_metrics()
     }
@@ -124,13 +128,15 @@ impl AccessLearner {
         lock(&self.plan_store).load(&self.model.id()).ok().flatten()
     }
 
-    /// Whether the order of this command is known, and not only that of others. Blocks on the disk.
+    /// Whether an order is known for this load's command, and not only for other commands. Blocks on the disk.
     pub(super) fn knows_command(&self) -> bool {
         self.recorded().is_some_and(|recorded| recorded.commands.contains_key(&self.command))
     }
 
-    /// Imports the orders that a peer learned, and continues the fetch in this order. `opens_wait` means that open(2)
-    /// waits for whole files. Returns whether the order of this command is known afterwards. Blocks on the disk.
+    /// Imports the orders that a peer learned, and continues the fetch in this order.
+    ///
+    /// `opens_wait` means that open(2) waits for whole files. Returns whether the order of this command is known
+    /// afterwards. Blocks on the disk.
     pub(super) fn add_peer_order(&self, text: &[u8], opens_wait: bool) -> bool {
         let plan_store = lock(&self.plan_store);
         if !add_shared(&plan_store, &self.model, text, "peer", unix_time_ms()) {
@@ -148,7 +154,7 @@ impl AccessLearner {
         self.knows_command()
     }
 
-    /// The order in which to fetch a plan. Where open(2) waits for whole files, these are fetched one after the other.
+    /// The order in which to fetch a plan. If open(2) waits for whole files, the files are fetched one after the other.
     pub(super) fn fetch_order(&self, plan: &Plan, opens_wait: bool) -> Plan {
         let size = |file: FileId| self.model_files.file(file).map_or(0, |file| file.size());
         if opens_wait { ossc_order::whole_files(plan, size) } else { plan.clone() }
@@ -162,7 +168,8 @@ impl AccessLearner {
             self.model_files.file(file).is_none_or(|file| file.ready().covers(range))
         };
         let ahead = lock(&self.readahead).on_access(access.file, access.range, is_ready);
-        // A reader that waits in open(2) needs the whole file before it reads anything.
+        // Do not read ahead for a reader that waits in open(2), because it needs the whole file before it reads
+        // anything.
         if let Some(ahead) = ahead
             && access.kind != AccessKind::Open
         {
@@ -170,12 +177,12 @@ impl AccessLearner {
         }
     }
 
-    /// Blocks that were accessed so far, and all blocks.
+    /// The number of blocks that were accessed so far, and the number of all blocks.
     pub(super) fn touched_blocks(&self) -> (u64, u64) {
         self.recorder.touched_blocks()
     }
 
-    /// Saves the recording so far, and replaces the one that this run saved before. Blocks on the disk.
+    /// Saves the recording so far, and replaces any recording that this run saved before. Blocks on the disk.
     pub(crate) fn save(&self) {
         let steps = self.model.to_stored(&self.recorder.steps());
         let run = Run { version: self.model.version.clone(), started_ms: self.started_ms, steps };
@@ -270,7 +277,8 @@ fn command_of<'a>(recorded: &'a RecordedRuns, runs: &[&Run]) -> Option<&'a str> 
     Some(name.as_str())
 }
 
-/// The name under which the order is stored: that of the PROGRAM, of the first observed process, or [`ALL_READERS`].
+/// The name under which the order is stored. This is the name of the program that the agent starts, or else of the
+/// first observed process, or else [`ALL_READERS`].
 fn command_key(config: &Config) -> String {
     let words = if !config.command.is_empty() {
         config.command.clone()
@@ -294,7 +302,7 @@ pub(super) fn command_line(pid: u32) -> Vec<OsString> {
 fn add_shared(plan_store: &PlanStore, model: &Model, text: &[u8], from: &str, now_ms: u64) -> bool {
     let mut recorded = match plan_store.load(&model.id()) {
         Ok(recorded) => recorded.unwrap_or_else(|| RecordedRuns::new(model)),
-        // Logged when the order is loaded.
+        // The error is logged later, when the order is loaded.
         Err(_) => return false,
     };
 

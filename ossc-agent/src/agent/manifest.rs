@@ -44,7 +44,7 @@ pub fn create(config: &Config, key: &Path, out: &Path) -> Result<ManifestSummary
     }
 
     let total = objects.iter().map(|object| object.size).sum();
-    // The same default as in a load.
+    // Use the same default block size as a load does.
     let block_size = config.files.block_size.unwrap_or_else(|| BlockSize::for_model(total));
     let mut manifest = Manifest {
         bucket: config.sources.first().map(ossc_origin::Config::bucket_id).unwrap_or_default(),
@@ -179,8 +179,8 @@ fn open_model_file(model_dir: &Path, name: &Path) -> io::Result<File> {
     file::open_beneath(File::open(model_dir)?.as_fd(), name, flags, Mode::empty())
 }
 
-/// Reads a whole file of the model, and returns the hashes of its blocks. The gate of a running agent may block the
-/// reads until the bytes are fetched.
+/// Reads a whole file of the model, and returns the hashes of its blocks. If an agent is still loading the file, the
+/// reads may block until the bytes are fetched.
 fn checksum_file(
     model_dir: &Path,
     name: &Path,

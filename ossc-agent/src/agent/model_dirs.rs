@@ -1,8 +1,11 @@
-//! Keeps incomplete files from readers after a reset, when neither agent nor keeper holds them.
+//! Keeps programs from reading incomplete files after the machine was reset.
 //!
-//! The agent records each model directory on a disk (`STATE_DIR/model-dirs`) before an incomplete file is visible
-//! there. `ossc-agent hide`, which runs early at boot, hides the incomplete files of all recorded directories. Called
-//! by `startup`, and by `cli` for `hide`.
+//! Normally, readers of incomplete files are blocked by the agent or by its keeper (the process that takes over while
+//! the agent restarts). After a reset, neither is running, and a reader would see zeros.
+//!
+//! Therefore the agent records each model directory on a disk (`STATE_DIR/model-dirs`) before an incomplete file is
+//! visible there. `ossc-agent hide` runs early at boot, and hides the incomplete files of all recorded directories.
+//! `startup` calls this module, and so does `cli` for `hide`.
 
 use std::fs::{self, File};
 use std::io;
@@ -25,13 +28,13 @@ const RECORDS: &str = "model-dirs";
 pub enum HideOutcome {
     /// No incomplete file is visible.
     Hidden,
-    /// An agent or a keeper holds the readers of incomplete files, which stay visible.
+    /// An agent or a keeper blocks the readers of the incomplete files, so the files stay visible.
     Guarded,
     /// No agent ever used the directory, or its file system is not mounted.
     NotFound,
 }
 
-/// Hides the incomplete files of a model directory, unless an agent or a keeper holds their readers. Afterwards, the
+/// Hides the incomplete files of a model directory, unless an agent or a keeper blocks their readers. Afterwards, the
 /// model link exists only if the model is complete.
 pub fn hide_incomplete(model_dir: &Path) -> Result<HideOutcome, Error> {
     if !model_dir.join(STATE_DIR).is_dir() {
@@ -39,7 +42,8 @@ pub fn hide_incomplete(model_dir: &Path) -> Result<HideOutcome, Error> {
     }
 
     kernel_lock::exempt(model_dir);
-    // A keeper whose agent exited passes its descriptors on. It remains responsible if they are only closed.
+    // A keeper whose agent has exited passes its descriptors to this process. Closing them here does no harm, because
+    // the keeper remains responsible for the readers.
     if !matches!(ossc_keeper::take_over(model_dir, &mut None)?, Takeover::NoKeeper) {
         return Ok(HideOutcome::Guarded);
     }
@@ -50,7 +54,8 @@ pub fn hide_incomplete(model_dir: &Path) -> Result<HideOutcome, Error> {
     }
 
     Destination::at(model_dir.to_owned()).release(None);
-    // Programs that still have a hidden file open get errors until the lock is removed.
+    // Remove the kernel lock (the eBPF programs that fail reads of incomplete files). Programs that still have a hidden
+    // file open get errors until the lock is removed.
     kernel_lock::remove_abandoned(model_dir, &model_dir.join(STATE_DIR))
         .map_err(ossc_sys::Error::context("remove a stale kernel lock"))?;
 
@@ -59,7 +64,7 @@ pub fn hide_incomplete(model_dir: &Path) -> Result<HideOutcome, Error> {
     if !objects.is_empty() && missing_files(model_dir, objects)?.is_empty() {
         model_link::create(model_dir);
     } else {
-        // `systemctl soft-reboot` keeps /run.
+        // A link may be left from before the reboot, because `systemctl soft-reboot` keeps /run.
         model_link::remove(model_dir);
     }
     Ok(HideOutcome::Hidden)

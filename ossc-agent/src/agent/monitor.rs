@@ -1,7 +1,7 @@
 //! Reports a download: progress bar, status, metrics, audit log and trace.
 //!
-//! None of them needs privileges. The status server lasts as long as the load. An agent uses the same reports while it
-//! unpacks layers.
+//! None of these reports needs privileges. The status server runs as long as the load. An agent uses the same reports
+//! while it unpacks the layers of an OCI image.
 
 use std::net::TcpListener;
 use std::ops::ControlFlow;
@@ -21,12 +21,12 @@ use ossc_origin::Observers;
 use ossc_status::snapshot::LoaderKind;
 use ossc_status::{ProgressReporter, Server, StatusCollector};
 
-/// The reports of one download, or of the start of an agent.
+/// The reports of one download, or of an agent that is starting.
 pub(crate) struct Monitor<'a> {
     config: &'a Config,
     /// The programs that wait in the preloaded library.
     pub(crate) readers: GateMetrics,
-    /// Replaces the progress bar.
+    /// A function that is called with the progress, in place of the progress bar.
     pub(crate) show: Option<fn(&LoadProgress)>,
     telemetry: Telemetry,
     port: Option<TcpListener>,
@@ -36,7 +36,7 @@ pub(crate) struct Monitor<'a> {
     running: Option<RunningLoad>,
 }
 
-/// The reports that exist while the files are laid out.
+/// The reports that exist only after the files have been created.
 struct RunningLoad {
     disk: DiskBottleneckDetector,
     view: Arc<StatusCollector>,
@@ -44,7 +44,8 @@ struct RunningLoad {
 }
 
 impl<'a> Monitor<'a> {
-    /// Opens the audit log, the trace and the port. The model matters more than a report, so a failure only warns.
+    /// Opens the audit log, the trace and the port. The model matters more than a report, so a failure is only logged
+    /// as a warning.
     pub(crate) fn start(config: &'a Config) -> Self {
         let mut telemetry = Telemetry::default();
         let mut port = None;
@@ -59,7 +60,7 @@ impl<'a> Monitor<'a> {
         Self { telemetry, ..Self::new(config, LoaderKind::Download, port) }
     }
 
-    /// The reports of an agent before its files are laid out. The agent itself owns the audit log and the trace.
+    /// The reports of an agent before it has created its files. The agent itself owns the audit log and the trace.
     pub(super) fn of_agent(config: &'a Config, port: Option<&TcpListener>) -> Self {
         Self::new(config, LoaderKind::Agent, port.and_then(|port| port.try_clone().ok()))
     }

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use ossc_base::error_chain;
 use ossc_sys::systemd;
 
-/// Pause of a service between two attempts to reach the store.
+/// How long a service pauses between two attempts to reach the store.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval at which a waiting service logs.
+/// The interval at which a waiting service repeats its log message.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The pauses of a service that waits for the network.

@@ -1,7 +1,7 @@
-//! Starts the eBPF probes that observe accesses during a load.
+//! Starts the probes, the eBPF programs that observe file accesses during a load.
 //!
-//! A load works without them, so a failure is only logged. The probes are detached when there is nothing more to learn,
-//! so that they cost nothing after the load.
+//! A load works without the probes, so a failure is only logged. The probes are detached when they can reveal nothing
+//! more about the read order, so that they cost nothing after the load.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
@@ -19,35 +19,39 @@ use ossc_config::Config;
 use ossc_modeldir::{File, ModelFiles};
 use ossc_sys::privileges;
 
-/// How long the probes of a complete load stay attached after the last first access to a block. This is longer than a
-/// started server waits for its first request, which may access blocks that the start did not.
+/// How long the probes stay attached after the load is complete, if no new block is accessed.
+///
+/// This is longer than a started server waits for its first request. That request may access blocks that the server's
+/// startup did not access.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The probes of a load.
 pub(super) struct ProbeSession {
-    /// `None` if they are disabled, not attached yet, failed to start, or are detached.
+    /// The attached probes. `None` if they are disabled, are not attached yet, have failed to start, or are detached.
     probes: Option<Probes>,
-    /// Returns the probes once the kernel attached them.
+    /// Receives the probes once the kernel has attached them.
     attaching: Option<oneshot::Receiver<Option<Probes>>>,
-    /// Tells the thread that attaches them what they observe.
+    /// Tells the thread that attaches the probes which files they observe.
     observed: Option<mpsc::Sender<Observed>>,
     /// Processes to observe as soon as the probes are attached.
     added_pids: Vec<u32>,
     /// The cgroups of `--cgroup`, in the order of their slots in the probes.
     cgroups: Vec<NamedCgroup>,
-    /// Blocks that were accessed so far, and the time at which this number last changed.
+    /// The number of blocks that were accessed so far, and the time at which this number last changed.
     touched_blocks: u64,
     last_new_touch: Instant,
 }
 
-/// A cgroup that the user named. systemd creates a service's cgroup at each start, and removes it at each stop.
+/// A cgroup that the user named. It may come and go, because systemd creates a service's cgroup each time the service
+/// starts, and removes it when the service stops.
 struct NamedCgroup {
     path: PathBuf,
     /// Inode of the directory that was last given to the probes.
     inode: Option<u64>,
 }
 
-/// What the probes observe. The load may end first, and must not keep its files open until the probes are attached.
+/// What the probes observe. The references are weak, because the load may end before the probes are attached, and its
+/// files must not stay open until then.
 struct Observed {
     model: Weak<ModelFiles>,
     learner: Weak<AccessLearner>,
@@ -55,8 +59,10 @@ struct Observed {
     shows_holes: bool,
 }
 
-/// Loads and attaches the probes on another thread, because the kernel takes some hundred milliseconds, and much longer
-/// on a busy machine. Called before the files are laid out, while no fetch needs the CPUs.
+/// Loads and attaches the probes on another thread.
+///
+/// The kernel needs a few hundred milliseconds for that, and much longer on a busy machine. Call this before the files
+/// are created, while no fetch needs the CPUs.
 pub(super) fn start(config: &Config) -> ProbeSession {
     if !config.agent.observe {
         return ProbeSession::new(None);
@@ -74,13 +80,13 @@ pub(super) fn start(config: &Config) -> ProbeSession {
     let probe_config =
         ossc_bpf::Config { late_cgroups: cgroup_paths.len(), ..ossc_bpf::Config::new(targets) };
 
-    // Not a thread of the runtime: those lack the required capabilities.
+    // Use a new thread, because the threads of the runtime lack the required capabilities.
     let (sender, attaching) = oneshot::channel();
     let (observed, files) = mpsc::channel();
     let attach = move || {
         let probes = attach(&probe_config, &files);
         privileges::retain_capabilities(privileges::NONE);
-        // If the load is over, the probes are detached here.
+        // If the load is over, the send fails and drops the probes, which detaches them.
         sender.send(probes).ok();
     };
     let started = std::thread::Builder::new().name("ossc-attach".into()).spawn(attach);
@@ -112,7 +118,7 @@ fn attach(config: &ossc_bpf::Config, files: &mpsc::Receiver<Observed>) -> Option
             ProbeEvent::Holes(search) if let Some(model) = model.upgrade() => {
                 hole_searches.log_once(&model, search)
             }
-            // Stalls are not enabled here, because the gate measures waiting times itself.
+            // Stall events are not enabled here, because the agent measures the waits of blocked readers itself.
             _ => {}
         }
     };
@@ -229,8 +235,8 @@ impl ProbeSession {
         self.attaching.is_some()
     }
 
-    /// Whether the probes of a complete load can be detached: every block was accessed, or no new one for a long time.
-    /// Call this every few seconds.
+    /// Whether the probes of a complete load can be detached: every block has been accessed, or no new block has been
+    /// accessed for a long time. Call this every few seconds.
     pub(super) fn is_finished(&mut self, touched: u64, all: u64, now: Instant) -> bool {
         if touched != self.touched_blocks {
             self.touched_blocks = touched;

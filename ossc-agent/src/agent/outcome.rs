@@ -11,8 +11,8 @@ pub enum Outcome {
     Stopped,
     /// This signal stopped a download before every file was complete. The fetched bytes are kept.
     Interrupted(Signal),
-    /// Every file is complete, and the config ends the run then.
+    /// Every file is complete, and the settings ask to exit at that point.
     Complete,
-    /// The PROGRAM exited with this status.
+    /// The program that the agent started has exited with this status.
     CommandExited(ExitStatus),
 }

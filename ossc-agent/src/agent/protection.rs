@@ -13,6 +13,10 @@
 //! | gate | until their bytes are fetched | the agent exits |
 //! | keeper | for the next agent | the deadline, or the end of its container |
 //! | descriptor store of systemd | for the next agent | the unit stops |
+//!
+//! To *hold* a reader is to keep a process blocked in open(2) or read(2) on an incomplete file. The gate is the agent's
+//! fanotify listener. The keeper is a second process that shares the gate's descriptors. The kernel lock is a set of
+//! eBPF programs that fail reads of incomplete files.
 
 mod lock;
 mod read_only;
@@ -49,12 +53,13 @@ pub(super) struct ReaderProtection {
     keeper: Keeper,
     /// Copies of the descriptors that the service manager keeps.
     fd_store: service::FdStore,
-    /// Closed when the keeper exits or resigns.
+    /// A channel that is closed when the keeper exits or gives up its role.
     keeper_exit: watch::Receiver<()>,
 }
 
 impl ReaderProtection {
-    /// Gates every incomplete file. `None` if all files are complete and no agent left readers behind.
+    /// Makes the gate watch every incomplete file. Returns `None` if all files are complete and no earlier agent left
+    /// readers behind.
     pub(super) fn start_if_needed(
         config: &Config,
         model: &ModelFiles,
@@ -70,7 +75,7 @@ impl ReaderProtection {
         Self::start(config, model, fetcher, learner, inherited).map(Some)
     }
 
-    /// Gates every incomplete file, and takes over the readers that an earlier agent left.
+    /// Makes the gate watch every incomplete file, and takes over the readers that an earlier agent left.
     pub(super) fn start(
         config: &Config,
         model: &ModelFiles,
@@ -82,8 +87,9 @@ impl ReaderProtection {
         let capacity = Capacity::of_process()?;
         let is_takeover = inherited.is_some();
 
-        // The readers of an agent in a container mounted the directory, and a restarted reader keeps that mount. A hub
-        // client fetches the files that its cache lacks.
+        // If the agent runs in a container, its readers have mounted the directory, and a restarted reader keeps that
+        // mount. So enable placeholders, the links that keep the names of hidden files. A hub's cache needs none,
+        // because the hub's client fetches the files that the cache lacks.
         if ossc_keeper::is_supervised()
             && !Destination::of(config).moves_files()
             && let Err(error) = ossc_modeldir::enable_placeholders(model.model_dir())
@@ -140,7 +146,7 @@ impl ReaderProtection {
             }
             lock.remove_earlier();
 
-            // An agent that died may have left its mark on a file that it completed.
+            // An agent that died may have left its fanotify mark on a file that it completed.
             for file in complete {
                 gate.release(&**file);
             }
@@ -155,7 +161,8 @@ impl ReaderProtection {
         match start_gate() {
             Ok((gate, keeper_exit)) => Ok(Self { gate, lock, keeper, fd_store, keeper_exit }),
             Err(error) => {
-                // No incomplete file is visible, so a new keeper has no readers. It would wait for another agent.
+                // No incomplete file is visible yet, so a newly started keeper has no readers. Stop it, or it would
+                // wait for another agent.
                 if !is_takeover {
                     lock.remove();
                     for file in model.files() {
@@ -179,7 +186,7 @@ impl ReaderProtection {
         view.set_gate(self.gate.mode().to_string(), self.gate.metrics(), self.lock.status());
     }
 
-    /// Holds the readers of a complete file that is about to be evicted, even if this process dies.
+    /// Prepares the eviction of a complete file: from now on its readers are held, even if this process dies.
     pub(super) fn hold(&self, file: &Arc<File>) -> Result<(), Error> {
         self.lock.add_complete(file);
         // After a failure the file is still complete, so its readers need not wait.
@@ -198,15 +205,15 @@ impl ReaderProtection {
 
     /// Releases the readers of a complete file.
     pub(super) fn release(&self, file: &File) {
-        // The lock must release a file before the gate lets its readers continue, and the keeper only after the gate
-        // removed its mark.
+        // The order matters. The kernel lock must release the file before the gate lets the readers continue. The
+        // keeper may release the file only after the gate has removed its fanotify mark.
         self.lock.release(file);
         self.gate.release(file);
         self.keeper.release(file.inode());
         self.fd_store.release(file.inode());
     }
 
-    /// Releases all complete files. The loop may not have seen the last ones become complete.
+    /// Releases all complete files. The event loop may not have handled the completion of the last files yet.
     fn release_complete(&self, model: &ModelFiles) {
         for file in model.files() {
             if file.is_complete() {
@@ -215,7 +222,8 @@ impl ReaderProtection {
         }
     }
 
-    /// Waits until the keeper exits or resigns. Cancel safe. Returns at once until the keeper is replaced.
+    /// Waits until the keeper exits or resigns. Cancel safe. After the keeper has ended, each call returns at once
+    /// until the keeper is replaced.
     pub(super) async fn keeper_ended(&self) {
         while self.keeper_exit.clone().changed().await.is_ok() {}
     }
@@ -244,10 +252,11 @@ impl ReaderProtection {
         }
     }
 
-    /// Whether no process holds the readers after this shutdown of the agent.
+    /// Whether no other process will hold the readers after this shutdown of the agent.
     ///
-    /// If a process does, it just acknowledged them. That is the keeper, or the replacement of a keeper that died or
-    /// resigned. Otherwise the agent must hide the incomplete files and fail their readers before it exits.
+    /// A result of false means that a keeper has just confirmed that it holds the readers. If the earlier keeper has
+    /// died or resigned, this function first starts a new keeper. After a result of true, the agent must hide the
+    /// incomplete files and fail their readers before it exits.
     pub(super) fn is_last_holder(&mut self, model: &ModelFiles, shutdown: Shutdown) -> bool {
         !(self.confirm_keeper(model, shutdown) && self.keeper.outlives(shutdown))
     }
@@ -266,7 +275,7 @@ impl ReaderProtection {
         }
     }
 
-    /// Hands the held readers and all later ones over to the keeper, which holds them for the next agent for up to
+    /// Hands the held readers and all future readers over to the keeper, which holds them for the next agent for up to
     /// `deadline`. The agent must not be the last holder.
     pub(super) fn hand_over_readers(self, model: &ModelFiles, deadline: Duration) {
         self.release_complete(model);
@@ -282,7 +291,7 @@ impl ReaderProtection {
         std::mem::forget(self);
     }
 
-    /// Fails the waiting readers, and tells the keeper to fail later ones. Incomplete files must be hidden already.
+    /// Fails the waiting readers, and tells the keeper to fail future readers. Incomplete files must be hidden already.
     pub(super) fn shut_down(mut self, model: &ModelFiles) {
         self.release_complete(model);
 
@@ -305,8 +314,10 @@ impl ReaderProtection {
     }
 }
 
-/// Makes the descriptors of incomplete files silent, so that the gate can hold reads of these files without holding
-/// those of this process. Call this before the keeper receives copies. If it fails, the gate holds only opens.
+/// Makes the agent's own descriptors of incomplete files silent, which means that they cause no fanotify events.
+///
+/// The gate can then hold other processes' reads of these files without holding the reads of this process. Call this
+/// before the keeper receives copies of the descriptors. If it fails, the gate holds only opens.
 fn silence(model: &ModelFiles) {
     let mut files = model.files().iter().filter(|file| !file.is_complete());
     let result =
@@ -355,8 +366,8 @@ fn absolute(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
 
-/// A channel that is closed when the keeper exits or resigns. A thread waits for that, because tokio registers a
-/// blocking socket only in `unsafe` code.
+/// A channel that is closed when the keeper exits or resigns. A thread watches the keeper's socket, because registering
+/// a blocking socket with tokio would need `unsafe` code.
 fn watch_keeper(keeper: &Keeper) -> Result<watch::Receiver<()>, Error> {
     let watch = || -> io::Result<_> {
         let socket = keeper.socket().try_clone_to_owned()?;
@@ -376,7 +387,7 @@ pub(super) fn is_gate_disabled(config: &Config) -> bool {
     config.agent.is_gate_disabled
 }
 
-/// Never in a release build.
+/// A release build cannot disable the gate.
 #[cfg(not(debug_assertions))]
 pub(super) fn is_gate_disabled(_config: &Config) -> bool {
     false

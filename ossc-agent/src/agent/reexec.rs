@@ -1,11 +1,14 @@
 //! Restarts the agent in the same process when a file has to be replaced.
 //!
 //! That is the case after an object changed in the object store, or if an existing file differs from its object. The
-//! agent re-executes itself, which its keeper treats like a crash and a takeover. Readers of all other files therefore
-//! stay held, and no committed block is fetched again. Readers of the replaced version get an error, and the new
-//! version is a new file. A PROGRAM keeps running, and the restarted agent waits for it by its process id.
+//! agent re-executes itself. Its keeper (the process that keeps readers blocked while the agent restarts) treats that
+//! like a crash followed by a takeover. The readers of all other files therefore stay blocked, and no block that has
+//! been recorded is fetched again.
 //!
-//! Called by `agent::run` when the loop of `load` ends for this reason.
+//! Readers of the replaced version get an error, and the new version is a new file. A PROGRAM (the command that the
+//! agent started) keeps running, and the restarted agent waits for it by its process id.
+//!
+//! `agent::run` calls this module when the loop of `load` ends for this reason.
 
 use std::time::Duration;
 
@@ -13,7 +16,8 @@ use super::Error;
 use ossc_base::env_vars::internal::{OSSC_RESTARTED, OSSC_RUN_VERSION};
 use ossc_config::{Config, Environment};
 
-/// Minimum time between the start and a restart, so that an upload that replaces objects one by one causes one restart.
+/// The minimum time between the agent's start and a restart. An upload that replaces objects one by one then causes
+/// only one restart.
 pub(super) const MIN_UPTIME: Duration = Duration::from_secs(5);
 
 /// Whether this program was restarted in its process.
@@ -41,8 +45,8 @@ pub(crate) fn is_restarted() -> bool {
     start_kind() != StartKind::Fresh
 }
 
-/// Removed from the environment, because the descriptors from the service manager are closed on exec. `NOTIFY_SOCKET`
-/// stays.
+/// The variables that describe the descriptors from the service manager. They are removed from the environment, because
+/// these descriptors are closed on exec. `NOTIFY_SOCKET` stays.
 const LISTEN_VARIABLES: [&str; 4] = ["LISTEN_PID", "LISTEN_FDS", "LISTEN_FDNAMES", "LISTEN_PIDFDID"];
 
 /// Executes the program again, with the secrets that were wiped from the environment. Returns only if that fails.
@@ -52,7 +56,8 @@ pub(super) fn execute(config: &Config, command: Option<u32>) -> Error {
     let mut set: Vec<_> = secrets.collect();
     set.push((OSSC_RESTARTED, &command));
 
-    // The program keeps the directory that `run` chose for its URL.
+    // Pass the chosen version on, so that the restarted agent uses the directory that `run` chose for the program's
+    // URL.
     let version = config.run.chosen_version.as_ref().and_then(|version| serde_json::to_string(version).ok());
     if let Some(version) = &version {
         set.push((OSSC_RUN_VERSION, version));

@@ -1,12 +1,13 @@
 //! Integrates the agent with a service manager such as systemd.
 //!
-//! The agent reports its progress to the manager. The manager also stores copies of the descriptors that hold readers
-//! (`FDSTORE=1`), for a limited time after both agent and keeper die. `load` and `protection` drive this module, and
-//! `systemd` implements the protocol.
+//! The agent reports its progress to the manager. The manager also stores copies of the descriptors that keep readers
+//! blocked (`FDSTORE=1`). Readers then stay blocked for a limited time even if the agent and its keeper process both
+//! die. `load` and `protection` drive this module, and `systemd` implements the protocol.
 //!
-//! Names of the descriptors: `ossc-group-DEV-INO` with the numbers of the model directory, `ossc-record`, and
-//! `ossc-file-DEV-INO` for each incomplete file. Group and record are enough to keep readers held. The manager stores
-//! only a limited number of descriptors; the agent opens the other files again.
+//! The *group* is the fanotify group, and the *record* lists the fanotify events that are not answered yet. Their
+//! descriptors are named `ossc-group-DEV-INO`, with the device and inode of the model directory, and `ossc-record`.
+//! These two are enough to keep readers blocked. Each incomplete file is stored as `ossc-file-DEV-INO`. The manager
+//! stores only a limited number of descriptors, so the agent opens any other files again.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -32,13 +33,14 @@ const FILE: &str = "ossc-file";
 const NOTIFY_SOCKET: &str = "NOTIFY_SOCKET";
 /// Interval of status lines for the manager.
 const STATUS_EVERY: Duration = Duration::from_secs(1);
-/// Watchdog pings in each watchdog timeout of the manager.
+/// The number of watchdog pings that are sent within one watchdog timeout of the manager.
 const WATCHDOG_PINGS: u32 = 3;
-/// While the agent starts, it asks the manager at this interval for more time: the listing of a large model and its
-/// retries may take minutes.
+/// The interval at which a starting agent asks the manager for more time, and the time that it asks for. The listing of
+/// a large model and its retries may take minutes.
 const EXTEND_EVERY: Duration = Duration::from_secs(10);
 const EXTENSION: Duration = Duration::from_secs(60);
-/// Time to shut down: the drain time, and the time in which the disk writes the ready files.
+/// The time that the agent asks for when it shuts down. It covers the wait for blocks in flight, and the writing of the
+/// progress records to the disk.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Descriptors that the manager stored and passed to this process.
@@ -58,8 +60,10 @@ impl ListenFds {
         Self(Ok(None))
     }
 
-    /// The descriptors of this model directory. Those of another directory stay open in this process and stored in the
-    /// manager, so that its readers stay held.
+    /// Returns the stored descriptors if they belong to this model directory.
+    ///
+    /// The descriptors of another directory stay open in this process and stay stored in the manager, so that the
+    /// readers of that directory stay blocked.
     pub(super) fn for_model_dir(self, model_dir: &Path) -> Option<RestoredFds> {
         match self.0 {
             Ok(None) => None,
@@ -116,13 +120,13 @@ fn take_listen_fds() -> io::Result<Option<(String, RestoredFds)>> {
 /// The descriptors that the manager stores.
 #[derive(Debug)]
 pub(super) struct FdStore {
-    /// Name of the group's descriptor, and duplicates of group and record; `None` if they cannot be stored.
+    /// The name of the group's descriptor, and duplicates of the group and the record. `None` if they cannot be stored.
     group: Option<(String, OwnedFd, OwnedFd)>,
-    /// Whether the manager stores group and record.
+    /// Whether the manager currently stores the group and the record.
     is_group_held: Cell<bool>,
 }
 
-/// Stores the descriptors that hold readers in the manager. Call this before any file is marked.
+/// Stores in the manager the descriptors that keep readers blocked. Call this before any file is marked with fanotify.
 pub(super) fn store_fds(
     model_dir: &Path,
     group: BorrowedFd<'_>,
@@ -173,7 +177,7 @@ impl FdStore {
         systemd::remove_fd(&file_name(inode));
     }
 
-    /// Removes group and record when there are no files left whose readers must be held.
+    /// Removes the group and the record from the manager. Call this when no file is left whose readers must be blocked.
     pub(super) fn release_group(&self) {
         if let Some((name, ..)) = &self.group
             && self.is_group_held.get()
@@ -195,7 +199,7 @@ fn file_name(inode: Inode) -> String {
 }
 
 /// Whether a service manager or a supervisor runs this agent. A service waits for a network that comes up late, whereas
-/// a load that somebody waits for exits with an error.
+/// an agent that a user is waiting for exits with an error.
 pub(super) fn is_service(config: &Config) -> bool {
     let is_awaited = config.agent.exit_when_complete || !config.command.is_empty();
     !is_awaited && (std::env::var_os(NOTIFY_SOCKET).is_some() || ossc_keeper::is_supervised())
@@ -225,7 +229,8 @@ pub(super) struct ServiceNotifier {
 }
 
 impl ServiceNotifier {
-    /// Reports that the service is ready: the files are visible, and the gate holds their readers.
+    /// Reports that the service is ready: the files are visible, and a reader of missing bytes is blocked until they
+    /// arrive.
     pub(super) fn ready(progress: &LoadProgress) -> Self {
         let status = status_text(progress);
         systemd::ready(&status);
@@ -235,7 +240,8 @@ impl ServiceNotifier {
         Self { watchdog_interval, last_watchdog_ping: now, last_status: now, status }
     }
 
-    /// Sends the messages that are due. The loop calls this several times a second, so the pings prove that it runs.
+    /// Sends the messages that are due. The loop calls this several times a second, so the watchdog pings prove that
+    /// the loop is running.
     pub(super) fn tick(&mut self, progress: &LoadProgress) {
         let now = Instant::now();
         let since_ping = now.duration_since(self.last_watchdog_ping);

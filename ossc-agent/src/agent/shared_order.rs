@@ -1,7 +1,8 @@
 //! Fetches the read orders that other nodes learned.
 //!
-//! Most loads are the first one on their node. The orders come from an object beside the model in the bucket, and from
-//! peers. `learn` validates and uses them. The load does not wait for them.
+//! A read order lists the ranges of a model in the order in which a program has read them. Most loads are the first
+//! load of the model on their node, so the node has no order of its own. The shared orders come from an object beside
+//! the model in the bucket, and from peers. `learn` validates and uses the orders. The load does not wait for them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,14 +12,14 @@ use ossc_base::{ByteRange, Object, error_chain};
 use ossc_order::ORDER_OBJECT;
 use ossc_peer::{OrderExchange, Peers};
 
-/// Maximum size of the learned orders that nodes share, in bytes. Those of a 664 GB model take less than 1 MB.
+/// Maximum size of the learned orders that nodes share, in bytes. The orders of a 664 GB model take less than 1 MB.
 const MAX_BYTES: usize = 8 << 20;
-/// Timeout for the object, which is read while the agent lays out the files of the model.
+/// The timeout for reading the object with the orders. It is read while the agent creates the files of the model.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of bytes that are taken from the response at once.
 const CHUNK: usize = 256 << 10;
 
-/// Reads the object with learned orders, if one is among the objects beside the model.
+/// Reads the object with learned orders, if that object is among the objects beside the model.
 pub(crate) async fn download(client: &ossc_origin::Client, beside_model: &[Object]) -> Option<Vec<u8>> {
     let object = beside_model.iter().find(|object| object.name == ORDER_OBJECT && object.size > 0)?;
     let problem = if object.size > MAX_BYTES as u64 {
@@ -50,7 +51,7 @@ async fn read(client: &ossc_origin::Client, object: &Object) -> Result<Vec<u8>, 
     Ok(text)
 }
 
-/// Offers the learned orders to peers, and asks peers for theirs if this node knows none. `opens_wait` means that
+/// Offers the learned orders to peers, and asks peers for their orders if this node knows none. `opens_wait` means that
 /// open(2) waits for whole files.
 pub(crate) fn exchange(peers: &Peers, learner: &Arc<AccessLearner>, opens_wait: bool) {
     peers.exchange_orders(Arc::new(Exchange { learner: Arc::clone(learner), opens_wait }));

@@ -1,7 +1,11 @@
-//! Starts an agent's load, from a checked config to visible, gated files.
+//! Starts an agent's load, and makes its files visible behind the gate.
 //!
-//! `ossc_load` plans the load and lays out its files. This module then chooses the kind of gate, marks the files, and
-//! publishes them. Called once by [`super::run`]. If a step fails, each part undoes its changes.
+//! The gate is the fanotify listener that blocks readers until their bytes have arrived. The keeper is the process that
+//! keeps readers blocked while the agent restarts.
+//!
+//! `ossc_load` plans the load and creates its files, which are hidden at first. This module then chooses the kind of
+//! gate, marks the files with fanotify, and makes them visible. [`super::run`] calls it once. If a step fails, each
+//! part undoes its changes.
 
 use std::collections::HashSet;
 use std::convert::Infallible;
@@ -29,7 +33,8 @@ use ossc_load::{Agent, Destination, Load, LoadTrace, Plan, Purpose, Readers, Sou
 use ossc_modeldir::{Condition, Inode, ModelFiles, StartOptions};
 use ossc_sys::signals::Signals;
 
-/// Plans the load, lays out its files and makes them visible. Begins with the source's `answer`, if a launcher has one.
+/// Plans the load, creates its files and makes them visible. If `run` has already listed the source, `answer` is the
+/// result.
 pub(super) async fn prepare(
     config: &Config,
     mut answer: Option<SourceAnswer>,
@@ -40,7 +45,8 @@ pub(super) async fn prepare(
     std::fs::create_dir_all(&config.state_dir)
         .map_err(|source| Error::StateDir { path: config.state_dir.clone(), source })?;
 
-    // The default action of a signal would leave root's state in the cache of a user.
+    // Catch signals early when loading into a hub's cache. A signal's default action would kill the agent, and leave
+    // files of root in a user's cache.
     let is_in_cache = destination.moves_files() && inherited.is_none();
     let mut early_signals = if is_in_cache { Signals::listen().ok() } else { None };
 
@@ -87,7 +93,7 @@ pub(super) async fn prepare(
     let report = load.model.report();
     let source = load.source.clone().filter(|_| report.new.files + report.resumed.files > 0);
     let show = || {
-        // From here on, a signal must not kill the process before it handles its readers.
+        // From here on, a signal must not kill the process before the process has failed or handed over its readers.
         let signals = early_signals.map_or_else(Signals::listen, Ok);
         let signals = signals.map_err(ossc_sys::Error::context("receive signals"))?;
         let learner = Arc::new(AccessLearner::start(config, &load.model, &load.fetcher, order.as_deref()));
@@ -127,7 +133,7 @@ pub(super) async fn prepare(
     }
 }
 
-/// Starts the load of a plan. Also returns the learned order that lies beside the model in its source.
+/// Starts the load of a plan. Also returns the read order that other nodes have stored beside the model in its source.
 async fn start(
     plan: Plan<'_>,
     gated: &Gated<'_>,
@@ -146,7 +152,8 @@ async fn start(
     match unless_stopped(signals, &mut both).await {
         Ok((load, order)) => Ok((load?, order)),
         Err(stopped) => {
-            // The thread that lays out the files holds their lock until it is done.
+            // Wait for the thread that creates the files, because it holds their lock until it is done. Then undo its
+            // work.
             if let Ok((Ok(load), _)) = tokio::time::timeout(ossc_modeldir::LOCK_TIMEOUT, both).await {
                 load.undo(false)?;
             }
@@ -170,15 +177,15 @@ async fn unless_stopped<T>(signals: &mut Option<Signals>, work: impl Future<Outp
     }
 }
 
-/// Readers that wait in the kernel.
+/// The readers of an agent, which the kernel blocks until their bytes have arrived.
 struct Gated<'a> {
     config: &'a Config,
-    /// What the keeper of an earlier agent holds.
+    /// The descriptors and readers that were taken over from the keeper of an earlier agent.
     inherited: Option<&'a Inherited>,
 }
 
 impl Readers for Gated<'_> {
-    /// An agent also serves a complete model.
+    /// An agent always starts a load, because it also serves a complete model.
     type Complete = Infallible;
 
     async fn prepare(&self, plan: &mut Plan<'_>) -> Result<ControlFlow<Infallible, StartOptions>, LoadError> {
@@ -200,8 +207,10 @@ impl Readers for Gated<'_> {
     }
 }
 
-/// Removes the marks of an earlier agent from the files that it was comparing, which its keeper does not hold. Opening
-/// such a file would wait for a gate that is not running yet.
+/// Removes the fanotify marks that an earlier agent left on the files that it was comparing.
+///
+/// The keeper has no descriptors of these files. Opening a marked file would wait for the gate, which is not running
+/// yet.
 fn release_other_files(model_dir: &Path, objects: &[Object], inherited: &Inherited) {
     let held: HashSet<Inode> = inherited.files.iter().map(|(inode, _)| *inode).collect();
     for object in objects {
@@ -214,7 +223,7 @@ fn release_other_files(model_dir: &Path, objects: &[Object], inherited: &Inherit
     }
 }
 
-/// Gates the incomplete files and publishes every file. A complete model needs no gate.
+/// Makes the gate watch the incomplete files, and then makes every file visible. A complete model needs no gate.
 fn publish(
     config: &Config,
     model: &ModelFiles,
@@ -237,7 +246,8 @@ fn publish(
     match model.publish_all() {
         Ok(()) => Ok(protection),
         Err(error) => {
-            // The keeper would wait for another agent, and its socket is in a directory that the rollback removes.
+            // Stop the keeper too. It would otherwise wait for another agent, and its socket is in a directory that the
+            // rollback removes.
             model.roll_back(|| match protection {
                 Some(protection) if is_takeover => protection.shut_down(model),
                 Some(protection) => protection.abort(),

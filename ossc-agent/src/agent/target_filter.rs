@@ -1,8 +1,10 @@
 //! Selects the processes from which the agent learns the read order.
 //!
 //! These are the processes that the user named, their descendants, and the processes in cgroups that the user named.
-//! The probes filter in the kernel, but the gate sees every reader, and the reads of another program would spoil the
-//! order. The filter runs on the gate's thread and reads /proc once for each process.
+//!
+//! The agent's eBPF programs filter in the kernel. But the gate (the fanotify listener that blocks readers) sees every
+//! reader, and the reads of another program would spoil the order. The filter runs on the gate's thread and reads /proc
+//! once for each process.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -12,9 +14,9 @@ use ossc_base::lock;
 use ossc_config::Targets;
 use ossc_sys::procfs;
 
-/// Maximum number of ancestors that are looked up. A deeper process tree is a loop of reused pids.
+/// Maximum number of ancestors that are looked up. A longer chain means that reused pids have formed a loop.
 const MAX_DEPTH: usize = 64;
-/// Maximum number of cached processes. On a node that starts more during a load, some are looked up again.
+/// Maximum number of cached processes. If a node starts more processes during a load, some of them are looked up again.
 const MAX_CACHED: usize = 4096;
 
 /// Warns about each target that does not exist. The load does not depend on its targets, and a cgroup may appear later.
@@ -63,7 +65,8 @@ pub(super) fn observable_cgroups(targets: &Targets) -> Vec<PathBuf> {
     targets.cgroups.iter().filter(|path| cgroup_name(path, &mounts).is_some()).cloned().collect()
 }
 
-/// The mounts of the cgroup v2 tree, the latest first. Beside version 1, systemd mounts it at /sys/fs/cgroup/unified.
+/// The mounts of the cgroup v2 tree, the latest first. If cgroup v1 is also in use, systemd mounts the v2 tree at
+/// /sys/fs/cgroup/unified.
 fn cgroup_mounts(mounts: &str) -> impl Iterator<Item = procfs::Mount<'_>> {
     procfs::parse_mounts(mounts).rev().filter(|mount| mount.file_system == "cgroup2")
 }
@@ -88,14 +91,15 @@ fn cgroup_name(directory: &Path, mounts: &str) -> Option<PathBuf> {
 /// Matches the target processes of a load, or all processes.
 pub(super) struct TargetFilter {
     is_match_all: bool,
-    /// As /proc/PID/cgroup names them.
+    /// The target cgroups, by the paths that /proc/PID/cgroup shows for them.
     cgroups: Vec<PathBuf>,
     /// Whether each process matches, by pid.
     cache: Mutex<HashMap<u32, bool>>,
 }
 
 impl TargetFilter {
-    /// Matches these targets, or every process if `is_match_all`. A PROGRAM is added later (`add_pid`).
+    /// Creates a filter for these targets, or for every process if `is_match_all`. A program that the agent starts is
+    /// added later (`add_pid`).
     pub(super) fn new(targets: &Targets, is_match_all: bool) -> Self {
         let mounts = procfs::own_mount_table().unwrap_or_default();
         Self {
@@ -110,7 +114,7 @@ impl TargetFilter {
         lock(&self.cache).insert(pid, true);
     }
 
-    /// Whether a process matches. The process is held or running, so it is in /proc.
+    /// Whether a process matches. The process is blocked in a read or is running, so it still has an entry in /proc.
     pub(super) fn matches(&self, pid: u32) -> bool {
         self.is_match_all || self.look_up(&mut lock(&self.cache), pid)
     }
@@ -134,7 +138,7 @@ impl TargetFilter {
             }
         };
 
-        // Matches stay in the cache, because the named processes are recorded only there.
+        // Keep the matching processes, because the cache is the only record of the processes that the user named.
         if cache.len() > MAX_CACHED {
             cache.retain(|_, is_match| *is_match);
         }

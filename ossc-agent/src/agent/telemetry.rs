@@ -1,7 +1,7 @@
 //! Opens, rotates and flushes the audit log and the trace of a process.
 //!
 //! An agent reopens its log files on SIGHUP. It handles the signal as soon as it starts, because the default action
-//! would kill the process. The loop of `load` also forwards the signal to a PROGRAM.
+//! would kill the process. The loop of `load` also forwards the signal to the program that the agent started.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,12 +21,12 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, Default)]
 pub(crate) struct Telemetry {
     files: Vec<Arc<LogFile>>,
-    /// For the clients that send requests.
+    /// The audit log and the trace, in the form that the clients for the store take.
     pub(crate) observers: Observers,
 }
 
 impl Telemetry {
-    /// `log` is the log file, if there is one.
+    /// Starts without an audit log and a trace. `log` is the log file, if there is one.
     pub(super) fn new(log: Option<Arc<LogFile>>) -> Self {
         Self { files: log.into_iter().collect(), observers: Observers::default() }
     }

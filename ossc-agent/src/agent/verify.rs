@@ -2,7 +2,7 @@
 //!
 //! This module lists the objects, `modeldir` inspects the files, and `cli` prints the report. With `--deep`, the
 //! command also reads every byte again and asks the store for the checksum of each object. It changes no file of the
-//! model, but marks wrong files so that the next start fetches them again. It works with or without a running agent.
+//! model, but marks wrong files so that the next load fetches them again. It works with or without a running agent.
 
 use std::collections::HashSet;
 use std::io;
@@ -48,14 +48,15 @@ pub struct FileReport {
     pub name: String,
     /// The result.
     pub status: Status,
-    /// Size in bytes: of the listed object, or of the loaded one if the bucket no longer has it.
+    /// The size in bytes of the listed object. If the bucket no longer has the object, the size of the object that was
+    /// loaded.
     pub size: u64,
     /// Loaded bytes.
     pub ready: u64,
     /// ETag of the same object as `size`.
     pub etag: String,
-    /// Whether the checksum of the whole file matched that of the object when it was loaded, and with `--deep` also
-    /// now.
+    /// Whether the file's checksum matched the object's checksum when the file was loaded. With `--deep`, it must also
+    /// match now.
     pub checksum_agrees: bool,
     /// The problems; empty if the status is [`Status::Ok`].
     pub findings: Vec<Finding>,
@@ -76,9 +77,9 @@ pub struct Report {
     pub deep: bool,
     /// All files of the model.
     pub files: Vec<FileReport>,
-    /// Names of files in the directory that do not belong to the model and that no agent made, the first hundred.
+    /// The names of up to a hundred files in the directory that do not belong to the model, and that no agent created.
     pub others: Vec<String>,
-    /// Names of the files of a hub's repository that the cache lacks because its loads left them out.
+    /// The names of the files of a hub's repository that the cache lacks because earlier loads left them out.
     pub left_out: Vec<String>,
 }
 
@@ -115,7 +116,8 @@ pub fn verify(spec: &LoadSpec, deep: bool, on_read: impl Fn(&Object)) -> Result<
 
     // Objects that patterns exclude are still in the bucket, and an earlier load may have created their files.
     let excluded: HashSet<&str> = excluded.iter().map(|object| object.name.as_str()).collect();
-    // A layer that is not unpacked may contain any file.
+    // An image layer that has not been unpacked may contain any file, so no file counts as gone while there is such a
+    // layer.
     let is_gone = |name: &str| !has_layers && !excluded.contains(name);
     inspection.unlisted.retain(|found| is_gone(&found.object.name));
     inspection.foreign_files.retain(|name| is_gone(name));
@@ -127,7 +129,8 @@ pub fn verify(spec: &LoadSpec, deep: bool, on_read: impl Fn(&Object)) -> Result<
     let mut heads = runtime.block_on(listing::head_objects(&client, present))?.into_iter();
     let is_in_memory = runtime.block_on(is_whole_in_memory(model_dir));
 
-    // A start may use a copy where it is, without new ready files.
+    // The directory may be a copy, whose files have different inodes than were recorded. A load may use such a copy as
+    // it is, without writing new records.
     let has_other_inode = |(_, found): &(_, Result<_, _>)| {
         matches!(found, Err(InvalidReason::ForeignFile { .. } | InvalidReason::InodeChanged))
     };
@@ -230,7 +233,7 @@ impl FileReport {
     }
 }
 
-/// Compares the ready file with the listed object, without reading the data.
+/// Compares the ready file (the record of the downloaded blocks) with the listed object, without reading the data.
 fn check_metadata(object: &Object, found: &Result<InspectedFile, InvalidReason>) -> FileReport {
     let mut file = FileReport::new(object, found.as_ref().map_or(0, InspectedFile::ready_bytes));
     let found = match found {
@@ -283,13 +286,15 @@ fn check_metadata(object: &Object, found: &Result<InspectedFile, InvalidReason>)
     file
 }
 
-/// Whether copying the directory, as into an image, can cause this fault in a file with the right bytes.
+/// Whether copying the directory, for example into a container image, can cause this fault in a file with the right
+/// bytes.
 fn may_be_copy(reason: &InvalidReason) -> bool {
     use InvalidReason::{ForeignFile, InodeChanged, Modified, Unsynced};
     matches!(reason, ForeignFile { .. } | InodeChanged | Modified | Unsynced)
 }
 
-/// Reads the file of a copied directory, as each start does. `None` if it differs.
+/// Reads a file of a copied directory and compares it with its object, as each load does. Returns `None` if the file
+/// differs.
 fn check_copy(model_dir: &Path, object: &Object, on_read: impl Fn(&Object)) -> Option<FileReport> {
     on_read(object);
     let unverified = ossc_modeldir::compare_read_only(model_dir, std::slice::from_ref(object))?;
@@ -312,8 +317,10 @@ impl Scrubbed<'_> {
         self.current.digest.as_ref().zip(self.scrub.digest.as_ref())
     }
 
-    /// Whether a digest other than `expected` proves the file wrong. An ETag that the load did not treat as an MD5
-    /// counts as one if the MD5 of another file equals an ETag of the same kind.
+    /// Whether the file is proven wrong if its digest differs from `expected`.
+    ///
+    /// An ETag is not always an MD5. If the load did not treat this ETag as an MD5, it counts as one only if another
+    /// file's MD5 equals an ETag of the same kind.
     fn must_have(&self, expected: &Digest, all: &[Self]) -> bool {
         let is_md5 = |digest: &Digest| digest.algorithm() == Algorithm::Md5;
         let proves_md5 = |other: &Self| {
@@ -331,7 +338,7 @@ fn expected_digest<'a>(found: &InspectedFile, current: &'a Object) -> Option<&'a
     if is_same_version && current.size > 0 { current.digest.as_ref() } else { None }
 }
 
-/// Reports changed blocks, and a checksum that is not that of the object. Marks a file that is wrong.
+/// Reports changed blocks, and a checksum that differs from the object's. Marks a file that is wrong.
 fn check_content(file: &mut FileReport, one: &Scrubbed<'_>, all: &[Scrubbed<'_>], model_dir: &Path) {
     let changed = one.scrub.corrupt.iter().map(|block| match &block.read_error {
         None => format!("bytes {} changed since they were loaded", block.range),

@@ -1,4 +1,4 @@
-//! Warms the page cache with the files that were complete before the load started.
+//! Reads the files that were already complete into the page cache.
 
 use std::fs::File;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -28,8 +28,10 @@ pub(super) struct Warmup {
 }
 
 impl Warmup {
-    /// Starts the warming, unless it is disabled or no file is complete. Data that the load fetches is already cached.
-    /// `others` are complete files outside of the load, with their names and sizes.
+    /// Starts the warming, unless it is disabled or no file is complete.
+    ///
+    /// Only complete files are read, because the data that the load fetches is in the page cache anyway. `others` are
+    /// complete files outside of the load, with their names and sizes.
     pub(super) fn start(
         config: &Config,
         model: &ModelFiles,

@@ -21,7 +21,8 @@ impl AgentLoop<'_> {
         self.config.agent.exit_when_complete && self.config.command.is_empty()
     }
 
-    /// How the load ends if `signal` stops it now. An interrupted download is not a success.
+    /// How the load ends if `signal` stops it now. With `--exit-when-complete`, an interrupted load does not count as a
+    /// success.
     pub(super) fn stop_outcome(&self, signal: Signal) -> Outcome {
         let is_done = self.is_complete() && self.is_copied();
         if !self.exits_when_complete() {
@@ -33,7 +34,7 @@ impl AgentLoop<'_> {
         }
     }
 
-    /// Whether readers need the agent for files that are evicted, or that are incomplete and can be loaded.
+    /// Whether readers still need the agent, because some files are evicted, or are incomplete and can still be loaded.
     pub(super) fn is_awaited(&self) -> bool {
         !self.load.model.is_complete() && self.load.pending.completion_error().is_none()
     }
@@ -54,14 +55,15 @@ impl AgentLoop<'_> {
         self.config.peers.as_ref().map_or(Duration::ZERO, |peers| peers.linger)
     }
 
-    /// Lists the source for the second time, if this load is a complete update.
+    /// Lists the source again if this load has completed an update, to detect an upload that was still running at the
+    /// first listing.
     pub(super) async fn check_source(&mut self) {
         if let Some(client) = self.parts.source.take() {
             self.refusal = update::check_shown(self.config, &client, &self.load.model).await.err();
         }
     }
 
-    /// Makes the version of a complete load final, unless the disk has yet to store an update.
+    /// Makes the version of a complete load final, unless the files of an update have not been synced to the disk yet.
     pub(super) fn confirm_if_stored(&mut self) {
         if self.is_complete() && !self.is_confirmed && !self.load.model.awaits_sync() {
             self.is_confirmed = true;
@@ -80,7 +82,8 @@ impl AgentLoop<'_> {
         }
 
         for file in self.load.model.files() {
-            // `verify` reads the ready files. The next checkpoint retries a failed write, and reports it.
+            // Write each file's record now, because `verify` reads these records. An error can be ignored here: the
+            // next checkpoint retries the write, and reports a failure.
             file.flush_completion().ok();
         }
         self.complete_at = Some(Instant::now());
@@ -114,7 +117,7 @@ impl AgentLoop<'_> {
             peers.report().log();
         }
 
-        // Saved now, in case this process is killed later.
+        // Save the order now, in case this process is killed later.
         self.save_access_order();
 
         if self.exits_when_complete() && !self.is_finished() {

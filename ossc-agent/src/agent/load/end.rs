@@ -1,6 +1,9 @@
 //! Shuts a load down.
 //!
-//! Either incomplete files are hidden and their readers fail, or the keeper holds the readers for the next agent.
+//! A load can end in two ways. Either the incomplete files are hidden and their readers get an error, or the readers
+//! are handed over to the keeper. The keeper is the process that keeps readers blocked until the next agent takes over.
+//!
+//! A *holder* is a process that can keep readers blocked. The agent is the *last holder* if no keeper outlives it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +31,7 @@ pub(super) struct StoppedLoad<'a> {
 }
 
 impl<'a> AgentLoop<'a> {
-    /// Saves the progress and changes nothing else, as if this process had died: the keeper holds the readers.
+    /// Saves the progress and changes nothing else, as if this process had died. The keeper keeps the readers blocked.
     pub(super) async fn stop_for_restart(mut self) {
         self.load.end_trace();
         self.evictor.finish().await;
@@ -91,11 +94,11 @@ impl<'a> AgentLoop<'a> {
 
     /// Stops all parts, and returns how the load ends, or `None` if the next agent continues it.
     ///
-    /// With [`ShutdownMode::FailReaders`], the first step hides incomplete files and fails the waiting readers.
+    /// With [`ShutdownMode::FailReaders`], the first step hides the incomplete files and fails the waiting readers.
     ///
-    /// With [`ShutdownMode::HandOver`], no reader fails while the fetcher drains, files stay visible, and the keeper
-    /// holds the readers until the next agent takes them over. That needs a keeper that outlives the agent: the last
-    /// holder fails its readers in either mode.
+    /// With [`ShutdownMode::HandOver`], no reader fails while the fetcher drains, and the files stay visible. The
+    /// keeper keeps the readers blocked until the next agent takes them over. That requires a keeper that outlives the
+    /// agent. If there is no such keeper, the agent fails its readers in either mode.
     async fn stop_parts(&mut self, has_fallback: bool) -> Result<Option<End>, Error> {
         let is_incomplete = self.load.model.files().iter().any(|file| file.lacks_bytes());
         let mut is_handed_over =
@@ -120,7 +123,7 @@ impl<'a> AgentLoop<'a> {
         self.load.drain_peers();
 
         let fetcher = self.load.fetcher.clone();
-        // The caller of a program waits for its status.
+        // Also hurry if the program has exited, because the user is waiting for its exit status.
         let is_urgent = shutdown != Shutdown::Process || self.command.has_ended();
         let timeout = if is_urgent { LAST_DRAIN_TIMEOUT } else { DRAIN_TIMEOUT };
         if let Err(error) = tokio::task::spawn_blocking(move || fetcher.drain(timeout)).await {
@@ -135,7 +138,8 @@ impl<'a> AgentLoop<'a> {
             return Ok(None);
         }
 
-        // A program may end before the event of the last file is handled.
+        // Check the source here too, because the program may exit before the loop has handled the completion of the
+        // last file.
         self.check_source().await;
         let protection = self.parts.protection.take();
         self.release_readers(protection)?;
@@ -143,7 +147,7 @@ impl<'a> AgentLoop<'a> {
         Ok(Some(self.classify_end(shutdown, has_fallback)))
     }
 
-    /// How a load ends that no other agent continues.
+    /// Classifies the end of a load that no other agent continues.
     fn classify_end(&self, shutdown: Shutdown, has_fallback: bool) -> End {
         if self.load.model.is_complete() {
             End::Complete
@@ -161,7 +165,8 @@ impl<'a> AgentLoop<'a> {
         }
     }
 
-    /// Ends the load, and waits for the program, whose client fetches the rest. No load error stops that program.
+    /// Ends the load, and waits for the program, whose hub client fetches the remaining files. An error of the load
+    /// does not stop that program.
     pub(super) async fn fall_back_to_client(self, cause: &Error) -> LoadEnd {
         let config = self.config;
         let is_running = !self.command.has_ended();
@@ -188,8 +193,10 @@ impl<'a> AgentLoop<'a> {
         }
     }
 
-    /// Whether this is an update without readers to hand over. A keeper cannot roll it back, because it does not see
-    /// the readers of complete files.
+    /// Whether this is an update that has no readers to hand over.
+    ///
+    /// The agent must roll such an update back itself. A keeper cannot do that, because it does not see the readers of
+    /// complete files.
     fn is_unread_update(&self) -> bool {
         self.load.model.has_previous_version()
             && self.parts.protection.iter().all(|protection| protection.gate().snapshot().held == 0)
@@ -201,7 +208,8 @@ impl<'a> AgentLoop<'a> {
                 .is_none()
     }
 
-    /// Hands the readers over to the keeper. Returns false if the agent became the last holder while it drained.
+    /// Hands the readers over to the keeper. Returns false if the agent became the last holder while it waited for the
+    /// blocks in flight.
     async fn hand_over_readers(&mut self) -> bool {
         self.finish_peers().await;
         self.save_progress();
@@ -212,7 +220,7 @@ impl<'a> AgentLoop<'a> {
         }
 
         let AgentSettings { restart_deadline, takeover_deadline, .. } = self.config.agent;
-        // A container is replaced later than a process.
+        // Replacing a container takes longer than restarting a process, so allow the longer deadline.
         let is_later = shutdown == Shutdown::Container;
         let deadline = if is_later { restart_deadline.max(takeover_deadline) } else { restart_deadline };
         if let Some(protection) = self.parts.protection.take() {
@@ -221,9 +229,10 @@ impl<'a> AgentLoop<'a> {
         true
     }
 
-    /// Fails the readers if the PROGRAM was asked to exit together with the container or the machine, and no keeper
-    /// outlives that shutdown. The program may otherwise take longer to exit than the time that is left. Call this
-    /// after a signal, and for each new keeper.
+    /// Fails the readers early if the container or the machine is shutting down, and no keeper outlives that shutdown.
+    ///
+    /// This applies once a signal has asked the program to exit. A program with blocked reads might otherwise not exit
+    /// in the time that is left. Call this after a signal, and for each new keeper.
     pub(super) fn fail_readers_before_command_ends(&mut self) {
         if self.command.is_stopped() {
             self.fail_readers_if_last(Shutdown::detect());
@@ -247,7 +256,7 @@ impl<'a> AgentLoop<'a> {
         is_last
     }
 
-    /// Hides incomplete files, then fails their readers, both waiting and future ones.
+    /// Hides the incomplete files. Then makes their reads fail, both the reads that are waiting and all future reads.
     fn fail_readers(&self) {
         if let Err(error) = self.load.model.hide_incomplete() {
             tracing::warn!(event = "incomplete_hide_failed", %error, "cannot hide incomplete files; retrying");
@@ -257,11 +266,13 @@ impl<'a> AgentLoop<'a> {
         }
     }
 
-    /// Stops gate and keeper. Files that completed since `fail_readers` become visible again. If incomplete files
-    /// cannot be hidden, the keeper keeps failing their readers.
+    /// Stops the gate (the fanotify listener that blocks readers) and the keeper.
+    ///
+    /// Files that completed since `fail_readers` become visible again. If incomplete files cannot be hidden, the keeper
+    /// keeps failing their readers.
     fn release_readers(&self, protection: Option<ReaderProtection>) -> Result<(), Error> {
         let model = &self.load.model;
-        // Some files may have been evicted since `fail_readers`.
+        // Hide again, because some files may have been evicted since `fail_readers`.
         model.hide_incomplete()?;
         let is_completed = |file: &&Arc<File>| file.is_complete() && !file.path().exists();
         let completed: Vec<_> = model.files().iter().filter(is_completed).collect();

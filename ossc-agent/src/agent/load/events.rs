@@ -1,4 +1,7 @@
 //! Handles the events of a running load.
+//!
+//! The gate is the fanotify listener that blocks readers until their bytes have arrived. The keeper is the process that
+//! keeps readers blocked while the agent restarts.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -109,12 +112,13 @@ impl AgentLoop<'_> {
         self.unlock(&file);
         self.load.trace.record_file(&file);
         if self.is_complete() {
-            // Files are placed only at the end, because a link may take seconds on a disk that the load keeps busy.
+            // Files are moved into a hub's cache only at the end, because creating a link may take seconds on a disk
+            // that the load keeps busy.
             self.place_files(Arc::clone(&self.load.model).files());
         }
     }
 
-    /// Fails the readers of files that are not the listed objects, and schedules the restart that they need.
+    /// Fails the readers of files that differ from their objects, and schedules the restart that replaces these files.
     fn check_comparison(&mut self) {
         for (id, error) in self.parts.comparison.take_failed() {
             if let Some(protection) = &self.parts.protection
@@ -132,7 +136,7 @@ impl AgentLoop<'_> {
         }
     }
 
-    /// Starts the next eviction. Starts gate and keeper if the load did not need them before.
+    /// Starts the next eviction. Also starts the gate and the keeper, if the load has not needed them so far.
     pub(super) fn evict_next(&mut self) {
         let Load { model, placement, fetcher, .. } = &self.load;
         let LoadParts { learner, protection, .. } = &mut self.parts;
@@ -160,7 +164,8 @@ impl AgentLoop<'_> {
         self.fail_readers_before_command_ends();
     }
 
-    /// Ends the load for a restart, unless no keeper can hold the readers meanwhile.
+    /// Ends the load for a restart. If no keeper could keep the readers blocked meanwhile, postpones the restart
+    /// instead.
     pub(super) fn on_restart_due(&mut self) -> Option<Exit> {
         if self.is_last_holder(Shutdown::Process) {
             self.restart_at = Some(Instant::now() + KEEPER_RETRY);

@@ -8,8 +8,10 @@ use ossc_base::error_chain;
 use ossc_load::{Error, IdleTimeouts, Placement};
 use ossc_modeldir::File;
 
-/// How long a file keeps its name in the model directory after it replaced the link to that name. A reader may have
-/// resolved the link without having opened the file yet.
+/// How long a file keeps its name in the model directory after it has been moved into a hub's cache.
+///
+/// Until that move, the cache had a symbolic link to this name. A reader may have resolved the link without having
+/// opened the file yet.
 const SECOND_NAME_TIME: Duration = Duration::from_secs(2);
 
 impl AgentLoop<'_> {
@@ -39,7 +41,7 @@ impl AgentLoop<'_> {
         }
     }
 
-    /// Hands a complete file to a hub client that waits on its lock.
+    /// Releases the lock of a complete file, so that a hub client that waits for the lock can use the file.
     pub(super) fn unlock(&mut self, file: &File) {
         warn_if_failed(file, self.load.placement.unlock(file));
     }

@@ -1,12 +1,13 @@
 //! Locks the incomplete files of a load in the kernel.
 //!
-//! When no process holds their readers, the readers get an error instead of zeros. The lock exists while there are
-//! incomplete files.
+//! Normally, the gate (the agent's fanotify listener) *holds* a reader, which means that it blocks the reader until its
+//! bytes have arrived. If the agent and its keeper process are both gone, nothing does that. The kernel lock is a set
+//! of eBPF programs that then give readers an error instead of zeros. The lock exists while there are incomplete files.
 //!
-//! Where the gate holds opens, the lock also lets some opens pass (`read_only`). The gate then holds each read of these
-//! programs, and the lock refuses their mappings.
+//! On kernels where the gate holds open(2) until the file is complete, the lock also makes it safe to let some opens
+//! pass (`read_only`). The gate then holds each read of these programs, and the lock refuses their mappings.
 //!
-//! A load works without the lock. One log line then says why there is none.
+//! A load works without the lock. One log line then says why there is no lock.
 
 use std::collections::HashSet;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -22,7 +23,7 @@ use ossc_modeldir::{File, Inode, STATE_DIR};
 use ossc_sys::kernel_lock::LockState;
 use ossc_sys::privileges::{self, Capability};
 
-/// How long an agent searches the machine for the model directories of locks that other agents left.
+/// How long an agent searches the machine for the model directories that belong to the leftover locks of other agents.
 const SEARCH_LIMIT: Duration = Duration::from_secs(60);
 /// Capabilities of the search thread, which reads all directories, and the mounts and descriptors of all processes.
 const SEARCH: &[Capability] = &[Capability::CAP_DAC_OVERRIDE, Capability::CAP_SYS_PTRACE];
@@ -41,20 +42,20 @@ pub(super) struct FileLock {
 
 #[derive(Debug, Default)]
 struct LockedFiles {
-    /// `None` without incomplete files, and if the kernel refuses the lock.
+    /// The kernel lock. `None` if there are no incomplete files, or if the kernel refuses the lock.
     lock: Option<KernelLock>,
     /// The incomplete files.
     files: HashSet<Inode>,
-    /// The incomplete files whose reads the gate can hold.
+    /// The incomplete files for which the gate can hold single reads, so that a program may open them early.
     readable: HashSet<Inode>,
     /// Files that a program opened before they were complete, each with the program's name.
     opened: Vec<(Arc<File>, String)>,
-    /// The kernel refuses the lock, and is not asked again.
+    /// Whether the kernel has refused the lock. If so, the agent does not try again.
     is_refused: bool,
 }
 
 impl FileLock {
-    /// Creates a lock that fails the readers of its files when `group` is closed.
+    /// Creates a lock that fails the readers of its files once the fanotify `group` is closed.
     pub(super) fn new(model_dir: &Path, group: OwnedFd, mode: Mode, programs: ReadOnlyPrograms) -> Arc<Self> {
         let held = if mode == Mode::Open { HeldCalls::OpensAndReads } else { HeldCalls::Accesses };
         Arc::new(Self {
@@ -77,7 +78,7 @@ impl FileLock {
         Arc::new(LockedFile { file: Arc::clone(file), lock: Arc::clone(self) })
     }
 
-    /// Locks files that no process but agent and keeper has open.
+    /// Locks files that no process has open, apart from the agent and the keeper.
     pub(super) fn add_incomplete<'f>(&self, files: impl IntoIterator<Item = &'f Arc<File>>) {
         for file in files {
             let is_readable = self.add(file, |lock, fd| {
@@ -93,7 +94,8 @@ impl FileLock {
         }
     }
 
-    /// Locks a complete file before it is emptied. Its present readers continue.
+    /// Locks a complete file before its eviction removes its data. Processes that are already reading the file can
+    /// continue.
     pub(super) fn add_complete(&self, file: &File) {
         self.add(file, |lock, fd| lock.add_readable(fd).map(|()| false));
     }
@@ -163,7 +165,8 @@ impl FileLock {
         Ok(lock)
     }
 
-    /// Whether an open(2) of this process may pass, because the process only reads the file.
+    /// Whether to let the process `pid` open the file before it is complete, because that process only reads the file
+    /// and does not map it.
     fn lets_open(&self, file: &Arc<File>, pid: u32) -> bool {
         self.check_mappings();
         let Some(name) = self.programs.name_of_reader(pid, file.path()) else { return false };
@@ -196,7 +199,7 @@ impl FileLock {
         }
     }
 
-    /// Lets other processes read a file that has all its bytes, but may still be found damaged.
+    /// Lets other processes read a file whose bytes have all arrived, although its checksum has not been verified yet.
     fn allow_reads(&self, file: &File) {
         self.check_mappings();
         let mut state = lock(&self.state);
@@ -247,7 +250,7 @@ impl FileLock {
         }
     }
 
-    /// Removes the locks of earlier agents, whose files this agent guards.
+    /// Removes the locks of earlier agents, because this agent now guards their files.
     pub(super) fn remove_earlier(&self) {
         remove_others(&self.model_dir, lock(&self.state).lock.as_ref());
     }
@@ -302,8 +305,8 @@ fn log_failure(error: &LockError, file: &File) {
     tracing::warn!(event = "kernel_lock_failed", %file, error, "cannot update the kernel lock of a file");
 }
 
-/// A file, wrapped for the gate. If the gate holds its opens, the lock refuses reads or mappings until all its bytes
-/// are fetched.
+/// A file, wrapped for the gate. If the gate holds the opens of this file, the kernel lock refuses reads or mappings
+/// until all of the file's bytes are fetched.
 struct LockedFile {
     file: Arc<File>,
     lock: Arc<FileLock>,
@@ -332,7 +335,8 @@ impl GatedFile for LockedFile {
 
     fn covers(&self, range: ByteRange) -> bool {
         let covers = self.file.ready().covers(range);
-        // A reader whose file an earlier agent did not record waits for an unbounded range.
+        // The range may exceed the file: if an earlier agent did not record which range a reader waits for, that reader
+        // waits for an unbounded range.
         let is_whole = range.start() == 0 && range.end() >= self.file.size();
         if covers && is_whole && self.lock.held != HeldCalls::Accesses {
             self.lock.allow_reads(&self.file);

@@ -1,8 +1,10 @@
 //! Recognizes programs that only read a file, so that their open(2) need not wait.
 //!
-//! Where the gate holds opens, it cannot hold mappings, and the kernel lock refuses them instead (`lock`). A wrong
-//! guess therefore fails a program. The guess is logged and recorded in the state directory, and later opens of that
-//! program wait.
+//! The gate is the fanotify listener that blocks readers until their bytes have arrived. On some kernels it cannot
+//! block mmap(2), so it normally blocks open(2) until the whole file is complete. If a program is let through and maps
+//! the file after all, the kernel lock refuses the mapping (`lock`), and the program fails.
+//!
+//! Such a wrong guess is logged and recorded in the state directory, and later opens by that program wait.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -15,14 +17,16 @@ use ossc_base::lock;
 
 /// File in the state directory with the names of programs that mapped a file, one per line.
 const MAPPING_PROGRAMS: &str = "mapping-programs";
-/// The server process of vLLM reads the headers of all safetensors files, to find data types and layers, before it
-/// starts the processes that map the weights (`parse_safetensors_file_metadata`, vllm/transformers_utils/utils.py).
-/// Those processes use other titles: `VLLM::EngineCore`, `VLLM::Worker`.
+/// The module, the process title and the file extension by which vLLM's server process is recognized.
+///
+/// That process only reads the headers of the safetensors files, to find data types and layers. It then starts the
+/// processes that map the weights (`parse_safetensors_file_metadata`, vllm/transformers_utils/utils.py). Those
+/// processes use other titles: `VLLM::EngineCore`, `VLLM::Worker`.
 const VLLM_MODULE: &str = "vllm.entrypoints.openai.api_server";
 const VLLM_TITLE: &str = "VLLM::APIServer";
 const VLLM_FILES: &str = "safetensors";
 
-/// Programs that only read some files.
+/// The programs that are known to read certain files without mapping them.
 #[derive(Debug)]
 pub(super) struct ReadOnlyPrograms {
     record: PathBuf,
@@ -34,13 +38,14 @@ impl ReadOnlyPrograms {
     /// Reads which guesses were wrong in earlier loads.
     pub(super) fn new(state_dir: &Path) -> Self {
         let record = state_dir.join(MAPPING_PROGRAMS);
-        // Without the record, a program may fail once more.
+        // An error is tolerable: without the record, a program may fail once more.
         let names = fs::read(&record).unwrap_or_default();
         let mapping = String::from_utf8_lossy(&names).lines().map(str::to_owned).collect();
         Self { record, mapping: Mutex::new(mapping) }
     }
 
-    /// The name of a process that only reads this file; `None` if it may map it.
+    /// Returns the program name of the process `pid` if that process only reads this file. Returns `None` if it may map
+    /// the file.
     pub(super) fn name_of_reader(&self, pid: u32, file: &Path) -> Option<String> {
         let words = command_line(pid);
         let reads =
@@ -86,7 +91,7 @@ fn is_vllm_server(words: &[OsString]) -> bool {
     };
     let has_title = words.first().is_some_and(|title| title.to_string_lossy().starts_with(VLLM_TITLE));
 
-    // The program may follow an interpreter and its options.
+    // Search all words, because the program's name may follow an interpreter and its options.
     has_title || words.iter().enumerate().any(starts_server)
 }
 
