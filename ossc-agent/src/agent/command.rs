@@ -80,9 +80,10 @@ impl<'a> LoadCommand<'a> {
     /// Before the program runs, `watch` is called with the id of the program's parent process. That parent also adopts
     /// the processes that the program leaves behind.
     pub(super) fn start_once(&mut self, watch: impl FnOnce(u32) + Send) -> Result<(), Error> {
-        if !std::mem::take(&mut self.is_waiting) {
+        if !self.is_waiting {
             return Ok(());
         }
+        self.is_waiting = false;
 
         self.child = self.start(watch).map_err(|source| {
             let program = self.config.command.first().map(|word| word.to_string_lossy().into_owned());
@@ -144,8 +145,9 @@ impl<'a> LoadCommand<'a> {
             return None;
         }
 
+        let is_completing_model = self.has_promised_model() && self.has_succeeded();
         let outcome = if let Some(exit) = &self.exit
-            && !(self.has_promised_model() && self.has_succeeded())
+            && !is_completing_model
         {
             Outcome::CommandExited(exit.status)
         } else if self.is_waiting || self.has_ended() {
@@ -174,7 +176,9 @@ impl<'a> LoadCommand<'a> {
             }
         }
 
-        match self.ended(&[], true, false) {
+        let is_complete = true;
+        let is_awaited = false;
+        match self.ended(&[], is_complete, is_awaited) {
             Some((status, need)) => (Outcome::CommandExited(status), need),
             None => (Outcome::Stopped, None),
         }

@@ -193,7 +193,13 @@ pub(super) fn reap_orphans(command: Option<u32>) {
         waitid(Id::All, flags | WaitPidFlag::WNOWAIT)
     {
         let id = pid.as_raw().unsigned_abs();
-        if command == Some(id) || is_keeper(id) || waitid(Id::Pid(pid), flags).is_err() {
+        if command == Some(id) || is_keeper(id) {
+            return;
+        }
+
+        // The first call only peeked at the process (WNOWAIT). This call reaps it.
+        let reaped = waitid(Id::Pid(pid), flags);
+        if reaped.is_err() {
             return;
         }
     }

@@ -100,6 +100,7 @@ impl DiskBottleneckDetector {
 /// Parses the counters of a disk as sysfs shows them.
 fn parse_stat(counts: &str, at: Duration, fetched: u64) -> Option<Sample> {
     let mut numbers = counts.split_whitespace().map(|number| number.parse::<u64>().ok());
+    // These are the 7th and the 10th field. The second `nth` counts from after the first.
     let sectors_written = numbers.nth(6)??;
     let busy_ms = numbers.nth(2)??;
     Some(Sample { at, fetched, written: sectors_written.saturating_mul(SECTOR_BYTES), busy_ms })

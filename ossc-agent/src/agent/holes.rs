@@ -25,7 +25,8 @@ impl HoleSearchLog {
         if self.logged.len() >= MAX_REMEMBERED {
             self.logged.clear();
         }
-        if !self.logged.insert(search) {
+        let is_new = self.logged.insert(search);
+        if !is_new {
             return;
         }
 

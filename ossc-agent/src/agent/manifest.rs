@@ -114,6 +114,7 @@ pub fn check(manifest: &Path, public_key: &Path, model_dir: &Path) -> Result<Rep
     let files: Vec<_> = manifest.objects.iter().map(|entry| check_file(entry, model_dir)).collect();
     Ok(Report {
         status: files.iter().map(|file| file.status).max().unwrap_or(Status::Ok),
+        // The report prints this field as what the files were compared with. Here that is a manifest, not a URL.
         oss_path: match manifest.bucket.split_once(':') {
             Some((scheme, bucket)) => format!("the manifest of {scheme}://{bucket}"),
             None => format!("the manifest of oss://{}", manifest.bucket),
@@ -154,7 +155,9 @@ fn check_file(entry: &Entry, model_dir: &Path) -> FileReport {
                 report.add_finding(Status::Different, what, ADVICE_REFETCH);
             }
             if hashes.len() != entry.blocks.len() {
-                let (found, expected) = (entry.blocks.len(), hashes.len());
+                // The manifest is at fault here: it must list one hash for each block of the file.
+                let found = entry.blocks.len();
+                let expected = hashes.len();
                 let what = format!("the manifest has {found} hashes for its {expected} blocks");
                 report.add_finding(Status::Different, what, "create the manifest again");
             }
@@ -168,9 +171,9 @@ fn check_file(entry: &Entry, model_dir: &Path) -> FileReport {
 
 /// Opens a file of the model, in the hub cache's snapshot if there is one, and otherwise beneath the model directory.
 fn open_model_file(model_dir: &Path, name: &Path) -> io::Result<File> {
-    let is_plain = name.to_str().is_some_and(|name| ossc_base::validate_object_name(name).is_ok());
+    let is_safe_name = name.to_str().is_some_and(|name| ossc_base::validate_object_name(name).is_ok());
     if let Some(cache) = ossc_hub_cache::cache_for_model_dir(model_dir)
-        && is_plain
+        && is_safe_name
     {
         return ossc_sys::user_path::open(&ossc_hub_cache::snapshot_dir(&cache, &cache.revision).join(name));
     }
@@ -194,14 +197,16 @@ fn checksum_file(
     for block in layout.blocks() {
         buffer.clear();
         let length = layout.range_of(block).len();
-        if (&file).take(length).read_to_end(&mut buffer)? as u64 != length {
+        let bytes_read = (&file).take(length).read_to_end(&mut buffer)? as u64;
+        if bytes_read != length {
             return Err(io::Error::other(format!("it is shorter than {} bytes", layout.size())));
         }
         use_bytes(&buffer);
         blocks.push(Hash(blake3::hash(&buffer)));
     }
 
-    if file.read(&mut [0])? > 0 {
+    let has_more_bytes = file.read(&mut [0])? > 0;
+    if has_more_bytes {
         return Err(io::Error::other(format!("it is longer than {} bytes", layout.size())));
     }
     Ok(blocks)

@@ -225,6 +225,7 @@ impl ReaderProtection {
     /// Waits until the keeper exits or resigns. Cancel safe. After the keeper has ended, each call returns at once
     /// until the keeper is replaced.
     pub(super) async fn keeper_ended(&self) {
+        // Nothing is ever sent on this channel. `changed` fails when the channel is closed.
         while self.keeper_exit.clone().changed().await.is_ok() {}
     }
 
@@ -258,7 +259,9 @@ impl ReaderProtection {
     /// died or resigned, this function first starts a new keeper. After a result of true, the agent must hide the
     /// incomplete files and fail their readers before it exits.
     pub(super) fn is_last_holder(&mut self, model: &ModelFiles, shutdown: Shutdown) -> bool {
-        !(self.confirm_keeper(model, shutdown) && self.keeper.outlives(shutdown))
+        let has_keeper = self.confirm_keeper(model, shutdown);
+        let is_outlived = has_keeper && self.keeper.outlives(shutdown);
+        !is_outlived
     }
 
     fn confirm_keeper(&mut self, model: &ModelFiles, shutdown: Shutdown) -> bool {

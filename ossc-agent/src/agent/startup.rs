@@ -155,7 +155,8 @@ async fn start(
             // Wait for the thread that creates the files, because it holds their lock until it is done. Then undo its
             // work.
             if let Ok((Ok(load), _)) = tokio::time::timeout(ossc_modeldir::LOCK_TIMEOUT, both).await {
-                load.undo(false)?;
+                let is_takeover = false;
+                load.undo(is_takeover)?;
             }
             Err(stopped)
         }

@@ -108,7 +108,10 @@ impl<'a> AgentLoop<'a> {
         }
 
         let shutdown = if is_incomplete { Shutdown::detect() } else { Shutdown::Process };
-        is_handed_over = is_handed_over && !self.fail_readers_if_last(shutdown);
+        if is_handed_over {
+            let is_last_holder = self.fail_readers_if_last(shutdown);
+            is_handed_over = !is_last_holder;
+        }
         if is_handed_over && let Some(protection) = &self.parts.protection {
             protection.gate().keep_on_failure();
         }
@@ -134,8 +137,11 @@ impl<'a> AgentLoop<'a> {
             );
         }
 
-        if is_handed_over && self.hand_over_readers().await {
-            return Ok(None);
+        if is_handed_over {
+            let has_keeper_taken_over = self.hand_over_readers().await;
+            if has_keeper_taken_over {
+                return Ok(None);
+            }
         }
 
         // Check the source here too, because the program may exit before the loop has handled the completion of the

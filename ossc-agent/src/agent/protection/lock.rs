@@ -173,7 +173,8 @@ impl FileLock {
 
         let mut state = lock(&self.state);
         let is_readable = state.readable.contains(&file.inode());
-        if is_readable && !state.opened.iter().any(|(other, by)| Arc::ptr_eq(other, file) && *by == name) {
+        let is_recorded = state.opened.iter().any(|(other, by)| Arc::ptr_eq(other, file) && *by == name);
+        if is_readable && !is_recorded {
             state.opened.push((Arc::clone(file), name));
         }
         is_readable
@@ -218,7 +219,8 @@ impl FileLock {
         let mut state = lock(&self.state);
         state.readable.remove(&file.inode());
         state.opened.retain(|(opened, _)| opened.inode() != file.inode());
-        if !state.files.remove(&file.inode()) {
+        let was_locked = state.files.remove(&file.inode());
+        if !was_locked {
             return;
         }
 
