@@ -1,13 +1,18 @@
 //! Starts, runs and stops one load.
 //!
-//! `cli` calls [`run`] with a validated config. It builds every part, runs one event loop, drains and stops. This is
-//! the only module that uses every part, and it decides only the order of the steps.
+//! `cli` calls [`run`] with a validated config. That function builds every part, runs one event loop, and then shuts
+//! the parts down. This is the only module that uses every part, and it decides only the order of the steps.
 //!
-//! The start order keeps readers from seeing holes, which are bytes that are not fetched yet and read as zeros. Files
-//! are created hidden, marked by the gate, and only then made visible. Before the first mark, the keeper receives
-//! copies of the descriptors that hold readers. Shutdown reverses the order: the agent hides incomplete files, fails
-//! the waiting readers, and then tells the keeper that it exits. A shutdown for a restart leaves files and readers as
-//! they are and hands them over to the keeper.
+//! Two parts protect the processes that read the model. The *gate* is a fanotify listener that blocks a reader until
+//! its bytes have arrived. The *keeper* is a second process that keeps readers blocked while the agent restarts.
+//!
+//! The order of the steps keeps readers from seeing holes, which are bytes that are not fetched yet and read as zeros.
+//! Files are created hidden, then marked with fanotify for the gate, and only then made visible. Before the first mark,
+//! the keeper receives copies of the descriptors that keep readers blocked.
+//!
+//! Shutdown reverses that order: the agent hides the incomplete files, fails the waiting readers, and then tells the
+//! keeper that it is exiting. A shutdown for a restart leaves files and readers as they are, and hands them over to the
+//! keeper.
 
 mod checkpoint;
 mod command;
@@ -66,7 +71,8 @@ use ossc_load::Destination;
 use ossc_sys::log_file::LogFile;
 use ossc_sys::{kernel_lock, mlock, privileges};
 
-/// Timeout and interval for retrying a takeover that the keeper refuses although no agent holds the model directory.
+/// How long, and at which interval, a takeover is retried if the keeper refuses it although no agent has the model
+/// directory locked.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(30);
 const TAKEOVER_RETRY: Duration = Duration::from_millis(50);
 
@@ -103,7 +109,7 @@ pub fn run(
         tracing::info!(event = "model_named_by_command", argument, from, %model_dir, "loading the model that the command names");
     }
 
-    // Checked first, so that the error names the missing privilege or kernel feature.
+    // Try to create a fanotify group first, so that the error names the missing privilege or kernel feature.
     drop(ossc_gate::new_group()?);
     let destination = Destination::for_readers(config)?;
     let model_dir = destination.model_dir();
@@ -117,7 +123,8 @@ pub fn run(
         match mount_tmpfs(config, &destination) {
             Ok(in_memory) => Some(in_memory),
             Err(error) => {
-                // Files of an earlier load on the disk may be visible and incomplete.
+                // Files of an earlier load on the disk may be visible and incomplete. `take_over` hides them unless a
+                // keeper guards them.
                 take_over(model_dir, listen_fds)?;
                 return Err(error);
             }
@@ -126,12 +133,13 @@ pub fn run(
         None
     };
     let destination = match &in_memory {
-        // A relative path may still lead to the directory under the tmpfs.
+        // Use the canonical path, because a relative path may still lead to the directory underneath the tmpfs.
         Some(in_memory) => destination.by_path(in_memory.model_dir()),
         None => destination,
     };
 
-    // The tmpfs of an earlier agent holds the files of the version that is already there.
+    // Remember the earlier version only for a new tmpfs. The tmpfs of an earlier agent still holds that version's
+    // files.
     let earlier_version = match &in_memory {
         Some(in_memory) if in_memory.is_new_mount => destination.version(),
         _ => None,
@@ -176,13 +184,15 @@ fn mount_tmpfs(config: &Config, destination: &Destination) -> Result<TmpfsModelD
     TmpfsModelDir::mount_if_needed(destination.model_dir(), destination.open()?, numa_nodes)
 }
 
-/// Takes over the readers and files that the keeper of this model directory holds. Without a keeper, hides incomplete
-/// files.
+/// Takes over the readers and files that the keeper of this model directory has kept. Without a keeper, hides
+/// incomplete files.
 fn take_over(model_dir: &Path, listen_fds: ListenFds) -> Result<Option<Inherited>, Error> {
-    // A killed agent may have left a kernel lock, which denies all other processes access to its incomplete files.
+    // A killed agent may have left a kernel lock, a set of eBPF programs that deny all other processes access to the
+    // incomplete files. Exempt this process from it.
     kernel_lock::exempt(model_dir);
 
-    // Before anything else opens descriptors: the numbers of the held readers' descriptors must be free.
+    // Do this before anything else opens descriptors, because the descriptor numbers of the blocked readers' events
+    // must be free.
     let mut restored = listen_fds.for_model_dir(model_dir);
 
     let deadline = Instant::now() + TAKEOVER_TIMEOUT;
@@ -193,14 +203,15 @@ fn take_over(model_dir: &Path, listen_fds: ListenFds) -> Result<Option<Inherited
             Takeover::Refused if Instant::now() >= deadline => {
                 return Err(ossc_keeper::Error::Refused { model_dir: model_dir.to_owned() }.into());
             }
-            // Fails if the keeper's agent is alive. Otherwise that agent is exiting, or another process is asking
-            // the keeper.
+            // This fails if the keeper's agent is alive. Otherwise that agent is exiting, or another process is talking
+            // to the keeper, so retry.
             Takeover::Refused => ossc_modeldir::check_unlocked(model_dir, ossc_modeldir::LOCK_TIMEOUT)?,
         }
         std::thread::sleep(TAKEOVER_RETRY);
     }
 
-    // No process holds the readers of visible incomplete files, so hide the files even if the object store is down.
+    // No process blocks the readers of visible incomplete files, so hide these files now, even if the object store
+    // turns out to be down.
     ossc_modeldir::hide_incomplete(model_dir, ossc_modeldir::LOCK_TIMEOUT)?;
     Ok(None)
 }
@@ -218,13 +229,14 @@ fn load(
     let is_takeover = inherited.is_some();
     target_filter::warn_of_missing(&config.agent.targets);
 
-    // Before the probes are attached, so that a PROGRAM has the same limit whenever it starts.
+    // Raise the limit here, before the eBPF programs are attached on another thread. A program that the agent starts
+    // then inherits the same limit whenever it starts.
     ossc_bpf::raise_memlock_limit();
     if let Err(error) = mlock::lock_code() {
         tracing::debug!(event = "code_not_locked", %error, "cannot lock the agent's code in memory");
     }
 
-    // The open descriptor keeps an exiting agent from unmounting the tmpfs that this one is about to fill.
+    // The open descriptor keeps an exiting agent from unmounting the tmpfs that this agent is about to fill.
     let _in_use = if config.in_memory {
         let directory = File::open(destination.model_dir());
         Some(directory.map_err(ossc_sys::Error::context("open the model directory"))?)
@@ -234,7 +246,8 @@ fn load(
 
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        // Blocking tasks write ready files, and hide files whose data the disk lost.
+        // Blocking tasks need these capabilities to write the progress records, and to hide files whose data the disk
+        // has lost.
         .on_thread_start(|| privileges::retain_capabilities(privileges::AGENT))
         .build()
         .map_err(ossc_sys::Error::context("start the event loop"))?;

@@ -1,7 +1,7 @@
 //! Command-line interface of the agent.
 //!
-//! It parses the arguments, sets up logging, runs the agent and turns the outcome into an exit status. It is thin on
-//! purpose: every decision is made in `config`, `agent` or `run`.
+//! This module parses the arguments, sets up logging, runs the agent and turns the outcome into an exit status. It is
+//! thin on purpose: every decision is made in `config`, `agent` or `run`.
 
 mod agent_options;
 mod cache;
@@ -135,8 +135,10 @@ enum CliCommand {
     RunHelper(run::Helper),
 }
 
-/// Adds a similar subcommand to the error, if one was mistyped. Clap suggests none if a PROGRAM may follow `--`, so
-/// the word is parsed again without that argument.
+/// Adds the suggestion of a similar subcommand to the error, if a subcommand was mistyped.
+///
+/// Clap suggests no subcommand if a PROGRAM may follow `--`, so this function parses the word again without that
+/// argument.
 fn suggest_subcommand(error: clap::Error) -> clap::Error {
     let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidArg) else { return error };
     let only_subcommands = clap::Command::new("ossc-agent").subcommands(command().get_subcommands().cloned());
@@ -163,10 +165,12 @@ pub fn run() -> Exit {
         return exit::of_system("unblock signals", source, false);
     }
 
-    // Messages quote `arguments`, whose signatures stay hidden.
+    // Error messages quote `arguments`, so the signatures of URLs stay hidden there. Only the parser sees the full
+    // URLs.
     let arguments = crate::run::caller::arguments();
     let mut full_arguments = signatures::restore(arguments.clone());
-    // `run` is exempt: its program's arguments must stay unchanged, and no `--` marks where they begin.
+    // Quotes are not stripped for `run`: its program's arguments must stay unchanged, and no `--` marks where they
+    // begin.
     if arguments.get(1).is_none_or(|first| first != "run") {
         full_arguments = ossc_config::unquote_values(full_arguments);
     }
@@ -185,7 +189,8 @@ pub fn run() -> Exit {
         return task.run();
     }
 
-    // Before anything opens descriptors, because the numbers of held readers' descriptors must stay free.
+    // Do this before anything opens descriptors, because the descriptor numbers of the blocked readers' events must
+    // stay free.
     let listen_fds = agent::ListenFds::take();
     let environment = Environment::from_process();
     if let Err(source) = privileges::set_nondumpable() {
@@ -194,7 +199,7 @@ pub fn run() -> Exit {
 
     let report = |error: &agent::Error, log_on_stderr| {
         if let Some(path) = environment.get_raw(env_vars::internal::OSSC_VOLUME_ERROR_FILE) {
-            // If the file cannot be written, the driver reports the exit status instead.
+            // If the file cannot be written, the CSI driver reports the exit status instead.
             File::create_new(path).and_then(|mut file| write!(file, "{}", error_chain(error))).ok();
         }
         exit::report(error, log_on_stderr)

@@ -1,4 +1,4 @@
-//! Errors that end a run. `cli` turns them into exit statuses.
+//! Errors that end a command. `cli` turns them into exit statuses.
 
 use std::io;
 use std::net::SocketAddr;
@@ -34,16 +34,16 @@ pub(crate) fn without_secret(word: &str) -> String {
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages explain the fields")]
 pub enum Error {
-    /// Command line, environment or configuration file.
+    /// The command line, the environment or the configuration file is invalid.
     #[error(transparent)]
     Config(#[from] ossc_config::Error),
     /// The files cannot be listed, fetched or stored.
     #[error(transparent)]
     Load(#[from] LoadError),
-    /// A signal interrupted the start, before any file was visible.
+    /// A signal interrupted the startup, before any file was visible.
     #[error("the start was interrupted by {0}")]
     Interrupted(nix::sys::signal::Signal),
-    /// A file that cannot be in a manifest.
+    /// A file cannot be included in a manifest.
     #[error(transparent)]
     Manifest(#[from] ManifestError),
     /// There is no tmpfs for a model in memory.
@@ -58,16 +58,16 @@ pub enum Error {
          a model in memory, or move the files away", path.display()
     )]
     DirectoryNotEmpty { path: PathBuf },
-    /// Readers cannot be held.
+    /// The gate (the fanotify listener that blocks readers until their bytes have arrived) cannot be started.
     #[error(transparent)]
     Gate(#[from] ossc_gate::Error),
-    /// No keeper would hold readers if this process died.
+    /// The keeper (the process that keeps readers blocked if the agent dies) cannot be started or reached.
     #[error(transparent)]
     Keeper(#[from] ossc_keeper::Error),
-    /// The PROGRAM cannot be started.
+    /// The user's program cannot be started.
     #[error("cannot start {}", without_secret(program))]
     Command { program: String, source: io::Error },
-    /// The agent of `run --sudo` was killed, so the program lacks files or read holes.
+    /// The agent of `run --sudo` was killed, so the program may lack files, or may have read zeros.
     #[error(
         "the process that sudo started was killed before {url} was loaded; hint: repeat the command to resume"
     )]
@@ -94,7 +94,7 @@ pub enum Error {
     StateDir { path: PathBuf, source: io::Error },
 }
 
-/// Errors of the parts of a load are errors of the load, so that each kind has one variant.
+/// Converts the errors of the lower crates into [`Error::Load`], so that each kind of error has only one variant.
 macro_rules! from_parts_of_load {
     ($($part:ident),*) => {$(
         impl From<$part::Error> for Error {

@@ -1,7 +1,8 @@
-//! ossc-agent as a library: agent, `run` and command line.
+//! ossc-agent as a library: the agent, `run` and the command line.
+//!
 //! The lower parts are crates of their own, in `ossc-agent/crates` (docs/developers/architecture.md).
 
-// These macros panic if the output cannot be written (`cli::message`).
+// `println!` and `eprintln!` panic if the output cannot be written. Use `cli::message` instead.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod agent;

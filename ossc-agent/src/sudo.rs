@@ -1,12 +1,13 @@
 //! Starts `ossc-agent elevate` through sudo, and connects to it.
 //!
 //! `run --sudo` and `trace` need root for a part of their work, but start the user's program themselves. sudo receives
-//! only the path of this program and the word `elevate`, so its treatment of the environment does not matter. The
-//! settings follow through a Unix socket, because sudo may log the standard input (`log_input`, sudoers(5)). That pipe
-//! carries only the task and the name of the socket.
+//! only the path of this program and the word `elevate`, so it does not matter how sudo treats the environment. The
+//! settings are sent through a Unix socket, because sudo may log the standard input (`log_input`, sudoers(5)). The
+//! standard input carries only the task and the name of the socket.
 //!
-//! sudo stops its whole process group a second time after Ctrl-Z, so it runs in a group of its own. There it cannot ask
-//! for a password, so a first call without a task does that. sudo forgets the password before the program starts.
+//! After Ctrl-Z, sudo stops its whole process group a second time, so sudo is run in a process group of its own. In
+//! that group it cannot ask for a password. Therefore a first call of sudo, in the foreground and without a task, asks
+//! for the password. sudo is told to forget the password before the user's program starts.
 
 use std::env;
 use std::hash::{BuildHasher as _, RandomState};
@@ -36,7 +37,7 @@ const MAX_LINE_BYTES: u64 = 256;
 pub(crate) enum Task {
     /// It loads the model of `run --sudo`.
     Run,
-    /// It runs the probes of `trace`.
+    /// It runs the eBPF programs of `trace`.
     Trace,
 }
 
@@ -78,7 +79,8 @@ pub(crate) fn can_provide(capability: Capability) -> bool {
 pub(crate) fn start(task: Task) -> Result<Elevated, Failure> {
     let started = log_in().and_then(|()| spawn(task));
 
-    // sudo remembers a password for the whole terminal, so the user's program could become root.
+    // Make sudo forget the password. sudo remembers it for the whole terminal, so the user's program could otherwise
+    // become root.
     Command::new("sudo").arg("-k").stdin(Stdio::null()).status()?;
     started
 }
@@ -88,7 +90,8 @@ fn log_in() -> Result<(), Failure> {
     let mut login = Command::new("sudo");
     login.arg("--").arg(env::current_exe()?).arg("elevate").stdin(Stdio::null()).stdout(Stdio::null());
 
-    // After Ctrl-C at its prompt, sudo can turn the echo on again only while this process keeps the terminal.
+    // Defer Ctrl-C until sudo has exited. After Ctrl-C at its prompt, sudo can turn the terminal's echo back on only
+    // while this process still has the terminal.
     let status = defer_interrupt(|| login.status())?;
     if status.success() { Ok(()) } else { Err(Failure::Exited(shell_status(status))) }
 }
@@ -108,7 +111,7 @@ fn spawn(task: Task) -> Result<Elevated, Failure> {
 
     loop {
         match listener.accept() {
-            // Any user can connect to an abstract socket (unix(7)).
+            // Accept only root, because any user can connect to an abstract socket (unix(7)).
             Ok((socket, _)) if unix_socket::peer_uid(socket.as_fd())? == 0 => {
                 return Ok(Elevated { process, socket });
             }

@@ -1,8 +1,8 @@
-//! The options that only an agent follows, and that other commands ignore with a warning.
+//! Lists the options that only an agent uses. Other commands ignore them with a warning.
 
 use ossc_config::{Flags, OnChange};
 
-/// Returns those of the options that are on this command line. Environment variables and the configuration file are
+/// Returns the agent's options that this command line contains. Environment variables and the configuration file are
 /// not checked, because they may be meant for the node's agent.
 pub(super) fn agent_options(flags: &Flags) -> impl Iterator<Item = &'static str> + use<> {
     let options = [

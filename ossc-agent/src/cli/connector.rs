@@ -1,4 +1,7 @@
-//! `ossc-agent connector`: provides the library that the OSS Connector's command line preloads.
+//! `ossc-agent connector`: installs the library that replaces the OSS Connector.
+//!
+//! The OSS Connector is another model loader, whose users name its library in `LD_PRELOAD`. With this replacement at
+//! the same path, their commands work unchanged. The library itself starts the hidden subcommands.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -86,10 +89,11 @@ fn report_change(path: &Path, changed: std::io::Result<()>) -> Exit {
     }
 }
 
-/// Starts the log. Silently falls back to standard error, because `run` reports a log file that is not writable.
+/// Starts the log, and silently falls back to standard error if the log file is not writable. No warning is needed
+/// here, because `ossc-agent run`, which the load executes later, reports that problem.
 fn start_log(log: &Log) {
     if logging::start_brief(log, false).is_err() {
-        // Only a file can fail.
+        // This cannot fail, because only opening a log file can.
         logging::start_brief(&Log { path: None, ..log.clone() }, false).ok();
     }
 }

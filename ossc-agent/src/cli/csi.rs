@@ -48,7 +48,7 @@ impl Csi {
         exit::block_on(async {
             let result = match self.task {
                 Task::Node => ossc_driver::run(settings).await,
-                // The reader may have closed the pipe.
+                // Ignore an error of the output, because the reader may have closed the pipe.
                 Task::Status => ossc_driver::status(&settings).await.map(|text| drop(print_all(text))),
                 Task::CleanUp => uninstall::clean_up(&settings).await,
                 Task::AwaitUnused => uninstall::await_unused(&settings).await,

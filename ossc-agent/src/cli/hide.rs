@@ -1,6 +1,7 @@
 //! `ossc-agent hide`: hides incomplete files that no agent guards. `ossc-hide.service` runs it early at boot.
 //!
-//! It also removes the kernel locks of model directories that were removed.
+//! It also removes the kernel locks (eBPF programs that fail reads of incomplete files) whose model directories no
+//! longer exist.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -31,14 +32,14 @@ pub(super) struct Hide {
 }
 
 impl Hide {
-    /// Runs the command. The locks come last, because their search can take long.
+    /// Runs the command. The locks are removed last, because the search for their directories can take long.
     pub(super) fn run(self) -> Exit {
         let exit = self.hide_all();
         remove_leftover_locks();
         exit
     }
 
-    /// Hides the files. Continues with the next directory after a failure, and returns the last one.
+    /// Hides the files. Continues with the next directory after a failure, and returns the last failure.
     fn hide_all(self) -> Exit {
         if !self.model_dirs.is_empty() {
             return self.model_dirs.iter().map(|model_dir| hide(model_dir)).fold(Exit::SUCCESS, last_failure);

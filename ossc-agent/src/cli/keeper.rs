@@ -1,4 +1,7 @@
-//! `ossc-agent keeper`: the keeper service of a node. Agents start their keepers with the same subcommand.
+//! `ossc-agent keeper`: runs the keeper service of a node.
+//!
+//! A keeper is the process that keeps readers blocked while an agent restarts. Agents start their own keepers with the
+//! same subcommand.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -8,7 +11,7 @@ use super::exit::{self, Exit};
 use super::logging;
 use ossc_config::{Log, LogFormat, LogLevel};
 
-/// Argument of the keepers that the service starts.
+/// The argument that the service passes to the keepers that it starts.
 const ACCEPTED: &str = "--accepted";
 
 /// Arguments of the command. Agents of all versions pass the hidden ones, and those for the log.

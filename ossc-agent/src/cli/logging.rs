@@ -1,7 +1,7 @@
 //! Sets up logging with `tracing`, from the validated settings.
 //!
-//! Lines are plain text or JSON, and go to standard error or are appended to `logPath`. Called once, before anything is
-//! logged.
+//! Lines are plain text or JSON, and go to standard error or are appended to `logPath`. Logging is set up once, before
+//! anything is logged.
 //!
 //! Lines for the journal of systemd begin with their priority, so that `journalctl -p warning` finds them.
 //!
@@ -36,29 +36,31 @@ use ossc_config::{Log, LogFormat, LogLevel};
 use ossc_status::Terminal;
 use ossc_sys::log_file::LogFile;
 
-/// The name, in `tracing`'s metadata, of the event that reports the error that ends a command.
+/// The name in `tracing`'s metadata that marks the log event for a fatal error.
 pub(super) const FATAL_ERROR: &str = "fatal_error";
 
-/// Installs the process-wide subscriber. Returns the file that it writes to, if it is one, to be reopened after a
-/// rotation.
+/// Installs the process-wide subscriber. Returns the log file, if there is one, so that the caller can reopen it after
+/// a rotation.
 pub(super) fn start(log: &Log) -> Result<Option<Arc<LogFile>>, agent::Error> {
     let file = open_log_file(log, LogFile::open)?;
     start_with(log, file.clone());
     Ok(file)
 }
 
-/// Like [`start`], for `run`, whose lines are mixed with those of the program. Logs only the start mode, progress and
-/// problems, each prefixed with the name of this program. Any log setting selects the usual log.
+/// Like [`start`], for `run`, whose lines are mixed with those of the program.
+///
+/// This brief log shows only how the program starts, the progress, and problems. Each line is prefixed with the name of
+/// this program. If the user has changed any log setting, the usual log is used instead.
 pub(super) fn start_brief(log: &Log, is_level_given: bool) -> Result<Option<Arc<LogFile>>, agent::Error> {
     if is_level_given || *log != (Log { level: LogLevel::Info, format: LogFormat::Human, path: None }) {
         return start(log);
     }
 
     let shown = [agent::RUN_TARGET, "ossc_status::progress"].map(|target| (target, Level::INFO));
-    // The load works without the probes and the kernel lock, and `doctor` reports what they lack. The name of the first
-    // node may be the last one to resolve.
+    // Hide warnings that need no action. The load works without its eBPF programs, and `doctor` reports why they are
+    // missing. `chitchat` warns about the name of the first node, which may simply be the last name to resolve.
     let hidden = ["ossc_bpf", "ossc_agent::agent::observe", "chitchat"].map(|target| (target, Level::ERROR));
-    // If the retries of a listing fail, the line about the start mode names the cause.
+    // Hide the retries of a listing. If they all fail, the line that says how the program starts names the cause.
     let is_retry = |metadata: &Metadata<'_>| {
         metadata.target() == "ossc_origin::session" && metadata.fields().field("error").is_some()
     };
@@ -73,7 +75,8 @@ pub(super) fn start_brief(log: &Log, is_level_given: bool) -> Result<Option<Arc<
     Ok(None)
 }
 
-/// Like [`start`], for the keeper, which receives no signal after a log rotation.
+/// Like [`start`], for the keeper process. The keeper receives no signal after a log rotation, so it reopens the file
+/// by itself.
 pub(super) fn start_auto_reopen(log: &Log) -> Result<(), agent::Error> {
     start_with(log, open_log_file(log, LogFile::open_auto_reopen)?);
     Ok(())
@@ -164,10 +167,13 @@ fn with_priority(level: Level, text: &[u8]) -> Vec<u8> {
 enum Lines {
     /// Without time and level.
     Brief,
-    /// With time and level, except for the error that ends a command: that looks the same with and without a log.
+    /// With time and level. The error that ends a command has neither, so that it looks the same with and without a
+    /// log.
     Text(Format),
-    /// The field `target` begins with `ossc_agent::` for every part of the agent, because programs that read the log
-    /// select lines by it: `ossc_agent::gate::held_readers` for a module of the crate `ossc_gate`.
+    /// JSON, in which the field `target` always begins with `ossc_agent::`.
+    ///
+    /// Programs that read the log select lines by that field. For example, a module of the crate `ossc_gate` appears as
+    /// `ossc_agent::gate::held_readers`.
     Json(Format<Json>),
 }
 
@@ -200,7 +206,7 @@ where
     }
 }
 
-/// Modules that the log names as parts of `agent`, with their names there.
+/// The modules whose `target` in the log is below `ossc_agent::agent`, each with the name that it has there.
 const PARTS_OF_AGENT: [(&str, &str); 6] = [
     ("load::", ""),
     ("load", "pipeline"),
@@ -210,15 +216,15 @@ const PARTS_OF_AGENT: [(&str, &str); 6] = [
     ("hub_cache", "hub_cache"),
 ];
 
-/// Replaces the crate in the field `target` of a line. A quotation mark in a value is escaped, so that no value looks
-/// like this field.
+/// Rewrites the field `target` of a JSON line to begin with `ossc_agent::`. A text search is safe, because quotation
+/// marks in values are escaped, so that no value looks like this field.
 fn with_common_target(mut line: String) -> String {
     const CRATE: &str = r#""target":"ossc_"#;
     let name = line.rfind(CRATE).map(|start| start + CRATE.len());
     if let Some(name) = name
         && !line[name..].starts_with("agent::")
     {
-        // The released names of these parts.
+        // These modules keep the names that they had in earlier releases.
         for (part, released) in
             [("modeldir", "store"), ("http::exchange", "origin::http"), ("http", "origin")]
         {
@@ -236,16 +242,18 @@ fn with_common_target(mut line: String) -> String {
     line
 }
 
-/// Formats the fields of a plain-text line. Omits `event` and `way`, which repeat the message, and `held`, which
-/// repeats `waiting`. Control characters are escaped, so that no name starts a line or controls a terminal.
+/// Formats the fields of a plain-text line.
+///
+/// Omits `event` and `way`, which repeat the message, and `held`, which repeats `waiting`. Control characters are
+/// escaped, so that no name starts a line or controls a terminal.
 struct TextFields(Hints);
 
 /// Where a plain-text line shows the hints of its message and of its fields.
 #[derive(Clone, Copy)]
 enum Hints {
-    /// Where they stand in the text, so that an event takes one line.
+    /// The hints stay where they stand in the text, so that an event takes one line.
     Inline,
-    /// After the fields, each on a line of its own.
+    /// The hints follow the fields, each on a line of its own.
     Below,
 }
 

@@ -1,6 +1,7 @@
 //! `ossc-agent manual`: generates the manual pages and the shell completions.
 //!
-//! Packages ship them beside the program, and only the program knows its own options. `cargo xtask dist` runs it.
+//! Packages ship these files beside the program. The program generates them, because only the program knows its own
+//! options. `cargo xtask dist` runs this command.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -36,15 +37,17 @@ fn write(directory: &Path, command: clap::Command) -> io::Result<()> {
     clap_mangen::generate_to(command, directory)
 }
 
-/// The completions for a shell. Works around two bugs of `clap_complete` 4.6 that hide those of all subcommands.
+/// The completions for a shell. Works around two bugs of `clap_complete` 4.6 that break the completions of all
+/// subcommands.
 fn completions(command: &mut clap::Command, shell: Shell) -> io::Result<String> {
     let mut script = Vec::new();
     generate(shell, command, PROGRAM, &mut script);
     let script = String::from_utf8(script).map_err(io::Error::other)?;
     Ok(match shell {
-        // A hyphen in the name of the program has two forms.
+        // The script spells the hyphen in the program's name in two different ways, so unify them.
         Shell::Bash => script.replace("ossc__subcmd__agent", "ossc__agent"),
-        // The PROGRAM after `--` is taken for the first word, and the subcommand for the second.
+        // The script takes the PROGRAM after `--` for the first word, and the subcommand for the second. Remove the
+        // PROGRAM.
         Shell::Zsh => {
             let lines =
                 script.lines().filter(|line| !line.starts_with("'::command -- Program to start when"));

@@ -1,7 +1,7 @@
 //! `ossc-agent order`: shows, exports, imports and forgets learned read orders.
 //!
-//! It uses only the state directory, whether an agent is running or not. Results go to standard output, errors to
-//! standard error.
+//! A learned order lists the ranges of a model in the order in which a program has read them. This command uses only
+//! the state directory, whether an agent is running or not. Results go to standard output, errors to standard error.
 
 use std::fmt::Write as _;
 use std::fs::File;
@@ -19,9 +19,9 @@ use ossc_base::{BlockSize, ByteSize, Layout};
 use ossc_config::{Environment, Flags};
 use ossc_order::{AccessStep, ModelId, PlanFileError, PlanStore, RecordedRuns, Run, StartRecord};
 
-/// Maximum size of an imported file, in bytes. `PlanStore` does not load larger ones.
+/// Maximum size of an imported file, in bytes. `PlanStore` does not load larger files.
 const MAX_IMPORT: u64 = 64 << 20;
-/// Stands for standard input or output.
+/// The path that stands for standard input or standard output.
 const STANDARD: &str = "-";
 
 /// Arguments of `ossc-agent order`.
@@ -203,13 +203,13 @@ fn select(store: &PlanStore, text: &str) -> Result<ModelId, Error> {
     }
 }
 
-/// Runs a subcommand on the start records (`--starts`).
+/// Runs a subcommand on the records of which files the programs of `run` read at startup (`--starts`).
 fn perform_on_starts(task: OrderCommand) -> Result<(), Error> {
     let store = crate::run::readahead::start_records().ok_or(Error::NoHome)?;
     let command =
         |id: &ModelId| store.load_start(id).ok().flatten().map_or("(damaged)".into(), |it| it.command);
 
-    // Selects records by their id or by the end of their command, or all records without a text.
+    // Selects records by their id or by the end of their command, or all records if no text is given.
     let select = |text: Option<&String>| -> Result<Vec<ModelId>, Error> {
         let mut ids = store.list()?;
         let Some(text) = text else { return Ok(ids) };
@@ -256,7 +256,7 @@ fn perform_on_starts(task: OrderCommand) -> Result<(), Error> {
 #[cfg(test)]
 mod tests;
 
-/// The orders of one model, or of all. A damaged file among all is reported and skipped.
+/// Loads the orders of one model, or of all models. When loading all, a damaged file is reported and skipped.
 fn load(store: &PlanStore, model: Option<&str>) -> Result<Vec<RecordedRuns>, Error> {
     if let Some(model) = model {
         return Ok(store.load(&select(store, model)?)?.into_iter().collect());
@@ -274,7 +274,7 @@ fn load(store: &PlanStore, model: Option<&str>) -> Result<Vec<RecordedRuns>, Err
 }
 
 const JSON_VERSION: u32 = 1;
-/// Digits of an id that tell models apart in practice.
+/// The number of digits of an id that are shown. This many tell models apart in practice.
 const SHORT_ID: usize = 12;
 
 /// Describes the learned orders of these models.

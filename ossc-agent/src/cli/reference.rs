@@ -1,10 +1,10 @@
 //! Generates docs/reference/cli.md from the help texts of all commands.
 //!
-//! The example of the same name writes the file, and a test here fails if it is out of date.
+//! The Cargo example `reference` writes the file, and a test here fails if it is out of date.
 
 use std::fmt::Write as _;
 
-/// Width in columns, whatever terminal the program runs in.
+/// The width of the page in columns, regardless of the terminal that the program runs in.
 const WIDTH: usize = 100;
 
 const HEAD: &str = "# Commands

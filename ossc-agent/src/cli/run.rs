@@ -135,7 +135,8 @@ fn find_privileges(may_use_sudo: bool) -> Privileges {
     }
 }
 
-/// Starts the helper that reads the program's own files ahead. It also serves a program without a model.
+/// Starts the helper process that prefetches the program's own files, such as its libraries. The helper also runs for a
+/// program without a model.
 fn start_readahead(flags: &Flags, environment: &Environment) {
     let Some(log) = ossc_config::warmup(flags, environment) else { return };
     if readahead::start_records().is_none() {
@@ -143,7 +144,7 @@ fn start_readahead(flags: &Flags, environment: &Environment) {
     }
 
     let helpers = Helpers { program: std::process::id(), log, is_level_given: flags.log_level.is_some() };
-    // Without that helper, the program only starts more slowly.
+    // An error is harmless: without that helper, the program only starts more slowly.
     helpers.start(Task::ReadAhead { command: flags.command.clone() }).ok();
 }
 
@@ -157,8 +158,8 @@ fn take_over_from_sidecar(environment: &Environment) {
     }
 }
 
-/// Starts the program as it was typed, unless the user has named a model in a setting. A mistake in the settings is
-/// then the user's to correct.
+/// Handles an error in the settings by starting the program as it was typed. If a setting names a model, the error is
+/// reported instead, because the user has to correct that setting.
 fn start_without_model(error: ossc_config::Error, flags: &Flags, environment: &Environment) -> Exit {
     let has_variable = [OSSC_FROM, "OSS_PATH"].iter().any(|name| environment.get(name).is_some());
     let names_source = !flags.from.is_empty() || flags.config.is_some() || has_variable;
@@ -172,8 +173,8 @@ fn start_without_model(error: ossc_config::Error, flags: &Flags, environment: &E
 
 /// Starts the log. Returns the settings that are in effect, and the log file.
 ///
-/// Falls back to standard error unless a flag names the file, because the one in a configuration may belong to root's
-/// service.
+/// Falls back to standard error unless a flag names the file, because the log file in a configuration file may belong
+/// to root's service.
 fn start_log(log: &Log, flags: &Flags) -> Result<(Log, Option<Arc<LogFile>>), Error> {
     let start = |log: Log| logging::start_brief(&log, flags.log_level.is_some()).map(|file| (log, file));
 
@@ -186,7 +187,8 @@ fn start_log(log: &Log, flags: &Flags) -> Result<(Log, Option<Arc<LogFile>>), Er
     }
 }
 
-/// Runs `run --sidecar`. A mistake in the settings does not end it, because the pod would then never become ready.
+/// Runs `run --sidecar`. A mistake in the settings does not end the sidecar, because the pod would then never become
+/// ready.
 fn run_sidecar(flags: &Flags, environment: &Environment) -> Exit {
     let Some(lock_path) = environment.get(OSSC_SIDECAR_LOCK) else {
         let message = format_args!(
@@ -207,14 +209,14 @@ fn run_sidecar(flags: &Flags, environment: &Environment) -> Exit {
 
 /// Runs the agent that sudo has started for the process `launcher`.
 ///
-/// Unlike a helper, it reads the settings itself: root may read a configuration file that the user cannot, and an
-/// agent restarts by executing its own command line.
+/// Unlike the other helper processes of `run`, this agent reads the settings itself. There are two reasons: root may
+/// read a configuration file that the user cannot, and an agent restarts by executing its own command line.
 fn run_elevated_agent(flags: &Flags, environment: &Environment, launcher: u32) -> Exit {
     let config = match ModelSettings::read(flags, environment).and_then(|it| it.for_elevated_agent()) {
         Ok(config) => config,
         Err(error) => return exit::report(&error.into(), false),
     };
-    // Only the launcher passes the secrets on to the program.
+    // The agent can wipe all secrets, because the launcher starts the program and passes the secrets on to it.
     privileges::wipe_env_vars(&ossc_config::secret_variables());
 
     let log_file = match start_log(&config.log, flags) {
@@ -227,7 +229,8 @@ fn run_elevated_agent(flags: &Flags, environment: &Environment, launcher: u32) -
     let from_launcher = FromLauncher { pid: Some(launcher), answer: request::take_listing() };
     let mut has_started = false;
     match agent::run(&config, from_launcher, ListenFds::none(), log_file, &mut has_started) {
-        // The launcher joins the other load, or reports this error.
+        // Do not report that the directory is busy. The launcher either joins the other load, or reports this error
+        // itself.
         Err(error @ Error::Load(LoadError::ModelDir(ossc_modeldir::Error::Busy { .. }))) if !has_started => {
             exit::of_error(&error)
         }
@@ -235,7 +238,7 @@ fn run_elevated_agent(flags: &Flags, environment: &Environment, launcher: u32) -
     }
 }
 
-/// `ossc-agent elevate`.
+/// Runs `ossc-agent elevate`, the process that sudo starts for `run --sudo` and for `trace`.
 pub(super) fn elevate() -> Exit {
     let served = match sudo::connect() {
         Ok(Some((sudo::Task::Run, socket))) => request::execute(socket).map(|never| match never {}),

@@ -1,7 +1,7 @@
 //! Removes signed URLs from the process list, where every user could read them.
 //!
-//! The program re-executes itself with the URLs in an environment variable. The copies of itself that it spawns inherit
-//! both forms.
+//! The program re-executes itself with redacted URLs in its arguments, and the full URLs in an environment variable.
+//! The copies of itself that it spawns inherit both forms.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
@@ -16,7 +16,7 @@ fn hidden(word: &str) -> Option<OsString> {
     if query.contains("sig=") { Some(format!("{url}?***").into()) } else { None }
 }
 
-/// Re-executes the program with redacted arguments. Returns only if no argument contains a SAS, or if that fails.
+/// Re-executes the program with redacted arguments. Returns only if no argument contains a SAS, or if the exec fails.
 pub(super) fn hide() {
     let mut arguments = Vec::new();
     let mut signed = Vec::new();

@@ -127,7 +127,7 @@ impl Status {
         let mut has_broken_off = false;
         let first = client.status().await.ok();
         let kind = first.as_ref().map(|snapshot| snapshot.agent.kind);
-        // A download that ends before it unpacks a layer leaves no state.
+        // Remember this, because a download that ends before it has unpacked an image layer leaves no state to examine.
         let was_unpacking = first.is_some_and(|snapshot| snapshot.unpacking);
 
         loop {
@@ -150,7 +150,7 @@ impl Status {
                         exit::with_message("the download has ended", Exit::SUCCESS)
                     };
                 }
-                // An agent removes its socket only if it exits cleanly.
+                // An agent removes its socket only if it exits cleanly, so a missing socket means a clean exit.
                 Err(ossc_status::Error::NoAgent { .. }) if was_there || has_broken_off => {
                     return exit::with_message("the agent has exited", Exit::SUCCESS);
                 }
@@ -207,7 +207,7 @@ impl Status {
         })
     }
 
-    /// Prints one status. Returns the exit status, unless another status follows.
+    /// Prints one status. Returns the exit status of the command, or `None` if another status will follow.
     fn print(&self, text: &str, is_first: bool) -> Option<Exit> {
         let begin = match (self.is_screen(), is_first) {
             (false, _) => "",
@@ -254,13 +254,15 @@ async fn check_ready(which: &AgentSelector, ready: ReadyCondition, wait: bool) -
                     }
                     why
                 }
-                // A download ends with its load, and an agent with --exit-when-complete may end between two queries.
+                // No process answers, but the model is complete. A download exits when its load ends, and an agent with
+                // --exit-when-complete may exit between two queries.
                 Err(NoAgent { .. })
                     if wait && (seen.is_some() || which.url().is_some()) && agent::is_loaded(dir) =>
                 {
                     return Exit::SUCCESS;
                 }
-                // An agent may be restarted, and a downloader of `run` may have a standby.
+                // A download has vanished. Unlike an agent, it is not restarted, but a standby downloader of `run` may
+                // take over. So check once more after a pause.
                 Err(NoAgent { .. }) if seen.take_if(|kind| *kind == LoaderKind::Download).is_some() => {
                     tokio::time::sleep(POLL_INTERVAL).await;
                     if UsageLock::is_held(dir) || agent::is_loaded(dir) {
@@ -290,7 +292,8 @@ async fn check_ready(which: &AgentSelector, ready: ReadyCondition, wait: bool) -
     }
 }
 
-/// Reports why a query was not answered. A load that ended with a complete model needs no advice to start one.
+/// Reports why a query was not answered. If the last load completed the model, the message does not advise starting a
+/// load.
 fn report_unanswered(error: &ossc_status::Error) -> Exit {
     match error {
         ossc_status::Error::NoAgent(dir) if agent::is_loaded(dir) => {
@@ -325,10 +328,11 @@ fn unready_reason(snapshot: &Snapshot, ready: ReadyCondition) -> Option<String> 
         ));
     }
 
-    // A download may still have to give the files their names.
+    // Only an agent's state can be trusted here. A download may still have to make its complete files visible.
     let is_agent = snapshot.agent.kind == LoaderKind::Agent;
     let is_ready = is_agent && (snapshot.state == LoadState::Complete || ready == ReadyCondition::Visible);
-    // The download of a model in memory lasts as long as its copy or its programs, which do not wait for that.
+    // A model that is whole in memory is ready too. Its download keeps running for the disk copy or for its programs,
+    // but programs do not wait for the download to end.
     if is_ready || snapshot.is_whole_in_memory() {
         return None;
     }
@@ -363,7 +367,7 @@ impl AgentSelector {
         ossc_config::model_dir(&flags, &Environment::from_process())
     }
 
-    /// The URL that stands for the directory, and whether it is that of a hub.
+    /// The URL that the user gave in place of a directory, and whether it is a hub's URL.
     fn url(&self) -> Option<(&str, bool)> {
         let url = self.model_dir.as_ref()?.to_str().filter(|text| text.contains("://"))?;
         Some((url, ossc_origin::parse_url(url)?.0.hub.is_some()))
@@ -414,7 +418,7 @@ impl Cancel {
 impl FileSelector {
     /// `ossc-agent prefetch`.
     pub(super) fn prefetch(mut self) -> Exit {
-        // Each request puts its files in front of all others, so the first path comes last.
+        // Each request puts its files in front of all others, so send the first path last.
         self.paths.reverse();
         self.send_requests(
             async |client, name| client.prefetch(name).await.map(|done| (done.files, done.missing_bytes)),
@@ -430,7 +434,8 @@ impl FileSelector {
         )
     }
 
-    /// Sends a request for each path, even after the agent rejected one. Prints the totals of files and bytes.
+    /// Sends a request for each path, even after the agent rejected an earlier request. Prints the totals of files and
+    /// bytes.
     fn send_requests(
         self,
         ask: impl AsyncFn(&Client, &str) -> Result<(u64, u64), ossc_status::Error>,

@@ -1,4 +1,4 @@
-//! `ossc-agent supervise`: process 1 of the container image.
+//! `ossc-agent supervise`: runs as process 1 of a container, and restarts the agent.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -16,13 +16,15 @@ pub(super) struct Supervise {
 
 impl Supervise {
     pub(super) fn run(mut self, command: &clap::Command) -> Exit {
-        // `docker run IMAGE download ...`: nothing is to be restarted, and any user may do it.
+        // Execute a subcommand directly, as in `docker run IMAGE download ...`. It needs no restarts, and any user may
+        // run it.
         if self.arguments.first().is_some_and(|first| command.find_subcommand(first).is_some()) {
             let start = std::env::current_exe().map(|path| Command::new(path).args(&self.arguments).exec());
             return exit::of_system("start the subcommand", start.unwrap_or_else(|error| error), false);
         }
 
-        // clap removes a leading `--`. A first argument without a dash is then a PROGRAM, because all options have one.
+        // clap removes a leading `--`. Restore it if the first argument has no dash: that argument must be a PROGRAM,
+        // because every option begins with a dash.
         if self.arguments.first().is_some_and(|first| !first.as_encoded_bytes().starts_with(b"-")) {
             self.arguments.insert(0, "--".into());
         }

@@ -1,4 +1,7 @@
-//! `ossc-agent trace`: parses the arguments, runs the trace and sets the exit status. The work is in `ossc_trace`.
+//! `ossc-agent trace`: parses the arguments, runs the trace and sets the exit status.
+//!
+//! The work is done in `ossc_trace`. Its *probes* are the eBPF programs that observe the traced processes. They need
+//! privileges, so they may run in a separate process under sudo, the *tracer*.
 
 mod hints;
 
@@ -123,7 +126,8 @@ impl Trace {
         let outcome = match elevate_if_needed() {
             Some(Elevated { mut process, socket }) => {
                 let outcome = ossc_trace::run(&config, Tracer::Connected(socket));
-                // The tracer exits when its socket closes. It has reported any failure through that.
+                // The tracer exits when its socket closes. Its exit status can be ignored, because it has reported any
+                // failure through the socket.
                 process.wait().ok();
                 outcome
             }
@@ -147,13 +151,13 @@ pub(super) fn serve(socket: UnixStream) -> io::Result<()> {
 }
 
 fn start_logging() {
-    // Users wait for the lines of the trace, so only problems are logged.
+    // The user is waiting for the output of the trace, so the log shows only problems.
     logging::start_on_stderr(LogLevel::Warn, LogFormat::Human);
 }
 
 /// Starts the tracer through sudo, if this process may not load eBPF programs itself.
 ///
-/// If that fails, the trace is tried without privileges, and its error says which ones it needs.
+/// If that fails, the trace is tried without privileges, and its error names the privileges that it needs.
 fn elevate_if_needed() -> Option<Elevated> {
     let has_probes = privileges::has(Capability::CAP_BPF) && privileges::has(Capability::CAP_PERFMON);
     let is_administrator = privileges::has(Capability::CAP_SYS_ADMIN);
@@ -170,7 +174,8 @@ fn elevate_if_needed() -> Option<Elevated> {
     }
 }
 
-/// Runs `trace --start`. The table is printed when the start is over.
+/// Runs `trace --start`. Prints a table of the bytes that were read ahead and used in each file, once the program has
+/// finished starting.
 fn trace_start(words: &[OsString]) -> io::Result<ExitStatus> {
     let (program, arguments) = words.split_first().ok_or(io::ErrorKind::NotFound)?;
     if crate::run::readahead::start_records().is_none() {

@@ -17,7 +17,7 @@ use ossc_warm::{MemoryUse, Warmer, WarmupFile, WarmupProgress};
 
 /// Interval at which the progress is polled.
 const TICK: Duration = Duration::from_millis(20);
-/// If memory is short for this long, it is not expected to become free.
+/// How long to wait for free memory. After this time, the memory is not expected to become free.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Arguments of `ossc-agent warm`.
@@ -75,7 +75,7 @@ impl Warm {
     }
 }
 
-/// Opens the files to read. A file with several names is read once.
+/// Opens the files to read. A file with several hard links is read once.
 fn open_files(paths: &[PathBuf]) -> Result<Vec<WarmupFile>, (PathBuf, io::Error)> {
     let mut found = FileTree::default();
     for path in paths {

@@ -20,7 +20,7 @@ pub(super) fn report_outcome(result: Result<Outcome, Error>, log_on_stderr: bool
     }
 }
 
-/// Reports an error. For a program that cannot be started, the status is that of a shell.
+/// Reports an error. If the program cannot be started, the exit status is the one that a shell would return.
 pub(super) fn report(error: &Error, log_on_stderr: bool) -> Exit {
     let exit = exit::report(error, log_on_stderr);
     hints::suggest_for_missing_program(error, &caller::arguments());
@@ -31,8 +31,8 @@ pub(super) fn report(error: &Error, log_on_stderr: bool) -> Exit {
     }
 }
 
-/// Dies from the same signal as the program, if one killed it. A shell aborts its script only if SIGINT has killed the
-/// process that it waits for.
+/// Dies from the same signal as the program, if one killed it. That matters because a shell aborts its script only if
+/// SIGINT has killed the process that it waits for.
 fn exit_like(outcome: Outcome) -> Exit {
     if let Outcome::CommandExited(status) = outcome
         && let Some(signal) = status.signal()

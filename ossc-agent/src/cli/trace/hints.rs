@@ -1,4 +1,4 @@
-//! Names the command that works when `trace` would measure something else than the user's start.
+//! Suggests a better command when `trace` would not measure what the user expects.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -15,7 +15,7 @@ const CONTAINER_CLIENTS: [&str; 2] = ["docker", "nerdctl"];
 /// The slice that the hint proposes for a container. Both cgroup drivers of Docker accept this name.
 const SLICE: &str = "inference.slice";
 
-/// Warns if the program will not be the one that the user wants to measure.
+/// Warns if the trace will miss the real program, or will start it differently than the user normally does.
 pub(super) fn before_trace(config: &Config) {
     if config.cgroups.is_empty()
         && let Some(line) = line_for_container(&config.command)
@@ -32,7 +32,7 @@ pub(super) fn before_trace(config: &Config) {
     }
 }
 
-/// Warns if the program has become a daemon.
+/// Warns if the program has left processes running, such as a daemon, which the trace did not follow.
 pub(super) fn after_trace(config: &Config, outcome: Outcome) {
     if outcome.left_processes && !config.command.is_empty() {
         print_message(format_args!(
@@ -47,7 +47,7 @@ fn is_root_through_sudo() -> bool {
     geteuid().is_root() && Environment::from_process().get("SUDO_UID").is_some_and(|user| user != "0")
 }
 
-/// The line that traces the container of a command such as `docker run`, or `None` for any other command.
+/// The command line that traces the container of a command such as `docker run`, or `None` for any other command.
 fn line_for_container(command: &[OsString]) -> Option<String> {
     let is_client = |word: &OsString| {
         Path::new(word).file_name().is_some_and(|name| CONTAINER_CLIENTS.iter().any(|client| name == *client))
