@@ -105,7 +105,8 @@ pub fn run(
         tracing::warn!(event = "needless_setting_found", "{warning}");
     }
     if let Some(argument) = &config.run.named_by {
-        let (from, model_dir) = (config.url(), config.files.model_dir.display());
+        let from = config.url();
+        let model_dir = config.files.model_dir.display();
         tracing::info!(event = "model_named_by_command", argument, from, %model_dir, "loading the model that the command names");
     }
 

@@ -217,7 +217,8 @@ pub fn run() -> Exit {
         Err(error) => return report(&error, false),
     };
     let log_on_stderr = log.is_none();
-    match agent::run(&config, agent::FromLauncher::default(), listen_fds, log, &mut false) {
+    let mut has_started = false;
+    match agent::run(&config, agent::FromLauncher::default(), listen_fds, log, &mut has_started) {
         Ok(outcome) => Exit::from(outcome),
         Err(error) => {
             let exit = report(&error, log_on_stderr);

@@ -42,13 +42,17 @@ pub(super) enum Connector {
 impl Connector {
     /// Runs the subcommand.
     pub(super) fn run(self) -> Exit {
-        let cannot_load =
-            |source| exit::of_system("start the load that the Connector's variables describe", source, false);
+        // The text completes the message "cannot ...".
+        let log_on_stderr = false;
+        let cannot_load = |source| {
+            exit::of_system("start the load that the Connector's variables describe", source, log_on_stderr)
+        };
         match self {
             Self::Install { path } => install(&path),
             Self::Uninstall { path } => uninstall(&path),
             Self::Coordinate => coordinate(start_log).map_or_else(cannot_load, |()| Exit::SUCCESS),
             Self::Attach { pid } => {
+                // `attach` returns only if it fails.
                 let Err(source) = connector::attach(pid, start_log);
                 cannot_load(source)
             }
@@ -65,8 +69,9 @@ fn install(path: &Path) -> Exit {
             );
             return exit::with_message(message, Exit::LOCAL);
         }
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-        Ok(true) | Err(_) => write_library(path),
+        Ok(true) => write_library(path),
+        Err(error) if error.kind() == ErrorKind::NotFound => write_library(path),
+        Err(error) => Err(error),
     };
     report_change(path, written)
 }
@@ -74,8 +79,9 @@ fn install(path: &Path) -> Exit {
 fn uninstall(path: &Path) -> Exit {
     let removed = match is_own_library(path) {
         Ok(true) => fs::remove_file(path),
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-        Ok(false) | Err(_) => Ok(()),
+        Ok(false) => Ok(()),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(error),
     };
     report_change(path, removed)
 }
@@ -92,8 +98,10 @@ fn report_change(path: &Path, changed: std::io::Result<()>) -> Exit {
 /// Starts the log, and silently falls back to standard error if the log file is not writable. No warning is needed
 /// here, because `ossc-agent run`, which the load executes later, reports that problem.
 fn start_log(log: &Log) {
-    if logging::start_brief(log, false).is_err() {
+    let is_level_given = false;
+    let started = logging::start_brief(log, is_level_given);
+    if started.is_err() {
         // This cannot fail, because only opening a log file can.
-        logging::start_brief(&Log { path: None, ..log.clone() }, false).ok();
+        logging::start_brief(&Log { path: None, ..log.clone() }, is_level_given).ok();
     }
 }

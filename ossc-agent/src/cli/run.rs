@@ -139,7 +139,8 @@ fn find_privileges(may_use_sudo: bool) -> Privileges {
 /// program without a model.
 fn start_readahead(flags: &Flags, environment: &Environment) {
     let Some(log) = ossc_config::warmup(flags, environment) else { return };
-    if readahead::start_records().is_none() {
+    let has_record_store = readahead::start_records().is_some();
+    if !has_record_store {
         return;
     }
 

@@ -39,6 +39,7 @@ pub(super) fn hide() {
             .arg0(name)
             .args(rest)
             .env(env_vars::internal::OSSC_SIGNED_URLS, serde_json::Value::from(signed).to_string());
+        // If the exec fails, the command still works, with the URLs visible.
         drop(start_state::restore(&mut again).exec());
     }
 }

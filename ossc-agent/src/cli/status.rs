@@ -133,7 +133,8 @@ impl Status {
         loop {
             match self.describe(client).await {
                 Ok(text) => {
-                    if let Some(exit) = self.print(&text, !was_there && !has_broken_off) {
+                    let is_first = !was_there && !has_broken_off;
+                    if let Some(exit) = self.print(&text, is_first) {
                         return exit;
                     }
                     was_there = true;

@@ -159,9 +159,9 @@ fn start_logging() {
 ///
 /// If that fails, the trace is tried without privileges, and its error names the privileges that it needs.
 fn elevate_if_needed() -> Option<Elevated> {
-    let has_probes = privileges::has(Capability::CAP_BPF) && privileges::has(Capability::CAP_PERFMON);
+    let may_load_probes = privileges::has(Capability::CAP_BPF) && privileges::has(Capability::CAP_PERFMON);
     let is_administrator = privileges::has(Capability::CAP_SYS_ADMIN);
-    if has_probes || is_administrator || !sudo::can_provide(Capability::CAP_SYS_ADMIN) {
+    if may_load_probes || is_administrator || !sudo::can_provide(Capability::CAP_SYS_ADMIN) {
         return None;
     }
 
@@ -178,7 +178,8 @@ fn elevate_if_needed() -> Option<Elevated> {
 /// finished starting.
 fn trace_start(words: &[OsString]) -> io::Result<ExitStatus> {
     let (program, arguments) = words.split_first().ok_or(io::ErrorKind::NotFound)?;
-    if crate::run::readahead::start_records().is_none() {
+    let has_record_store = crate::run::readahead::start_records().is_some();
+    if !has_record_store {
         print_message(
             "nothing is read ahead or recorded; hint: set HOME or XDG_STATE_HOME to a folder of this user",
         );

@@ -106,8 +106,11 @@ fn warm(sources: Vec<WarmupFile>, may_reclaim: bool) -> io::Result<WarmupProgres
         }
         if !progress.lacks_memory {
             short_since = None;
-        } else if short_since.get_or_insert_with(Instant::now).elapsed() >= MEMORY_TIMEOUT {
-            return Ok(progress);
+        } else {
+            let since = *short_since.get_or_insert_with(Instant::now);
+            if since.elapsed() >= MEMORY_TIMEOUT {
+                return Ok(progress);
+            }
         }
         thread::sleep(TICK);
     }
