@@ -443,7 +443,8 @@ pub fn warmup(flags: &Flags, env: &Environment) -> Option<Log> {
     if no_warm { None } else { Some(log(flags)) }
 }
 
-/// The settings of peers alone, if a flag or a variable names peers and nothing names a model. Called for `doctor`.
+/// Returns only the peer settings, for `ossc-agent doctor`. Returns `None` unless a flag or a variable names peers and
+/// nothing names a model.
 ///
 /// # Errors
 /// If the configuration file is absent or invalid, because it may name a model, or if a setting is invalid.

@@ -81,7 +81,9 @@ impl BlobLocks {
         try_lock(&folder.handle).unwrap_or(true)
     }
 
-    /// Takes the locks of these objects, and returns those that the client does not fetch itself.
+    /// Takes the locks of these objects, and returns the objects that the load must fetch.
+    ///
+    /// An object is left out if a client holds its lock, or has already completed its blob.
     ///
     /// # Errors
     /// If the cache is read-only, or does not support flock(2).

@@ -151,7 +151,6 @@ pub(crate) fn remove_partial_files(cache: &HubCache, object: &Object, lock: Blob
 /// beyond that beginning. It is always removed if the client runs next (`is_next`) or needs the space.
 ///
 /// # Errors
-///
 /// If a file cannot be removed.
 pub fn write_partial_files(cache: &HubCache, model: &ModelFiles, is_next: bool) -> Result<()> {
     if paths::is_mounted(cache) {

@@ -1,7 +1,8 @@
-//! A load without gate and keeper, which any user may run.
+//! Runs a download, the kind of load that needs no privileges.
 //!
-//! A file appears under its name only once it is complete and its checksum matches (`publisher`). An agent that starts
-//! later on the same directory resumes from these files.
+//! Unlike an agent, a download cannot block readers in the kernel. Therefore a file appears under its name only once it
+//! is complete and its checksum matches (`publisher`). An agent that starts later on the same directory resumes from
+//! these files.
 
 mod early_copy;
 mod observer;
@@ -31,7 +32,7 @@ use crate::trace::LoadTrace;
 use ossc_modeldir::Error::NoSpace;
 use ossc_spec::LoadSpec;
 
-/// How often a download restarts after a load on another node replaced its files.
+/// How many times a download restarts after a load on another node has replaced its files.
 const MAX_RESTARTS: u32 = 8;
 
 /// Fetches the objects of `spec` that are missing at its destination. Data fetched before an interruption or an error
@@ -48,7 +49,8 @@ pub async fn download<O: DownloadObserver>(
     download_from(None, spec, target, observer, monitor).await
 }
 
-/// Like [`download`], but begins with the `answer` that the source has given to an earlier plan, if there is one.
+/// Like [`download`], but uses the `answer` that an earlier plan received from the source, if there is one, instead of
+/// listing the source again.
 ///
 /// # Errors
 /// As for [`download`].
@@ -64,7 +66,7 @@ pub async fn download_from<O: DownloadObserver>(
     let trace = LoadTrace::start(&observers);
 
     let policy = spec.wait_mode.policy();
-    // Never restart under a running program: it is waiting for the files that were laid out first.
+    // Never restart under a running program: it is waiting for the files that the first attempt created.
     let mut restarts = if policy.has_running_program { MAX_RESTARTS } else { 0 };
     let mut may_fall_back = policy.accepts_earlier_version && !policy.has_running_program;
 
@@ -131,7 +133,8 @@ pub async fn download_from<O: DownloadObserver>(
             && policy.client.is_online()
             && matches!(error, Error::ModelDir(NoSpace { .. }))
         {
-            // Best effort: the hub's client reports the error if space is still short.
+            // Free the space of the incomplete files for the hub's client. An error is harmless, because the client
+            // reports it if space is still short.
             ossc_hub_cache::discard_hidden_files(cache).ok();
         }
 
@@ -163,7 +166,8 @@ async fn offer(observer: &mut impl DownloadObserver, plan: &mut Plan<'_>) -> Res
     Ok(())
 }
 
-/// Runs `work`, unless the observer ends the download first. Meanwhile, appends the observer's demands to `demanded`.
+/// Runs `work`, unless the observer ends the download first. Meanwhile, appends the names of the files that the
+/// observer asks for to `demanded`.
 async fn unless_ended<T>(
     observer: &mut impl DownloadObserver,
     demanded: &mut Vec<String>,

@@ -158,7 +158,6 @@ impl Load {
     /// readers of these files.
     ///
     /// # Errors
-    ///
     /// If incomplete files cannot be hidden.
     pub fn undo(self, is_takeover: bool) -> Result<()> {
         let destination = self.placement.destination.clone();
@@ -171,7 +170,6 @@ impl Load {
     /// processes that have read the files.
     ///
     /// # Errors
-    ///
     /// If the progress cannot be saved, or the incomplete files cannot be passed on to a hub's client.
     pub fn finish(self, end: End, readers: &[u32]) -> Result<()> {
         self.placement.finish(end, readers)

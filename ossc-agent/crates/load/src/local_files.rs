@@ -15,7 +15,6 @@ impl Plan<'_> {
     /// checks that the files exist.
     ///
     /// # Errors
-    ///
     /// If the load of the files is unfinished, or only some shards of a sharded file exist.
     pub fn use_local_files(self) -> Result<()> {
         let Destination::Directory(model_dir) = &self.destination else { return Ok(()) };

@@ -164,7 +164,6 @@ impl MemoryFacts {
     /// the kernel would then kill the load.
     ///
     /// # Errors
-    ///
     /// If the model directory is on a tmpfs with room for the model, but the memory is too small.
     pub fn check_tmpfs(self) -> Result<()> {
         let need = self.missing.saturating_sub(self.hidden);

@@ -47,7 +47,6 @@ impl Plan<'_> {
     /// [`Self::cold_files`] that go into memory too.
     ///
     /// # Errors
-    ///
     /// If the settings ask for memory, and the model does not fit there.
     pub(crate) fn medium(&self, cold: &HashSet<String>) -> Result<Medium> {
         match self.memory_facts(cold) {

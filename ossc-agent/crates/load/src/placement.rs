@@ -50,7 +50,6 @@ impl Placement {
     /// Returns these files by the names under which the library requests them.
     ///
     /// # Errors
-    ///
     /// If the folder does not support symbolic links.
     pub fn show_placeholders(
         &self,

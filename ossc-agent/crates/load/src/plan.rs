@@ -185,7 +185,6 @@ impl<'a> Plan<'a> {
     /// request.
     ///
     /// # Errors
-    ///
     /// None in practice, because the plan's client has no source.
     pub fn for_version(spec: &'a LoadSpec, listed: &SavedListing) -> Result<Self> {
         let observers = Observers::default();

@@ -36,7 +36,6 @@ pub trait Readers {
 /// reports the progress of the image layers, which are unpacked first.
 ///
 /// # Errors
-///
 /// If layers cannot be unpacked, or the destination cannot store the files. The destination is then unchanged, except
 /// for verified layers.
 pub async fn start<R: Readers>(
@@ -110,7 +109,6 @@ impl Plan<'_> {
     /// condition is `wanted`.
     ///
     /// # Errors
-    ///
     /// If a load cannot fill the hub cache.
     pub fn prepare_destination(&mut self, wanted: impl Fn(Condition) -> bool) -> Result<bool> {
         let Listing { objects, excluded, is_recorded, hub, .. } = &mut self.listing;

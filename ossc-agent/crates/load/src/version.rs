@@ -143,7 +143,6 @@ pub struct Choice<V, E> {
 /// as down. `find_copy` returns the local version that fits a basis.
 ///
 /// # Errors
-///
 /// The error of `ask`, if the rules accept no copy or no copy exists. An error of `find_copy` is returned only before
 /// the source is asked.
 pub async fn choose<V, E: SourceError>(
