@@ -10,13 +10,22 @@ use ossc_spec::{MemoryUse, ProgramMemory};
 const VISIBLE_DEVICES: [&str; 3] = ["CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"];
 /// Settings of vLLM, SGLang, transformers and llama.cpp that choose a device.
 const DEVICE_SETTINGS: [&str; 4] = ["--device", "-dev", "VLLM_TARGET_DEVICE", "LLAMA_ARG_DEVICE"];
-/// Settings of these engines that keep weights in host memory.
-const HOST_SETTINGS: [&str; 16] = [
+/// Settings of these engines that keep weights or a cache in host memory.
+///
+/// The list need not be complete. If the kernel kills an engine with another such setting, the next start loads the
+/// model to the disk.
+const HOST_SETTINGS: [&str; 23] = [
     "--cpu-offload-gb",
     "--offload-group-size",
+    "--kv-offloading-size",
+    "--enable-sleep-mode",
     "VLLM_CPU_KVCACHE_SPACE",
     "VLLM_CPU_OMP_THREADS_BIND",
     "--kt-weight-path",
+    "--enable-hierarchical-cache",
+    "--hicache-size",
+    "--enable-paged-experts",
+    "--enable-weights-cpu-backup",
     "SGLANG_USE_CPU_ENGINE",
     "-ot",
     "--override-tensor",
@@ -27,6 +36,7 @@ const HOST_SETTINGS: [&str; 16] = [
     "-ncmoe",
     "--n-cpu-moe",
     "LLAMA_ARG_N_CPU_MOE",
+    "--n-cpu-ffn",
     "GGML_CUDA_ENABLE_UNIFIED_MEMORY",
 ];
 /// The number of GPU layers that users commonly pass to llama.cpp to mean "all layers".
@@ -127,6 +137,10 @@ mod tests {
             ("env ROCR_VISIBLE_DEVICES=2 vllm serve /m", AllFree, AllFree),
             ("env VLLM_TARGET_DEVICE=cpu vllm serve /m", AllFree, AllFree),
             ("vllm serve /m --cpu_offload_gb 40", AllFree, AllFree),
+            ("vllm serve /m --kv-offloading-size 8", AllFree, AllFree),
+            ("vllm serve /m --enable-sleep-mode", AllFree, AllFree),
+            ("python3 -m sglang.launch_server --model-path /m --enable-hierarchical-cache", AllFree, AllFree),
+            ("llama-server -m a.gguf -ngl 99 --n-cpu-ffn 4", Copy, Copy),
             ("transformers serve /m", Conversion, Gpu),
             ("transformers serve /m --device cpu", Conversion, Conversion),
             ("llama-server -m a.gguf", Copy, Copy),
