@@ -1,10 +1,11 @@
 //! `ossc-agent run`: starts a program while its model loads.
 //!
-//! The process that the user starts is the launcher (`launch`). For each `model` of the command it makes one plan,
-//! lets `choice` order the possible `ways`, and tries them. It sends each helper process a `job`, and then becomes the
-//! program. `cli` turns the result into an exit status.
+//! The process that the user starts is the launcher (`launch`). The launcher makes one plan for each model of the
+//! command (`model`). There are several ways to make the program wait for its files (`ways`). `choice` puts them in
+//! order, and the launcher tries them in turn. The launcher sends each helper process its task (`job`), and then
+//! executes the program in its own process. `cli` turns the result into an exit status.
 //!
-//! A URL in the command gets its folder from `url_cache`. `preload` is the helper's side of the preloaded library.
+//! `url_cache` chooses the folder for a URL in the command. `preload` is the helper that answers the preloaded library.
 
 mod abandoned_load;
 pub(crate) mod caller;

@@ -1,6 +1,10 @@
 //! The event loop of a running load.
 //!
 //! `events` handles the events, from fetched files to signals, and `end` shuts the parts down in order.
+//!
+//! The gate is the fanotify listener that blocks readers until their bytes have arrived. The keeper is the process that
+//! keeps readers blocked while the agent restarts. The probes are the eBPF programs that observe file accesses. PROGRAM
+//! is the command that the user asked the agent to start.
 
 mod completion;
 mod end;
@@ -34,9 +38,11 @@ use ossc_load::{IdleTimeouts, Load, LoadEvent};
 use ossc_status::{EvictRequest, ProgressReporter, Server, StatusCollector};
 use ossc_sys::privileges;
 
-/// Interval at which the ready files are written. Until then, committed blocks are in the journals.
+/// The interval at which the ready files (the per-file records of downloaded blocks) are written. Between two writes,
+/// finished blocks are recorded in the journals.
 const PERSIST_EVERY: Duration = Duration::from_secs(2);
-/// How long a shutdown waits for blocks in flight: less than the 10 s that container runtimes give before SIGKILL.
+/// How long a shutdown waits for blocks in flight. It is less than the 10 s that container runtimes wait before
+/// SIGKILL.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How the loop ended.
@@ -60,7 +66,7 @@ pub(super) enum LoadEnd {
 enum ShutdownMode {
     /// The readers fail, and the files are hidden.
     FailReaders,
-    /// The keeper holds them for the next agent.
+    /// The keeper keeps the readers blocked until the next agent takes over.
     HandOver,
 }
 
@@ -69,13 +75,13 @@ enum Exit {
     /// The load is over.
     Ended(Outcome),
     Failed(Error),
-    /// The client of the program fetches the rest, because the load cannot.
+    /// The load cannot fetch the remaining files, so the program's hub client fetches them.
     Fallback(Error),
     /// The agent must restart, because an object changed in the object store.
     Restart,
 }
 
-/// The driver of a load in the agent.
+/// The state of the agent's event loop.
 struct AgentLoop<'a> {
     config: &'a Config,
     load: Load,
@@ -96,13 +102,13 @@ struct AgentLoop<'a> {
     persist: Interval,
     /// When the last file became complete.
     complete_at: Option<Instant>,
-    /// The readers that the destination knows of.
+    /// The readers that are already recorded in the destination.
     known_readers: Vec<u32>,
     /// Why the complete files are not a whole model.
     missing_shards: Option<Error>,
     /// Why the complete files must not replace the previous version.
     refusal: Option<ossc_load::Error>,
-    /// The version is final.
+    /// Whether the loaded version has been made final, so that it is no longer rolled back.
     is_confirmed: bool,
     /// When to unlink from the model directory the files that were moved into a hub cache.
     unstage_at: Option<Instant>,
@@ -137,7 +143,7 @@ pub(super) async fn run(
     match exit {
         Exit::Ended(outcome) => {
             ServiceNotifier::stopping();
-            // Detaching takes the kernel some time, so it overlaps with the shutdown.
+            // Start to detach the probes now. That takes the kernel some time, which then overlaps with the shutdown.
             agent.parts.probes.detach();
             let is_model_unneeded = agent.is_model_unneeded && outcome != Outcome::Complete;
             agent.shut_down(false).await.result?;
@@ -174,7 +180,7 @@ async fn keeper_ended(protection: Option<&ReaderProtection>, next_keeper_at: Opt
 }
 
 impl<'a> AgentLoop<'a> {
-    /// Starts everything that needs visible files. The load continues until the status server is dropped.
+    /// Starts every part that needs visible files. Also returns the status server, which runs until it is dropped.
     fn start(
         config: &'a Config,
         launcher: Option<u32>,
@@ -288,7 +294,8 @@ impl<'a> AgentLoop<'a> {
             }
 
             self.is_model_unneeded = matches!(need, None | Some(Need::FirstReader));
-            // If only the worker processes of an engine remain, the memory of the model can be freed in a moment.
+            // The remaining processes may be an engine's workers that are about to exit. Wait a moment for them, so
+            // that the memory of the model can be freed.
             let is_freeing = self.config.in_memory && !self.is_model_unneeded && self.command.may_be_ending();
             if need.is_none() || (!is_awaited && !is_freeing) {
                 return Some(Exit::Ended(Outcome::CommandExited(status)));
@@ -321,7 +328,8 @@ impl<'a> AgentLoop<'a> {
         }
     }
 
-    /// A restarted agent does not start the command, and does not know the status of one that already exited.
+    /// Whether the agent may restart. It may not if the PROGRAM has exited, because a restarted agent neither starts
+    /// the PROGRAM again nor knows its exit status.
     fn may_restart(&self) -> bool {
         self.command.pid().is_some() || self.config.command.is_empty()
     }

@@ -17,7 +17,7 @@ use ossc_modeldir::ModelFiles;
 use ossc_status::snapshot::LoaderKind;
 use ossc_status::{LoadComponents, LoadInfo, Server, ServerState, StatusCollector, own_host_names};
 
-/// Binds the port of the status server. Called first, so that a port in use leaves nothing to undo.
+/// Binds the port of the status server. Call this first, so that there is nothing to undo if the port is in use.
 pub(super) fn listen(config: &Config) -> Result<Option<TcpListener>, Error> {
     let Some(address) = config.status_address else { return Ok(None) };
     let fail = |source| Error::Http { address, source };
@@ -27,7 +27,7 @@ pub(super) fn listen(config: &Config) -> Result<Option<TcpListener>, Error> {
     Ok(Some(listener))
 }
 
-/// Starts the server of a download. `readers` wait in the preloaded library.
+/// Starts the server of a download. `readers` counts the programs that wait in the preloaded library.
 pub(super) fn serve_download(
     config: &Config,
     load: &Load,
@@ -41,8 +41,8 @@ pub(super) fn serve_download(
     (view, start(state, &load.model, port))
 }
 
-/// The server of a load while it unpacks layers. It runs until the server for the laid out files starts, so that the
-/// load never appears to have ended.
+/// The status server of a load that is unpacking image layers. It runs until the server for the model's files starts,
+/// so that the load never appears to have ended.
 pub(super) struct UnpackingServer {
     kind: LoaderKind,
     started: Instant,
@@ -52,13 +52,13 @@ pub(super) struct UnpackingServer {
 }
 
 impl UnpackingServer {
-    /// Does not start the server yet.
+    /// Creates the state, but does not start the server yet.
     pub(super) fn new(kind: LoaderKind) -> Self {
         let (cancel, cancellations) = unbounded_channel();
         Self { kind, started: Instant::now(), server: None, cancel, cancellations }
     }
 
-    /// Shows these layers, in place of earlier ones.
+    /// Shows the status of these layers, in place of any earlier layers.
     pub(super) fn serve(&mut self, config: &Config, layers: &LayerStreams, port: Option<TcpListener>) {
         let LayerStreams { model, fetcher, requests, .. } = layers;
         let components = LoadComponents::new(model, fetcher, requests);

@@ -96,7 +96,7 @@ fn roots() -> Result<Vec<PathBuf>, Exit> {
     UrlCache::roots(&Environment::from_process()).map_err(|error| exit::with_message(error, Exit::USAGE))
 }
 
-/// Removes the entries, and continues after one that cannot be removed.
+/// Removes the entries, and continues after an entry that cannot be removed.
 fn remove(entries: &[Entry], is_dry_run: bool) -> Exit {
     let mut exit = Exit::SUCCESS;
     let verb = if is_dry_run { "would remove" } else { "removed" };

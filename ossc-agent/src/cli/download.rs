@@ -1,4 +1,4 @@
-//! `ossc-agent download`: arguments, and the line that sums up the result.
+//! `ossc-agent download`: parses the arguments, and prints a summary of the result.
 
 use std::io::{self, IsTerminal as _};
 use std::path::PathBuf;
@@ -121,7 +121,7 @@ impl Download {
         let level = if self.quiet {
             LogLevel::Error
         } else if io::stderr().is_terminal() {
-            // A terminal shows a progress bar.
+            // A terminal shows a progress bar, which replaces the informational lines.
             LogLevel::Warn
         } else {
             LogLevel::Info
@@ -188,11 +188,11 @@ impl Download {
     }
 }
 
-/// Takes out the options whose effect a download cannot have, and returns each with what to do instead.
+/// Removes the options that a download cannot honor, and returns each option with advice on what to do instead.
 ///
-/// A script may pass the same options to the agent and to `download`, so none of them is an error. Environment
+/// A script may pass the same options to the agent and to `download`, so none of these options is an error. Environment
 /// variables and the configuration file cause no warning, because they may be meant for the node's agent. Options about
-/// readers, such as deadlines, are trivially met, because a download has no readers.
+/// blocked readers, such as deadlines, cause no warning either, because a download blocks no readers.
 fn take_ignored_options(flags: &mut Flags) -> Vec<(&'static str, &'static str)> {
     let options = [
         (flags.offline, "--offline", "`ossc-agent run --offline PROGRAM` uses the local files"),
@@ -211,7 +211,8 @@ fn take_ignored_options(flags: &mut Flags) -> Vec<(&'static str, &'static str)> 
         ignored.push((option, "leave it out, or load with `sudo ossc-agent --from URL --model-dir DIR`"));
     }
 
-    // These would change the settings of the load. Only an agent reads the others.
+    // Reset these options, because they would change the load. The other ignored options can stay, because only an
+    // agent reads them.
     flags.offline = false;
     flags.command.clear();
     flags.in_memory = false;
@@ -241,10 +242,10 @@ fn print_preview(Preview { fetched, removed, refusal }: Preview) -> Exit {
     }
 }
 
-/// Only the last line of a complete download names the directory.
+/// Prints the progress as a JSON line. Only the last line of a complete download names the directory.
 fn print_json(progress: &LoadProgress, model_dir: Option<&str>) {
     let line = json!({"ready": progress.present(), "total": progress.total, "model_dir": model_dir});
-    // The reader may have closed the pipe.
+    // Ignore an error, because the reader may have closed the pipe.
     print_all(format!("{line}\n")).ok();
 }
 

@@ -1,5 +1,5 @@
-//! Exit statuses of the program. Only this module defines their numbers. `cli` turns every outcome into one of them,
-//! and scripts and systemd units may rely on them.
+//! Exit statuses of the program. Only this module defines their numbers. `cli` turns every outcome into one of these
+//! statuses, and scripts and systemd units may rely on the numbers.
 
 use std::fmt::Display;
 use std::io;
@@ -35,8 +35,8 @@ Exit status:
   N  with a PROGRAM: its own status; 128 + signal if a signal killed it; 127 if it cannot be started;
      run: 126 if it exists but cannot be executed";
 
-/// Exits the process when tokio cannot spawn a thread. Tokio reports that by a panic in one task, for which a load
-/// would wait forever.
+/// Installs a panic hook that exits the process when tokio cannot spawn a thread. Tokio reports that failure by a panic
+/// in one task, and a load would wait forever for that task.
 #[expect(clippy::exit, reason = "a panic hook cannot return an error; the stored state survives any exit")]
 pub(super) fn exit_at_thread_limit() {
     let default = std::panic::take_hook();
@@ -119,8 +119,10 @@ impl Termination for Exit {
     }
 }
 
-/// Reports an error with its causes, once: in the log, and on standard error unless the log goes there
-/// (`log_on_stderr`). Returns the status for this kind of error.
+/// Reports an error with its causes, and returns the exit status for this kind of error.
+///
+/// The error is written to the log. It is also printed on standard error, unless the log already goes there
+/// (`log_on_stderr`).
 pub(super) fn report(error: &Error, log_on_stderr: bool) -> Exit {
     let message = url_cache::entries::explain(error);
     tracing::error!(name: FATAL_ERROR, event = "agent_failed", "{message}");
@@ -211,7 +213,8 @@ pub(super) fn report_status_error(error: &ossc_status::Error) -> Exit {
     })
 }
 
-/// Prints a message of clap: help and version to standard output with 0, mistakes to standard error with 2.
+/// Prints a message of clap. Help and version go to standard output with exit status 0, and usage errors go to standard
+/// error with exit status 2.
 pub(super) fn of_clap(error: &clap::Error) -> Exit {
     let status = if error.use_stderr() { 2 } else { 0 };
     match error.print() {

@@ -1,8 +1,8 @@
 //! Selects and groups what `-h` and `--help` show.
 //!
-//! `-h` fits one screen. `--help` adds the options that operators use, under headings. Tuning options and the commands
-//! that only units and images call are in the reference, the manual pages and the completions, which use [`grouped`]
-//! without [`abridged`].
+//! `-h` fits one screen. `--help` adds the options that operators use, under headings. Tuning options appear only in
+//! the reference, the manual pages and the completions. So do the commands that only systemd units and container images
+//! call. Those three documents use [`grouped`] without [`abridged`].
 
 use std::fmt::Write as _;
 
@@ -28,9 +28,9 @@ const MAIN_OPTIONS: [(&str, &str); 5] = [
 /// A heading and the ids of its options, separated by spaces.
 struct Group {
     heading: &'static str,
-    /// In `--help`.
+    /// The options that `--help` shows.
     shown: &'static str,
-    /// In the reference only.
+    /// The options that only the reference shows.
     hidden: &'static str,
 }
 
@@ -90,7 +90,7 @@ fn has(command: &Command, id: &str) -> bool {
     command.get_arguments().any(|arg| arg.get_id() == id)
 }
 
-/// Puts the options of a load under their headings, in this command and in those below it.
+/// Puts the options of a load under their headings, in this command and in its subcommands.
 pub(super) fn grouped(command: Command) -> Command {
     let mut command = command.mut_subcommands(grouped);
     if !loads(&command) {
@@ -117,7 +117,8 @@ pub(super) fn abridged(command: Command) -> Command {
     let main = listing(&command, "Commands", &MAIN_COMMANDS);
     let more = listing(&command, "More commands", &MORE_COMMANDS);
 
-    // Clap has one list of commands for both texts, so they are hidden there and listed before the options.
+    // Clap shows the same list of commands for `-h` and `--help`. So hide that list, and put a separate list before the
+    // options of each text.
     let command = command.mut_subcommands(|subcommand| abridged_options(subcommand).hide(true));
     abridged_options(command)
         .mut_arg("command", |arg| arg.hide(true))
@@ -148,7 +149,7 @@ fn abridged_options(command: Command) -> Command {
         command = command.after_long_help(REFERENCE);
     }
 
-    // The first source of `download` is a positional argument, and `--from` names further ones.
+    // The first source of `download` is a positional argument, and `--from` names further sources.
     let is_download = has(&command, "source");
     // `run` shows `--on-disk`, and so also its opposite.
     let is_run = has(&command, "on_disk");

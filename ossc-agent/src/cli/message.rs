@@ -1,8 +1,8 @@
 //! Prints messages and results of subcommands.
 //!
 //! The macros `println!` and `eprintln!` panic if the output is a closed pipe or a file on a full disk. A lost line
-//! must not end a load, so write errors on standard error are ignored. Control characters are escaped, because names in a
-//! text come from stores and from other users. Each hint of a message follows it on a line of its own.
+//! must not end a load, so write errors on standard error are ignored. Control characters are escaped, because names in
+//! a text come from stores and from other users. Each hint is printed on its own line after its message.
 
 use std::fmt::Display;
 use std::io::{ErrorKind, Write as _, stderr, stdout};
@@ -12,9 +12,9 @@ use ossc_base::text::escape_control;
 use ossc_config::Environment;
 use ossc_sys::standard_error;
 
-/// Begins the first line of a message.
+/// The prefix of the first line of a message.
 pub(super) const PROGRAM_PREFIX: &str = "ossc-agent: ";
-/// Begins the line of a hint.
+/// The prefix of the line of a hint.
 pub(super) const HINT_PREFIX: &str = "  hint: ";
 
 /// Prints a message on standard error.

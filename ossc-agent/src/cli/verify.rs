@@ -44,7 +44,7 @@ impl Verify {
             Err(exit) => return exit,
         };
 
-        // At the speed of a disk, a large model takes many minutes.
+        // Name each file on a terminal, because reading a large model from the disk takes many minutes.
         let on_read = |object: &Object| {
             if io::stderr().is_terminal() {
                 print_message(format_args!("reading {} ({})", object.name, ByteSize(object.size)));
@@ -61,8 +61,10 @@ impl Verify {
     }
 }
 
-/// [`resolve_config`] for a command that compares files with their source. It accepts the command line of the load
-/// unchanged, and names the options that it ignores. It logs only errors, unless the flags say otherwise.
+/// Like [`resolve_config`], for a command that compares files with their source.
+///
+/// Such a command accepts the command line of the load unchanged, and names the options that it ignores. It logs only
+/// errors, unless the flags say otherwise.
 pub(super) fn resolve_access(AccessFlags(flags): AccessFlags) -> Result<Config, Exit> {
     let others = [
         (flags.offline, "--offline"),

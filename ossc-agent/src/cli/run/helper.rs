@@ -1,4 +1,6 @@
 //! `ossc-agent run-helper`: carries out a job that a launcher sends.
+//!
+//! The launcher is the `run` process that the user starts.
 
 use std::ffi::OsString;
 use std::io::ErrorKind;
@@ -30,7 +32,8 @@ pub(in crate::cli) struct Helper {
 impl Helper {
     /// Runs the subcommand.
     pub(in crate::cli) fn run(self) -> Exit {
-        // Only a dumpable process can lower the priority of its group, and a job is read only by one that is not.
+        // Lower the priority before reading the job. Only a dumpable process can lower the priority of its group, and
+        // the process must become non-dumpable before it reads the job.
         if self.name == job::READ_AHEAD_NAME {
             ossc_sys::process::lower_priority();
         }
@@ -40,7 +43,7 @@ impl Helper {
 
         let Job { helpers, task } = match Job::receive() {
             Ok(job) => job,
-            // The launcher was killed.
+            // The launcher was killed before it sent the job, so there is nothing to do.
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Exit::SUCCESS,
             Err(error) => {
                 let message = format_args!("the helper '{}' cannot read its job: {error}", self.name);
@@ -82,7 +85,8 @@ fn carry_out(task: Task, helpers: &Helpers, log_on_stderr: bool) -> Result<(), E
     Ok(())
 }
 
-/// Starts the log, and falls back to standard error. Returns whether the log goes there.
+/// Starts the log, and falls back to standard error if the log file cannot be opened. Returns whether the log goes to
+/// standard error.
 fn start_log(Helpers { log, is_level_given, .. }: &Helpers) -> bool {
     let started = logging::start_brief(log, *is_level_given)
         .or_else(|_| logging::start_brief(&Log { path: None, ..log.clone() }, *is_level_given));

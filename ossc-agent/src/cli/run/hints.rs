@@ -1,4 +1,4 @@
-//! Hints that turn a first mistake into the command that works.
+//! Suggests the correct command after a common mistake on the command line.
 
 use std::ffi::OsString;
 use std::io::ErrorKind;
@@ -11,7 +11,8 @@ use crate::cli::exit::{self, Exit};
 use crate::cli::message::print_hint;
 use crate::error::{is_secret_name, without_secret};
 
-/// Reports a mistake in the arguments. If the first one is not a subcommand, it is a typo or a program.
+/// Reports a mistake in the arguments. If the first argument is not a subcommand, it is either a typo or the name of a
+/// program.
 pub(in crate::cli) fn suggest_for(
     error: &clap::Error,
     arguments: &[OsString],
@@ -47,7 +48,7 @@ fn has_swapped_letters(typed: &str, name: &str) -> bool {
     })
 }
 
-/// After a load failed for lack of privileges, suggests the commands that need none, or that acquire them.
+/// After a load failed for lack of privileges, suggests the commands that need no privileges, or that acquire them.
 pub(in crate::cli) fn suggest_without_privileges(error: &Error, arguments: &[OsString]) {
     if !matches!(error, Error::Gate(ossc_gate::Error::NotPrivileged)) {
         return;

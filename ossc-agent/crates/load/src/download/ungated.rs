@@ -1,6 +1,6 @@
 //! Prepares a download, whose programs see only complete files.
 //!
-//! "Ungated" means that there is no gate, the fanotify listener that blocks readers until their bytes have arrived. If
+//! A download is ungated: it has no gate, the fanotify listener that blocks readers until their bytes have arrived. If
 //! the model is already complete, the download takes no lock and writes nothing. A complete model may therefore be
 //! read-only, or belong to another user.
 
