@@ -1,4 +1,4 @@
-//! Reads the program's own files into the page cache ahead of it, in a helper process.
+//! Reads the program's own files ahead into the page cache, in a helper process.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Records why the better ways to start are not available, for the first line and the warnings.
+//! Records why better ways to start are unavailable, for the first line and the warnings.
 
 use std::fmt;
 

@@ -1,6 +1,6 @@
 //! A file that several threads write at the same time, through a shared mapping.
 //!
-//! pwrite(2) locks the inode, so only one thread at a time can write a file that way. A page fault takes no such lock.
+//! A call of pwrite(2) locks the inode, so only one thread at a time can write. A page fault takes no such lock.
 //!
 //! The kernel writes the bytes into the mapping, in recv(2) or process_vm_writev(2). If the file system is full, or
 //! another program has shortened the file, these calls just write fewer bytes. A direct access to the mapping would

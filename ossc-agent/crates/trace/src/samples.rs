@@ -1,4 +1,4 @@
-//! Stores the samples of what a program waits for, and turns them into spans of time.
+//! Stores samples of what a program waits for, and turns them into time spans.
 
 use std::collections::HashMap;
 

@@ -1,4 +1,4 @@
-//! Starts the status server of an agent, which also shows its readers, its predictions and its evictions.
+//! Starts the agent's status server, which also shows readers, predictions and evictions.
 
 use std::sync::Arc;
 

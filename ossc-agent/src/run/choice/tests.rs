@@ -1,4 +1,4 @@
-//! Compares the choice with the manual's table of starts, and tests the cases that the table leaves out.
+//! Compares the choice with the manual's table of starts, and tests the remaining cases.
 
 use super::Way::*;
 use super::*;

@@ -1,4 +1,4 @@
-//! Serializes the types of the crate `spec` that describe a PROGRAM, for the helpers of `run`.
+//! Serializes the types of `spec` that describe a PROGRAM, for the helpers of `run`.
 
 use serde::{Deserialize, Serialize};
 

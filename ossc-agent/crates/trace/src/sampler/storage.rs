@@ -1,4 +1,4 @@
-//! Names the mount or the device behind a file, without accessing a mount that may hang.
+//! Names the mount or device behind a file, without accessing a mount that may hang.
 
 use std::fs;
 use std::path::{Component, Path, PathBuf};
