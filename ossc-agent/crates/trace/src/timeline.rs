@@ -73,6 +73,14 @@ impl Lane {
         }
     }
 
+    /// Like [`Self::row`], but if the lane waits for ossc to start the program, its idle time counts for the model.
+    fn row_or_model(&self, computing: Row, awaits_ossc: bool) -> Row {
+        match self.row(computing) {
+            Row::Idle if awaits_ossc => Row::Model,
+            row => row,
+        }
+    }
+
     /// Counts the time until `now_ns` for `row`, and returns it.
     fn count(&mut self, now_ns: u64, row: Row) -> u64 {
         let elapsed = now_ns.saturating_sub(self.counted_ns);
@@ -133,6 +141,8 @@ pub(super) struct Timeline {
     weights_ns: Option<u64>,
     /// Whether ossc has started and the program has not run since, as when `run` downloads the model first.
     pub(super) awaits_ossc: bool,
+    /// The process that the trace itself has started.
+    pub(super) started_pid: Option<u32>,
     /// The time of computing since the last module was opened, if one was.
     since_import_ns: Option<u64>,
     /// Threads that compile a module.
@@ -249,10 +259,7 @@ impl Timeline {
             let now_ns = self.end.map_or(now_ns, |(end_ns, _)| end_ns.min(now_ns));
             let next_cut_ns = self.cut_ns + ((self.cut_ns - begin_ns) / INTERVALS).max(10 * MS);
 
-            let row = match self.program.row(self.computing()) {
-                Row::Idle if self.awaits_ossc => Row::Model,
-                row => row,
-            };
+            let row = self.program.row_or_model(self.computing(), self.awaits_ossc);
             let elapsed = self.program.count(now_ns.min(next_cut_ns), row);
             if row == self.computing() {
                 self.since_import_ns = self.since_import_ns.map(|ns| ns + elapsed);
@@ -278,8 +285,8 @@ impl Timeline {
             if self.threads.get(pid).is_some_and(|state| *state != ThreadState::Asleep) {
                 self.main_awake_ns = now_ns;
             }
-            let lane = &mut self.processes[*index].1;
-            lane.count(now_ns, lane.row(computing));
+            let (process, lane) = &mut self.processes[*index];
+            lane.count(now_ns, lane.row_or_model(computing, self.awaits_ossc && process.is_ossc));
             lane.cut();
         }
 
@@ -320,6 +327,7 @@ impl Timeline {
         if is_ossc && state != ThreadState::Ended {
             state = ThreadState::Asleep;
         }
+        let was_awaiting_ossc = self.awaits_ossc;
         self.awaits_ossc &= state != ThreadState::Running;
 
         let before = if state == ThreadState::Ended {
@@ -333,15 +341,18 @@ impl Timeline {
 
         let Some(index) = self.indexes.get(&event.pid) else { return };
         let (process, lane) = &mut self.processes[*index];
+        lane.count(now_ns, lane.row_or_model(computing, was_awaiting_ossc && process.is_ossc));
+
         if process.name != name && !name.is_empty() {
-            // An agent that was there before, such as the service, delays no program.
-            let becomes_ossc = is_ossc && !process.is_ossc && !process.name.is_empty();
+            // An agent that was there before, such as the service, delays no program. Its first event already has
+            // ossc's name. So may the first event of the trace's own child, if that child does not sleep before exec.
+            let was_there_before = process.name.is_empty() && self.started_pid != Some(event.pid);
+            let becomes_ossc = is_ossc && !process.is_ossc && !was_there_before;
             self.awaits_ossc |= becomes_ossc && self.weights_ns.is_none();
             process.name = name.into_owned();
             process.is_ossc = is_ossc;
         }
 
-        lane.count(now_ns, lane.row(computing));
         lane.change(before, state);
         if lane.threads == [0; 6] {
             lane.cut();
@@ -466,6 +477,20 @@ mod tests {
         let start = start(&steps, 400);
         assert_eq!((ms(&start.times), start.end), ([100, 0, 0, 50, 0, 250], End::Exited));
         assert_eq!(start.processes.len(), 1);
+    }
+
+    #[test]
+    fn ossc_delays_the_program_if_the_trace_has_started_it() {
+        let mut timeline = Timeline { started_pid: Some(1), ..Timeline::default() };
+        for (at_ms, name) in [(0, "ossc-agent"), (100, "vllm")] {
+            let step = state(Running, name).unwrap();
+            timeline.record(&ThreadEvent { pid: 1, tid: 1, at_ns: 0, step }, at_ms * MS);
+        }
+        timeline.end(150 * MS, End::Exited);
+
+        let start = timeline.finish().unwrap();
+        assert_eq!(ms(&start.times), [100, 0, 0, 50, 0, 0]);
+        assert_eq!(ms(&start.processes[0].times), ms(&start.times));
     }
 
     #[test]

@@ -81,6 +81,7 @@ async fn trace(caller: &mut Channel<Reply, Request>) -> Result<Reply, Error> {
 
     if !config.command.is_empty() {
         let Some((Request::Watch(pid), _)) = caller.receive().await else { return Err(Error::CallerExited) };
+        lock(&recorder).timeline.started_pid = Some(pid);
         watch_program(&probes, pid);
         caller.send(&Reply::Done, &[]);
     }

@@ -17,6 +17,7 @@ use oss_server::Config;
 use serde_json::Value;
 
 use super::machine::{Machine, SHARDS, WEIGHT_BYTES};
+use super::trace_sudo::{Home, MAY_USE_SUDO};
 
 const ENGINE: &str = include_str!("trace_causes.py");
 const WEIGHTS: &str = "model.gguf";
@@ -364,13 +365,36 @@ fn an_unknown_wait_stays_idle_or_names_the_child_slow() -> anyhow::Result<()> {
 
 #[test]
 fn a_script_that_calls_ossc_waits_for_the_model_slow() -> anyhow::Result<()> {
-    let machine = Machine::new(Config::default(), vec![ModelFile::synthetic(SHARDS[0], WEIGHT_BYTES)])?;
-    let stall = machine.site.origin().server().faults().add(Machine::stall("*.safetensors"));
-    let json = machine.site.scratch_dir().join("trace").display().to_string();
+    let output = Scratch::directory()?;
+    let json = output.path().join("trace").display().to_string();
 
     let agent = Build::UnderTest.binary()?.display().to_string();
     let script = [&agent, "trace", "--format", "json", "--output", &json, "sh", "-c", r#""$0" "$@"; true"#];
-    let run = machine.run_as_root().wrapped_by([&script[..], &e2e::user::SETPRIV].concat());
+    let traced = trace_slow_download(&[&script[..], &e2e::user::SETPRIV].concat(), &json)?;
+    traced.expect("model", "  waiting for the model\n", &["model"])
+}
+
+#[test]
+fn a_user_whose_run_downloads_first_waits_for_the_model_slow() -> anyhow::Result<()> {
+    let home = Home::with_rule(MAY_USE_SUDO)?;
+    let json = home.path("trace").display().to_string();
+
+    let agent = home.path("ossc-agent").display().to_string();
+    let trace = [&agent, "trace", "--format", "json", "--output", &json, "--"];
+    let traced = trace_slow_download(&[&e2e::user::SETPRIV[..], &trace].concat(), &json)?;
+    traced.expect("model", "  waiting for the model\n", &["model"])?;
+
+    let rows = &traced.start["processes"][0]["rows_ns"];
+    ensure!(rows["model"].as_u64() > rows["idle"].as_u64(), "the rows of the process are {rows}");
+    Ok(())
+}
+
+/// Delays a `run` that downloads before it starts its program. `wrapper` traces that `run` into the file `json`.
+fn trace_slow_download(wrapper: &[&str], json: &str) -> anyhow::Result<Explained> {
+    let machine = Machine::new(Config::default(), vec![ModelFile::synthetic(SHARDS[0], WEIGHT_BYTES)])?;
+    let stall = machine.site.origin().server().faults().add(Machine::stall("*.safetensors"));
+
+    let run = machine.run_as_root().wrapped_by(wrapper.to_vec());
     let run = run.env("OSSC_STATE_DIR", "").arg("--no-warm").arg("--ld-preload=off");
     let running = run.option("--reader-timeout", "3600").command(["true"]).spawn()?;
 
@@ -381,5 +405,5 @@ fn a_script_that_calls_ossc_waits_for_the_model_slow() -> anyhow::Result<()> {
 
     let ended = running.wait()?;
     machine.wait_until_idle()?;
-    Explained::read(json.as_ref(), ended.output)?.expect("model", "  waiting for the model\n", &["model"])
+    Explained::read(json.as_ref(), ended.output)
 }

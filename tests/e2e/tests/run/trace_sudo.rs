@@ -14,16 +14,16 @@ use e2e::scratch::{Scratch, run, unshare_mount_namespace};
 use e2e::user;
 use nix::sys::signal::Signal;
 
-const MAY_USE_SUDO: &str = "nobody ALL=(root) NOPASSWD: ALL";
+pub(super) const MAY_USE_SUDO: &str = "nobody ALL=(root) NOPASSWD: ALL";
 /// Prints what a program inherits from its caller.
 const SHOW_IDENTITY: &str = "id; pwd; umask; env | sort";
 
 /// The home of a user, with a copy of the program that this user can execute.
-struct Home(Scratch);
+pub(super) struct Home(Scratch);
 
 impl Home {
     /// Only the processes of this test see the `rule` for sudo.
-    fn with_rule(rule: &str) -> anyhow::Result<Self> {
+    pub(super) fn with_rule(rule: &str) -> anyhow::Result<Self> {
         let home = Self(Scratch::directory()?);
         user::allow_writes(home.0.path())?;
         fs::copy(Build::UnderTest.binary()?, home.path("ossc-agent"))?;
@@ -39,7 +39,7 @@ impl Home {
         Ok(home)
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub(super) fn path(&self, name: &str) -> PathBuf {
         self.0.path().join(name)
     }
 
