@@ -86,9 +86,12 @@ fn from_cause(cause: &Cause) -> Option<Advice> {
         }
         Kind::Memory => ("memory", format!("Raise {name}: the program's files do not fit into it.")),
         Kind::Connect | Kind::Resolve if is_stuck => ("network", unreachable_host(cause)),
-        Kind::StaleLock if is_stuck => {
-            ("lock", format!("Remove {name}, unless a process on another machine is still using it."))
-        }
+        Kind::StaleLock if is_stuck => (
+            "lock",
+            format!(
+                "Find out which process created {name}, and remove the file only if that process has exited."
+            ),
+        ),
         Kind::Lock if !cause.is_indirect => {
             let holder = cause.detail.as_ref()?;
             ("lock", format!("Let {holder} release {name} before the start."))

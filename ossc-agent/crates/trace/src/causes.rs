@@ -28,7 +28,7 @@ pub(super) enum Kind {
     Transfer,
     /// A file lock.
     Lock,
-    /// A lock file that exists, but that no process has open.
+    /// A lock file that exists, but that no process has open, and that names no live process.
     StaleLock,
     /// A call on a device file.
     Device,

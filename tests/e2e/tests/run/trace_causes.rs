@@ -253,6 +253,22 @@ fn the_stale_lock_of_a_build_is_named_slow() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_pid_file_is_stale_only_without_its_owner_slow() -> anyhow::Result<()> {
+    let disk = Disk::new()?;
+    let lock = disk.path("lock");
+    let owner = std::process::id();
+    fs::write(&lock, format!("{owner}\n"))?;
+
+    let held = disk.trace(&["build_once", "lock"])?;
+    held.expect("lock", &format!(" {owner} release {}", lock.display()), &["lock"])?;
+    held.expect_no("stale_lock")?;
+
+    // A file that is older than this process was written by an earlier process with the same id.
+    fs::File::open(&lock)?.set_modified(std::time::UNIX_EPOCH)?;
+    disk.trace(&["build_once", "lock"])?.expect("lock", "only if that process has exited", &["lock"])
+}
+
+#[test]
 fn a_lock_is_named_with_its_holder_slow() -> anyhow::Result<()> {
     let disk = Disk::new()?;
     let holder = words(&["flock", "--close", "cache.lock"]);

@@ -1,19 +1,27 @@
 //! Names the lock for which a thread waits, and finds its holder.
 //!
 //! The holder is found by its descriptors. /proc/locks would name the process that took the lock, which may have exited,
-//! and it does not list a lock that consists in the existence of a file.
+//! and it does not list a lock that consists in the existence of a file. If no process has such a file open, the
+//! file may contain the process id of its owner.
 
 use std::collections::HashMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use super::storage;
 use crate::causes::{Blocker, Kind};
 use crate::live_threads::{Attempt, LiveThread, Snapshot};
 use ossc_sys::procfs;
 
 /// How long the result of a search is reused. A search reads the descriptors of all processes.
 const CACHE_TIME: Duration = Duration::from_secs(1);
+/// Maximum size of a lock file that is searched for a process id, which a host name may follow.
+const PID_FILE_BYTES_MAX: u64 = 512;
+/// The unit of a process's start time in /proc (`USER_HZ`).
+const TICK: Duration = Duration::from_millis(10);
+/// The error that is allowed when the age of a process is compared with the age of a file.
+const AGE_TOLERANCE: Duration = Duration::from_secs(1);
 
 /// Finds the holders of locks.
 #[derive(Debug, Default)]
@@ -55,7 +63,13 @@ impl Locks {
         }
 
         let mut blocker = Blocker::new(Kind::Lock, path.to_string_lossy());
-        match find_holder(thread.pid, &path, attempt) {
+        let holder = match find_holder(thread.pid, &path, attempt) {
+            Holder::Nobody if attempt == Attempt::Exists => {
+                owner_in_pid_file(thread.tid, &path).map_or(Holder::Nobody, Holder::Process)
+            }
+            holder => holder,
+        };
+        match holder {
             Holder::Process(pid) => {
                 blocker.detail = procfs::name_of(pid).ok().map(|name| format!("{name} {pid}"));
                 blocker.is_indirect = snapshot.threads.iter().any(|thread| thread.pid == pid);
@@ -92,6 +106,32 @@ fn find_holder(waiter: u32, path: &Path, attempt: Attempt) -> Holder {
         }
     }
     holder
+}
+
+/// The live process whose id is the first word of this lock file.
+fn owner_in_pid_file(waiter: u32, path: &Path) -> Option<u32> {
+    // In a container, the id would refer to another process than it does here.
+    let waiter_namespace = fs::read_link(format!("/proc/{waiter}/ns/pid")).ok()?;
+    if waiter_namespace != fs::read_link("/proc/self/ns/pid").ok()? {
+        return None;
+    }
+
+    let (text, written_at) = storage::read_local_file(waiter, path, PID_FILE_BYTES_MAX)?;
+    let pid = text.split_whitespace().next()?.parse().ok()?;
+
+    // A process that is younger than the file has only reused the id of the owner.
+    let file_age = written_at.elapsed().unwrap_or_default();
+    let is_old_enough = process_age(pid)? + AGE_TOLERANCE >= file_age;
+    (is_old_enough && procfs::is_alive(pid)).then_some(pid)
+}
+
+/// The time since a process started (proc_uptime(5)).
+fn process_age(pid: u32) -> Option<Duration> {
+    let uptime = fs::read_to_string("/proc/uptime").ok()?;
+    let uptime = Duration::try_from_secs_f64(uptime.split_whitespace().next()?.parse().ok()?).ok()?;
+
+    let start_ticks = procfs::start_time(pid).ok()?;
+    Some(uptime.saturating_sub(TICK.mul_f64(start_ticks as f64)))
 }
 
 /// Whether two paths have the same file name, in folders of the same name.

@@ -1,7 +1,10 @@
 //! Names the mount or device behind a file, without accessing a mount that may hang.
 
 use std::fs;
+use std::io::Read as _;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Component, Path, PathBuf};
+use std::time::SystemTime;
 
 use nix::libc;
 
@@ -53,6 +56,30 @@ pub(super) fn page_fault(tid: u32, address: u64) -> Option<Blocker> {
 
     let table = procfs::mount_table_of(tid).ok()?;
     blocker(mount_of(&path, &mounts_by_path(&table))?, &path, Direction::Read)
+}
+
+/// The text and the modification time of a regular file of at most `bytes_max` bytes, unless it is on a file system
+/// that is not [`LOCAL`].
+pub(super) fn read_local_file(tid: u32, path: &Path, bytes_max: u64) -> Option<(String, SystemTime)> {
+    let table = procfs::mount_table_of(tid).ok()?;
+    let mounts = mounts_by_path(&table);
+    let path = follow_local_links(tid, path, &mounts)?;
+    if !LOCAL.contains(&mount_of(&path, &mounts)?.file_system) {
+        return None;
+    }
+
+    // O_PATH opens no device and no pipe, and pins the file between the check and the read.
+    let through_thread = Path::new(&format!("/proc/{tid}/root")).join(path.strip_prefix("/").ok()?);
+    let flags = libc::O_PATH | libc::O_NOFOLLOW;
+    let handle = fs::File::options().read(true).custom_flags(flags).open(through_thread).ok()?;
+    let metadata = handle.metadata().ok()?;
+    if !metadata.is_file() || metadata.len() > bytes_max {
+        return None;
+    }
+
+    let mut text = String::new();
+    fs::File::open(procfs::fd_path(&handle)).ok()?.take(bytes_max).read_to_string(&mut text).ok()?;
+    Some((text, metadata.modified().ok()?))
 }
 
 fn blocker(mount: &Mount<'_>, path: &Path, direction: Direction) -> Option<Blocker> {
