@@ -5,9 +5,10 @@
 //! rows does not change, and time without a named sample stays where it is. The module is pure.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::causes::{Blocker, Cause};
+use super::live_threads::Wakeup;
 use super::rows::{Interval, Row, Times, share};
 use super::samples::{Samples, Span};
 use super::start::Start;
@@ -33,8 +34,8 @@ struct Total {
 type Totals<'s> = HashMap<&'s Blocker, Total>;
 
 /// Moves the time of the named waits to their rows, for the program and for each process, and lists their causes.
-pub(super) fn name_waits(start: &mut Start, samples: &Samples) {
-    let spans = Spans { disk: samples.spans(Row::Disk), idle: samples.spans(Row::Idle) };
+pub(super) fn name_waits(start: &mut Start, samples: &Samples, wakeups: &HashSet<Wakeup>) {
+    let spans = Spans { disk: samples.spans(Row::Disk, wakeups), idle: samples.spans(Row::Idle, wakeups) };
 
     let totals = attribute(&mut start.intervals, start.begin_ns, start.duration_ns, &spans);
     start.times = Times::sum(&start.intervals, start.duration_ns);
@@ -155,7 +156,7 @@ fn causes(totals: Totals<'_>) -> Vec<Cause> {
 mod tests {
     use super::*;
     use crate::causes::Kind;
-    use crate::samples::Sample;
+    use crate::samples::{Sample, Suspect};
 
     const MS: u64 = 1_000_000;
 
@@ -178,9 +179,13 @@ mod tests {
             (2000, Row::Idle, Some(Kind::Sleep)),
             (9000, Row::Idle, Some(Kind::Connect)),
         ] {
-            samples.add(ms * MS, Sample { row, wait: kind.map(|kind| (1, Blocker::new(kind, "a\n"))) });
+            let suspect =
+                kind.map(|kind| Suspect { pid: 1, blocker: Blocker::new(kind, "a\n"), only_if: None });
+            samples.add(ms * MS, Sample { row, suspects: Vec::from_iter(suspect) });
         }
-        let spans = Spans { disk: samples.spans(Row::Disk), idle: samples.spans(Row::Idle) };
+        let wakeups = HashSet::new();
+        let spans =
+            Spans { disk: samples.spans(Row::Disk, &wakeups), idle: samples.spans(Row::Idle, &wakeups) };
         let mut intervals =
             vec![interval(0, &[(Row::Disk, 60), (Row::Afterwards, 40)]), interval(1000, &[(Row::Disk, 100)])];
 

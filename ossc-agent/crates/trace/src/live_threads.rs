@@ -1,6 +1,6 @@
 //! What the probes know about each live thread, for the sampler of waits.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -10,6 +10,10 @@ use ossc_bpf::{Step, ThreadEvent, ThreadState};
 
 /// Maximum number of addresses whose host names are remembered.
 const HOSTS_MAX: usize = 1 << 16;
+/// Maximum number of sleeps whose wakers are remembered, which take about 50 MB.
+const WAKERS_MAX: usize = 1 << 20;
+/// A thread may have stopped running this long before the probes report the wake-up that it caused.
+const WAKE_DELAY_NS: u64 = 20_000_000;
 
 /// A live thread of the program.
 #[derive(Debug, Clone)]
@@ -28,6 +32,16 @@ pub(super) struct LiveThread {
     pub(super) resolving: Option<Arc<str>>,
     /// The lock file that it opened last, unless it has opened another file since.
     lock: Option<(Arc<Path>, Attempt)>,
+    /// For a main thread: the other thread of its process that ran last, and when.
+    last_helper: Option<(u32, u64)>,
+}
+
+/// The fact that a helper thread ended one sleep of its main thread.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct Wakeup {
+    pub(super) helper_tid: u32,
+    /// When the main thread fell asleep.
+    pub(super) slept_ns: u64,
 }
 
 /// The result of a thread's last attempt to take a lock.
@@ -58,6 +72,7 @@ impl LiveThread {
 #[derive(Debug, Default)]
 pub(super) struct LiveThreads {
     threads: BTreeMap<u32, LiveThread>,
+    pub(super) wakeups: HashSet<Wakeup>,
     hosts: Arc<HashMap<IpAddr, String>>,
 }
 
@@ -96,6 +111,12 @@ impl LiveThreads {
     }
 
     fn set_state(&mut self, event: &ThreadEvent, state: ThreadState, at_ns: u64, is_ossc: bool) {
+        if event.tid == event.pid {
+            self.record_wakeup(event.pid, at_ns);
+        } else {
+            self.record_helper(event, state, at_ns);
+        }
+
         if state == ThreadState::Ended {
             self.threads.remove(&event.tid);
             return;
@@ -111,10 +132,37 @@ impl LiveThreads {
             fault_address: 0,
             resolving: None,
             lock: None,
+            last_helper: None,
         });
         thread.state = state;
         thread.changed_ns = at_ns;
         thread.is_ossc = is_ossc;
+    }
+
+    /// Remembers a helper thread that starts or stops running.
+    fn record_helper(&mut self, event: &ThreadEvent, state: ThreadState, at_ns: u64) {
+        let has_run = state == ThreadState::Running || self.is_running(event.tid);
+        if has_run && let Some(main) = self.threads.get_mut(&event.pid) {
+            main.last_helper = Some((event.tid, at_ns));
+        }
+    }
+
+    /// If the sleep of a main thread ends just after a helper thread has run, records that helper as its waker.
+    fn record_wakeup(&mut self, pid: u32, at_ns: u64) {
+        let Some(main) = self.threads.get(&pid) else { return };
+        let Some((helper_tid, ran_ns)) = main.last_helper else { return };
+        if main.state != ThreadState::Asleep || self.wakeups.len() >= WAKERS_MAX {
+            return;
+        }
+
+        let has_just_run = at_ns.saturating_sub(ran_ns) <= WAKE_DELAY_NS;
+        if has_just_run || self.is_running(helper_tid) {
+            self.wakeups.insert(Wakeup { helper_tid, slept_ns: main.changed_ns });
+        }
+    }
+
+    fn is_running(&self, tid: u32) -> bool {
+        self.threads.get(&tid).is_some_and(|thread| thread.state == ThreadState::Running)
     }
 
     pub(super) fn snapshot(&self) -> Snapshot {

@@ -248,7 +248,7 @@ impl Recorder {
     /// Adds the causes of its waits, and its groups of short processes, to the start of a summary.
     pub(super) fn explain(&self, summary: &mut Summary) {
         let Some(start) = &mut summary.start else { return };
-        attribution::name_waits(start, &self.samples);
+        attribution::name_waits(start, &self.samples, &self.live_threads.wakeups);
         start.programs = programs::group(start);
 
         let touched_bytes = summary.files.iter().map(|file| file.touched).fold(0, u64::saturating_add);

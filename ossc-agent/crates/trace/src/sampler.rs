@@ -27,7 +27,7 @@ use self::memory::MemoryWatch;
 use super::live_threads::{LiveThread, Snapshot};
 use super::recorder::Recorder;
 use super::rows::Row;
-use super::samples::Sample;
+use super::samples::{Sample, Suspect};
 use ossc_base::lock;
 use ossc_bpf::ThreadState;
 use ossc_sys::process::monotonic_ns;
@@ -108,18 +108,19 @@ impl Sampler {
             })
             .collect();
 
-        let mut sample = if sleeping.iter().any(|thread| thread.is_uninterruptible) {
-            Sample { row: Row::Disk, wait: choice::while_blocked(&sleeping) }
+        let (row, suspects) = if sleeping.iter().any(|thread| thread.is_uninterruptible) {
+            (Row::Disk, Vec::from_iter(choice::while_blocked(&sleeping)))
         } else if sleeping.len() == threads.len() {
             let child_of = |pid, wait: &Wait| children::awaited(pid, wait, &snapshot.threads);
-            Sample { row: Row::Idle, wait: choice::while_idle(&sleeping, child_of) }
+            (Row::Idle, choice::while_idle(&sleeping, child_of))
         } else {
             return None;
         };
 
-        sample.wait =
-            sample.wait.and_then(|(pid, blocker)| Some((pid, self.memory.reconsider(pid, blocker)?)));
-        Some(sample)
+        let reconsider = |Suspect { pid, blocker, only_if }| {
+            Some(Suspect { pid, blocker: self.memory.reconsider(pid, blocker)?, only_if })
+        };
+        Some(Sample { row, suspects: suspects.into_iter().filter_map(reconsider).collect() })
     }
 
     /// Examines the threads that have changed their state, and forgets those that are awake or have exited.

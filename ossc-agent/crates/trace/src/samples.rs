@@ -1,22 +1,33 @@
 //! Stores samples of what a program waits for, and turns them into time spans.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use super::causes::Blocker;
+use super::live_threads::Wakeup;
 use super::rows::Row;
 
 /// A sample explains at most this much time before and after it. The sampler's longest pause is shorter.
 const REACH_NS: u64 = 250_000_000;
-/// Maximum number of runs of each row, which take about 40 MB. Later waits stay unnamed.
-const RUNS_MAX: usize = 1 << 20;
+/// Maximum number of runs and their suspects together, which take about 80 MB. Later waits stay unnamed.
+const ENTRIES_MAX: usize = 1 << 21;
+
+/// A wait that may hold up the program. `B` is a [`Blocker`], or its index in [`Samples::blockers`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Suspect<B = Blocker> {
+    /// The waiting process.
+    pub(super) pid: u32,
+    pub(super) blocker: B,
+    /// If set, the wait is that of a helper thread, and counts only if this wake-up happens later.
+    pub(super) only_if: Option<Wakeup>,
+}
 
 /// What the program as a whole waits for at one moment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Sample {
     /// The row of that moment in the timeline: [`Row::Disk`] or [`Row::Idle`].
     pub(super) row: Row,
-    /// The waiting process and what it waits for, if that has a name.
-    pub(super) wait: Option<(u32, Blocker)>,
+    /// The waits that have a name. The first one whose condition comes true is blamed.
+    pub(super) suspects: Vec<Suspect>,
 }
 
 /// Consecutive samples of one row that show the same wait.
@@ -24,8 +35,7 @@ pub(super) struct Sample {
 struct Run {
     first_ns: u64,
     last_ns: u64,
-    /// The process id, and an index into [`Samples::blockers`].
-    wait: Option<(u32, usize)>,
+    suspects: Vec<Suspect<usize>>,
 }
 
 /// A period in which a row's time belongs to one named wait.
@@ -43,6 +53,8 @@ pub(super) struct Span<'s> {
 #[derive(Debug, Default)]
 pub(super) struct Samples {
     runs: HashMap<Row, Vec<Run>>,
+    /// The number of runs and their suspects.
+    entries: usize,
     blockers: Vec<Blocker>,
     indexes: HashMap<Blocker, usize>,
     /// Why the sampler cannot work on this machine.
@@ -56,17 +68,24 @@ pub(super) struct Samples {
 impl Samples {
     /// Adds a sample that is later than all others.
     pub(super) fn add(&mut self, at_ns: u64, sample: Sample) {
-        if self.runs.get(&sample.row).is_some_and(|runs| runs.len() >= RUNS_MAX) {
+        if self.entries >= ENTRIES_MAX {
             return;
         }
 
-        let wait = sample.wait.map(|(pid, blocker)| (pid, self.index_of(blocker)));
+        let mut suspects = Vec::with_capacity(sample.suspects.len());
+        for Suspect { pid, blocker, only_if } in sample.suspects {
+            suspects.push(Suspect { pid, blocker: self.index_of(blocker), only_if });
+        }
+
         let runs = self.runs.entry(sample.row).or_default();
         match runs.last_mut() {
-            Some(run) if run.wait == wait && at_ns.saturating_sub(run.last_ns) <= 2 * REACH_NS => {
-                run.last_ns = at_ns
+            Some(run) if run.suspects == suspects && at_ns.saturating_sub(run.last_ns) <= 2 * REACH_NS => {
+                run.last_ns = at_ns;
             }
-            _ => runs.push(Run { first_ns: at_ns, last_ns: at_ns, wait }),
+            _ => {
+                self.entries += 1 + suspects.len();
+                runs.push(Run { first_ns: at_ns, last_ns: at_ns, suspects });
+            }
         }
     }
 
@@ -78,12 +97,16 @@ impl Samples {
     }
 
     /// The named spans of a row, in order. Each moment belongs to the nearest sample, so they do not overlap.
-    pub(super) fn spans(&self, row: Row) -> Vec<Span<'_>> {
+    pub(super) fn spans(&self, row: Row, wakeups: &HashSet<Wakeup>) -> Vec<Span<'_>> {
         let runs = self.runs.get(&row).map(Vec::as_slice).unwrap_or_default();
         let mut spans = Vec::new();
 
         for (index, run) in runs.iter().enumerate() {
-            let Some((pid, blocker)) = run.wait else { continue };
+            let is_confirmed =
+                |suspect: &&Suspect<usize>| suspect.only_if.is_none_or(|wakeup| wakeups.contains(&wakeup));
+            let Some(&Suspect { pid, blocker, .. }) = run.suspects.iter().find(is_confirmed) else {
+                continue;
+            };
 
             let mut begin_ns = run.first_ns.saturating_sub(REACH_NS);
             if let Some(previous) = runs[..index].last() {

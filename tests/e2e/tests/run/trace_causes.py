@@ -101,6 +101,16 @@ def ask_hub(host, port):
         pool.submit(ask).result()
 
 
+def ask_in_background(host, port):
+    """Waits for a sleeping worker, while a telemetry thread hangs."""
+    connection = socket.create_connection((host, port))
+    threading.Thread(target=connection.recv, args=[1], daemon=True).start()
+
+    worker = threading.Thread(target=time.sleep, args=[PATIENCE])
+    worker.start()
+    worker.join()
+
+
 def await_event():
     """Waits for something invisible, such as a GPU, beside a heartbeat."""
 

@@ -232,6 +232,18 @@ fn a_hub_that_does_not_answer_is_named_slow() -> anyhow::Result<()> {
     Ok(())
 }
 
+#[test]
+fn the_connection_of_a_background_thread_is_not_blamed_slow() -> anyhow::Result<()> {
+    let disk = Disk::new()?;
+    let silent_host = std::net::TcpListener::bind("127.0.0.1:0")?;
+    let port = silent_host.local_addr()?.port().to_string();
+
+    let traced = disk.trace(&["ask_in_background", "127.0.0.1", &port])?;
+    traced.expect("idle", "  idle\n", &[])?;
+    ensure!(!traced.text.contains("the connection to"));
+    Ok(())
+}
+
 /// sgl-project/sglang, pull request 35989.
 #[test]
 fn the_stale_lock_of_a_build_is_named_slow() -> anyhow::Result<()> {

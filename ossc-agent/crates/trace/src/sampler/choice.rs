@@ -1,17 +1,15 @@
 //! Chooses which of many sleeping threads holds up the program. The module is pure.
 //!
 //! Most threads of an engine sleep throughout its start: heartbeats, thread pools, readers of sockets. Naming their waits
-//! would be wrong. So the main thread speaks for each process, and another thread counts only if it plausibly works for
-//! the main thread. In doubt, the moment stays idle.
+//! would be wrong. So the main thread speaks for each process, and another thread counts only if it later wakes the
+//! main thread. In doubt, the moment stays idle.
 
 use std::path::PathBuf;
 
 use crate::causes::{Blocker, Kind};
-use crate::live_threads::LiveThread;
+use crate::live_threads::{LiveThread, Wakeup};
 use crate::rows::Row;
-
-/// A helper thread works for the main thread if it was last awake at most this long before the main thread slept.
-const HANDOVER_NS: u64 = 100_000_000;
+use crate::samples::Suspect;
 
 /// What one thread waits for.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,28 +36,31 @@ impl Examined<'_> {
         self.thread.tid == self.thread.pid
     }
 
-    fn named(&self) -> Option<(u32, Blocker)> {
+    fn suspect(&self) -> Option<Suspect> {
         match self.wait {
-            Wait::Named(blocker) => Some((self.thread.pid, blocker.clone())),
+            Wait::Named(blocker) => {
+                Some(Suspect { pid: self.thread.pid, blocker: blocker.clone(), only_if: None })
+            }
             _ => None,
         }
     }
 }
 
-/// The process and the blocker to blame while some thread sleeps uninterruptibly.
-pub(super) fn while_blocked(threads: &[Examined<'_>]) -> Option<(u32, Blocker)> {
+/// The wait to blame while some thread sleeps uninterruptibly.
+pub(super) fn while_blocked(threads: &[Examined<'_>]) -> Option<Suspect> {
     let blocked = threads.iter().filter(|thread| thread.is_uninterruptible);
-    blocked.filter_map(Examined::named).min_by_key(|(_, blocker)| rank(blocker))
+    blocked.filter_map(Examined::suspect).min_by_key(|suspect| rank(&suspect.blocker))
 }
 
-/// The process and the blocker to blame while all threads sleep. `child_of` names the child that a process waits for.
+/// The waits that may be to blame while all threads sleep, the most likely first. Only the last of them can be
+/// unconditional. `child_of` names the child that a process waits for.
 pub(super) fn while_idle(
     threads: &[Examined<'_>],
     child_of: impl Fn(u32, &Wait) -> Option<Blocker>,
-) -> Option<(u32, Blocker)> {
+) -> Vec<Suspect> {
     // No thread waits for a file just to pass the time.
-    let named = threads.iter().filter_map(Examined::named);
-    let mut candidates: Vec<_> = named.filter(|(_, blocker)| blocker.kind.row() == Row::Disk).collect();
+    let named = threads.iter().filter_map(Examined::suspect);
+    let mut suspects: Vec<_> = named.filter(|suspect| suspect.blocker.kind.row() == Row::Disk).collect();
 
     // The newest process comes first, and wins among equals: it is the one that its ancestors wait for.
     let mut mains: Vec<_> = threads.iter().filter(|thread| thread.is_main()).collect();
@@ -68,29 +69,37 @@ pub(super) fn while_idle(
     for main in &mains {
         let pid = main.thread.pid;
         match main.wait {
-            Wait::Named(_) => candidates.extend(main.named()),
+            Wait::Named(_) => suspects.extend(main.suspect()),
             Wait::Children | Wait::Pipes(_) => {
-                candidates.extend(child_of(pid, main.wait).map(|child| (pid, child)))
+                let child = child_of(pid, main.wait);
+                suspects.extend(child.map(|blocker| Suspect { pid, blocker, only_if: None }));
             }
-            Wait::Unknown => candidates.extend(waits_of_helpers(main, threads)),
+            Wait::Unknown => suspects.extend(waits_of_helpers(main, threads)),
         }
     }
 
-    // A sleep may be a poll, or a background job, while another process waits for the real cause.
+    // A sleep may be a poll, a heartbeat or a background job, while a main thread waits for the real cause.
     if mains.iter().any(|main| *main.wait == Wait::Unknown) {
-        candidates.retain(|(_, blocker)| blocker.kind != Kind::Sleep);
+        suspects.retain(|suspect| suspect.blocker.kind != Kind::Sleep);
     }
-    candidates.into_iter().min_by_key(|(_, blocker)| rank(blocker))
+
+    suspects.sort_by_key(|suspect| rank(&suspect.blocker));
+    if let Some(certain) = suspects.iter().position(|suspect| suspect.only_if.is_none()) {
+        suspects.truncate(certain + 1);
+    }
+    suspects
 }
 
-/// The waits of the threads to which a main thread has handed its work, such as a pool of downloads.
-fn waits_of_helpers(main: &Examined<'_>, threads: &[Examined<'_>]) -> Vec<(u32, Blocker)> {
-    let is_helper = |other: &&Examined<'_>| {
-        other.thread.pid == main.thread.pid && other.thread.changed_ns + HANDOVER_NS >= main.thread.changed_ns
-    };
+/// The waits of the threads to which a main thread may have handed its work, such as a pool of downloads. Each wait
+/// counts only if its thread ends the current sleep of the main thread.
+fn waits_of_helpers(main: &Examined<'_>, threads: &[Examined<'_>]) -> Vec<Suspect> {
+    let helpers = threads.iter().filter(|other| other.thread.pid == main.thread.pid);
 
-    let waits = threads.iter().filter(is_helper).filter_map(Examined::named);
-    waits.filter(|(_, blocker)| blocker.kind != Kind::Sleep).collect()
+    let suspects = helpers.filter_map(|helper| {
+        let wakeup = Wakeup { helper_tid: helper.thread.tid, slept_ns: main.thread.changed_ns };
+        Some(Suspect { only_if: Some(wakeup), ..helper.suspect()? })
+    });
+    suspects.collect()
 }
 
 /// The lowest rank wins. A wait for something outside the program explains the waits within it.
@@ -119,8 +128,13 @@ mod tests {
         Wait::Named(Blocker::new(kind, "name"))
     }
 
-    /// Each thread has an id, whose last digit is its process, the second at which it fell asleep, and its wait.
     fn blamed(waits: &[(u32, u64, Wait)]) -> Option<Kind> {
+        blamed_after(&[], waits)
+    }
+
+    /// Each thread has an id, whose last digit is its process, the second at which it fell asleep, and its wait.
+    /// After the sample, the threads `woken` run at these seconds.
+    fn blamed_after(woken: &[(u32, u64)], waits: &[(u32, u64, Wait)]) -> Option<Kind> {
         let mut live = LiveThreads::default();
         for (tid, second, _) in waits {
             let step = Step::State(ThreadState::Asleep, [0; 16]);
@@ -137,8 +151,19 @@ mod tests {
             .zip(waits)
             .map(|(thread, (.., wait))| Examined { thread, is_uninterruptible: false, wait })
             .collect();
-        while_idle(&examined, |_, _| Some(Blocker::new(Kind::Child, "child")))
-            .map(|(_, blocker)| blocker.kind)
+        let suspects = while_idle(&examined, |_, _| Some(Blocker::new(Kind::Child, "child")));
+
+        for (tid, second) in woken {
+            let step = Step::State(ThreadState::Running, [0; 16]);
+            live.record(
+                &ThreadEvent { pid: tid % 10, tid: *tid, at_ns: 0, step },
+                second * 1_000_000_000,
+                false,
+            );
+        }
+        let mut samples = crate::samples::Samples::default();
+        samples.add(0, crate::samples::Sample { row: Row::Idle, suspects });
+        samples.spans(Row::Idle, &live.wakeups).first().map(|span| span.blocker.kind)
     }
 
     #[test]
@@ -151,7 +176,9 @@ mod tests {
 
     #[test]
     fn the_wait_of_a_helper_or_a_child_is_that_of_the_program() {
-        assert_eq!(blamed(&[(1, 5, Wait::Unknown), (11, 5, named(Kind::Transfer))]), Some(Kind::Transfer));
+        let waits = [(1, 5, Wait::Unknown), (11, 5, named(Kind::Transfer)), (21, 5, named(Kind::Sleep))];
+        assert_eq!(blamed_after(&[(11, 9), (1, 9)], &waits), Some(Kind::Transfer));
+        assert_eq!(blamed_after(&[(21, 9), (1, 9)], &waits), None);
         assert_eq!(blamed(&[(1, 5, named(Kind::Sleep)), (11, 1, named(Kind::Mount))]), Some(Kind::Mount));
         assert_eq!(blamed(&[(1, 5, Wait::Children), (2, 6, named(Kind::Sleep))]), Some(Kind::Sleep));
         assert_eq!(blamed(&[(1, 5, Wait::Children), (2, 6, Wait::Unknown)]), Some(Kind::Child));
