@@ -110,6 +110,7 @@ impl PatternDetector {
         let jumps = self.runs.saturating_sub(threads);
         let most_common_jump =
             self.jumps.iter().max_by_key(|&(jump, count)| (count, std::cmp::Reverse(jump.abs())));
+        // The pattern is a stride if at least four of five jumps have the same length.
         if let Some((&stride, &count)) = most_common_jump
             && count >= STRIDE_JUMPS_MIN
             && count.saturating_mul(5) >= jumps.saturating_mul(4)
@@ -130,9 +131,9 @@ impl PatternDetector {
 /// Whether `next` continues `last`: it begins inside it, or at most `max_gap` behind it. A fault also continues the
 /// previous one if it covers it: a missing page is first reported alone, and then again with its neighbours.
 pub(super) fn is_contiguous(kind: AccessKind, last: ByteRange, next: ByteRange, max_gap: u64) -> bool {
-    let ahead = last.start() <= next.start() && next.start() <= last.end().saturating_add(max_gap);
-    let around = next.start() <= last.start() && last.end() <= next.end();
-    ahead || (around && kind == AccessKind::Fault)
+    let continues_last = last.start() <= next.start() && next.start() <= last.end().saturating_add(max_gap);
+    let covers_last = next.start() <= last.start() && last.end() <= next.end();
+    continues_last || (covers_last && kind == AccessKind::Fault)
 }
 
 #[cfg(test)]

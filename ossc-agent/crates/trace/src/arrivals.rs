@@ -8,6 +8,8 @@ use ossc_status::snapshot::FileStatus;
 
 /// Number of equal parts into which a file is divided. Each is a few pixels high on the HTML page.
 const PARTS: usize = 128;
+/// The letters with which a status marks the blocks that are not loaded.
+const NOT_LOADED: &str = "-hf";
 
 /// When each part of a file was first reported as loaded, in nanoseconds since the start of the trace.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -42,7 +44,7 @@ impl Arrival {
                 run_end = run_end.saturating_add(file.block_size.saturating_mul(count));
             }
 
-            let is_loaded = !"-hf".contains(state);
+            let is_loaded = !NOT_LOADED.contains(state);
             if is_loaded && arrived_ns.is_none() {
                 *arrived_ns = Some(now_ns);
             }

@@ -57,7 +57,8 @@ pub(super) fn name_waits(start: &mut Start, samples: &Samples, wakeups: &HashSet
     }
 }
 
-/// Attributes the waits in the intervals of one lane, and the idle time between these intervals.
+/// Attributes the waits in the intervals of one process or of the whole program, and
+/// the idle time between these intervals.
 fn attribute<'s>(
     intervals: &mut Vec<Interval>,
     begin_ns: u64,
@@ -99,8 +100,10 @@ fn add_idle_intervals(intervals: &mut Vec<Interval>, begin_ns: u64, end_ns: u64,
     let gap_begins = [begin_ns].into_iter().chain(intervals.iter().map(Interval::end_ns));
     let gap_ends = intervals.iter().map(|interval| interval.begin_ns).chain([end_ns]);
 
+    let gaps = gap_begins.zip(gap_ends).filter(|(begin, end)| begin < end);
+
     let mut added = Vec::new();
-    for (gap_begin_ns, gap_end_ns) in gap_begins.zip(gap_ends).filter(|(begin, end)| begin < end) {
+    for (gap_begin_ns, gap_end_ns) in gaps {
         for span in overlapping(spans, gap_begin_ns, gap_end_ns) {
             let begin_ns = span.begin_ns.max(gap_begin_ns);
             let mut times = Times::default();

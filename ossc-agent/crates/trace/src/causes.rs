@@ -62,7 +62,7 @@ pub(super) struct Blocker {
     pub(super) name: String,
     /// The file on a mount, or the holder of a lock.
     pub(super) detail: Option<String>,
-    /// Whether the wait may only pass on another one: the program itself holds the lock, or the peer is local.
+    /// Whether the real cause may be another wait, because the program itself holds the lock or the peer is local.
     pub(super) is_indirect: bool,
 }
 

@@ -69,8 +69,13 @@ impl<Outgoing: Serialize, Incoming: DeserializeOwned + Send + 'static> Channel<O
     pub(super) fn new(socket: UnixStream) -> io::Result<Self> {
         let (sender, incoming) = unbounded_channel();
         let reader = socket.try_clone()?;
-        let forward =
-            move || while read_message(&reader).is_ok_and(|message| sender.send(message).is_ok()) {};
+        let forward = move || {
+            while let Ok(message) = read_message(&reader) {
+                if sender.send(message).is_err() {
+                    break;
+                }
+            }
+        };
         std::thread::Builder::new().name("ossc-channel".into()).spawn(forward)?;
 
         Ok(Self { socket, incoming, outgoing: PhantomData })
@@ -88,7 +93,7 @@ impl<Outgoing: Serialize, Incoming: DeserializeOwned + Send + 'static> Channel<O
         self.incoming.recv().await
     }
 
-    /// The same for a thread without an event loop.
+    /// Like [`Self::receive`], for a thread without an event loop.
     pub(super) fn receive_blocking(&mut self) -> Option<Received<Incoming>> {
         self.incoming.blocking_recv()
     }

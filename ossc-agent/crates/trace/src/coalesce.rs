@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, HashMap};
 use super::access_pattern::is_contiguous;
 use ossc_base::{Access, AccessKind, ByteRange, FileId};
 
-/// Longest pause within a line, in nanoseconds: with a longer one, people would see two accesses.
+/// Longest pause within a line, in nanoseconds. People would perceive a longer pause as two separate accesses.
 const MAX_PAUSE_NS: u64 = 100_000_000;
 /// Longest duration of a line, in nanoseconds, so that a long read is visible while it runs, and a plot of the lines
 /// shows changes of its speed.
@@ -46,7 +46,8 @@ pub(super) struct Coalescer {
     open: HashMap<Key, CoalescedAccess>,
     /// Finished lines by the time of their first access; the number distinguishes lines of the same instant.
     done: BTreeMap<(u64, u64), CoalescedAccess>,
-    next: u64,
+    /// The number for the next key of `done`.
+    next_number: u64,
 }
 
 impl Coalescer {
@@ -97,12 +98,13 @@ impl Coalescer {
         let oldest = self.open.values().map(|line| line.first_ns).min().unwrap_or(u64::MAX);
         // Lines of the same instant as the oldest open one wait, too.
         let later = self.done.split_off(&(oldest, 0));
-        std::mem::replace(&mut self.done, later).into_values().collect()
+        let earlier = std::mem::replace(&mut self.done, later);
+        earlier.into_values().collect()
     }
 
     fn push_finished(&mut self, line: CoalescedAccess) {
-        self.done.insert((line.first_ns, self.next), line);
-        self.next += 1;
+        self.done.insert((line.first_ns, self.next_number), line);
+        self.next_number += 1;
     }
 
     /// Number of finished lines that were not taken yet.

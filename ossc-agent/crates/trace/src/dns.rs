@@ -25,8 +25,9 @@ pub(super) fn parse(message: &[u8]) -> Option<Message> {
     let name = take_name(&mut rest).filter(|name| !name.is_empty())?;
     let _type_and_class = rest.split_off(..4)?;
 
+    let answer_count = u16::from_be_bytes([header[6], header[7]]);
     let mut addresses = Vec::new();
-    for _ in 0..u16::from_be_bytes([header[6], header[7]]) {
+    for _ in 0..answer_count {
         let Some((kind, data)) = take_record(&mut rest) else { break };
         match kind {
             TYPE_A => addresses.extend(<[u8; 4]>::try_from(data).map(IpAddr::from)),

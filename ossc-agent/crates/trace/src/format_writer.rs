@@ -1,5 +1,5 @@
 //! Common interface of all output formats of a trace. A document has a beginning, lines that are written as they come,
-//! and an end. The loop in `run` drives one document. The formats know nothing of the probes, of the agent's threads or
+//! and an end. The loop in `tracer` drives one document. The formats know nothing of the probes, of the agent's threads or
 //! of where their output goes.
 
 use std::collections::HashMap;

@@ -22,7 +22,7 @@ use ossc_base::{AccessKind, with_palette};
 const PAGE: &str = include_str!("html/page.html");
 /// Placeholder for the data in the page.
 const DATA: &str = "\"DATA\"";
-/// Kinds of accesses; marks contain the index. Opens and mappings come before reads and faults.
+/// The kinds of accesses. A mark stores its kind as an index into this list. Opens and mappings come before reads and faults.
 const KINDS: [AccessKind; 6] = [
     AccessKind::Open,
     AccessKind::Unmap,

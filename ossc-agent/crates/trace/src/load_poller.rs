@@ -1,6 +1,6 @@
-//! Polls the status of a load, to learn when the parts of its model arrive.
+//! Polls the status of a download, to learn when the parts of its model arrive.
 //!
-//! The load is that of a traced process of ossc, or that of a traced folder. No other load is polled.
+//! Only a download that a traced process of ossc runs, or that fills a traced folder, is polled.
 
 use std::path::PathBuf;
 use std::sync::Mutex;

@@ -45,7 +45,7 @@ impl Pace {
     }
 
     fn pause_after(&mut self, cost: Duration) -> Duration {
-        // A single slow poll was probably preempted, so the cheaper one of the last two counts.
+        // A single slow poll was probably preempted, so the pause is based on the faster of the last two polls.
         let previous_cost = std::mem::replace(&mut self.last_cost, cost);
         let pause = cost.min(previous_cost) * self.ratio;
         pause.clamp(*self.pauses.start(), *self.pauses.end())

@@ -1,8 +1,10 @@
 //! Writes a trace as Chrome trace events, for ui.perfetto.dev and chrome://tracing. The format is that of "Trace Event
 //! Format" (Google, docs.google.com/document/d/1CvAClvFfyA5R-PhYUmn5OOQtYMH4h6I0nSsKchNAySU).
 //!
-//! Slices of one track must not overlap, but lines of one thread may, if it reads two files at a time: a thread has as
-//! many tracks as it needs. Each process has a counter of the bytes that it read and faulted in, and a track
+//! Slices of one track must not overlap, but the lines (merged accesses) of one thread overlap if it reads two files
+//! at a time. A thread therefore has as many tracks as it needs.
+//!
+//! Each process has a counter of the bytes that it read and faulted in, and a track
 //! with the rows of the start.
 
 use std::collections::HashMap;
@@ -100,16 +102,16 @@ impl Perfetto {
     /// Reserves the first track of the line's thread that is free when the line begins, or adds a track.
     fn reserve_track(&mut self, line: &CoalescedAccess) -> Track {
         let tracks = self.tracks.entry(line.tid).or_default();
-        let free = tracks.iter().position(|&until| until <= line.first_ns);
-        let index = free.unwrap_or(tracks.len());
+        let free_index = tracks.iter().position(|&busy_until_ns| busy_until_ns <= line.first_ns);
+        let index = free_index.unwrap_or(tracks.len());
 
-        let until = line.last_ns.max(line.first_ns + 1);
+        let busy_until_ns = line.last_ns.max(line.first_ns + 1);
         match tracks.get_mut(index) {
-            Some(track) => *track = until,
-            None => tracks.push(until),
+            Some(track) => *track = busy_until_ns,
+            None => tracks.push(busy_until_ns),
         }
 
-        Track { id: u64::from(line.tid) + TRACK_ID_STRIDE * index as u64, is_new: free.is_none() }
+        Track { id: u64::from(line.tid) + TRACK_ID_STRIDE * index as u64, is_new: free_index.is_none() }
     }
 }
 

@@ -1,7 +1,8 @@
 //! Downsamples a trace for its plot of offset against time. The number of marks stays small enough for a page however
 //! long the trace was. The module is pure.
 //!
-//! Every line is a mark until the limit is reached. Then marks of the same thread and kind are merged if they lie in
+//! Every line (a run of merged accesses) is one mark, until the number of marks reaches its limit.
+//! Then marks of the same thread and kind are merged if they lie in
 //! the same time bin and next to each other in the file, and the bins grow until the marks fit again. The first bins
 //! are finer than the resolution of a screen, so only details that zooming in would have shown are lost.
 
@@ -74,7 +75,9 @@ impl Plot {
                 return;
             }
 
-            if time_bins > self.offset_bins.saturating_mul(TIME_BINS / OFFSET_BINS / 2) {
+            // Both axes are coarsened in turn, so that they keep about their initial ratio of bins.
+            let is_time_finer = time_bins > self.offset_bins.saturating_mul(TIME_BINS / OFFSET_BINS / 2);
+            if is_time_finer {
                 self.bin_ns = self.bin_ns.saturating_mul(2);
             } else {
                 self.offset_bins /= 2;
@@ -89,6 +92,7 @@ impl Plot {
             (line.file, line.tid, line.kind as u8, line.first_ns / bin, line.range.start())
         });
 
+        // `dedup_by` removes each mark that the closure has merged into the mark before it.
         self.marks.dedup_by(|mark, before| {
             let size = self.sizes.get(mark.access.file.index()).copied().unwrap_or(0);
             let max_gap = size.checked_div(self.offset_bins).unwrap_or(size);

@@ -48,9 +48,9 @@ impl RangeSet {
 
         while self.ranges.len() > self.limit {
             self.granularity = self.granularity.saturating_mul(2).max(FIRST_GRAIN);
-            let fine = std::mem::take(&mut self.ranges);
+            let finer_ranges = std::mem::take(&mut self.ranges);
             self.total = 0;
-            for (start, end) in fine {
+            for (start, end) in finer_ranges {
                 self.add(ByteRange::new(start, end));
             }
         }
@@ -65,16 +65,16 @@ impl RangeSet {
         let mut end = range.end().checked_next_multiple_of(self.granularity).unwrap_or(u64::MAX);
 
         // Everything that overlaps or touches the new range becomes one with it.
-        while let Some((&other, &other_end)) = self.ranges.range(..=end).next_back() {
+        while let Some((&other_start, &other_end)) = self.ranges.range(..=end).next_back() {
             if other_end < start {
                 break;
             }
-            if other <= start && end <= other_end {
+            if other_start <= start && end <= other_end {
                 return;
             }
-            self.ranges.remove(&other);
-            self.total -= other_end - other;
-            start = start.min(other);
+            self.ranges.remove(&other_start);
+            self.total -= other_end - other_start;
+            start = start.min(other_start);
             end = end.max(other_end);
         }
 

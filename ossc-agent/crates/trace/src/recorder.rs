@@ -130,7 +130,8 @@ impl Recorder {
 
         if !self.timeline.is_ossc(access.pid) {
             let is_past_header = access.range.end() > HEADER_BYTES.min(file.size / 2);
-            if is_past_header && (weights.is_some() || file.size >= HEADER_BYTES) {
+            let counts_as_weights = weights.is_some() || file.size >= HEADER_BYTES;
+            if is_past_header && counts_as_weights {
                 self.timeline.access_weights(at_ns);
             }
 
@@ -235,7 +236,7 @@ impl Recorder {
 
     /// The threads for the sampler to examine. `None` once the start has ended.
     pub(super) fn live_threads(&self) -> Option<Snapshot> {
-        self.timeline.is_running_at(u64::MAX).then(|| self.live_threads.snapshot())
+        self.timeline.is_starting().then(|| self.live_threads.snapshot())
     }
 
     /// Records what the program waited for at this `CLOCK_MONOTONIC` time.
@@ -268,12 +269,11 @@ impl Recorder {
         }
     }
 
-    /// Records a call that was held.
+    /// Records a call that a gate (a fanotify listener) has blocked.
     pub(super) fn record_stall(&mut self, stall: &Stall) {
         let id = self.weights.get(&stall.file).unwrap_or(&stall.file);
-        if self.start_ns.is_some_and(|start_ns| stall.at_ns >= start_ns)
-            && let Some((_, counts)) = self.files.get_mut(id.index())
-        {
+        let is_within_trace = self.start_ns.is_some_and(|start_ns| stall.at_ns >= start_ns);
+        if is_within_trace && let Some((_, counts)) = self.files.get_mut(id.index()) {
             counts.record_stall(stall.duration_ns);
         }
     }

@@ -21,7 +21,7 @@ const SHUTDOWN_TIME: Duration = Duration::from_secs(2);
 pub(super) struct StartEnd {
     readiness: Readiness,
     server: Server,
-    /// The last guess with an idle period, and when it last held.
+    /// The last guess with an idle period, and the last time at which that guess was still valid.
     idle_guess: Option<(Guess, Duration)>,
     has_warned: bool,
 }
@@ -41,7 +41,7 @@ impl StartEnd {
     pub(super) fn poll(&mut self, recorder: &Mutex<Recorder>, now_ns: u64) {
         let (listens, activity) = {
             let timeline = &mut lock(recorder).timeline;
-            if !timeline.is_running_at(u64::MAX) {
+            if !timeline.is_starting() {
                 return;
             }
             (timeline.take_listens(), timeline.activity(now_ns))
@@ -73,7 +73,7 @@ impl StartEnd {
 
         if let Some((guess, held_at)) = self.idle_guess
             && Duration::from_nanos(now_ns) <= held_at + SHUTDOWN_TIME
-            && lock(recorder).timeline.is_running_at(u64::MAX)
+            && lock(recorder).timeline.is_starting()
         {
             self.end_at_guess(recorder, guess);
         }
@@ -90,7 +90,8 @@ impl StartEnd {
             self.idle_guess = Some((guess, now));
         }
 
-        if !std::mem::replace(&mut self.has_warned, true) {
+        if !self.has_warned {
+            self.has_warned = true;
             tracing::warn!(
                 event = "readiness_unconfirmed",
                 "the program listens on port {}, but no health route confirms that it is ready, so the trace \

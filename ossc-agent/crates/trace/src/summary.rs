@@ -99,6 +99,7 @@ impl FileCounts {
             AccessKind::Map | AccessKind::Remap => self.mapped.insert(access.range),
             AccessKind::Read | AccessKind::Fault => {
                 self.touched.insert(access.range);
+                // In a full list, the newest position replaces the last one.
                 counts.positions.truncate(POSITIONS_MAX - 1);
                 if bytes > 0
                     && let Some(offset) = position(access)

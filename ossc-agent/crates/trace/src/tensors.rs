@@ -12,7 +12,8 @@ use ossc_base::FileId;
 use ossc_base::text::escape_control;
 use ossc_order::model_header::{HeaderError, Tensor, header_and_tensors};
 
-/// Timeout for reading the headers of all files. A gate may hold their reads for as long as a load takes.
+/// Timeout for reading the headers of all files. An agent of ossc may block these reads until it has downloaded the
+/// files.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The tensors of each file from which bytes were read. The list ends early if a file takes too long.
@@ -42,8 +43,9 @@ fn open(file: &TracedFile) -> Option<File> {
     let direct_path = if can_use_path { Some(&file.path) } else { None };
 
     let mut candidates = file.through_process.iter().chain(direct_path);
-    let path =
-        candidates.find(|path| path.metadata().is_ok_and(|it| it.is_file() && it.len() == file.size))?;
+    let path = candidates.find(|path| {
+        path.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() == file.size)
+    })?;
     File::open(path).ok()
 }
 
@@ -52,11 +54,11 @@ fn read_header(file: &TracedFile) -> Option<Vec<Tensor>> {
     let opened = open(file)?;
 
     let mut prefix = Vec::new();
-    let mut more = 64 << 10;
-    while (&opened).take(more).read_to_end(&mut prefix).ok()? > 0 {
+    let mut wanted_bytes = 64 << 10;
+    while (&opened).take(wanted_bytes).read_to_end(&mut prefix).ok()? > 0 {
         let name = file.path.to_string_lossy();
         match header_and_tensors(files::suffix_of_format(&prefix).unwrap_or(&name), &prefix) {
-            Err(HeaderError::NeedMore(length)) => more = length,
+            Err(HeaderError::NeedMore(length)) => wanted_bytes = length,
             Err(_) => return None,
             Ok((_, tensors)) => return Some(tensors),
         }

@@ -226,24 +226,31 @@ fn write_processes(start: &Start, out: &mut dyn Write) -> io::Result<()> {
 }
 
 fn write_waits(start: &Start, out: &mut dyn Write) -> io::Result<()> {
-    // The title is written only before the first wait.
-    let mut title = "\nLongest waits\n";
-    for wait in start.waits.iter().take(LISTED_MAX).filter(|wait| wait.waited_ns >= 5 * NS_PER_MS) {
+    let longest = start.waits.iter().take(LISTED_MAX);
+    let waits: Vec<_> = longest.filter(|wait| wait.waited_ns >= 5 * NS_PER_MS).collect();
+    if waits.is_empty() {
+        return Ok(());
+    }
+
+    writeln!(out, "\nLongest waits")?;
+    for wait in waits {
         let what = wait.row.label().trim_start_matches("waiting ");
         let tensor = wait.tensor.as_deref().unwrap_or("");
         let line = format!("{:>10}  {what:<13}  {}  {}", seconds(wait.waited_ns), wait.name, tensor);
-        writeln!(out, "{}{}", title, line.trim_end())?;
-        title = "";
+        writeln!(out, "{}", line.trim_end())?;
     }
     Ok(())
 }
 
 fn write_advice(start: &Start, out: &mut dyn Write) -> io::Result<()> {
-    // The title is written only before the first piece of advice.
-    let mut title = "\nAdvice, and the most that it can save\n";
-    for advice in advice(start) {
-        writeln!(out, "{}{:>10}  {}", title, seconds(advice.concerns_ns), advice.text)?;
-        title = "";
+    let pieces = advice(start);
+    if pieces.is_empty() {
+        return Ok(());
+    }
+
+    writeln!(out, "\nAdvice, and the most that it can save")?;
+    for piece in pieces {
+        writeln!(out, "{:>10}  {}", seconds(piece.concerns_ns), piece.text)?;
     }
     Ok(())
 }
@@ -251,10 +258,10 @@ fn write_advice(start: &Start, out: &mut dyn Write) -> io::Result<()> {
 fn write_file(name: &str, file: &FileSummary, out: &mut dyn Write) -> io::Result<()> {
     writeln!(out, "\n{name}  {}", ByteSize(file.size))?;
 
-    let about = if file.touched_grain > 1 { "at most " } else { "" };
+    let at_most = if file.touched_grain > 1 { "at most " } else { "" };
     writeln!(
         out,
-        "  touched  {about}{} ({})",
+        "  touched  {at_most}{} ({})",
         ByteSize(file.touched),
         format_percent(file.touched, file.size)
     )?;
@@ -312,15 +319,15 @@ pub(super) fn describe_pattern(file: &FileSummary) -> String {
     }
 }
 
-/// What is not in the trace and why.
+/// Writes what is missing from the trace, and why.
 fn write_limitations(summary: &Summary, out: &mut dyn Write) -> io::Result<()> {
     if summary.dropped > 0 {
         let lost = pluralize(summary.dropped, "record was", "records were");
         writeln!(out, "\n{lost} lost: accesses came faster than they could be recorded.")?;
     }
     if summary.accesses_left_out > 0 {
-        let lines = pluralize(summary.accesses_left_out, "access is", "accesses are");
-        writeln!(out, "\n{lines} counted but in no line: the output could not be written fast enough.")?;
+        let left_out = pluralize(summary.accesses_left_out, "access is", "accesses are");
+        writeln!(out, "\n{left_out} counted but in no line: the output could not be written fast enough.")?;
     }
     if !summary.blind_spots.is_empty() {
         writeln!(out, "\nThis machine does not show:")?;
@@ -381,12 +388,12 @@ impl FormatWriter for Top {
 fn table(info: &TraceInfo, summary: &Summary) -> String {
     let mut files: Vec<(&String, &FileSummary)> = info.names.iter().zip(&summary.files).collect();
     files.retain(|(_, file)| was_accessed(file));
-    let touched = files.len();
+    let accessed_files = files.len();
     files.sort_by_key(|(_, file)| Reverse(file.last_ns));
     files.truncate(FILES_MAX);
 
     let mut text = format!(
-        "{} s  {touched} of {} files, {} accesses, {} lost\n\
+        "{} s  {accessed_files} of {} files, {} accesses, {} lost\n\
          {:<32} {:>10} {:>8} {:>9} {:>9} {:>4} {:>10} {:>11}  ORDER\n",
         format_seconds(summary.duration_ns),
         summary.files.len(),
@@ -419,7 +426,7 @@ fn table(info: &TraceInfo, summary: &Summary) -> String {
     text
 }
 
-/// The end of a name that is too long, because shards differ there.
+/// The last 32 characters of a name. The end is kept because the names of shards differ there.
 fn name_suffix(name: &str) -> String {
     let length = name.chars().count();
     name.chars().skip(length.saturating_sub(32)).collect()

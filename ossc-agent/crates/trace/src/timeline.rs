@@ -17,8 +17,9 @@ use ossc_bpf::{Step, ThreadEvent, ThreadState};
 pub(super) const OSSC_PREFIX: &str = "ossc-";
 
 const MS: u64 = 1_000_000;
-/// An interval lasts 10 ms or this fraction of the time so far, whichever is longer. An hour has 2,100 intervals.
-const INTERVALS: u64 = 256;
+/// An interval lasts 10 ms or the time so far divided by this number, whichever is longer. An hour has 2,100
+/// intervals.
+const INTERVAL_DIVISOR: u64 = 256;
 /// Maximum number of processes that are listed. Further ones count for the program as a whole.
 const PROCESSES_MAX: usize = 4096;
 /// Longest time of computing between the opening of two modules that counts as an import. Loading PyTorch's libraries
@@ -41,10 +42,10 @@ pub(super) struct Listen {
     pub(super) at_ns: u64,
 }
 
-/// The times of one process, or of all.
+/// The times of one process, or of the whole program.
 #[derive(Debug, Default)]
 struct Lane {
-    /// Number of threads in each [`ThreadState`] but the last.
+    /// Number of threads in each [`ThreadState`], except for the threads that have exited.
     threads: [u32; 6],
     /// The time up to which `times` is counted.
     counted_ns: u64,
@@ -81,7 +82,7 @@ impl Lane {
         }
     }
 
-    /// Counts the time until `now_ns` for `row`, and returns it.
+    /// Counts the time until `now_ns` for `row`, and returns how long that time was.
     fn count(&mut self, now_ns: u64, row: Row) -> u64 {
         let elapsed = now_ns.saturating_sub(self.counted_ns);
         self.times[row] += elapsed;
@@ -147,9 +148,9 @@ pub(super) struct Timeline {
     since_import_ns: Option<u64>,
     /// Threads that compile a module.
     compilers: HashSet<u32>,
-    /// Before the first access to weights, and afterwards.
+    /// The time of Python's module loading, before the first access to weights and afterwards.
     python: [Python; 2],
-    /// Those that have not been taken yet.
+    /// The new ports that [`Self::take_listens`] has not returned yet.
     listens: Vec<Listen>,
     idle: IdlePeriod,
     /// The last end of an interval at which the main thread of a process was awake.
@@ -224,8 +225,8 @@ impl Timeline {
         self.end_in_retrospect(at_ns.max(self.program.counted_ns), end);
     }
 
-    /// The same for a time that is counted already. It must be the end of an interval, as the beginning of an idle
-    /// period is.
+    /// Like [`Self::end`], for a time that has already been counted. That time must be the end of an interval. The
+    /// beginning of an idle period always is.
     pub(super) fn end_in_retrospect(&mut self, at_ns: u64, end: End) {
         if self.is_running_at(at_ns) {
             self.end = Some((at_ns, end));
@@ -235,6 +236,11 @@ impl Timeline {
     /// Whether the start has not ended by this time.
     pub(super) fn is_running_at(&self, at_ns: u64) -> bool {
         self.end.is_none_or(|(end_ns, _)| at_ns < end_ns)
+    }
+
+    /// Whether the end of the start is still undecided.
+    pub(super) fn is_starting(&self) -> bool {
+        self.is_running_at(u64::MAX)
     }
 
     /// Whether a live process is one of ossc's.
@@ -257,7 +263,7 @@ impl Timeline {
         let Some(begin_ns) = self.begin_ns else { return };
         loop {
             let now_ns = self.end.map_or(now_ns, |(end_ns, _)| end_ns.min(now_ns));
-            let next_cut_ns = self.cut_ns + ((self.cut_ns - begin_ns) / INTERVALS).max(10 * MS);
+            let next_cut_ns = self.cut_ns + ((self.cut_ns - begin_ns) / INTERVAL_DIVISOR).max(10 * MS);
 
             let row = self.program.row_or_model(self.computing(), self.awaits_ossc);
             let elapsed = self.program.count(now_ns.min(next_cut_ns), row);
@@ -328,7 +334,9 @@ impl Timeline {
             state = ThreadState::Asleep;
         }
         let was_awaiting_ossc = self.awaits_ossc;
-        self.awaits_ossc &= state != ThreadState::Running;
+        if state == ThreadState::Running {
+            self.awaits_ossc = false;
+        }
 
         let before = if state == ThreadState::Ended {
             self.compilers.remove(&event.tid);
@@ -348,13 +356,16 @@ impl Timeline {
             // ossc's name. So may the first event of the trace's own child, if that child does not sleep before exec.
             let was_there_before = process.name.is_empty() && self.started_pid != Some(event.pid);
             let becomes_ossc = is_ossc && !process.is_ossc && !was_there_before;
-            self.awaits_ossc |= becomes_ossc && self.weights_ns.is_none();
+            if becomes_ossc && self.weights_ns.is_none() {
+                self.awaits_ossc = true;
+            }
             process.name = name.into_owned();
             process.is_ossc = is_ossc;
         }
 
         lane.change(before, state);
-        if lane.threads == [0; 6] {
+        let has_exited = lane.threads.iter().all(|count| *count == 0);
+        if has_exited {
             lane.cut();
             self.indexes.remove(&event.pid);
         }
@@ -389,7 +400,8 @@ impl Timeline {
         };
 
         let program = close(Process { begin_ns, ..Process::default() }, self.program);
-        let listed = self.processes.into_iter().filter(|(it, _)| !it.is_ossc && it.begin_ns < end_ns);
+        let listed =
+            self.processes.into_iter().filter(|(process, _)| !process.is_ossc && process.begin_ns < end_ns);
         Some(Start {
             begin_ns,
             duration_ns: program.duration_ns,

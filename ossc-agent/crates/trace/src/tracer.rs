@@ -219,11 +219,11 @@ impl Session<'_> {
         lock(self.recorder).timeline.advance(now_ns.saturating_sub(EVENT_DELAY_NS));
         match &mut self.start_end {
             Some(start_end) => start_end.poll(self.recorder, now_ns),
-            // Nothing else takes them.
+            // The command of `--ready` decides, so the new ports are discarded before they pile up.
             None => drop(lock(self.recorder).timeline.take_listens()),
         }
 
-        Ok(lock(self.recorder).timeline.is_running_at(u64::MAX))
+        Ok(lock(self.recorder).timeline.is_starting())
     }
 
     /// Stops the probes, and writes the rest of the trace and its summary.
@@ -316,8 +316,9 @@ fn inode_of(path: &Path) -> Option<u64> {
 fn is_run_before_program(pid: u32) -> bool {
     let is_ossc = |pid: &u32| procfs::name_of(*pid).is_ok_and(|name| name.starts_with(OSSC_PREFIX));
     let arguments = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-    arguments.split(|byte| *byte == 0).nth(1).is_some_and(|word| word == b"run")
-        && ProcessTree::new(pid).poll().iter().all(is_ossc)
+    let subcommand = arguments.split(|byte| *byte == 0).nth(1);
+
+    subcommand.is_some_and(|word| word == b"run") && ProcessTree::new(pid).poll().iter().all(is_ossc)
 }
 
 /// Starts the probes for these files, and connects them to the recorder.
@@ -326,8 +327,8 @@ fn start_probes(
     files: &[TracedFile],
     recorder: &Arc<Mutex<Recorder>>,
 ) -> Result<Probes, Error> {
-    let starts = config.has_target();
-    let targets = if starts {
+    let has_target = config.has_target();
+    let targets = if has_target {
         ossc_bpf::Targets::Selected { pids: config.pids.clone(), cgroups: config.cgroups.clone() }
     } else {
         ossc_bpf::Targets::AllProcesses
@@ -343,7 +344,8 @@ fn start_probes(
 
     // One descriptor at a time, because the usual limit is 1024. An error recurs when the file is watched.
     let handles = files.iter().filter_map(|file| file.open_path().ok());
-    // Files that are found later may be behind a gate, or on a tmpfs.
+    // Calls are timed if a gate (a fanotify listener) may block them. Files that are found later may be behind a gate,
+    // or on a tmpfs.
     let stalls = files.is_empty() || PermissionMarks::find().contains_any(handles);
     let probe_config = ossc_bpf::Config {
         targets,
@@ -352,7 +354,7 @@ fn start_probes(
         faults: config.faults,
         mappings: true,
         stalls,
-        starts,
+        starts: has_target,
     };
     let probes = Probes::start(&probe_config, sink)?;
 

@@ -1,7 +1,7 @@
 //! Finds the file and the tensor for which a thread waited.
 //!
 //! A wait belongs to the last access of its thread. A thread that waits in open(2), in mmap(2) or in the preloaded
-//! library has not made its access yet, so such a wait belongs to the file of the next one.
+//! library has not made its access yet, so such a wait belongs to the file of its next access.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -116,7 +116,9 @@ impl Waits {
         // A hub's snapshot consists of links to its blobs.
         let mut names_of_blobs = HashMap::new();
         for (file, name) in info.files.iter().zip(&info.names) {
-            if let Some(blob) = file.path.read_link().unwrap_or_default().file_name() {
+            // A file that is not a link has no blob.
+            let link_target = file.path.read_link().unwrap_or_default();
+            if let Some(blob) = link_target.file_name() {
                 names_of_blobs.entry(PathBuf::from(blob)).or_insert(name);
             }
         }

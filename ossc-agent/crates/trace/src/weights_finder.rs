@@ -23,7 +23,7 @@ use ossc_sys::procfs;
 
 /// Smaller files are not examined.
 const MIN_BYTES: u64 = 1 << 20;
-/// Polling takes at most this fraction of a CPU.
+/// The pause after a poll is this many times as long as the poll, so polling takes 0.5 % of a CPU.
 const PAUSE_RATIO: u32 = 200;
 const MIN_PAUSE: Duration = Duration::from_millis(100);
 
@@ -67,7 +67,7 @@ pub(super) async fn follow(recorder: &Mutex<Recorder>, probes: &Probes) -> Optio
             let path = procfs::fd_path(&handle);
             if spawn_blocking(move || starts_like_weights(&path)).await.ok()? {
                 let id = lock(recorder).add_found_weights(file, is_mapped)?;
-                // This fails only at the limit of files, of which the end of the trace warns.
+                // This fails only if the limit of files is reached, and the trace warns about that when it ends.
                 probes.watch(&handle, id).ok();
                 probes.find_mappings();
             }
@@ -80,7 +80,12 @@ fn new_files(pids: &[u32], seen: &mut HashSet<PathBuf>) -> Vec<Candidate> {
     let mut candidates = Vec::new();
     for &pid in pids {
         for path in procfs::mapped_paths(pid) {
-            if !is_library(&path) && seen.insert(path.clone()) {
+            if is_library(&path) {
+                continue;
+            }
+
+            let is_new = seen.insert(path.clone());
+            if is_new {
                 candidates.extend(examine(pid, path).map(|found| Candidate { is_mapped: true, ..found }));
             }
         }

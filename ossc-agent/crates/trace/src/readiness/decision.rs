@@ -6,13 +6,13 @@ use std::time::Duration;
 use super::engine::Owner;
 use super::health::Health;
 
-/// Ports that people choose. The kernel chooses higher ones (`ip_local_port_range`, ip(7)), as for NCCL and Gloo.
+/// The ports that people choose for a server. The kernel assigns higher ports (`ip_local_port_range`, ip(7)), as for NCCL and Gloo.
 const CHOSEN_PORTS: Range<u16> = 1..32768;
-/// How long a new port waits for the answer of a health route, which may be on a port that opens next.
+/// How long to wait for the answer of a health route after a port has opened. The route may be on the next port.
 const ANSWER_TIME: Duration = Duration::from_secs(1);
 /// A program that listens on a chosen port may be ready after it stays idle for this long.
 const IDLE_TIME: Duration = Duration::from_secs(2);
-/// The same for a port that the kernel chose, which is rarely a server's.
+/// Like [`IDLE_TIME`], for a port that the kernel assigned. Such a port rarely belongs to a server.
 const IDLE_TIME_ON_OTHER_PORT: Duration = Duration::from_secs(10);
 /// After this much idle time, a guess is final. A shorter pause may be a wait for a lock or a GPU.
 const SETTLE_TIME: Duration = Duration::from_secs(20);
@@ -110,10 +110,10 @@ impl Decision {
             self.first_sign_at = Some(activity.now);
         }
 
-        let is_denied = ports.iter().any(|port| port.health == Health::Starting);
+        let reports_starting = ports.iter().any(|port| port.health == Health::Starting);
         let is_pending = ports.iter().any(|port| port.health == Health::Pending);
         let port = match server_port {
-            Some(port) if !is_denied => port,
+            Some(port) if !reports_starting => port,
             _ if self.has_waited(LONG_TIMEOUT, activity) => return State::TimedOut,
             _ => return State::Starting,
         };

@@ -38,7 +38,7 @@ pub(super) enum WhileStarting {
 
 static ENGINES: [&Engine; 6] = [&LLAMA_SERVER, &VLLM, &SGLANG, &TGI, &TRITON, &OLLAMA_RUNNER];
 
-/// It listens before it loads. Without a model, it routes requests to children that load one each.
+/// llama.cpp's server listens before it loads the model. Without a model, it routes requests to children that load one each.
 pub(super) static LLAMA_SERVER: Engine = Engine {
     commands: &[&["llama-server"]],
     api_port: ApiPort::Any,
@@ -47,7 +47,7 @@ pub(super) static LLAMA_SERVER: Engine = Engine {
     runs_without_model: true,
 };
 
-/// It listens after its warm-up (vllm/entrypoints/serve/instrumentator/health.py).
+/// vLLM listens after its warm-up (vllm/entrypoints/serve/instrumentator/health.py).
 pub(super) static VLLM: Engine = Engine {
     commands: &[&["vllm", "serve"], &["vllm.entrypoints.openai.api_server"]],
     api_port: ApiPort::Option { name: "--port", default: 8000 },
@@ -56,7 +56,7 @@ pub(super) static VLLM: Engine = Engine {
     runs_without_model: false,
 };
 
-/// It listens before its warm-up. The first successful request generates a token, and takes a second
+/// `SGLang` listens before its warm-up. The first successful request generates a token, and takes a second
 /// (python/sglang/srt/entrypoints/http_server.py).
 static SGLANG: Engine = Engine {
     commands: &[&["sglang", "serve"], &["sglang.launch_server"]],
@@ -139,7 +139,9 @@ impl Owner {
 impl Engine {
     fn is_started_by(&self, command_line: &[String]) -> bool {
         let mut words = command_line.iter().map(|word| file_name(word)).peekable();
-        if words.next_if(|word| word.starts_with("python")).is_some() {
+        let interpreter = words.next_if(|word| word.starts_with("python"));
+        if interpreter.is_some() {
+            // Skip the options of the interpreter, such as `-m`.
             while words.next_if(|word| word.starts_with('-')).is_some() {}
         }
 

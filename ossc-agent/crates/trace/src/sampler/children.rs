@@ -16,8 +16,8 @@ struct Child<'t> {
 
 /// The descendant for which the process `pid` waits, if `wait` is for its children or for their output.
 ///
-/// Of several children, a shell waits for the newest. If that is ossc, and it has not started a program yet, the
-/// parent waits for the model.
+/// Of several children, a shell waits for the newest. If that child is ossc and has not started a program yet,
+/// the parent waits for the model.
 pub(super) fn awaited(pid: u32, wait: &Wait, threads: &[LiveThread]) -> Option<Blocker> {
     let mut processes: Vec<_> = threads
         .iter()

@@ -55,7 +55,8 @@ impl Examiner {
         };
 
         // If the thread has moved on, the descriptor may refer to another file.
-        (current_call(thread.tid)? == call).then_some(Sleep { is_uninterruptible, wait })
+        let is_in_same_call = current_call(thread.tid)? == call;
+        is_in_same_call.then_some(Sleep { is_uninterruptible, wait })
     }
 
     fn wait_in(&mut self, call: Call, thread: &LiveThread, snapshot: &Snapshot) -> Option<Wait> {
@@ -70,9 +71,13 @@ impl Examiner {
                 storage::open_file(tid, descriptor, &target, direction)?
             }
             Call::Copy(source) => {
-                let blocker =
-                    storage::open_file(tid, source, &descriptor_target(tid, source)?, Direction::Read)?;
-                (blocker.kind == Kind::Mount).then_some(blocker)?
+                // Either file may cause the wait, so the source is blamed only if it is on FUSE or a share.
+                let target = descriptor_target(tid, source)?;
+                let blocker = storage::open_file(tid, source, &target, Direction::Read)?;
+                if blocker.kind != Kind::Mount {
+                    return None;
+                }
+                blocker
             }
             Call::Path { directory, address, direction } => {
                 storage::path(tid, &read_path(tid, directory, address)?, direction)?
@@ -189,7 +194,9 @@ fn read_select_sets(tid: u32, count: u64, sets: [u64; 2]) -> Option<Vec<i32>> {
     for address in sets.into_iter().filter(|address| *address != 0) {
         let set = read_memory(tid, address, count.div_ceil(8))?;
         for descriptor in 0..count {
-            if set.get(descriptor / 8)? & (1 << (descriptor % 8)) != 0 {
+            let byte = set.get(descriptor / 8)?;
+            let is_in_set = byte & (1 << (descriptor % 8)) != 0;
+            if is_in_set {
                 descriptors.push(i32::try_from(descriptor).ok()?);
             }
         }

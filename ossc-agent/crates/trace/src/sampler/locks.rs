@@ -1,7 +1,7 @@
 //! Names the lock for which a thread waits, and finds its holder.
 //!
 //! The holder is found by its descriptors. /proc/locks would name the process that took the lock, which may have exited,
-//! and it does not list a lock that consists in the existence of a file. If no process has such a file open, the
+//! and it does not list a lock that is taken by creating a file. If no process has such a file open, the
 //! file may contain the process id of its owner.
 
 use std::collections::HashMap;

@@ -18,7 +18,8 @@ const BLAME_TIME: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 struct Refaults {
     count: u64,
-    grew: Option<Instant>,
+    /// When the count last grew.
+    grew_at: Option<Instant>,
 }
 
 /// Watches the cgroups of the processes that read from the disk.
@@ -57,11 +58,13 @@ impl MemoryWatch {
         };
         let name = format!("the memory limit of {} ({})", cgroup.dir.display(), ByteSize(cgroup.limit));
 
-        let refaults = self.cgroups.entry(cgroup.dir).or_insert(Refaults { count, grew: None });
+        let refaults = self.cgroups.entry(cgroup.dir).or_insert(Refaults { count, grew_at: None });
         if count > refaults.count {
             refaults.count = count;
-            refaults.grew = Some(Instant::now());
+            refaults.grew_at = Some(Instant::now());
         }
-        (refaults.grew?.elapsed() < BLAME_TIME).then_some(name)
+
+        let has_grown_recently = refaults.grew_at?.elapsed() < BLAME_TIME;
+        has_grown_recently.then_some(name)
     }
 }

@@ -55,9 +55,11 @@ impl Sockets {
             }
         }
 
-        // A server waits for any client, and a thread with several hosts for none in particular.
+        // A server waits for any client, and a thread with connections to several hosts waits for none in particular.
         let peer = *peers.first()?;
-        if sockets.contains(&Socket::Listening) || peers.iter().any(|other| host(*other) != host(peer)) {
+        let is_server = sockets.contains(&Socket::Listening);
+        let has_several_hosts = peers.iter().any(|other| host(*other) != host(peer));
+        if is_server || has_several_hosts {
             return None;
         }
 
@@ -81,8 +83,8 @@ impl Sockets {
             for name in ["tcp", "tcp6", "udp", "udp6"] {
                 // A kernel without IPv6 lacks two of the tables.
                 let table = fs::read_to_string(format!("/proc/{tid}/net/{name}")).unwrap_or_default();
-                self.0
-                    .extend(table.lines().filter_map(parse_line).filter(|(inode, _)| inodes.contains(inode)));
+                let listed = table.lines().filter_map(parse_line);
+                self.0.extend(listed.filter(|(inode, _)| inodes.contains(inode)));
             }
         }
         inodes.iter().filter_map(|inode| self.0.get(inode).copied()).collect()
