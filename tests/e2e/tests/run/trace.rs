@@ -265,7 +265,13 @@ fn expect_wait(
     let (start, waited) = (traced.record("start"), traced.cost(step, "asleep"));
     let processes = start["processes"].as_array().context("no processes")?;
     let engine = processes.iter().find(|process| process["name"] == "vllm").context("no engine")?;
-    traced.expect(way, number(&engine["rows_ns"]["model"]), waited)?;
+
+    // Before the engine announced itself, its process may have been `run`, whose time also counts for the model.
+    let announced_ns = number(&start["begin_ns"]) + traced.until("announce");
+    let intervals = engine["intervals"].as_array().context("no intervals")?;
+    let own_intervals = intervals.iter().filter(|interval| number(&interval["begin_ns"]) >= announced_ns);
+    traced.expect(way, own_intervals.map(|interval| number(&interval["rows_ns"]["model"])).sum(), waited)?;
+
     // The program as a whole has also waited for `run` to start it.
     ensure!((0.9 * waited..1.1 * waited + traced.until("announce")).contains(&traced.row("model")));
     traced.expect("the longest wait", number(&start["waits"][0]["waited_ns"]), waited)?;
