@@ -129,7 +129,8 @@ pub async fn send(dialer: &Dialer, request: Request<'_>, limits: Limits) -> io::
         }
     };
 
-    // Boxed, because the future of each data request contains several of these futures.
+    // The future is large, so it is boxed. A data request may await several small requests, for example for
+    // credentials, and its own future would otherwise grow by this size for each of them.
     match with_timeout(limits.timeout, Box::pin(work)).await {
         Ok((Received { head, body, address }, hedge)) => {
             // Some addresses received the request later than the address that won. They were not necessarily slower, so
@@ -301,7 +302,7 @@ pub async fn round_trip<Io: AsyncRead + AsyncWrite + Unpin>(
             biased;
             result = &mut exchange => result?,
             _ = &mut connection => {
-                // A request that was not sent yet fails only when the connection is dropped.
+                // Drop the connection first. Otherwise a request that was not sent yet would wait forever.
                 drop(connection);
                 return exchange.await.map(|(head, body)| (head, body, None));
             }

@@ -163,8 +163,8 @@ impl ResponseHead {
     /// A `Content-Encoding` is accepted, because it is only metadata that was stored with the object. The range, the
     /// size and the version prove that the bytes are the stored bytes.
     ///
-    /// For a file on a model hub, the ETag is compared with `pin`, which holds the ETag of the first response. A
-    /// missing ETag is then accepted, because mirrors send none, and the address already identifies the version.
+    /// For a file on a model hub, the ETag is compared with `pin`, which holds the ETag of the first response. For such
+    /// a file, a response without an ETag is accepted, because mirrors send none, and the URL identifies the version.
     ///
     /// A server that ignores `Range` sends the whole object. Such a response is checked against the whole object
     /// instead of the range.
