@@ -45,7 +45,8 @@ impl HubCache {
     pub fn new(hub: Hub, folder: PathBuf, revision: String) -> Self {
         let has_both_names = folder.file_name().is_some_and(|name| name.to_string_lossy().contains("--"));
         let is_in_models = folder.parent().is_some_and(|parent| parent.ends_with("models"));
-        let is_flat = hub == Hub::ModelScope && !(has_both_names && is_in_models);
+        let has_snapshots = has_both_names && is_in_models;
+        let is_flat = hub == Hub::ModelScope && !has_snapshots;
 
         Self {
             hub,
