@@ -57,12 +57,12 @@ impl ThrottleBackoff {
     /// Returns the delay before the next retry, for a `jitter` in `0.0..1.0`. Returns `None` once the delays add up to
     /// `max_total`.
     pub fn next_delay(&mut self, jitter: f64) -> Option<Duration> {
-        let left = self.max_total.saturating_sub(self.waited);
-        let wait = self.backoff.delay(self.retries, 0.5 + jitter / 2.0).min(left);
+        let remaining = self.max_total.saturating_sub(self.waited);
+        let wait = self.backoff.delay(self.retries, 0.5 + jitter / 2.0).min(remaining);
 
         self.retries = self.retries.saturating_add(1);
         self.waited += wait;
-        (!left.is_zero()).then_some(wait)
+        if remaining.is_zero() { None } else { Some(wait) }
     }
 }
 

@@ -113,8 +113,8 @@ impl Layout {
     /// The bytes of adjacent blocks.
     #[must_use]
     pub fn range_of_blocks(self, blocks: Range<u32>) -> ByteRange {
-        let at = |block: u32| (u64::from(block) * self.block_size.bytes()).min(self.size);
-        ByteRange::new(at(blocks.start), at(blocks.end))
+        let start_of = |block: u32| (u64::from(block) * self.block_size.bytes()).min(self.size);
+        ByteRange::new(start_of(blocks.start), start_of(blocks.end))
     }
 
     /// The blocks that hold any byte of `range`. Bytes past the end of the file are ignored.
@@ -128,8 +128,8 @@ impl Layout {
         let first = range.start() / self.block_size.bytes();
         let end = range.end().div_ceil(self.block_size.bytes());
         // The fallback is never used: `first` and `end` are at most `self.blocks`, which is a u32.
-        let cast = |block: u64| u32::try_from(block).unwrap_or(self.blocks);
-        cast(first)..cast(end)
+        let to_index = |block: u64| u32::try_from(block).unwrap_or(self.blocks);
+        to_index(first)..to_index(end)
     }
 
     /// Returns a bit mask of the slices of `block` that overlap `range`. Bit 0 stands for the first slice.
@@ -142,9 +142,9 @@ impl Layout {
             return 0;
         }
 
-        let slice = |offset: u64| (offset - whole.start()) / Self::SLICE_BYTES;
-        let from_first = u128::MAX << slice(start);
-        let up_to_last = u128::MAX >> (u64::from(u128::BITS) - 1 - slice(end - 1));
+        let slice_at = |offset: u64| (offset - whole.start()) / Self::SLICE_BYTES;
+        let from_first = u128::MAX << slice_at(start);
+        let up_to_last = u128::MAX >> (u64::from(u128::BITS) - 1 - slice_at(end - 1));
         from_first & up_to_last
     }
 
@@ -152,8 +152,8 @@ impl Layout {
     #[must_use]
     pub fn range_of_slices(self, block: BlockIndex, slices: Range<u32>) -> ByteRange {
         let whole = self.range_of(block);
-        let at = |slice: u32| (whole.start() + u64::from(slice) * Self::SLICE_BYTES).min(whole.end());
-        ByteRange::new(at(slices.start), at(slices.end))
+        let start_of = |slice: u32| (whole.start() + u64::from(slice) * Self::SLICE_BYTES).min(whole.end());
+        ByteRange::new(start_of(slices.start), start_of(slices.end))
     }
 }
 

@@ -113,7 +113,11 @@ impl Digest {
     #[must_use]
     pub fn from_hex(algorithm: Algorithm, digits: &str) -> Option<Self> {
         let digit = |byte: &u8| u8::try_from(char::from(*byte).to_digit(16)?).ok();
-        let byte = |pair: &[u8]| Some(digit(pair.first()?)? << 4 | digit(pair.get(1)?)?);
+        let byte = |pair: &[u8]| -> Option<u8> {
+            let high = digit(pair.first()?)?;
+            let low = digit(pair.get(1)?)?;
+            Some((high << 4) | low)
+        };
 
         let value: Vec<u8> = digits.as_bytes().chunks(2).map(byte).collect::<Option<_>>()?;
         Self::new(algorithm, &value)
@@ -152,7 +156,7 @@ impl Digest {
     /// Whether the same bytes would give both digests the same value.
     #[must_use]
     pub fn is_comparable(&self, other: &Self) -> bool {
-        (self.algorithm, &self.parts) == (other.algorithm, &other.parts)
+        self.algorithm == other.algorithm && self.parts == other.parts
     }
 
     /// How it is calculated.
@@ -195,7 +199,8 @@ impl Digest {
         match self.parts.as_ref().map(|parts| &parts.sizes) {
             None => vec![0],
             Some(PartSizes::Equal(part)) => {
-                (0..size.div_ceil(part.get()).max(1)).map(|index| index * part.get()).collect()
+                let part_count = size.div_ceil(part.get()).max(1);
+                (0..part_count).map(|index| index * part.get()).collect()
             }
             Some(PartSizes::Unequal(sizes)) => {
                 let mut starts = Vec::new();
@@ -271,8 +276,10 @@ impl Polynomial {
             bit -= 1;
             // `0 - bit` is a mask of all ones or all zeros. The masks avoid branches, because the bits are random and a
             // mispredicted branch costs more than the whole step.
-            product ^= shifted & 0_u64.wrapping_sub(a >> bit & 1);
-            shifted = shifted >> 1 ^ self.reflected() & 0_u64.wrapping_sub(shifted & 1);
+            let term_mask = 0_u64.wrapping_sub((a >> bit) & 1);
+            product ^= shifted & term_mask;
+            let overflow_mask = 0_u64.wrapping_sub(shifted & 1);
+            shifted = (shifted >> 1) ^ (self.reflected() & overflow_mask);
         }
         product
     }

@@ -79,7 +79,7 @@ impl Json {
 fn to_strict_json(text: &str) -> Zeroizing<String> {
     let mut strict = Zeroizing::new(String::with_capacity(text.len()));
     // Position of the last comma, as long as only white space and comments have followed it.
-    let mut comma = None;
+    let mut trailing_comma = None;
     let mut rest = text;
 
     while let Some(c) = rest.chars().next() {
@@ -100,12 +100,12 @@ fn to_strict_json(text: &str) -> Zeroizing<String> {
         }
 
         if matches!(c, ']' | '}')
-            && let Some(at) = comma
+            && let Some(at) = trailing_comma
         {
             strict.replace_range(at..=at, " ");
         }
         if !c.is_whitespace() {
-            comma = (c == ',').then_some(strict.len());
+            trailing_comma = if c == ',' { Some(strict.len()) } else { None };
         }
         strict.push_str(piece);
     }
@@ -116,9 +116,9 @@ fn to_strict_json(text: &str) -> Zeroizing<String> {
 fn string_length(text: &str) -> usize {
     let mut escaped = false;
     let end = text.bytes().skip(1).position(|byte| {
-        let ends = byte == b'"' && !escaped;
+        let is_closing_quote = byte == b'"' && !escaped;
         escaped = byte == b'\\' && !escaped;
-        ends
+        is_closing_quote
     });
     // Add 2 for the opening and the closing quote.
     end.map_or(text.len(), |end| end + 2)

@@ -86,7 +86,8 @@ pub fn unquote(text: &str) -> &str {
     loop {
         let inside = QUOTES.iter().find_map(|(open, close)| {
             let inside = rest.strip_prefix(*open)?.strip_suffix(*close)?;
-            (!inside.contains([*open, *close])).then_some(inside)
+            let has_inner_quote = inside.contains([*open, *close]);
+            if has_inner_quote { None } else { Some(inside) }
         });
         match inside {
             Some(inside) => rest = trim_invisible(inside),
@@ -193,7 +194,7 @@ fn take_number<'a>(text: &mut &'a [u8]) -> &'a [u8] {
     *text = rest;
 
     let zeros = digits.iter().take_while(|digit| **digit == b'0').count();
-    digits.split_at(zeros).1
+    &digits[zeros..]
 }
 
 #[cfg(test)]

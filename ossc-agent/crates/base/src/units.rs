@@ -63,9 +63,11 @@ impl FromStr for ByteSize {
 /// Returns the rate in bytes per second, or 0 if no time has passed.
 #[must_use]
 pub fn per_second(bytes: u64, time: Duration) -> u64 {
-    (u128::from(bytes) * 1_000_000_000)
-        .checked_div(time.as_nanos())
-        .map_or(0, |rate| rate.try_into().unwrap_or(u64::MAX))
+    let nanos_per_second: u128 = 1_000_000_000;
+    match (u128::from(bytes) * nanos_per_second).checked_div(time.as_nanos()) {
+        Some(rate) => u64::try_from(rate).unwrap_or(u64::MAX),
+        None => 0,
+    }
 }
 
 #[cfg(test)]
