@@ -144,7 +144,14 @@ impl AuditLog {
         let audit = Self::with_capacity(QUEUE_CAPACITY);
         let queue = Arc::clone(&audit.0);
         // The thread writes batches until the log is closed.
-        privileges::spawn("ossc-audit", privileges::NONE, move || while queue.write_batch(&file) {})?;
+        privileges::spawn("ossc-audit", privileges::NONE, move || {
+            loop {
+                let is_open = queue.write_batch(&file);
+                if !is_open {
+                    break;
+                }
+            }
+        })?;
         Ok(audit)
     }
 
@@ -265,9 +272,9 @@ fn append_lines(file: &LogFile, lines: &[AuditRecord], mut lost: u64) -> u64 {
 /// Serializes the lines for the file. The first line reports the number of lines that were dropped before it.
 fn to_json_lines(lines: &[AuditRecord], lost: u64) -> Vec<u8> {
     let mut text = Vec::new();
-    for (nth, line) in lines.iter().enumerate() {
-        let begin = text.len();
-        let lost = if nth == 0 && lost > 0 { Some(lost) } else { None };
+    for (index, line) in lines.iter().enumerate() {
+        let line_start = text.len();
+        let lost = if index == 0 && lost > 0 { Some(lost) } else { None };
 
         match serde_json::to_writer(&mut text, &SerializedRecord { line, lost }) {
             Ok(()) => text.push(b'\n'),
@@ -278,7 +285,7 @@ fn to_json_lines(lines: &[AuditRecord], lost: u64) -> Vec<u8> {
                     %error,
                     "cannot serialize a line of the audit log; the line is dropped"
                 );
-                text.truncate(begin);
+                text.truncate(line_start);
             }
         }
     }

@@ -63,8 +63,8 @@ impl ChunkedDecoder {
             }
 
             match httparse::parse_chunk_size(line.unwrap_or_default()) {
-                Ok(httparse::Status::Complete((length, size))) => {
-                    drop(stream.received.split_to(line_break.len() + length));
+                Ok(httparse::Status::Complete((line_length, size))) => {
+                    drop(stream.received.split_to(line_break.len() + line_length));
                     return Ok(size);
                 }
                 Ok(httparse::Status::Partial) if stream.received.len() < LINE_ROOM => {

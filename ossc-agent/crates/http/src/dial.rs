@@ -157,10 +157,10 @@ impl Dialer {
         candidates.retain(|address| !lock(tried).contains(address));
         loop {
             // Race the dial against the pool, because another request may return its connection to the pool first.
-            let idle = self.wait_for_pooled(to, source, &candidates, tried);
+            let pooled = self.wait_for_pooled(to, source, &candidates, tried);
             let connected = tokio::select! {
                 biased;
-                stream = idle, if is_for_request => {
+                stream = pooled, if is_for_request => {
                     lock(tried).extend(stream.remote.as_ref().map(Remote::address));
                     return Ok(stream);
                 }

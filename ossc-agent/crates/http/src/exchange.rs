@@ -132,16 +132,19 @@ pub async fn send(dialer: &Dialer, request: Request<'_>, limits: Limits) -> io::
     // The future is large, so it is boxed. A data request may await several small requests, for example for
     // credentials, and its own future would otherwise grow by this size for each of them.
     match with_timeout(limits.timeout, Box::pin(work)).await {
-        Ok((Received { head, body, address }, hedge)) => {
+        Ok((Received { head, body, address: winner }, observed_hedge)) => {
             // Some addresses received the request later than the address that won. They were not necessarily slower, so
             // they must not count as unresponsive.
             let tried = lock(&exchange.tried);
-            let tried_later = tried.iter().skip_while(|tried| Some(**tried) != address).skip(1);
-            for address in tried_later {
-                dialer.addresses.forget_silence(*address);
+            if let Some(winner) = winner
+                && let Some(position) = tried.iter().position(|address| *address == winner)
+            {
+                for tried_later in &tried[position + 1..] {
+                    dialer.addresses.forget_silence(*tried_later);
+                }
             }
 
-            let observed = hedge.unwrap_or(observed);
+            let observed = observed_hedge.unwrap_or(observed);
             let mut response =
                 Response { status: head.status.as_u16(), headers: head.headers, body, observed };
 
@@ -224,9 +227,11 @@ impl Exchange<'_> {
                 }
             };
 
+            // This attempt races against the next hedge, which starts after twice the delay and in turn starts its own
+            // successor. If this attempt fails, it yields `None`, and `select!` waits for the later hedges alone.
             tokio::select! {
-                Some(won) = attempt => won,
-                won = self.hedge(delay * 2) => won,
+                Some(response) = attempt => response,
+                response = self.hedge(delay * 2) => response,
             }
         })
     }
@@ -313,12 +318,14 @@ pub async fn round_trip<Io: AsyncRead + AsyncWrite + Unpin>(
         .headers
         .get(CONNECTION)
         .is_some_and(|value| !value.as_bytes().eq_ignore_ascii_case(b"keep-alive"));
-    let rest = connection.into_parts();
+    let connection_parts = connection.into_parts();
     // Do not reuse the connection after an error status, so that the retry can reach another server.
     let is_error = is_error(&head);
-    let is_reusable =
-        head.version == Version::HTTP_11 && !server_closes && !is_error && rest.read_buf.is_empty();
-    Ok((head, body, is_reusable.then_some(rest.io.into_inner())))
+    let is_reusable = head.version == Version::HTTP_11
+        && !server_closes
+        && !is_error
+        && connection_parts.read_buf.is_empty();
+    Ok((head, body, is_reusable.then_some(connection_parts.io.into_inner())))
 }
 
 fn is_error(head: &Parts) -> bool {

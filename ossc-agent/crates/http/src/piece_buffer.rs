@@ -34,8 +34,8 @@ impl PieceBuffer {
 
     /// Bytes that fit into the buffer.
     pub fn capacity(&self) -> usize {
-        let next = if self.is_small { SMALL_BYTES } else { LARGE_BYTES };
-        self.buffer.as_ref().map_or(next, |buffer| buffer.len())
+        let next_capacity = if self.is_small { SMALL_BYTES } else { LARGE_BYTES };
+        self.buffer.as_ref().map_or(next_capacity, |buffer| buffer.len())
     }
 
     /// Returns how many more bytes must be received before [`Self::lend`] can return `max` bytes.
@@ -52,7 +52,8 @@ impl PieceBuffer {
         let received = self.end - self.start;
         let available = usize::try_from(remaining).unwrap_or(usize::MAX).saturating_add(received);
         let room = self.capacity() - self.start;
-        max.max(1).min(room).min(available).saturating_sub(received)
+        let piece_length = max.max(1).min(room).min(available);
+        piece_length.saturating_sub(received)
     }
 
     /// Receives at most `wanted` of the available bytes, and waits only if there are none. Returns 0 at the end of the
@@ -125,7 +126,8 @@ impl PieceBuffer {
 
     /// Lends the next bytes, at most `max`; `None` if there are none.
     pub fn lend(&mut self, max: usize) -> Option<&[u8]> {
-        let lent = self.start..self.end.min(self.start.saturating_add(max.max(1)));
+        let limit = self.start.saturating_add(max.max(1));
+        let lent = self.start..self.end.min(limit);
         self.start = lent.end;
 
         let bytes = self.buffer.as_ref()?.get(lent)?;

@@ -189,7 +189,8 @@ impl Records {
     fn receive(&mut self, socket: &TcpStream, room: &mut ReadBuf<'_>) -> io::Result<()> {
         let decrypted = self.plaintext.len().min(room.remaining());
         room.put_slice(&self.plaintext.split_to(decrypted));
-        if self.is_closed || (room.remaining() == 0 && !self.session.common().is_handshaking()) {
+        let wants_more = room.remaining() > 0 || self.session.common().is_handshaking();
+        if self.is_closed || !wants_more {
             return Ok(());
         }
 
@@ -357,7 +358,8 @@ fn append(
     outgoing.resize(start + room, 0);
 
     let written = write(outgoing.get_mut(start..).unwrap_or_default());
-    outgoing.truncate(start + *written.as_ref().unwrap_or(&0));
+    let written_bytes = *written.as_ref().unwrap_or(&0);
+    outgoing.truncate(start + written_bytes);
     written.map(|_| ())
 }
 

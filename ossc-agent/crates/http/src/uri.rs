@@ -43,16 +43,18 @@ pub fn query_with_empty_values(pairs: &[(&str, &str)], empty: &str) -> String {
 
 /// Splits a URL into `[scheme://]host[:port]` and what follows, which is empty or begins with `/`.
 pub fn split_address(url: &str) -> (&str, &str) {
-    let host_at = url.find("://").map_or(0, |at| at + 3);
-    let path_at = url.get(host_at..).and_then(|rest| rest.find('/')).map_or(url.len(), |at| host_at + at);
-    url.split_at(path_at)
+    let host_start = url.find("://").map_or(0, |at| at + 3);
+    let path_start =
+        url.get(host_start..).and_then(|rest| rest.find('/')).map_or(url.len(), |at| host_start + at);
+    url.split_at(path_start)
 }
 
 /// Splits a URL into `[scheme://]host[:port]` and the target of a request. An empty path is `/` (RFC 9112, 3.2.1).
 pub fn split_target(url: &str) -> (&str, String) {
     let (before_query, query) = url.split_at(url.find('?').unwrap_or(url.len()));
     let (address, path) = split_address(before_query);
-    (address, format!("{}{query}", if path.is_empty() { "/" } else { path }))
+    let path = if path.is_empty() { "/" } else { path };
+    (address, [path, query].concat())
 }
 
 /// Decodes a text; None if the result is not UTF-8.

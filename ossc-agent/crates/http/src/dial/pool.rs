@@ -82,9 +82,9 @@ impl ConnectionPool {
 
                 let mut pool = lock(&pool);
                 let expired = pool.iter().take_while(|idle| idle.since <= now).count();
-                let closed = expired.min(pool.len().saturating_sub(sweep.kept));
-                pool.drain(..closed);
-                if closed == expired {
+                let to_close = expired.min(pool.len().saturating_sub(sweep.kept));
+                pool.drain(..to_close);
+                if to_close == expired {
                     return;
                 }
             }
@@ -132,11 +132,10 @@ impl ConnectionPool {
             // An idle connection that is still open has nothing to read, so the read would block.
             let is_open = try_receive(&mut stream.io, &mut [0])
                 .is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
-            if is_open
-                && since.elapsed() < MAX_IDLE_TIME
-                && !stream.remote.as_ref().is_some_and(Remote::is_silent)
-                && let Ok(io) = stream.io.reattach()
-            {
+            let is_fresh = since.elapsed() < MAX_IDLE_TIME;
+            let is_server_silent = || stream.remote.as_ref().is_some_and(Remote::is_silent);
+            let is_usable = is_open && is_fresh && !is_server_silent();
+            if is_usable && let Ok(io) = stream.io.reattach() {
                 stream.io = io;
                 return Some(stream);
             }

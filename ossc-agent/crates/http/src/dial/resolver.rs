@@ -74,9 +74,10 @@ impl Resolver {
                 let found = addresses.as_deref().unwrap_or_default();
 
                 let previous = latest.as_ref().and_then(|answer| answer.addresses.as_ref().ok());
-                let is_same =
+                let has_no_new_address =
                     previous.is_some_and(|previous| found.iter().all(|address| previous.contains(address)));
-                let uses_left = if is_same { usize::MAX } else { CONNECTIONS_PER_ADDRESS * found.len() };
+                let uses_left =
+                    if has_no_new_address { usize::MAX } else { CONNECTIONS_PER_ADDRESS * found.len() };
                 latest.insert(Answer { addresses, at: Instant::now(), uses_left })
             }
         };
@@ -94,8 +95,8 @@ impl Resolver {
             // model hub may redirect to any number of servers.
             let is_recent = |answer: &Answer| answer.at.elapsed() < MAX_AGE;
             hosts.retain(|_, latest| {
-                Arc::strong_count(latest) > 1
-                    || latest.try_lock().is_ok_and(|latest| latest.as_ref().is_some_and(is_recent))
+                let is_in_use = Arc::strong_count(latest) > 1;
+                is_in_use || latest.try_lock().is_ok_and(|latest| latest.as_ref().is_some_and(is_recent))
             });
         }
 
