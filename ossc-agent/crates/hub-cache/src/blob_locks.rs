@@ -103,12 +103,12 @@ impl BlobLocks {
         Ok(taken)
     }
 
-    fn name_of(&self, object: &Object) -> io::Result<String> {
+    fn lock_name(&self, object: &Object) -> io::Result<String> {
         Ok(format!("{}.lock", paths::blob_of(&self.cache, object)?))
     }
 
     fn take_one(&mut self, object: &Object) -> io::Result<bool> {
-        let name = self.name_of(object)?;
+        let name = self.lock_name(object)?;
         if self.held.contains_key(&name) {
             return Ok(true);
         }
@@ -118,7 +118,8 @@ impl BlobLocks {
         let Some(file) = folder.try_take(&name)? else { return Ok(false) };
 
         // The client may have completed the blob since the listing.
-        if fs::symlink_metadata(&blob).is_ok_and(|blob| blob.is_file()) {
+        let is_downloaded = fs::symlink_metadata(&blob).is_ok_and(|metadata| metadata.is_file());
+        if is_downloaded {
             return Ok(false);
         }
 
@@ -128,7 +129,7 @@ impl BlobLocks {
 
     /// Lets the client use the blob of this object. The blob must already exist.
     pub fn release(&mut self, object: &Object) {
-        let name = self.name_of(object).unwrap_or_default();
+        let name = self.lock_name(object).unwrap_or_default();
         let Some(lock) = self.held.get_mut(&name) else { return };
         partial_files::remove_partial_files(&self.cache, object, BlobLock::Held);
 
@@ -149,10 +150,11 @@ impl BlobLocks {
 
     /// Names of the files whose locks a client began to poll since the last call.
     pub fn new_demands(&mut self) -> Vec<String> {
-        let events = std::iter::from_fn(|| self.demands.as_ref()?.read_events().ok()).flatten();
+        let next_batch = || self.demands.as_ref()?.read_events().ok();
+        let events = std::iter::from_fn(next_batch).flatten();
         let names = events.filter_map(|event| event.name?.into_string().ok());
 
-        let demand = |name| {
+        let demanded_file = |name| {
             let lock = self.held.get_mut(&name)?;
             self.last_wait = Some(Instant::now());
 
@@ -164,7 +166,7 @@ impl BlobLocks {
             lock.undemanded.take()
         };
 
-        names.filter_map(demand).collect()
+        names.filter_map(demanded_file).collect()
     }
 
     /// Whether a client waits at a lock, as far as [`Self::new_demands`] has seen.

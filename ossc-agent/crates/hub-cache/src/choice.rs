@@ -34,7 +34,8 @@ pub(super) async fn exclude_unread(
 ) -> Result<()> {
     let Some(weights) = &spec.weights else {
         for (id, source) in (0..).map(SourceId).zip(&spec.sources) {
-            if source.is_hub() && source.include.is_empty() && source.exclude.is_empty() {
+            let has_no_patterns = source.include.is_empty() && source.exclude.is_empty();
+            if source.is_hub() && has_no_patterns {
                 keep_one_quantization(listing, id);
             }
         }
@@ -73,11 +74,15 @@ fn keep_one_quantization(listing: &mut Listing, source: SourceId) {
     let parts = gguf::parts(&names, &chosen);
     let projector = gguf::projector(&names, &chosen).map(str::to_owned);
 
-    let is_other = |name: &str| {
+    let is_other_quantization = |name: &str| {
         let is_other_model = gguf::is_weights(name) && !parts.contains(name);
-        is_other_model || (gguf::is_projector(name) && projector.as_ref().is_some_and(|it| it != name))
+        let is_other_projector = gguf::is_projector(name)
+            && projector.as_ref().is_some_and(|chosen_projector| chosen_projector != name);
+        is_other_model || is_other_projector
     };
-    if let Some((files, bytes)) = skip(listing, |object| object.source == source && is_other(&object.name)) {
+    if let Some((files, bytes)) =
+        skip(listing, |object| object.source == source && is_other_quantization(&object.name))
+    {
         tracing::info!(
             event = "quantizations_skipped",
             chosen = gguf::without_part(&chosen),

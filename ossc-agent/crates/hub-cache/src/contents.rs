@@ -38,11 +38,11 @@ impl<'a> Contents<'a> {
     /// Reads the cache as it is at this moment.
     pub fn read(cache: &'a HubCache, commit: &'a str) -> Self {
         // An error is harmless: there may be no ready files, and another user's ready files may be unreadable.
-        let all = ossc_modeldir::file_records(&cache.model_dir()).unwrap_or_default();
-        let loaded = LoadedFiles::with_records(cache, &all);
+        let all_records = ossc_modeldir::file_records(&cache.model_dir()).unwrap_or_default();
+        let loaded = LoadedFiles::with_records(cache, &all_records);
 
         let mut records: HashMap<_, Vec<_>> = HashMap::new();
-        for record in all {
+        for record in all_records {
             records.entry(record.object().etag.as_str().to_owned()).or_default().push(record);
         }
 
@@ -100,9 +100,9 @@ impl<'a> Contents<'a> {
         }
 
         // An editor may have replaced the file that the last load wrote. The edited file counts as cached.
-        let is_replaced = || {
+        let is_from_this_commit = || {
             was_loaded(object.name.as_ref())
-                && loaded_commit(self.cache).is_some_and(|it| it == self.commit)
+                && loaded_commit(self.cache).is_some_and(|loaded| loaded == self.commit)
                 && !self.loaded.has_other_version(object)
         };
         let is_indexed = last_commit.is_some() && self.index.get(&object.name) == last_commit;
@@ -111,7 +111,7 @@ impl<'a> Contents<'a> {
         self.cache.hub == Hub::HuggingFace
             || condition.is_some()
             || is_indexed
-            || is_replaced()
+            || is_from_this_commit()
             || self.has_digest(object)
     }
 
@@ -121,7 +121,11 @@ impl<'a> Contents<'a> {
     /// confirms the damage with the digest. The page cache hides a hole once a program has read it, so eight leading
     /// zeros also count as a hole: no file format begins that way.
     pub(super) fn lost_blob(&self, object: &Object) -> Option<PathBuf> {
-        let blob = paths::destination(self.cache, object).ok().filter(|it| it.starts_with(paths::BLOBS))?;
+        let blob = paths::destination(self.cache, object).ok()?;
+        if !blob.starts_with(paths::BLOBS) {
+            return None;
+        }
+
         let path = self.cache.folder.join(&blob);
         // Do not follow a symbolic link. It may lead to an incomplete file, and opening that file could block.
         let metadata = path.symlink_metadata().ok()?;
@@ -158,13 +162,13 @@ pub(crate) fn shared_blobs(cache: &HubCache) -> HashSet<String> {
     };
 
     // Folders and entries that cannot be read are skipped.
-    let entries = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten();
+    let readable_entries = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten();
     let is_shared = |blob: &Path| {
         fs::read_link(blob).is_ok_and(|target| target.starts_with("../../blobs")) && blob.exists()
     };
 
-    for repository in entries(root) {
-        for blob in entries(&repository.path().join(paths::BLOBS)) {
+    for repository in readable_entries(root) {
+        for blob in readable_entries(&repository.path().join(paths::BLOBS)) {
             if is_shared(&blob.path())
                 && let Ok(name) = blob.file_name().into_string()
             {
@@ -197,9 +201,9 @@ pub fn link_from_other_repository(cache: &HubCache, object: &Object) -> bool {
 
         let folder = Folder::create(cache).ok()?;
         let file = File::open(fd_path(&entry)).ok()?;
-        let is_same = fs::metadata(folder.path()).ok()?.uid() == metadata.uid()
+        let has_same_owner_and_digest = fs::metadata(folder.path()).ok()?.uid() == metadata.uid()
             && ossc_modeldir::digest_of(&file, expected).ok()? == *expected;
-        if !is_same {
+        if !has_same_owner_and_digest {
             return None;
         }
 
@@ -218,7 +222,7 @@ pub fn copy_cached_files(cache: &HubCache, model: &ModelFiles) {
 
     for file in model.files().iter().filter(|file| file.lacks_bytes()) {
         let object = Object { name: file.object().key.clone(), ..file.object().clone() };
-        let copy = || {
+        let try_copy = || {
             let found = locate(cache, &cache.revision, &object)?;
             if found.metadata().ok()?.len() != object.size {
                 return None;
@@ -232,10 +236,11 @@ pub fn copy_cached_files(cache: &HubCache, model: &ModelFiles) {
             }
 
             let source = File::open(fd_path(&found)).ok()?;
-            if file.fill_from(source) { Some(real_path) } else { None }
+            let is_copied = file.fill_from(source);
+            if is_copied { Some(real_path) } else { None }
         };
 
-        if let Some(from) = copy() {
+        if let Some(from) = try_copy() {
             let file = file.name();
             let bytes = ByteSize(object.size);
             tracing::info!(event = "file_reused", file, ?from, %bytes, "copied an identical local file");

@@ -183,10 +183,13 @@ impl HubFiles {
         // the duplicates, so they are not excluded if there is a `copy_dir`.
         let shares_blobs = self.client == HubClient::Locking || !self.cache.has_no_symlinks;
         if self.cache.hub == Hub::HuggingFace && spec.copy_dir.is_none() && shares_blobs {
-            let mut blobs = HashSet::new();
+            let mut seen_blobs = HashSet::new();
             // The first object with a blob records that blob, and each later object with the same blob is a duplicate.
-            let is_duplicate =
-                |object: &Object| paths::blob_of(&self.cache, object).is_ok_and(|blob| !blobs.insert(blob));
+            let is_duplicate = |object: &Object| {
+                let Ok(blob) = paths::blob_of(&self.cache, object) else { return false };
+                let is_first_use = seen_blobs.insert(blob);
+                !is_first_use
+            };
             self.duplicates.extend(exclude(objects, excluded, is_duplicate));
         }
     }
@@ -224,8 +227,8 @@ impl HubFiles {
         let commit = self.commit.clone();
         let contents = Contents::read(&cache, &commit);
 
-        let known: HashSet<&String> = self.downloaded.iter().map(|object| &object.name).collect();
-        let mut others = excluded.extract_if(.., |object| !known.contains(&object.name)).collect();
+        let downloaded_names: HashSet<&String> = self.downloaded.iter().map(|object| &object.name).collect();
+        let mut others = excluded.extract_if(.., |object| !downloaded_names.contains(&object.name)).collect();
         self.exclude_downloaded(&mut others, excluded);
 
         // A load records its commit only after it has created a ready file for each of its files. So if the commit is
@@ -318,8 +321,11 @@ impl HubFiles {
         match cache.hub {
             Hub::HuggingFace => cached != *commit,
             Hub::ModelScope => {
-                objects.iter().any(|object| self.snapshot_dir().join(&object.name).exists())
-                    || !LoadedFiles::read(cache).stale(objects.iter().chain(excluded)).is_empty()
+                let replaces_files =
+                    objects.iter().any(|object| self.snapshot_dir().join(&object.name).exists());
+                let removes_files =
+                    || !LoadedFiles::read(cache).stale(objects.iter().chain(excluded)).is_empty();
+                replaces_files || removes_files()
             }
         }
     }
@@ -332,12 +338,13 @@ impl HubFiles {
         let names: Vec<_> =
             ossc_modeldir::all_files(&snapshot).filter(|name| snapshot.join(name).exists()).collect();
 
-        let mut shards = HashMap::<_, usize>::new();
+        let mut shards_found = HashMap::<_, usize>::new();
         for series in names.iter().filter_map(|name| series_of(name)) {
-            *shards.entry(series).or_default() += 1;
+            *shards_found.entry(series).or_default() += 1;
         }
 
-        !names.is_empty() && shards.iter().all(|((_, count), found)| found >= count)
+        let has_all_shards = shards_found.iter().all(|((_, expected), found)| found >= expected);
+        !names.is_empty() && has_all_shards
     }
 
     /// Names of the files in the snapshot that belong to an earlier version. ModelScope uses one snapshot for all
@@ -345,10 +352,11 @@ impl HubFiles {
     pub fn outdated<'a>(&'a self, model: &'a ModelFiles) -> Vec<&'a String> {
         let snapshot = self.snapshot_dir();
         let is_replaced = |file: &&Arc<File>| {
-            let is_other = |found: fs::Metadata| {
+            let is_other_file = |found: fs::Metadata| {
                 !found.is_dir() && (!file.is_visible() || found.ino() != file.inode().ino)
             };
-            self.cache.hub == Hub::ModelScope && snapshot.join(file.name()).metadata().is_ok_and(is_other)
+            self.cache.hub == Hub::ModelScope
+                && snapshot.join(file.name()).metadata().is_ok_and(is_other_file)
         };
 
         let replaced = model.files().iter().filter(is_replaced).map(|file| file.name());
@@ -463,15 +471,15 @@ impl HubFiles {
         }
 
         let Self { cache, commit, downloaded, duplicates, left_to_client, .. } = self;
-        let all = || {
+        let all_objects = || {
             loaded.iter().map(|file| file.object()).chain(downloaded).chain(duplicates).chain(left_to_client)
         };
         if self.client == HubClient::Locking
-            && all().all(|object| paths::path(cache, commit, object).exists())
+            && all_objects().all(|object| paths::path(cache, commit, object).exists())
             && (cache.revision != *commit || self.snapshot_dir().exists())
         {
             // The cache may be read-only.
-            links::link_snapshot(cache, commit, all()).ok();
+            links::link_snapshot(cache, commit, all_objects()).ok();
         }
 
         let removes_moved = false;
@@ -493,19 +501,19 @@ impl HubFiles {
     /// Completes the snapshot with these files, and points the revision to the snapshot. The blobs must exist.
     pub fn show(&self, loaded: &[Arc<File>]) -> Result<()> {
         let Self { cache, commit, downloaded, duplicates, .. } = self;
-        let all = || loaded.iter().map(|file| file.object()).chain(downloaded).chain(duplicates);
-        if all().next().is_none() {
+        let all_objects = || loaded.iter().map(|file| file.object()).chain(downloaded).chain(duplicates);
+        if all_objects().next().is_none() {
             return Ok(());
         }
 
-        self.link_snapshot(all())?;
+        self.link_snapshot(all_objects())?;
         self.link_whole_model(loaded);
         self.adopt_downloaded();
 
         let index_entry =
             |object: &Object| Some((object.name.clone(), self.last_commits.get(&object.name)?.clone()));
         let updated = paths::change(cache, |folder| {
-            index::add(folder, all().filter_map(index_entry))?;
+            index::add(folder, all_objects().filter_map(index_entry))?;
             reference::set_commit(folder, cache, commit, self.reference())?;
             if cache.hub == Hub::ModelScope && is_complete(loaded) {
                 stale_files::end_update(folder)?;

@@ -170,9 +170,10 @@ impl Folder {
         let to = self.path_of(name);
         fs::create_dir(&from)?;
 
-        let given =
-            self.find(&temporary).and_then(|new| self.give(&new.file, self.added_bits(FOLDER_MODE, 0o070)?));
-        let renamed = given.and_then(|()| rename_to_new(&from, &to));
+        let prepared = self
+            .find(&temporary)
+            .and_then(|created| self.give(&created.file, self.added_bits(FOLDER_MODE, 0o070)?));
+        let renamed = prepared.and_then(|()| rename_to_new(&from, &to));
         if renamed.is_err() {
             // The caller needs the first error, not that of the cleanup.
             fs::remove_dir(&from).ok();
@@ -237,14 +238,15 @@ impl Folder {
         let metadata = entry.metadata()?;
         let (user, mut group) = self.owner_of_new()?;
 
-        if metadata.mode() & bits != bits {
+        let lacks_bits = metadata.mode() & bits != bits;
+        if lacks_bits {
             if metadata.mode() & SETGID != 0 && is_privileged() {
                 // chmod(2) clears the setgid bit unless the caller is in the entry's group. So switch to this process's
                 // group first, and set the final group below.
                 change_owner(entry, None, Some(getegid()))?;
                 group = group.or(Some(Gid::from_raw(metadata.gid())));
             }
-            change_mode(entry, metadata.mode() & PERMISSIONS | bits)?;
+            change_mode(entry, (metadata.mode() & PERMISSIONS) | bits)?;
         }
 
         change_owner(entry, user, group)
@@ -298,7 +300,8 @@ impl Folder {
 
     /// Writes a small file atomically. Needs no permission if the file already contains these bytes.
     pub(super) fn write(&self, name: &Path, bytes: &[u8]) -> io::Result<()> {
-        if self.read_bytes(name, bytes.len() as u64 + 1).is_some_and(|found| found == bytes) {
+        let is_unchanged = self.read_bytes(name, bytes.len() as u64 + 1).is_some_and(|found| found == bytes);
+        if is_unchanged {
             return Ok(());
         }
 
@@ -310,9 +313,9 @@ impl Folder {
 
     /// Makes `name` a relative symbolic link to `target`. Both are below this folder.
     pub(super) fn link(&self, name: &Path, target: &Path, existing: Existing) -> io::Result<()> {
-        let up = name.components().skip(1).map(|_| Component::ParentDir).collect::<PathBuf>();
+        let up_to_root = name.components().skip(1).map(|_| Component::ParentDir).collect::<PathBuf>();
         let (parent, path) = self.parent_of(name)?;
-        let target = up.join(target);
+        let target = up_to_root.join(target);
         if fs::read_link(&path).is_ok_and(|found| found == target) {
             return Ok(());
         }
@@ -368,9 +371,9 @@ impl Folder {
     /// Removes the empty parent folders of `name`, up to the folder `root`. A file of another version may need the name
     /// of such a folder.
     pub(super) fn remove_empty_parents(&self, root: &Path, name: &str) {
-        for above in Path::new(name).ancestors().skip(1) {
-            let Some(parent) = above.parent() else { return };
-            let Some(leaf) = above.file_name() else { return };
+        for ancestor in Path::new(name).ancestors().skip(1) {
+            let Some(parent) = ancestor.parent() else { return };
+            let Some(leaf) = ancestor.file_name() else { return };
 
             let removed =
                 self.find(&root.join(parent)).and_then(|parent| fs::remove_dir(parent.path().join(leaf)));

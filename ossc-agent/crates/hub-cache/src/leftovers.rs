@@ -42,15 +42,15 @@ pub(crate) fn link_unnamed_blobs(cache: &HubCache, removes_moved: bool) {
         let detached = Path::new(SNAPSHOTS).join(detached_name);
 
         // Collect what the snapshots refer to: by symbolic link, and by hard link.
-        let mut linked = HashSet::new();
-        let mut inodes = HashSet::new();
+        let mut linked_blobs = HashSet::new();
+        let mut snapshot_inodes = HashSet::new();
         folder.find(SNAPSHOTS.as_ref())?.walk(SNAPSHOTS.as_ref(), &mut |parent, name, _| {
             if let Some(target) = folder.target_of(name)
                 && !name.starts_with(&detached)
             {
-                linked.insert(target);
+                linked_blobs.insert(target);
             }
-            inodes.insert(inode_of(parent, name)?);
+            snapshot_inodes.insert(inode_of(parent, name)?);
             Ok(())
         })?;
 
@@ -58,9 +58,9 @@ pub(crate) fn link_unnamed_blobs(cache: &HubCache, removes_moved: bool) {
             let link = detached.join(id);
             let blob = Path::new(BLOBS).join(id);
 
-            if !kind.is_file() || linked.contains(&blob) {
+            if !kind.is_file() || linked_blobs.contains(&blob) {
                 folder.remove(&link)?;
-            } else if inodes.contains(&inode_of(blobs, id)?) {
+            } else if snapshot_inodes.contains(&inode_of(blobs, id)?) {
                 folder.remove(&link)?;
                 if removes_moved {
                     folder.remove(&blob)?;
@@ -95,12 +95,13 @@ fn incoming() -> PathBuf {
 /// valid.
 pub(crate) fn park_hidden_files(cache: &HubCache, model: Option<&ModelFiles>) {
     try_change(cache, |folder| {
-        let own: HashSet<_> = model.iter().flat_map(|it| it.files()).map(|file| file.inode().ino).collect();
+        let model_inodes: HashSet<_> =
+            model.iter().flat_map(|model| model.files()).map(|file| file.inode().ino).collect();
 
         folder.find(&incoming())?.walk(Path::new(""), &mut |parent, name, _| {
             // On a file system that several nodes may share, the extension identifies a node. Leave the files of other
             // nodes alone, because those nodes may still be loading.
-            if name.extension().is_some() && !own.contains(&inode_of(parent, name)?) {
+            if name.extension().is_some() && !model_inodes.contains(&inode_of(parent, name)?) {
                 return Ok(());
             }
 

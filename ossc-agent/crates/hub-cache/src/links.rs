@@ -81,7 +81,8 @@ pub(crate) fn withdraw<'a>(
         // `LOADED` names the commit that the ready files (the records of downloaded blocks) describe. From now on they
         // describe this commit. If the branch still names another commit, that commit keeps all its files, and `LOADED`
         // tells the two commits apart. Otherwise `LOADED` is removed until the new files are shown.
-        if cached_commit(cache).is_some_and(|named| named != commit) {
+        let has_other_commit = cached_commit(cache).is_some_and(|cached| cached != commit);
+        if has_other_commit {
             folder.write(LOADED.as_ref(), commit.as_bytes())?;
         } else {
             folder.remove(LOADED.as_ref())?;

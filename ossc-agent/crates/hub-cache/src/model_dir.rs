@@ -55,8 +55,10 @@ pub fn check_loadable(cache: &HubCache) -> Result<()> {
 /// Whether this process could fill the model directory now.
 pub(crate) fn is_free(cache: &HubCache) -> bool {
     let model_dir = cache.model_dir();
-    eaccess(folder::nearest_folder(&model_dir), AccessFlags::W_OK).is_ok()
-        && (!model_dir.exists() || ossc_modeldir::check_unlocked(&model_dir, Duration::ZERO).is_ok())
+    let is_writable = eaccess(folder::nearest_folder(&model_dir), AccessFlags::W_OK).is_ok();
+    let is_unlocked =
+        || !model_dir.exists() || ossc_modeldir::check_unlocked(&model_dir, Duration::ZERO).is_ok();
+    is_writable && is_unlocked()
 }
 
 /// A file name that is unique to the folder of a model.
@@ -77,7 +79,7 @@ pub(crate) fn from_folder(folder: &Path, agent_dir: &Path) -> Option<HubCache> {
     }
     let agent_folder = agent_dir.parent()?;
 
-    let loaded = Folder::open(folder).ok()?.read(LOADED.as_ref()).filter(|it| is_plain(it));
+    let loaded = Folder::open(folder).ok()?.read(LOADED.as_ref()).filter(|revision| is_plain(revision));
     let is_hugging_face = agent_folder.file_name()?.to_str()?.starts_with("models--");
     let revision = match loaded {
         Some(revision) => revision,

@@ -166,22 +166,24 @@ pub fn write_partial_files(cache: &HubCache, model: &ModelFiles, is_next: bool) 
         remove_partial_files(cache, file.object(), BlobLock::NotHeld);
     }
 
-    let sum =
+    let sum_of_incomplete =
         |bytes: fn(&File) -> u64| incomplete.iter().map(|file| bytes(file)).fold(0, u64::saturating_add);
     // A client that does not resume from a partial file needs space for the whole file in addition.
     let free = FreeSpace::bytes_in(model.model_dir()).unwrap_or(u64::MAX);
-    let spare = free.checked_sub(sum(|file| file.size()));
-    let ready_bytes = sum(|file| file.ready().bytes());
-    let has_room = spare.is_some_and(|spare| spare >= ready_bytes);
+    let spare_bytes = free.checked_sub(sum_of_incomplete(|file| file.size()));
+    let ready_bytes = sum_of_incomplete(|file| file.ready().bytes());
+    let has_room = spare_bytes.is_some_and(|spare_bytes| spare_bytes >= ready_bytes);
 
     let deadline = if is_next { None } else { Some(Instant::now() + COPY_TIMEOUT) };
-    let mut given = Vec::new();
+    let mut handed_over = Vec::new();
     if has_room {
         for file in &incomplete {
             match write_partial(cache, file, deadline) {
                 // The partial file has at least half of the downloaded bytes, so discard the hidden file. It would be a
                 // second copy of these bytes, and the client would never remove it.
-                Ok(length) if length.saturating_mul(2) >= file.ready().bytes() => given.push(file.name()),
+                Ok(length) if length.saturating_mul(2) >= file.ready().bytes() => {
+                    handed_over.push(file.name());
+                }
                 Ok(_) => {}
                 Err(error) => tracing::debug!(
                     event = "partial_file_not_written",
@@ -193,7 +195,8 @@ pub fn write_partial_files(cache: &HubCache, model: &ModelFiles, is_next: bool) 
         }
     }
 
-    let is_needless = |object: &Object| is_next || spare.is_none() || given.contains(&&object.name);
+    let is_needless =
+        |object: &Object| is_next || spare_bytes.is_none() || handed_over.contains(&&object.name);
     let discarded = discard(cache, &model.staging(), is_needless);
     park_hidden_files(cache, Some(model));
     discarded
@@ -235,9 +238,9 @@ pub fn free_missing_blocks(model: &ModelFiles) {
             .map(|block| layout.range_of(block))
             .collect();
 
-        for run in missing.chunk_by(|one, next| one.end() == next.start()) {
-            let start = run[0].start();
-            let length: u64 = run.iter().map(|range| range.len()).sum();
+        for adjacent in missing.chunk_by(|one, next| one.end() == next.start()) {
+            let start = adjacent[0].start();
+            let length: u64 = adjacent.iter().map(|range| range.len()).sum();
             let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
             // Some file systems do not support holes.
             fallocate(&opened, flags, start.cast_signed(), length.cast_signed()).ok();
@@ -252,9 +255,9 @@ fn write_partial(cache: &HubCache, file: &File, deadline: Option<Instant>) -> io
     let names = name_of(cache, file.object(), suffix).zip(name_of(cache, file.object(), TEMPORARY_SUFFIX));
     let layout = file.layout();
     // A client refuses to continue a file that is already complete, so leave out the last block.
-    let blocks = file.ready().first_missing(0).unwrap_or(layout.block_count().saturating_sub(1));
+    let leading_blocks = file.ready().first_missing(0).unwrap_or(layout.block_count().saturating_sub(1));
     let Some((name, temporary)) = names else { return Ok(0) };
-    if blocks == 0 {
+    if leading_blocks == 0 {
         return Ok(0);
     }
 
@@ -290,7 +293,7 @@ fn write_partial(cache: &HubCache, file: &File, deadline: Option<Instant>) -> io
     fs::rename(path, &hidden)?;
     let mut bytes = Vec::new();
     let is_in_time = |_: &u32| deadline.is_none_or(|deadline| Instant::now() < deadline);
-    let appended = (0..blocks).take_while(is_in_time).try_for_each(|block| -> io::Result<()> {
+    let appended = (0..leading_blocks).take_while(is_in_time).try_for_each(|block| -> io::Result<()> {
         let end = layout.range_of(BlockIndex(block)).end().max(length);
         bytes.resize(usize::try_from(end - length).map_err(io::Error::other)?, 0);
         source.read_exact_at(&mut bytes, length)?;
@@ -302,10 +305,10 @@ fn write_partial(cache: &HubCache, file: &File, deadline: Option<Instant>) -> io
 
     // Publish the copy even after an error. The exception is that a client has meanwhile created its own partial file,
     // and that file is in use or longer than the copy.
-    let is_better = |other: &fs::File| {
+    let is_in_use_or_longer = |other: &fs::File| {
         !is_idle(other, BlobLock::NotHeld) || valid_length(other, layout.size()).unwrap_or(0) > length
     };
-    if !open(&folder, &name).as_ref().is_some_and(is_better) {
+    if !open(&folder, &name).as_ref().is_some_and(is_in_use_or_longer) {
         fs::rename(&hidden, &visible)?;
     }
     folder.remove(&temporary)?;

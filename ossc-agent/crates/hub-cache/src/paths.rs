@@ -106,7 +106,8 @@ pub(super) fn has_reference(cache: &HubCache) -> bool {
 
 /// The commit that offline clients resolve the revision to, if the cache contains a snapshot of it.
 pub fn cached_commit(cache: &HubCache) -> Option<String> {
-    if cache.is_flat && [index::INDEX, LOADED].iter().all(|name| !cache.folder.join(name).exists()) {
+    let has_index_or_commit = || [index::INDEX, LOADED].iter().any(|name| cache.folder.join(name).exists());
+    if cache.is_flat && !has_index_or_commit() {
         return None;
     }
 

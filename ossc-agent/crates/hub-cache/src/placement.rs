@@ -91,9 +91,9 @@ fn place(folder: &Folder, cache: &HubCache, object: &Object, file: &File) -> io:
     let destination = paths::destination(cache, object)?;
     let (parent, path) = folder.parent_of(&destination)?;
 
-    let is_link =
+    let is_link_to_model_dir =
         folder.target_of(&destination).is_some_and(|target| target.starts_with(HubCache::MODEL_DIR));
-    let is_taken = !is_link && path.exists();
+    let is_taken = !is_link_to_model_dir && path.exists();
     if is_taken && (cache.hub == Hub::HuggingFace || is_at(folder, &destination, file)) {
         return Ok(());
     }
@@ -101,7 +101,8 @@ fn place(folder: &Folder, cache: &HubCache, object: &Object, file: &File) -> io:
     let metadata = file.metadata()?;
     // Change the owner only of a file with one name that everybody can read, because the user may have put a different
     // file into the model directory.
-    if metadata.nlink() == 1 && metadata.mode() & OTHERS_READ != 0 {
+    let is_world_readable = metadata.mode() & OTHERS_READ != 0;
+    if metadata.nlink() == 1 && is_world_readable {
         parent.give_file(file, folder)?;
     }
 
@@ -119,11 +120,11 @@ fn place(folder: &Folder, cache: &HubCache, object: &Object, file: &File) -> io:
 
 /// Whether `name` below the folder is `file`.
 fn is_at(folder: &Folder, name: &Path, file: &File) -> bool {
-    is_same(folder.entry(name).and_then(|found| found.metadata()), file.metadata())
+    is_same_inode(folder.entry(name).and_then(|found| found.metadata()), file.metadata())
 }
 
 /// Whether two entries exist, and are one inode.
-fn is_same(one: io::Result<fs::Metadata>, other: io::Result<fs::Metadata>) -> bool {
+fn is_same_inode(one: io::Result<fs::Metadata>, other: io::Result<fs::Metadata>) -> bool {
     match (one, other) {
         (Ok(one), Ok(other)) => one.dev() == other.dev() && one.ino() == other.ino(),
         _ => false,
@@ -270,13 +271,13 @@ pub(crate) fn prepare(
     };
 
     // Take the lock only if there is something to do.
-    let is_due = |record: &FileRecord| {
+    let needs_work = |record: &FileRecord| {
         is_needless(record)
             || is_damaged(&folder, cache, record)
             || (may_link && record.is_complete() && folder.entry(&paths::staged(record.object())).is_ok())
             || file_to_link(record).is_some()
     };
-    if !contents.records().any(is_due) {
+    if !contents.records().any(needs_work) {
         return Ok(None);
     }
 
@@ -403,7 +404,10 @@ fn unstage_settled(folder: &Folder, file: &StagedFile) -> io::Result<()> {
     let Ok(opened) = folder.entry(staged) else { return Ok(()) };
     let has_blob = || {
         destination.starts_with(paths::BLOBS)
-            && folder.entry(destination).and_then(|blob| blob.metadata()).is_ok_and(|it| it.is_file())
+            && folder
+                .entry(destination)
+                .and_then(|blob| blob.metadata())
+                .is_ok_and(|metadata| metadata.is_file())
     };
 
     // A client may have removed or replaced the destination of a file that was handed over.
@@ -465,17 +469,18 @@ fn try_release_cache(cache: &HubCache, model: Option<&ModelFiles>) -> Result<()>
     staging.share()?;
     // The link would lead to a directory without files.
     ossc_modeldir::model_link::remove(&cache.model_dir());
-    let given = folder.find(model_dir).and_then(|model_dir| chown_contents(&model_dir));
+    let chowned = folder.find(model_dir).and_then(|model_dir| chown_contents(&model_dir));
 
     park_hidden_files(cache, model);
-    link_unnamed_blobs(cache, false);
-    concluded.and(settled).and(unlinked).and(given).map_err(failed(cache))
+    let removes_moved = false;
+    link_unnamed_blobs(cache, removes_moved);
+    concluded.and(settled).and(unlinked).and(chowned).map_err(failed(cache))
 }
 
 /// Removes the empty folders of a model directory, and gives the other folders and the state to the users of the cache.
 /// The next load takes the state over again.
 fn chown_contents(model_dir: &Folder) -> io::Result<()> {
-    let team = model_dir.team_bits(0o070)? & 0o070;
+    let group_bits = model_dir.team_bits(0o070)? & 0o070;
     let is_own = |metadata: &fs::Metadata| metadata.uid() == geteuid().as_raw();
     let is_own_state = is_own(&model_dir.entry(STATE_DIR.as_ref())?.metadata()?);
 
@@ -493,7 +498,7 @@ fn chown_contents(model_dir: &Folder) -> io::Result<()> {
         }
 
         if metadata.is_dir() {
-            model_dir.give(&entry, team)?;
+            model_dir.give(&entry, group_bits)?;
         } else if is_state && is_own_state && metadata.is_file() && metadata.nlink() == 1 {
             // The folder of such a file still belongs to this process alone.
             model_dir.give(&entry, 0)?;
@@ -521,7 +526,7 @@ pub fn release_abandoned_cache(path: &Path, name: &Path) {
 
     // Wait for the lock, because the kernel may close a killed agent's connection to the keeper before it releases that
     // agent's lock.
-    if is_same(path.metadata(), cache.model_dir().metadata())
+    if is_same_inode(path.metadata(), cache.model_dir().metadata())
         && ossc_modeldir::check_unlocked(path, ossc_modeldir::LOCK_TIMEOUT).is_ok()
     {
         release_cache(&cache, None);

@@ -37,16 +37,16 @@ fn read_update(folder: &Folder) -> Option<Update> {
 
 /// Records the commit that the branch names, before it moves to `commit`.
 pub(crate) fn remember(cache: &HubCache, commit: &str) -> Result<()> {
-    let Some(named) = cached_commit(cache) else { return Ok(()) };
-    if cache.hub != Hub::HuggingFace || named == commit {
+    let Some(current) = cached_commit(cache) else { return Ok(()) };
+    if cache.hub != Hub::HuggingFace || current == commit {
         return Ok(());
     }
 
     change(cache, |folder| {
         let earlier = match read_update(folder) {
             // This agent takes over an unfinished update, so keep the commit from before that update.
-            Some(update) if update.branch == cache.revision && update.new == named => update.earlier,
-            _ => named,
+            Some(update) if update.branch == cache.revision && update.new == current => update.earlier,
+            _ => current,
         };
         folder.write(UPDATE.as_ref(), format!("{}\n{earlier}\n{commit}\n", cache.revision).as_bytes())
     })
@@ -68,14 +68,14 @@ pub(crate) fn remember_absence(cache: &HubCache, commit: &str) -> Result<()> {
 /// The branch is pointed back to `earlier`, or removed if `earlier` is `None`. Otherwise an offline client would
 /// mistake the remaining files for the whole model.
 pub fn restore_reference(cache: &HubCache, earlier: Option<&str>) -> Result<()> {
-    let Some(named) = cached_commit(cache) else { return Ok(()) };
+    let Some(current) = cached_commit(cache) else { return Ok(()) };
     if !has_reference(cache) {
         return Ok(());
     }
 
     change(cache, |folder| {
         let mut has_lost_files = false;
-        folder.find(&Path::new(SNAPSHOTS).join(&named))?.walk(Path::new(""), &mut |parent, name, _| {
+        folder.find(&Path::new(SNAPSHOTS).join(&current))?.walk(Path::new(""), &mut |parent, name, _| {
             has_lost_files |= !parent.path_of(name).exists();
             Ok(())
         })?;

@@ -110,16 +110,16 @@ impl<'a> LoadedFiles<'a> {
         self.cache.folder.join(&file.path).metadata().is_ok_and(|found| {
             found.is_file()
                 && found.len() == file.size
-                && found.modified().is_ok_and(|it| seconds(it) == file.modified)
+                && found.modified().is_ok_and(|time| seconds(time) == file.modified)
         })
     }
 
     /// Whether the file in the place of this object may be that of another version.
     pub(crate) fn has_other_version(&self, object: &Object) -> bool {
-        let own = self.entry_for(object);
+        let listed = self.entry_for(object);
         self.files
             .iter()
-            .any(|file| file.path == own.path && file.etag != own.etag && self.is_unchanged(file))
+            .any(|file| file.path == listed.path && file.etag != listed.etag && self.is_unchanged(file))
     }
 
     /// Names of the unedited files in the snapshot.
@@ -130,7 +130,7 @@ impl<'a> LoadedFiles<'a> {
             .iter()
             .filter(|file| self.is_unchanged(file))
             .filter_map(name)
-            .filter(|it| paths::is_plain(it))
+            .filter(|name| paths::is_plain(name))
             .collect()
     }
 
@@ -167,11 +167,13 @@ pub(crate) fn begin_update(cache: &HubCache, is_update: bool) -> Result<()> {
             && records.is_ok_and(|all| all.iter().all(FileRecord::is_complete))
     };
     let is_filled_by_client = !cache.model_dir().join(STATE_DIR).exists();
-    let is_whole = is_update && (has_version_before_update(cache) || is_filled_by_client || is_loaded());
+    let replaces_whole_version =
+        is_update && (has_version_before_update(cache) || is_filled_by_client || is_loaded());
 
     let mark = UPDATE_MARK.as_ref();
-    let record = |folder: Folder| if is_whole { folder.write(mark, b"") } else { folder.remove(mark) };
-    Folder::create(cache).and_then(record).map_err(failed(cache))
+    let update_mark =
+        |folder: Folder| if replaces_whole_version { folder.write(mark, b"") } else { folder.remove(mark) };
+    Folder::create(cache).and_then(update_mark).map_err(failed(cache))
 }
 
 /// Removes the record of an update.

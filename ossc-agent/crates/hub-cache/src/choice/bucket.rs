@@ -26,28 +26,32 @@ const FORMS: [&str; 7] = [
 /// Returns the files to copy from a bucket. `read` names the files that the engine's loader would read from a folder
 /// that contained all objects.
 pub(super) fn files_to_copy(objects: &[Object], mut read: Names) -> Names {
-    let all: Names = objects.iter().map(|object| object.name.clone()).collect();
-    let safetensors: Names =
-        all.iter().filter(|name| name.ends_with(".safetensors") && !name.contains('/')).cloned().collect();
+    let all_names: Names = objects.iter().map(|object| object.name.clone()).collect();
+    let root_safetensors: Names = all_names
+        .iter()
+        .filter(|name| name.ends_with(".safetensors") && !name.contains('/'))
+        .cloned()
+        .collect();
 
     // An earlier upload may have left an index that names missing files. An engine that streams from the URL ignores
     // such an index, but an engine that loads a folder fails on it. So use the safetensors files instead.
     let has_other_weights =
-        all.contains(FORMS[0]) || (!safetensors.is_empty() && read.is_disjoint(&safetensors));
-    if !read.is_subset(&all) && has_other_weights {
+        all_names.contains(FORMS[0]) || (!root_safetensors.is_empty() && read.is_disjoint(&root_safetensors));
+    let reads_missing_files = !read.is_subset(&all_names);
+    if reads_missing_files && has_other_weights {
         read.retain(|name| FileRole::of(name) != FileRole::Index);
-        read.extend(safetensors);
+        read.extend(root_safetensors);
     }
 
     let has_known_weights = read.iter().any(|name| is_weights(name, 0));
-    let is_spare = |name: &str| {
+    let is_unneeded = |name: &str| {
         if name.contains('/') {
             SIDE_FOLDERS.iter().any(|folder| name.starts_with(folder))
         } else {
             has_known_weights && is_other_form(name)
         }
     };
-    all.into_iter().filter(|name| read.contains(name) || !is_spare(name)).collect()
+    all_names.into_iter().filter(|name| read.contains(name) || !is_unneeded(name)).collect()
 }
 
 fn is_other_form(name: &str) -> bool {

@@ -20,7 +20,9 @@ pub(super) fn is_weights(name: &str) -> bool {
 
 /// Whether a file holds the weights of a language model.
 pub(super) fn is_model(name: &str) -> bool {
-    is_weights(name) && !DRAFTS.iter().any(|mark| split_folder(name).1.contains(mark))
+    let (_, file) = split_folder(name);
+    let is_draft = DRAFTS.iter().any(|mark| file.contains(mark));
+    is_weights(name) && !is_draft
 }
 
 /// Whether a file encodes images for a language model.
@@ -33,7 +35,7 @@ pub(super) fn is_projector(name: &str) -> bool {
 pub(super) fn model<'a>(names: &[&'a str], tag: Option<&str>) -> Option<&'a str> {
     let mut models = names.iter().copied().filter(|name| is_model(name));
     let find_quantization = |tag: &str| {
-        let marks = ['.', '-'].map(|next| format!("{}{next}", tag.to_ascii_uppercase()));
+        let marks = ['.', '-'].map(|separator| format!("{}{separator}", tag.to_ascii_uppercase()));
         models.clone().find(|name| marks.iter().any(|mark| name.to_ascii_uppercase().contains(mark)))
     };
 
@@ -47,9 +49,11 @@ pub(super) fn model<'a>(names: &[&'a str], tag: Option<&str>) -> Option<&'a str>
 pub(super) fn parts(names: &[&str], model: &str) -> BTreeSet<String> {
     // The count is the end of the name, such as `00002.gguf`. It must match, because a repository may also contain the
     // same model split into a different number of parts.
-    let count = |name: &'_ str| name.rsplit_once("-of-").map(|(_, count)| count.to_owned());
+    let part_count = |name: &'_ str| name.rsplit_once("-of-").map(|(_, count)| count.to_owned());
     let is_part = |name: &&&str| {
-        name.ends_with(".gguf") && without_part(name) == without_part(model) && count(name) == count(model)
+        name.ends_with(".gguf")
+            && without_part(name) == without_part(model)
+            && part_count(name) == part_count(model)
     };
     names.iter().filter(is_part).map(|name| (*name).to_owned()).collect()
 }
@@ -62,7 +66,8 @@ pub(super) fn projector<'a>(names: &[&'a str], model: &str) -> Option<&'a str> {
 
     candidates.min_by_key(|name| {
         let (folder, _) = split_folder(name);
-        (Reverse(folder.len()), precision_bits(name).abs_diff(precision_bits(model)))
+        let precision_difference = precision_bits(name).abs_diff(precision_bits(model));
+        (Reverse(folder.len()), precision_difference)
     })
 }
 

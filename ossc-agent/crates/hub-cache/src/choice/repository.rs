@@ -110,7 +110,8 @@ impl<'a, R: Reader> Repository<'a, R> {
             Weights::Unknown => self.weights_for_any_program().await?,
         };
 
-        Ok(&weights | &self.settings(""))
+        let root_settings = self.settings("");
+        Ok(weights.union(&root_settings).cloned().collect())
     }
 
     /// Returns the files for [`Weights::Gguf`]. `names` are the paths of all files.
@@ -138,8 +139,8 @@ impl<'a, R: Reader> Repository<'a, R> {
 
     /// The files directly in a folder, as path and name. Engines' patterns do not match names that begin with a dot.
     fn in_folder(&self, folder: &str) -> impl Iterator<Item = (&'a str, &'a str)> {
-        let below = self.files.range::<str, _>((Bound::Included(folder), Bound::Unbounded));
-        let names = below.map_while(move |(path, _)| Some((*path, path.strip_prefix(folder)?)));
+        let from_folder_on = self.files.range::<str, _>((Bound::Included(folder), Bound::Unbounded));
+        let names = from_folder_on.map_while(move |(path, _)| Some((*path, path.strip_prefix(folder)?)));
         names.filter(|(_, name)| !name.contains('/') && !name.starts_with('.'))
     }
 
@@ -202,7 +203,8 @@ impl<'a, R: Reader> Repository<'a, R> {
         }
 
         let Some(Index { weight_map }) = self.document(&path).await? else { return Ok(Some(Names::new())) };
-        Ok(Some(weight_map.values().map(|name| format!("{folder}{name}")).chain([path]).collect()))
+        let shards = weight_map.values().map(|name| format!("{folder}{name}"));
+        Ok(Some(shards.chain([path]).collect()))
     }
 
     /// Returns the files for [`Weights::Indexed`].
@@ -226,11 +228,11 @@ impl<'a, R: Reader> Repository<'a, R> {
     /// weights that are there (`_find_local_hf_snapshot_dir_unlocked` in its `model_loader/weight_utils.py`).
     async fn all_safetensors(&self) -> Result<Names> {
         let needed = self.indexed().await?;
-        let is_skipped = !needed.is_empty()
+        let has_needed_files = !needed.is_empty()
             && needed.iter().all(|name| name.ends_with(INDEX) || self.is_in_snapshot(name));
         let is_read =
-            |name: &str| name.ends_with(".safetensors") && (!is_skipped || self.is_in_snapshot(name));
-        Ok(&needed | &self.in_root(is_read))
+            |name: &str| name.ends_with(".safetensors") && (!has_needed_files || self.is_in_snapshot(name));
+        Ok(needed.union(&self.in_root(is_read)).cloned().collect())
     }
 
     /// The path of the first of these `names` for which the folder contains the file or its index.
@@ -268,12 +270,14 @@ impl<'a, R: Reader> Repository<'a, R> {
             return if has_shards { self.all_safetensors().await } else { Ok(chosen) };
         }
 
-        let all = self
+        let candidates = self
             .in_root(|name| name.ends_with(".safetensors") || name.ends_with(".bin") || gguf::is_model(name));
-        let model =
+        let stem_and_extension =
             |name: &'_ String| (without_part(name).to_owned(), name.rsplit('.').next().map(str::to_owned));
-        let is_one_model = all.iter().all(|name| Some(model(name)) == all.first().map(model));
-        Ok(if is_one_model { all } else { Names::new() })
+        let is_one_model = candidates
+            .iter()
+            .all(|name| Some(stem_and_extension(name)) == candidates.first().map(stem_and_extension));
+        Ok(if is_one_model { candidates } else { Names::new() })
     }
 
     /// The files of the components that `model_index.json` names. Diffusers uses safetensors only if every component
