@@ -88,8 +88,9 @@ pub(super) fn take(object: &mut Json, name: &str) -> Option<Json> {
         return None;
     };
 
-    let at = entries.iter().position(|(known, _)| is_same_key(section, known, key))?;
-    Some(entries.swap_remove(at).1)
+    let index = entries.iter().position(|(known, _)| is_same_key(section, known, key))?;
+    let (_, value) = entries.swap_remove(index);
+    Some(value)
 }
 
 /// Sets a key, which may be `section.key`.

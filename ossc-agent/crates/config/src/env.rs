@@ -36,7 +36,7 @@ impl Environment {
     pub fn from_process() -> Self {
         Self(
             std::env::vars_os()
-                .filter_map(|(k, v)| Some((k.into_string().ok()?, v.into_string().ok()?)))
+                .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
                 .collect(),
         )
     }
@@ -147,9 +147,12 @@ fn strip_comment(value: &str) -> &str {
         !is_quoted && is_blank(before.chars().next_back()) && is_blank(after.chars().next())
     };
 
-    let mut parts =
+    let mut splits =
         value.match_indices('#').filter_map(|(at, _)| Some((value.get(..at)?, value.get(at + 1..)?)));
-    parts.find(|parts| is_comment(*parts)).map_or(value, |(before, _)| before)
+    match splits.find(|split| is_comment(*split)) {
+        Some((before_comment, _)) => before_comment,
+        None => value,
+    }
 }
 
 impl<const N: usize> From<[(&str, &str); N]> for Environment {
@@ -160,7 +163,7 @@ impl<const N: usize> From<[(&str, &str); N]> for Environment {
 
 impl<'a> FromIterator<(&'a str, &'a str)> for Environment {
     fn from_iter<T: IntoIterator<Item = (&'a str, &'a str)>>(pairs: T) -> Self {
-        Self(pairs.into_iter().map(|(k, v)| (k.to_owned(), v.to_owned())).collect())
+        Self(pairs.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
     }
 }
 

@@ -366,8 +366,8 @@ fn describe(flag: clap::Arg) -> clap::Arg {
     let Some(variables) = VARIABLES_OF_FLAGS.get(&normalize_key(flag.get_id().as_str())) else { return flag };
 
     let mut help = flag.get_help().map(ToString::to_string).unwrap_or_default();
-    let at = help.find(" [default: ").unwrap_or(help.len());
-    help.insert_str(at, &format!(" [env: {}]", variables.join(", ")));
+    let default_start = help.find(" [default: ").unwrap_or(help.len());
+    help.insert_str(default_start, &format!(" [env: {}]", variables.join(", ")));
     flag.help(help)
 }
 
@@ -427,14 +427,16 @@ impl clap::FromArgMatches for AccessFlags {
 /// Strips the quotes that argument files leave around values. Stops at `--`, where another program's command line
 /// begins.
 pub fn unquote_values(given: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
-    let mut is_own = true;
+    let mut is_before_separator = true;
     let mut follows_flag = false;
     let mut arguments = Vec::new();
 
     for argument in given {
-        is_own &= argument != "--";
+        if argument == "--" {
+            is_before_separator = false;
+        }
         let cleaned = match argument.to_str() {
-            _ if !is_own => None,
+            _ if !is_before_separator => None,
             Some(text) if text.starts_with("--") => {
                 let value = text.split_once('=');
                 follows_flag = value.is_none();

@@ -23,14 +23,20 @@ pub(super) fn model_dir_of_url(path: &Path, env: &Environment) -> Option<PathBuf
     };
 
     // Under sudo, a load that starts a program uses root's cache, and any other load uses the caller's cache. Try both.
-    model_dir(true).filter(|path| path.is_dir()).or_else(|| model_dir(false))
+    let starts_engine = true;
+    let engine_model_dir = model_dir(starts_engine).filter(|path| path.is_dir());
+    engine_model_dir.or_else(|| {
+        let starts_engine = false;
+        model_dir(starts_engine)
+    })
 }
 
 /// The cache in which the hub's clients would store the model.
 pub(super) fn find_cache(spec: &LoadSpec, command: &[OsString], env: &Environment) -> Option<HubCache> {
     let source = spec.sources.first()?;
     let clients = source.kind.hub?;
-    let home = home_dir(env, !command.is_empty());
+    let starts_engine = !command.is_empty();
+    let home = home_dir(env, starts_engine);
     let folder = (clients.folder)(&source.bucket, env, home.as_deref())?;
     let revision = source.revision.clone().unwrap_or_else(|| clients.default_revision.to_owned());
     Some(HubCache::new(clients.hub, folder, revision))

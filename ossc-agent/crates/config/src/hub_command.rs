@@ -107,7 +107,10 @@ pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<Nam
     // Behind a foreign wrapper, the engine may run on another machine or as another user. Its folders would not be
     // valid here, so ignore its settings.
     let env = match start.foreign_wrapper() {
-        Some(_) => with_home(command_line::split_wrappers(&words).1, env.clone()),
+        Some(_) => {
+            let (_, unwrapped) = command_line::split_wrappers(&words);
+            with_home(unwrapped, env.clone())
+        }
         None => start.env.clone(),
     };
 
@@ -129,8 +132,10 @@ pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<Nam
 fn unknown_engine_reason(command: &[String]) -> String {
     // Show only the program's name, because a whole command in quotes may contain a secret.
     let word = command.first().map_or("", String::as_str);
-    let name =
-        word.split(' ').next().filter(|first| !first.contains('/')).unwrap_or_else(|| program_name(word));
+    let name = match word.split(' ').next() {
+        Some(first) if !first.contains('/') => first,
+        _ => program_name(word),
+    };
     let name = escape_control(if name.is_empty() { "the command" } else { name });
 
     format!("{name} is not a known engine, such as `vllm serve` or llama-server")

@@ -67,16 +67,16 @@ pub(super) fn patterns<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec
 
 /// The patterns in a text. Commas outside of braces separate them.
 pub(super) fn split_commas(text: &str) -> Vec<String> {
-    let mut depth = 0_u32;
-    let separates = |c: char| {
+    let mut brace_depth = 0_u32;
+    let is_separator = |c: char| {
         match c {
-            '{' => depth += 1,
-            '}' => depth = depth.saturating_sub(1),
+            '{' => brace_depth += 1,
+            '}' => brace_depth = brace_depth.saturating_sub(1),
             _ => {}
         }
-        c == ',' && depth == 0
+        c == ',' && brace_depth == 0
     };
-    text.split(separates).map(str::to_owned).collect()
+    text.split(is_separator).map(str::to_owned).collect()
 }
 
 /// A list of URLs, or a string with them.

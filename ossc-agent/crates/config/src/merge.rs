@@ -77,7 +77,10 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
     let is_for_hub = urls.first().map_or(names_hub_model, |url| source_url::is_hub_url(url));
     prepare_file(&mut file, flags, is_for_hub);
 
-    let file_urls = lenient::from_json::<FileSources>(&file).map(|(file, _)| file.from).unwrap_or_default();
+    let file_urls = match lenient::from_json::<FileSources>(&file) {
+        Ok((sources, _)) => sources.from,
+        Err(_) => Vec::new(),
+    };
     let service_http = if is_beside_service(flags, &urls, &file_urls) { take_http(&mut file) } else { None };
 
     let has_model_dir = flags.model_dir.is_some()
@@ -215,11 +218,11 @@ fn selected<T>(models: Vec<T>, flags: &Flags) -> Result<T, Error> {
 
 /// Advice for a PROGRAM that names no model.
 fn advice_for(command: &[OsString]) -> &'static str {
-    let has =
+    let has_option =
         |option: &str| command.iter().any(|word| word.to_string_lossy().split('=').next() == Some(option));
-    if has("--from") {
+    if has_option("--from") {
         "write --from before the program: ossc-agent run --from URL PROGRAM"
-    } else if has("--local-dir") {
+    } else if has_option("--local-dir") {
         "to load a model into a folder, use: ossc-agent download hf://ORG/NAME FOLDER"
     } else {
         "name one with --from hf://ORG/NAME, or with --from URL --model-dir FOLDER for a program that reads FOLDER"
@@ -256,27 +259,27 @@ impl Layers<'_> {
     /// Returns the settings for one source, and the keys of the file that match no setting.
     fn merge_for(&self, source: &SourceUrl, is_further: bool) -> Result<(Flags, Vec<String>), Error> {
         // Settings that do not name their store apply to the store of the first source.
-        let is_in_first = self.sources.first().is_none_or(|first| source.is_in_store_of(first));
-        let mut all = self.file_for(source, is_in_first);
+        let is_in_first_store = self.sources.first().is_none_or(|first| source.is_in_store_of(first));
+        let mut combined = self.file_for(source, is_in_first_store);
 
-        let overrides = self.overrides_for(source, is_in_first);
+        let overrides = self.overrides_for(source, is_in_first_store);
         for Override { key, text, .. } in &overrides {
             let value = Json::String((*text).to_owned().into());
             // Wrap the text in a list, so that a comma in a comment does not split it.
             let has_comments = *key == "peers.seeds" && text.contains('#');
-            set(&mut all, key, if has_comments { Json::Array(vec![value]) } else { value });
+            set(&mut combined, key, if has_comments { Json::Array(vec![value]) } else { value });
         }
 
-        let flags = if is_in_first { self.flags.clone() } else { without_store(self.flags) };
+        let flags = if is_in_first_store { self.flags.clone() } else { without_store(self.flags) };
         for name in flags.given("") {
-            take(&mut all, name.trim_start_matches("no_"));
+            take(&mut combined, name.trim_start_matches("no_"));
         }
         if flags.peers.peers_listen.is_none() && !super::peers::has_key(self.flags, self.env) {
-            forget_unused_peers(&mut all);
+            forget_unused_peers(&mut combined);
         }
 
-        let (given, unknown) = lenient::from_json::<Flags>(&all).map_err(|problem| {
-            invalid_variable(&mut all, &overrides).unwrap_or_else(|| Error::Invalid {
+        let (given, unknown) = lenient::from_json::<Flags>(&combined).map_err(|problem| {
+            invalid_variable(&mut combined, &overrides).unwrap_or_else(|| Error::Invalid {
                 path: self.path.to_owned(),
                 problem: problem.to_string(),
             })
@@ -299,11 +302,11 @@ impl Layers<'_> {
 
     /// Returns a copy of the file for one source. The file's store settings are removed if the source is in a different
     /// store.
-    fn file_for(&self, source: &SourceUrl, is_in_first: bool) -> Json {
+    fn file_for(&self, source: &SourceUrl, is_in_first_store: bool) -> Json {
         let mut file = self.file.clone();
         let is_in_file_store = match &self.file_source {
             Some(file_source) => source.is_in_store_of(file_source),
-            None => is_in_first && (*source.kind == OSS || !has_endpoint_of_oss(&file)),
+            None => is_in_first_store && (*source.kind == OSS || !has_endpoint_of_oss(&file)),
         };
 
         if !is_in_file_store {
@@ -315,10 +318,10 @@ impl Layers<'_> {
     }
 
     /// The environment variables that are set and apply to this source. A later one overrides an earlier one.
-    fn overrides_for(&self, source: &SourceUrl, is_in_first: bool) -> Vec<Override<'_>> {
+    fn overrides_for(&self, source: &SourceUrl, is_in_first_store: bool) -> Vec<Override<'_>> {
         let is_used = |variable| !(source.kind.ignores)(variable, &source.location, self.env);
         let for_kind = source.kind.variables.iter().filter(|(variable, _)| is_used(variable));
-        let general = VARIABLES.iter().filter(|(_, key)| is_in_first || !STORE_KEYS.contains(key));
+        let general = VARIABLES.iter().filter(|(_, key)| is_in_first_store || !STORE_KEYS.contains(key));
 
         let mut overrides = Vec::new();
         for &(variable, key) in for_kind.chain(general) {
@@ -361,10 +364,10 @@ impl Layers<'_> {
     }
 }
 
-/// Finds an environment variable whose value is invalid and in effect in `all`, and returns its error.
-fn invalid_variable(all: &mut Json, overrides: &[Override<'_>]) -> Option<Error> {
+/// Finds an environment variable whose value is invalid and in effect in `combined`, and returns its error.
+fn invalid_variable(combined: &mut Json, overrides: &[Override<'_>]) -> Option<Error> {
     for &Override { variable, key, text } in overrides.iter().rev() {
-        let is_in_effect = take(all, key).is_some_and(|value| value.as_str() == Some(text));
+        let is_in_effect = take(combined, key).is_some_and(|value| value.as_str() == Some(text));
         if is_in_effect && let Some(error) = check_alone(variable, key, text) {
             return Some(error);
         }
@@ -396,12 +399,12 @@ fn has_endpoint_of_oss(file: &Json) -> bool {
 
 /// Clears the values in the section `peers` if blocks are not shared. The keys stay, so that a misspelled key is still
 /// reported.
-fn forget_unused_peers(all: &mut Json) {
-    if let Some(listen) = take(all, "peers.listen")
+fn forget_unused_peers(combined: &mut Json) {
+    if let Some(listen) = take(combined, "peers.listen")
         && !lenient::is_unset(&listen)
     {
-        set(all, "peers.listen", listen);
-    } else if let Some(Json::Object(entries)) = value_of(all, "peers") {
+        set(combined, "peers.listen", listen);
+    } else if let Some(Json::Object(entries)) = value_of(combined, "peers") {
         for (_, value) in entries {
             *value = Json::Null;
         }

@@ -43,7 +43,11 @@ pub(super) fn resolve(
     let mut seeds = seeds(&settings.seeds, default_port)?;
     // A seed is another node to contact first. All nodes have the same settings, so this node listens on the seed's
     // port.
-    let port = seeds.first().and_then(|seed| seed.rsplit_once(':')?.1.parse().ok()).unwrap_or(DEFAULT_PORT);
+    let first_seed_port = seeds.first().and_then(|seed| {
+        let (_, port) = seed.rsplit_once(':')?;
+        port.parse().ok()
+    });
+    let port = first_seed_port.unwrap_or(DEFAULT_PORT);
     let listen = settings.peers_listen.unwrap_or((Ipv4Addr::UNSPECIFIED, port).into());
     if seeds.is_empty()
         && let Some(host) = first_node

@@ -94,8 +94,8 @@ fn check_directories(spec: &mut LoadSpec, flags: &Flags, env: &Environment) -> R
         let has_no_target = flags.subcommand == Subcommand::Download && flags.model_dir.is_none();
         let model_dir =
             if has_no_target { PathBuf::from(&source.prefix) } else { spec.files.model_dir.clone() };
-        let mut written = [&model_dir].into_iter().chain(&spec.copy_dir);
-        if let Some(written) = written.find(|it| !source.keep_apart(it)) {
+        let mut targets = [&model_dir].into_iter().chain(&spec.copy_dir);
+        if let Some(written) = targets.find(|target| !source.keep_apart(target)) {
             let wanted = format!(
                 "the load would write into its source {}; hint: choose a directory outside of it",
                 path.display()
@@ -196,7 +196,7 @@ fn place_model(
 ) -> Result<Placement, Error> {
     let Merged { settings, program, .. } = merged;
     let in_cache =
-        program.local_copy.is_some() || (flags.in_cache && matches!(sources, [it] if !it.is_hub()));
+        program.local_copy.is_some() || (flags.in_cache && matches!(sources, [source] if !source.is_hub()));
 
     // A download never uses the directory of the node's service.
     if flags.subcommand == Subcommand::Download && !in_cache {
@@ -274,8 +274,8 @@ fn load_spec(
         peers: for_first_model(peers, flags),
         fetch,
         state_dir: settings.state_dir.clone().unwrap_or_else(|| DEFAULT_STATE_DIR.into()),
-        offline: settings.offline || chosen.as_ref().is_some_and(|it| it.is_offline),
-        other_copies: chosen.as_ref().map(|it| it.other_copies.clone()).unwrap_or_default(),
+        offline: settings.offline || chosen.as_ref().is_some_and(|chosen| chosen.is_offline),
+        other_copies: chosen.as_ref().map(|chosen| chosen.other_copies.clone()).unwrap_or_default(),
         version: match settings.on_change {
             // `--on-change restart` asks for later versions than the chosen one.
             Some(OnChange::Restart) => volume_version,
@@ -329,7 +329,8 @@ fn load_spec(
         }
         Subcommand::Run => {
             spec.wait_mode = WaitMode::Launcher(client);
-            spec.client_timeout = flags.reader_timeout_sec.and(spec.fetch.reader_timeout);
+            spec.client_timeout =
+                if flags.reader_timeout_sec.is_some() { spec.fetch.reader_timeout } else { None };
             if client != HubClient::None {
                 retry_soon(&mut spec.fetch, settings);
             }
@@ -430,8 +431,9 @@ fn choose_for_command(spec: &mut LoadSpec, weights: Weights, is_named: bool) {
 
 fn secret_values(env: &Environment) -> SecretVariables {
     let names = source::secret_variables().into_iter().filter_map(|name| name.to_str().ok());
-    let set = names.filter_map(|name| Some((name.to_owned(), Zeroizing::new(env.get_raw(name)?.to_owned()))));
-    SecretVariables(set.collect())
+    let values =
+        names.filter_map(|name| Some((name.to_owned(), Zeroizing::new(env.get_raw(name)?.to_owned()))));
+    SecretVariables(values.collect())
 }
 
 /// The log settings for readahead, or `None` if readahead is off. Also applies to a program without a model.
@@ -625,7 +627,8 @@ fn retry_soon(config: &mut ossc_fetch::Config, settings: &Flags) {
 
 /// Refuses a password on the command line, which every user can see.
 fn refuse_visible_password(flags: &Flags) -> Result<(), Error> {
-    if !flags.origin_proxy.as_ref().is_some_and(|text| text.contains('@')) {
+    let has_password = flags.origin_proxy.as_ref().is_some_and(|text| text.contains('@'));
+    if !has_password {
         return Ok(());
     }
     Err(Error::invalid_value(
@@ -688,7 +691,7 @@ fn duration(name: &'static str, seconds: u32, max: u32) -> Result<Duration, Erro
 }
 
 fn bounded_count(name: &'static str, given: u32, max: u32) -> Result<NonZeroU32, Error> {
-    NonZeroU32::new(given).filter(|n| n.get() <= max).ok_or_else(|| {
+    NonZeroU32::new(given).filter(|count| count.get() <= max).ok_or_else(|| {
         Error::invalid_value(name, given.to_string(), format!("write a number from 1 to {max}"))
     })
 }
@@ -714,7 +717,7 @@ fn status_hosts(settings: &Flags) -> Result<Vec<String>, Error> {
     let hosts = source::patterns(env_vars::OSSC_HTTP_HOST, &settings.http_host)?;
 
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-    let check = |host: &String| match host.split_once(':').map_or(&**host, |(name, _)| name) {
+    let host_name = |host: &String| match host.split_once(':').map_or(&**host, |(name, _)| name) {
         name if !name.is_empty() && name.chars().all(is_plain) => Ok(name.trim_end_matches('.').to_owned()),
         _ => Err(Error::invalid_value(
             "http host",
@@ -722,7 +725,7 @@ fn status_hosts(settings: &Flags) -> Result<Vec<String>, Error> {
             "write a host name such as node7.example.com, without https:// and without *",
         )),
     };
-    hosts.iter().map(check).collect()
+    hosts.iter().map(host_name).collect()
 }
 
 /// Parses an address to listen on. A port alone means the loopback address, or every address if others may connect.

@@ -119,8 +119,10 @@ pub fn secret_variables() -> Vec<&'static CStr> {
 #[must_use]
 pub fn secret_variables_of(config: &Config) -> Vec<&'static CStr> {
     let is_used = |kind: &Kind| config.sources.iter().any(|source| source.kind == kind);
-    let is_own =
-        |kind: &Kind| *kind == OSS || is_used(kind) && (kind.hub.is_none() || config.command.is_empty());
+    let is_own = |kind: &Kind| {
+        let is_needed_by_program = kind.hub.is_some() && !config.command.is_empty();
+        *kind == OSS || (is_used(kind) && !is_needed_by_program)
+    };
 
     // An engine that names the URL may read further files from that store.
     secrets_of(|kind| is_own(kind) && config.run.command_with_url.is_none())

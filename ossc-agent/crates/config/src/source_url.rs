@@ -21,8 +21,9 @@ impl Default for SourceUrl {
 impl SourceUrl {
     /// Whether the other source's endpoint and keys also apply to this one.
     pub(super) fn is_in_store_of(&self, other: &Self) -> bool {
-        let [own, others] = [self, other].map(|url| (&url.location.endpoint, &url.location.profile));
-        self.kind == other.kind && (self.kind.has_global_keys || own == others)
+        let has_same_endpoint = self.location.endpoint == other.location.endpoint;
+        let has_same_profile = self.location.profile == other.location.profile;
+        self.kind == other.kind && (self.kind.has_global_keys || (has_same_endpoint && has_same_profile))
     }
 }
 

@@ -74,7 +74,9 @@ impl UrlCache {
     /// not the model's.
     #[must_use]
     pub fn is_trusted(folder: &Path) -> bool {
-        folder.symlink_metadata().is_ok_and(|metadata| metadata.is_dir() && users().contains(&metadata.uid()))
+        folder
+            .symlink_metadata()
+            .is_ok_and(|metadata| metadata.is_dir() && trusted_users().contains(&metadata.uid()))
     }
 
     /// If this value chooses all files, returns the same URL with the default choice of `download --cache`. Returns
@@ -104,7 +106,7 @@ impl UrlCache {
 
         let name = url.rsplit('/').next().unwrap_or(url);
         let name = name.replace(|letter: char| !letter.is_ascii_alphanumeric(), "_");
-        let names = users().map(|user| {
+        let names = trusted_users().map(|user| {
             let hash = xxh3_64(format!("{user} {endpoint} {url}").as_bytes());
             format!("{name:.MAX_NAME_LETTERS$}_{hash:016x}")
         });
@@ -112,7 +114,7 @@ impl UrlCache {
         let prefix_of = |weights: &Weights| {
             let ossc_origin::Config { include, exclude, .. } = source;
             // `--include` replaces the choice of the engine.
-            let weights = include.is_empty().then_some(weights);
+            let weights = if include.is_empty() { Some(weights) } else { None };
             let choice = xxh3_64(format!("{endpoint} {url} {weights:?} {include:?} {exclude:?}").as_bytes());
             format!("{name:.MAX_NAME_LETTERS$}_{choice:016x}_")
         };
@@ -127,8 +129,8 @@ impl UrlCache {
         };
 
         let folder = roots[0].join(&names[0]);
-        let all = roots.iter().flat_map(|root| names.iter().map(|name| root.join(name)));
-        let other_folders = all.filter(|other| *other != folder && Self::is_trusted(other)).collect();
+        let candidates = roots.iter().flat_map(|root| names.iter().map(|name| root.join(name)));
+        let other_folders = candidates.filter(|other| *other != folder && Self::is_trusted(other)).collect();
 
         let legacy_dir = |slash| {
             let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
@@ -150,7 +152,7 @@ impl UrlCache {
 }
 
 /// The users whose folders are trusted: this user, and root, who usually builds a container image.
-fn users() -> [u32; 2] {
+fn trusted_users() -> [u32; 2] {
     [geteuid().as_raw(), 0]
 }
 

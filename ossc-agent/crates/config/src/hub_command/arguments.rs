@@ -40,7 +40,7 @@ pub(super) struct Arguments {
     /// Options from the file and from environment variables, which the command line overrides.
     defaults: Vec<(String, String)>,
     /// The words that are not the value of an option, and whether each comes before all options.
-    others: Vec<(String, bool)>,
+    positionals: Vec<(String, bool)>,
 }
 
 /// Normalizes the name of an option: engines accept `_` for `-`.
@@ -58,7 +58,8 @@ impl Arguments {
         let mut words = words.iter().map(String::as_str).peekable();
         while let Some(word) = words.next() {
             if is_value(&word) {
-                parsed.others.push((word.to_owned(), parsed.options.is_empty()));
+                let precedes_options = parsed.options.is_empty();
+                parsed.positionals.push((word.to_owned(), precedes_options));
                 continue;
             }
 
@@ -70,14 +71,17 @@ impl Arguments {
             let is_one_of = |starts: &[&str]| starts.iter().any(|start| name.starts_with(start));
             let value = value.or_else(|| words.next_if(|next| is_value(next) && !is_one_of(&SWITCHES)));
             // Skip the remaining values of a list.
-            while is_one_of(&LISTS) && !word.contains('=') && words.next_if(is_value).is_some() {}
+            let takes_several_values = is_one_of(&LISTS) && !word.contains('=');
+            while takes_several_values && words.peek().is_some_and(is_value) {
+                words.next();
+            }
             let value = value.unwrap_or_default();
 
             if let Ok(serde_json::Value::Object(object)) = value.parse() {
-                let text = |(key, value): (&String, &serde_json::Value)| {
+                let dotted_option = |(key, value): (&String, &serde_json::Value)| {
                     Some((format!("{name}.{key}"), value.as_str()?.to_owned()))
                 };
-                parsed.options.extend(object.iter().filter_map(text));
+                parsed.options.extend(object.iter().filter_map(dotted_option));
             }
             parsed.options.push((name, value.to_owned()));
         }
@@ -93,12 +97,12 @@ impl Arguments {
         let path = parsed.value("--config").map(Path::new).filter(|path| path.is_file());
         let bytes = path.and_then(|path| small_file::read(path, MAX_CONFIG_BYTES).ok()).unwrap_or_default();
 
-        let option = |line: &str| {
+        let parse_line = |line: &str| {
             let (key, value) = line.split(" #").next()?.split_once(':')?;
             let is_set = !key.starts_with([' ', '\t']) && !["null", "~"].contains(&value.trim());
             is_set.then(|| (format!("--{}", option_name(unquote(key))), unquote(value).to_owned()))
         };
-        Self { defaults: String::from_utf8_lossy(&bytes).lines().filter_map(option).collect(), ..parsed }
+        Self { defaults: String::from_utf8_lossy(&bytes).lines().filter_map(parse_line).collect(), ..parsed }
     }
 
     pub(super) fn set_default(&mut self, option: &str, value: &str) {
@@ -121,8 +125,8 @@ impl Arguments {
     }
 
     /// Whether there is exactly one positional argument, and only these options have a value.
-    pub(super) fn has_only(&self, options: &[&str]) -> bool {
-        self.others.len() == 1
+    pub(super) fn has_only_name_and(&self, options: &[&str]) -> bool {
+        self.positionals.len() == 1
             && self.options.iter().all(|(name, value)| value.is_empty() || options.contains(&name.as_str()))
     }
 
@@ -131,10 +135,12 @@ impl Arguments {
     /// Unless `is_first_only` is set, the argument may also stand among the options. It must then be the only word
     /// there that could be a name.
     pub(super) fn positional(&self, is_first_only: bool) -> Option<&str> {
-        let mut names =
-            self.others.iter().filter(|(word, is_first)| *is_first || word.contains(char::is_alphabetic));
-        let (word, is_first) = names.next()?;
+        let mut names = self
+            .positionals
+            .iter()
+            .filter(|(word, precedes_options)| *precedes_options || word.contains(char::is_alphabetic));
+        let (word, precedes_options) = names.next()?;
         let is_only_name = names.next().is_none();
-        if *is_first || (!is_first_only && is_only_name) { Some(word) } else { None }
+        if *precedes_options || (!is_first_only && is_only_name) { Some(word) } else { None }
     }
 }

@@ -195,7 +195,11 @@ pub(super) static ENGINES: &[Engine] = &[
             "--dry-run",
         ],
         weights: |arguments, _| {
-            if arguments.has_only(&["--revision", "--token"]) { Weights::All } else { Weights::Other }
+            if arguments.has_only_name_and(&["--revision", "--token"]) {
+                Weights::All
+            } else {
+                Weights::Other
+            }
         },
         ..DEFAULTS
     },

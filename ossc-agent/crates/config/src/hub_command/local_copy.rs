@@ -46,8 +46,10 @@ impl LocalCopy {
             if word.starts_with('-') {
                 is_served_name = word.replace('_', "-").starts_with(SERVED_NAME);
             }
-            match word.strip_suffix(url).filter(|head| head.is_empty() || head.ends_with('=')) {
-                Some(head) if !is_served_name && at > start.wrappers.len() => {
+            let before_url = word.strip_suffix(url).filter(|head| head.is_empty() || head.ends_with('='));
+            let is_engine_argument = at > start.wrappers.len();
+            match before_url {
+                Some(head) if is_engine_argument && !is_served_name => {
                     words.push(Word::before_folder(head.to_owned()));
                 }
                 // A `sh -c` command has been rewritten to env(1). Drop `exec`, because env(1) cannot run a shell
@@ -64,8 +66,8 @@ impl LocalCopy {
             words.push(Word::before_folder(format!("{option}=")));
         }
 
-        if !start.arguments.has(SERVED_NAME) && start.engine.served_urls.iter().any(|it| url.starts_with(it))
-        {
+        let is_served_url = start.engine.served_urls.iter().any(|prefix| url.starts_with(prefix));
+        if is_served_url && !start.arguments.has(SERVED_NAME) {
             words.push(Word::literal(format!("{SERVED_NAME}={}", source_url::shown(url))));
         }
 

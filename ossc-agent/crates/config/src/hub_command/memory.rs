@@ -58,7 +58,8 @@ pub(super) fn of(
     env: &Environment,
     gpus: usize,
 ) -> ProgramMemory {
-    let wrappers = start.map_or(command_line::split_wrappers(words).0, |start| start.wrappers);
+    let (leading_wrappers, _) = command_line::split_wrappers(words);
+    let wrappers = start.map_or(leading_wrappers, |start| start.wrappers);
     let env = environment(wrappers, env);
     let has_gpu = gpus > 0
         && VISIBLE_DEVICES.iter().filter_map(|name| env.get_raw(name)).all(|list| shows_a_gpu(list, gpus));
@@ -89,9 +90,10 @@ impl Start<'_> {
         let is_all =
             |layers: &str| layers == "all" || layers.parse().is_ok_and(|count: u32| count >= ALL_LAYERS);
         let has_all_layers = |names| self.setting(names).is_some_and(|(_, layers)| is_all(layers));
-        self.engine.gpu_layers.is_none_or(has_all_layers)
-            && self.setting(&HOST_SETTINGS).is_none()
-            && self.setting(&DEVICE_SETTINGS).is_none_or(|(_, device)| !["cpu", "none"].contains(&device))
+        let uses_host_memory = self.setting(&HOST_SETTINGS).is_some();
+        let runs_on_cpu =
+            self.setting(&DEVICE_SETTINGS).is_some_and(|(_, device)| ["cpu", "none"].contains(&device));
+        self.engine.gpu_layers.is_none_or(has_all_layers) && !uses_host_memory && !runs_on_cpu
     }
 }
 
@@ -99,21 +101,22 @@ impl Start<'_> {
 fn slurm_limit(env: &Environment) -> Option<u64> {
     let number = |name| env.get(name)?.parse::<u64>().ok().filter(|number| *number > 0);
     let total_for_cpus = || number("SLURM_MEM_PER_CPU")?.checked_mul(number("SLURM_CPUS_ON_NODE")?);
-    number("SLURM_MEM_PER_NODE").or_else(total_for_cpus)?.checked_mul(1 << 20)
+    let mebibytes = number("SLURM_MEM_PER_NODE").or_else(total_for_cpus)?;
+    mebibytes.checked_mul(1 << 20)
 }
 
 fn numa_nodes(wrappers: &[String]) -> Option<String> {
-    let after = wrappers.iter().skip_while(|word| program_name(word) != "numactl").skip(1);
+    let after_numactl = wrappers.iter().skip_while(|word| program_name(word) != "numactl").skip(1);
     let numactl_arguments = Vec::from_iter(
-        after.take_while(|word| !word.starts_with(char::is_alphabetic) || *word == "all").cloned(),
+        after_numactl.take_while(|word| !word.starts_with(char::is_alphabetic) || *word == "all").cloned(),
     );
     let options = Arguments::new(&numactl_arguments);
 
-    let named = NUMA_OPTIONS.iter().find_map(|(short, long)| {
-        let attached = || numactl_arguments.iter().find_map(|word| word.strip_prefix(short));
-        options.value(long).or_else(|| options.value(short)).or_else(attached)
+    let nodes = NUMA_OPTIONS.iter().find_map(|(short, long)| {
+        let attached_value = || numactl_arguments.iter().find_map(|word| word.strip_prefix(short));
+        options.value(long).or_else(|| options.value(short)).or_else(attached_value)
     });
-    named.map(str::to_owned)
+    nodes.map(str::to_owned)
 }
 
 #[cfg(test)]

@@ -52,7 +52,9 @@ impl Start<'_> {
         };
         let draft = self.draft_model(named);
 
-        Ok([main].into_iter().chain(draft).collect())
+        let mut models = vec![main];
+        models.extend(draft);
+        Ok(models)
     }
 
     /// The draft model of speculative decoding, if it differs from the main model and can be loaded.
@@ -83,7 +85,8 @@ impl Start<'_> {
         if engine.takes_paths && Path::new(name).exists() {
             return Err(not_on_hub(&format!("{name} is a local path")));
         }
-        if !source_url::is_repository(name.split('@').next().unwrap_or(name)) {
+        let without_revision = name.split('@').next().unwrap_or(name);
+        if !source_url::is_repository(without_revision) {
             let reason = format!("{} is not the name of a model of a hub", source_url::shown(named));
             return Err(not_on_hub(&reason));
         }

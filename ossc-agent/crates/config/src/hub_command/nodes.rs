@@ -35,7 +35,7 @@ impl Nodes {
             Some(start) => (&start.arguments, &start.env),
             None => (&command_arguments, env),
         };
-        let is_ray_node = (0..words.len()).any(|at| is_ray_start(words.split_at(at).1));
+        let is_ray_node = (0..words.len()).any(|at| is_ray_start(&words[at..]));
 
         let ray_options: &[&str] = if is_ray_node { &["--address"] } else { &[] };
         let addresses = OPTIONS
@@ -54,9 +54,9 @@ impl Nodes {
         let has_several_nodes = arguments.value("--nnodes").is_some_and(|count| count != "1");
 
         let (name, seconds) = VLLM_READY_TIMEOUT;
-        let has_timeout = start.is_some_and(|start| start.program.contains("vllm"));
+        let is_vllm = start.is_some_and(|start| start.program.contains("vllm"));
         let variables =
-            if has_timeout && env.get(name).is_none() { vec![(name, seconds.into())] } else { Vec::new() };
+            if is_vllm && env.get(name).is_none() { vec![(name, seconds.into())] } else { Vec::new() };
 
         Self {
             has_others: has_several_nodes || first.as_deref().is_some_and(is_remote),
@@ -82,7 +82,8 @@ fn host_of(address: &str) -> Option<&str> {
         None => address.split(':').next()?,
     };
 
-    (!["", "auto", "local", "0.0.0.0", "::"].contains(&host)).then_some(host)
+    let is_unspecified = ["", "auto", "local", "0.0.0.0", "::"].contains(&host);
+    if is_unspecified { None } else { Some(host) }
 }
 
 /// The first of several hosts in a list such as `rack[1-2]-gpu[03-05,9],login` (scontrol(1), "hostnames").
@@ -91,12 +92,15 @@ fn first_of_slurm(list: &str) -> Option<String> {
     let mut rest = list;
     while let Some((head, tail)) = rest.split_once('[').filter(|(head, _)| !head.contains(',')) {
         let (ranges, after) = tail.split_once(']')?;
-        host.extend([head, ranges.split([',', '-']).next()?]);
+        let first_number = ranges.split([',', '-']).next()?;
+        host.push_str(head);
+        host.push_str(first_number);
         rest = after;
     }
     host.push_str(rest.split(',').next()?);
 
-    (host != list).then_some(host)
+    let is_single_host = host == list;
+    if is_single_host { None } else { Some(host) }
 }
 
 #[cfg(test)]

@@ -54,12 +54,14 @@ fn read_script(path: &Path) -> Option<String> {
 
 /// Whether the line sets `name` to true: `NAME=1` in a shell, `["NAME"] = "1"` or `("NAME", "1")` in Python.
 fn sets(line: &str, name: &str) -> bool {
-    let is_true = |rest: &str| {
+    let assigned_value = |rest: &str| {
         let rest = rest.trim_start_matches(['"', '\'', ']', ' ']).strip_prefix(['=', ','])?;
-        let mut words = rest.trim_start_matches(['"', '\'', ' ']).split(|it: char| !it.is_alphanumeric());
+        let mut words =
+            rest.trim_start_matches(['"', '\'', ' ']).split(|letter: char| !letter.is_alphanumeric());
         parse_bool(words.next()?)
     };
-    !line.trim_start().starts_with('#') && line.split(name).skip(1).any(|rest| is_true(rest) == Some(true))
+    let is_comment = line.trim_start().starts_with('#');
+    !is_comment && line.split(name).skip(1).any(|rest| assigned_value(rest) == Some(true))
 }
 
 #[cfg(test)]

@@ -35,9 +35,12 @@ impl<'a> Start<'a> {
         (0..words.len()).find_map(|at| {
             let (wrappers, rest) = words.split_at(at);
             ENGINES.iter().find_map(|engine| {
-                let (program, rest) =
-                    engine.programs.iter().find_map(|it| Some((*it, strip_command(rest, it)?)))?;
-                let rest = engine.subcommands.iter().find_map(|it| strip_command(rest, it))?;
+                let (program, rest) = engine.programs.iter().find_map(|program| {
+                    let after_program = strip_command(rest, program)?;
+                    Some((*program, after_program))
+                })?;
+                let rest =
+                    engine.subcommands.iter().find_map(|subcommand| strip_command(rest, subcommand))?;
                 let arguments = Arguments::with_config_file(rest);
                 let env = wrappers::engine_environment(wrappers, env, is_run);
                 Some(Self { words, wrappers, is_run, program, engine, arguments, env }.with_variables())
@@ -72,9 +75,10 @@ impl<'a> Start<'a> {
 
     /// The first of these options and variables that is set, and its value.
     pub(super) fn setting(&self, names: &[&'static str]) -> Option<(&'static str, &str)> {
-        names
-            .iter()
-            .find_map(|name| Some((*name, self.arguments.value(name).or_else(|| self.env.get(name))?)))
+        names.iter().find_map(|name| {
+            let value = self.arguments.value(name).or_else(|| self.env.get(name))?;
+            Some((*name, value))
+        })
     }
 
     /// Returns the name of the model, and the words of the command that specify it (for the log).
@@ -84,8 +88,8 @@ impl<'a> Start<'a> {
         let has_option = self.engine.model.iter().any(|option| self.arguments.is_given(option));
         let positional = if self.engine.is_positional { self.arguments.positional(has_option) } else { None };
         // Where the subcommand is optional, a name without an organization may be another subcommand.
-        let positional =
-            positional.filter(|name| name.contains('/') || !self.engine.subcommands.contains(&""));
+        let requires_subcommand = !self.engine.subcommands.contains(&"");
+        let positional = positional.filter(|name| name.contains('/') || requires_subcommand);
 
         match (positional, self.setting(self.engine.model)) {
             (Some(_), _) if has_option => Err("names two models"),
@@ -114,6 +118,7 @@ impl<'a> Start<'a> {
 
     pub(super) fn has_ray_workers(&self) -> bool {
         let backends = ["--distributed-executor-backend", "--data-parallel-backend", "-dpb"];
-        backends.iter().any(|it| self.arguments.value(it) == Some("ray")) || self.arguments.has("--use-ray")
+        backends.iter().any(|option| self.arguments.value(option) == Some("ray"))
+            || self.arguments.has("--use-ray")
     }
 }

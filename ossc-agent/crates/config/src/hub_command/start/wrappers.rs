@@ -31,7 +31,7 @@ impl Start<'_> {
                 Wrapper::Scheduler => !self.is_run || self.has_shared_cache(),
                 Wrapper::Elsewhere => false,
             };
-            (!finds_cache).then_some(name)
+            if finds_cache { None } else { Some(name) }
         })
     }
 
@@ -77,7 +77,10 @@ pub(crate) fn environment(wrappers: &[String], env: &Environment) -> Environment
                 env = env.get("HOME").map(|home| ("HOME", home)).into_iter().collect();
             }
             (_, Some((name, value))) if is_inside_env => env = env.with(name, value),
-            _ => is_inside_env = program_name(word) == "env" || (is_inside_env && word.starts_with('-')),
+            _ => {
+                let is_env_option = is_inside_env && word.starts_with('-');
+                is_inside_env = program_name(word) == "env" || is_env_option;
+            }
         }
     }
     env
