@@ -52,8 +52,10 @@ pub(super) struct Received {
     pub(super) response: Response,
     /// Number of bytes of the object that the body delivers.
     pub(super) length: u64,
-    /// The values of [`Body::object_digest`] and [`Body::has_checksums`].
-    pub(super) digest: (Option<Digest>, bool),
+    /// The value of [`Body::object_digest`].
+    pub(super) digest: Option<Digest>,
+    /// The value of [`Body::has_checksums`].
+    pub(super) has_checksums: bool,
     pub(super) term: Option<Box<TermReader>>,
 }
 
@@ -113,7 +115,7 @@ impl<'a> Body<'a> {
         received: Received,
         request_timeout: Duration,
     ) -> Self {
-        let Received { response, length, digest: (digest, has_checksums), term } = received;
+        let Received { response, length, digest, has_checksums, term } = received;
         let Response { stream, head, observed } = response;
         Self {
             idle: head.keep_alive.then_some(idle),
@@ -227,7 +229,8 @@ impl<'a> Body<'a> {
     #[must_use]
     pub fn buffered(&self) -> usize {
         let unread = self.stream.as_ref().map_or(0, Stream::unread_bytes);
-        self.pieces.received().len() + unread + self.term.as_ref().map_or(0, |term| term.decoder.pending)
+        let in_decoder = self.term.as_ref().map_or(0, |term| term.decoder.pending);
+        self.pieces.received().len() + unread + in_decoder
     }
 
     /// Whether all bytes were lent.
@@ -418,7 +421,8 @@ impl MinRateCheck {
 
         let bytes = std::mem::take(&mut self.bytes);
         self.waited = Duration::ZERO;
-        (bytes < MIN_BYTES_PER_SECOND.saturating_mul(self.window.as_secs())).then_some(bytes)
+        let min_bytes = MIN_BYTES_PER_SECOND.saturating_mul(self.window.as_secs());
+        if bytes < min_bytes { Some(bytes) } else { None }
     }
 }
 

@@ -144,7 +144,7 @@ impl Client {
         let mut received = 0;
 
         while received < length {
-            let rest = async {
+            let read_rest = async {
                 let mut body = connection.get(object, ByteRange::new(received, length)).await?;
                 while let Some(piece) = body.next(READ_BYTES).await? {
                     received += piece.len() as u64;
@@ -152,7 +152,7 @@ impl Client {
                 }
                 Ok(())
             };
-            if let Err(error) = rest.await {
+            if let Err(error) = read_rest.await {
                 let delay = retry.next_delay(&error, fastrand::f64()).ok_or(error)?;
                 tokio::time::sleep(delay).await;
             }
@@ -188,7 +188,7 @@ impl Client {
     /// Provides the file lists of container image layers that were unpacked before. Later listings show the files of
     /// these layers instead of the layers themselves.
     pub fn set_layer_indexes(&self, indexes: &Arc<dyn LayerIndexes>) {
-        for source in self.sources.iter().filter_map(|it| it.source.http()) {
+        for source in self.sources.iter().filter_map(|located| located.source.http()) {
             source.set_layer_indexes(indexes);
         }
     }
@@ -226,7 +226,10 @@ impl Client {
     #[must_use]
     pub fn servers(&self) -> Vec<String> {
         let server = |source: &Source| Some(source.http()?.session().endpoint.server.origin());
-        self.sources.iter().map(|it| server(&it.source).unwrap_or_else(|| it.source.url(""))).collect()
+        self.sources
+            .iter()
+            .map(|located| server(&located.source).unwrap_or_else(|| located.source.url("")))
+            .collect()
     }
 
     /// Returns the commit to which a download from Hugging Face is pinned, or `None` for other stores. After a listing,
@@ -244,7 +247,11 @@ impl Client {
     /// was listed.
     #[must_use]
     pub fn last_commits(&self) -> std::collections::BTreeMap<String, String> {
-        self.sources.iter().filter_map(|it| it.source.http()).flat_map(|it| it.last_commits()).collect()
+        self.sources
+            .iter()
+            .filter_map(|located| located.source.http())
+            .flat_map(|source| source.last_commits())
+            .collect()
     }
 
     /// Lists all objects of the model under the prefix, or the one object that the prefix names.
@@ -280,21 +287,21 @@ impl Client {
         let mut listings: FuturesOrdered<_> =
             self.sources.iter().map(|source| list_source(source, near, distant)).collect();
 
-        let mut all = Listing::default();
+        let mut merged = Listing::default();
         for index in (0..).take(self.sources.len()) {
             let (listed, excluded) = listings.try_next().await?.unwrap_or_default();
             let with_source = |object| Object { source: SourceId(index), ..object };
-            all.excluded.extend(excluded.into_iter().map(with_source));
-            for one in listed {
-                let object = with_source(one.object);
-                if one.is_archived {
-                    all.archived.push(object.clone());
+            merged.excluded.extend(excluded.into_iter().map(with_source));
+            for entry in listed {
+                let object = with_source(entry.object);
+                if entry.is_archived {
+                    merged.archived.push(object.clone());
                 }
-                all.objects.push(object);
+                merged.objects.push(object);
             }
         }
 
-        let objects = &mut all.objects;
+        let objects = &mut merged.objects;
         if self.sources.len() > 1 {
             objects.sort_by(|a, b| a.name.cmp(&b.name));
             objects.dedup_by(|a, b| a.name == b.name && a.name.ends_with('/'));
@@ -304,7 +311,7 @@ impl Client {
         let Some([one, other]) =
             objects.array_windows().find(|[a, b]| a.name == b.name && a.source != b.source)
         else {
-            return Ok(all);
+            return Ok(merged);
         };
 
         let url = |object| source_of(&self.sources, object).map(|found| found.source.url(&object.key));

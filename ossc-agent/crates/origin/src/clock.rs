@@ -76,8 +76,8 @@ pub(super) fn clock_offset_seconds(server: SystemTime, own: SystemTime) -> i64 {
 
 /// Moves `time` by a number of seconds, and clamps the result to the years that HTTP dates can express.
 fn shift(time: SystemTime, seconds: i64) -> SystemTime {
-    let by = Duration::from_secs(seconds.unsigned_abs());
-    let moved = if seconds < 0 { time.checked_sub(by) } else { time.checked_add(by) };
+    let distance = Duration::from_secs(seconds.unsigned_abs());
+    let moved = if seconds < 0 { time.checked_sub(distance) } else { time.checked_add(distance) };
     moved.unwrap_or(time).clamp(SystemTime::UNIX_EPOCH, SystemTime::UNIX_EPOCH + LAST_HTTP_DATE)
 }
 

@@ -192,8 +192,12 @@ impl Config {
     /// Bucket or repository, as URLs name it.
     fn bucket_with_revision(&self) -> String {
         // Registries write a tag as `:TAG` and a digest as `@sha256:HEX`. Hubs always use `@`.
-        let mark = |revision: &str| if self.is_hub() || revision.contains(':') { '@' } else { ':' };
-        let revision = self.revision.as_ref().map(|it| format!("{}{it}", mark(it))).unwrap_or_default();
+        let separator_for = |revision: &str| if self.is_hub() || revision.contains(':') { '@' } else { ':' };
+        let revision = self
+            .revision
+            .as_ref()
+            .map(|revision| format!("{}{revision}", separator_for(revision)))
+            .unwrap_or_default();
         format!("{}{revision}", self.bucket)
     }
 

@@ -68,10 +68,12 @@ pub struct Connection {
     accepts_whole: bool,
     /// See [`Self::accept_term`].
     accepts_term: bool,
-    /// Whether `idle` and `server` currently belong to requests for Xet terms, rather than to plain requests. `other`
-    /// stores the socket and the server for the other kind of request.
+    /// Whether `idle` and `server` currently belong to requests for Xet terms, rather than to plain requests.
     is_for_terms: bool,
-    other: (Option<Stream>, Option<Authority>),
+    /// The idle socket for the other kind of request.
+    other_idle: Option<Stream>,
+    /// The server for the other kind of request.
+    other_server: Option<Authority>,
     /// Priority and attempt number of the next request, for the audit log.
     audit_context: (Option<Priority>, u32),
 }
@@ -117,7 +119,7 @@ impl Connection {
     /// shares the network path with requests that it cannot see.
     pub fn release_if_scarce(&mut self, is_sharing: bool) -> bool {
         let session = self.sources.get(usize::from(self.source.0)).and_then(|located| located.session());
-        let Some((session, to)) = session.zip(self.server.as_ref()) else { return false };
+        let (Some(session), Some(to)) = (session, self.server.as_ref()) else { return false };
 
         let dials = &session.dialer.stats;
         let is_needed = (is_sharing || dials.overdue() > 0) && dials.is_scarce();
@@ -126,7 +128,7 @@ impl Connection {
         }
 
         // Also close the socket for the other kind of request.
-        self.other.0 = None;
+        self.other_idle = None;
         let Some(stream) = self.idle.take_if(|idle| idle.received.is_empty()) else { return false };
         session.dialer.keep(to, self.nic.as_ref(), stream);
         true
@@ -226,8 +228,8 @@ impl Connection {
         if get.form != form {
             source.on_refused_headers();
         }
-        let digest = source.digest_in(&|name| response.head.header(name), is_whole);
-        Ok(Received { response, length: range.len(), digest, term: None })
+        let (digest, has_checksums) = source.digest_in(&|name| response.head.header(name), is_whole);
+        Ok(Received { response, length: range.len(), digest, has_checksums, term: None })
     }
 
     /// Sends the request, and resends it after each fault that can be corrected.
@@ -376,7 +378,8 @@ impl Connection {
         observed.on_bytes(body.len() as u64);
 
         let is_complete = head.error_body_length() == Some(body.len() as u64);
-        self.idle = (is_complete && head.keep_alive).then_some(stream);
+        let is_reusable = is_complete && head.keep_alive;
+        self.idle = is_reusable.then_some(stream);
         (head, body, observed)
     }
 
@@ -556,7 +559,9 @@ impl Get<'_> {
         if !caller_accepts_whole && !is_small {
             return Err(Error::NoRanges { target: target.to_owned() });
         }
-        head.keep_alive &= range.end() == object.size;
+        if range.end() != object.size {
+            head.keep_alive = false;
+        }
         if range.start() > 0 && head.is_chunked() {
             return Err(Error::protocol(
                 target,
@@ -565,10 +570,10 @@ impl Get<'_> {
         }
 
         let mut missing = range.start();
-        let mut part = vec![0; 64 << 10];
+        let mut discarded = vec![0; 64 << 10];
         while missing > 0 {
-            let length = usize::try_from(missing).unwrap_or(usize::MAX).min(part.len());
-            let received = stream.receive(part.get_mut(..length).unwrap_or_default());
+            let length = usize::try_from(missing).unwrap_or(usize::MAX).min(discarded.len());
+            let received = stream.receive(discarded.get_mut(..length).unwrap_or_default());
             match with_timeout(self.session.request_timeout, received).await {
                 Ok(0) => return Err(Error::ShortBody { target: target.to_owned(), missing }),
                 Ok(count) => missing -= count as u64,

@@ -79,7 +79,9 @@ impl Endpoint {
     /// The same bucket through a proxy.
     pub(crate) fn with_proxy(mut self, proxy: Option<Arc<Proxy>>) -> Self {
         // With a proxy, the client cannot tell whether the host name exists, because the proxy resolves it.
-        self.may_use_path_style &= proxy.is_none();
+        if proxy.is_some() {
+            self.may_use_path_style = false;
+        }
         self.server.proxy = proxy.clone();
         self.address.authority.proxy = proxy;
         self

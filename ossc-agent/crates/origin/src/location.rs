@@ -72,7 +72,9 @@ impl<'a> WebAddress<'a> {
     /// Returns the decoded path. Rejects a URL that selects a specific version of an object, because a listing shows
     /// only the latest version.
     pub(crate) fn object_path(&self) -> Result<String, &'static str> {
-        if self.parameter("versionId")?.or(self.parameter("snapshot")?).is_some() {
+        let version = self.parameter("versionId")?;
+        let snapshot = self.parameter("snapshot")?;
+        if version.is_some() || snapshot.is_some() {
             return Err("only the latest version of an object can be loaded; \
                  hint: remove the version from the URL, or copy that version to another key");
         }

@@ -30,8 +30,9 @@ pub(super) struct ResponseHead {
     pub(super) keep_alive: bool,
     /// `Transfer-Encoding`.
     transfer_encoding: Option<String>,
-    /// The store decompressed the object (cloud.google.com "Transcoding of gzip-compressed files").
-    is_unpacked: bool,
+    /// The object is stored with gzip encoding. With status 200, this means that the store decompressed it
+    /// (cloud.google.com "Transcoding of gzip-compressed files").
+    is_stored_as_gzip: bool,
     content_range: Option<String>,
     etag: Option<String>,
     /// The `Location` header, which says where a model hub stores the file. A presigned address is a secret.
@@ -58,18 +59,20 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Option<(ResponseHead, usize)>, Strin
     }
 
     // A body without a length and without chunks ends only when the connection closes.
-    head.keep_alive &= head.content_length.is_some() || head.is_chunked();
+    if head.content_length.is_none() && !head.is_chunked() {
+        head.keep_alive = false;
+    }
     Ok(Some((head, length)))
 }
 
 /// Like [`parse`], but skips the heads of interim responses such as 100 Continue. The returned length includes the
 /// skipped heads.
 pub(super) fn parse_final(bytes: &[u8]) -> Result<Option<(ResponseHead, usize)>, String> {
-    let mut begin = 0;
-    while let Some((head, length)) = parse(bytes.get(begin..).unwrap_or_default())? {
-        begin += length;
+    let mut consumed = 0;
+    while let Some((head, length)) = parse(bytes.get(consumed..).unwrap_or_default())? {
+        consumed += length;
         if !head.is_interim() {
-            return Ok(Some((head, begin)));
+            return Ok(Some((head, consumed)));
         }
     }
 
@@ -105,7 +108,7 @@ impl ResponseHead {
             "content-range" => self.content_range = Some(value.to_owned()),
             "etag" => self.etag = Some(value.to_owned()),
             "location" => self.location = Some(Secret::new(value)),
-            "x-goog-stored-content-encoding" => self.is_unpacked = value == "gzip",
+            "x-goog-stored-content-encoding" => self.is_stored_as_gzip = value == "gzip",
             "content-encoding" => self.is_encoded = !value.eq_ignore_ascii_case("identity"),
             "x-oss-qos-delay-time" if value != "0" => warn_of_bandwidth_limit(value),
             name => self.others.push((name.to_owned(), value.to_owned())),
@@ -150,7 +153,7 @@ impl ResponseHead {
 
     /// Whether the body is exactly `range` of a xorb, which is a storage object of Hugging Face's Xet. `Content-Range`
     /// is optional, because Xet's own test server does not send it.
-    pub(super) fn has_only(&self, range: ByteRange) -> bool {
+    pub(super) fn is_xorb_range(&self, range: ByteRange) -> bool {
         let expected = format!("bytes {}-{}/", range.start(), range.end() - 1);
         self.status == 206
             && self.content_length == Some(range.len())
@@ -180,15 +183,14 @@ impl ResponseHead {
             Err(Error::protocol(target, format!("{reason} (request id {id})")))
         };
 
-        if self.status == 200 && self.is_unpacked {
+        if self.status == 200 && self.is_stored_as_gzip {
             return Err(Error::Unpacked { target: target.to_owned() });
         }
 
         let is_whole = self.is_whole();
         // A proxy may have compressed the whole object. An encoded body is trusted only if it has a length to compare
         // with the listed size.
-        let is_as_stored = !self.is_encoded || self.content_length.is_some();
-        let may_be_compressed_by_proxy = is_whole && !is_as_stored;
+        let may_be_compressed_by_proxy = is_whole && self.is_encoded && self.content_length.is_none();
         if !matches!(self.status, 200 | 206) || may_be_compressed_by_proxy {
             return refuse(format!("status {} to a range request instead of 206", self.status));
         }
@@ -197,7 +199,11 @@ impl ResponseHead {
         if etag.is_none() && pin.is_none() {
             return refuse("no usable ETag".to_owned());
         }
-        let expected = pin.map_or(Some(&object.etag), OnceLock::get);
+        let expected = match pin {
+            // The pin is empty until the first response has arrived.
+            Some(pin) => pin.get(),
+            None => Some(&object.etag),
+        };
         if let (Some(expected), Some(found)) = (expected, &etag)
             && found != expected
         {

@@ -75,7 +75,7 @@ impl Route {
         };
 
         let is_at_hub = server == *hub;
-        let until = (!is_at_hub).then(|| Instant::now() + lifetime(&target, now));
+        let until = if is_at_hub { None } else { Some(Instant::now() + lifetime(&target, now)) };
         Ok(Self { is_at_hub, is_from_redirect: true, until, ..Self::at_hub(server, &target) })
     }
 
@@ -131,8 +131,9 @@ pub(crate) struct FileRoute {
 
 impl Routes {
     pub(crate) fn for_file(&self, path: &str) -> Arc<FileRoute> {
-        let new = || Arc::new(FileRoute { pin: self.is_mutable.then(Arc::default), ..FileRoute::default() });
-        Arc::clone(lock(&self.files).entry(path.to_owned()).or_insert_with(new))
+        let new_route =
+            || Arc::new(FileRoute { pin: self.is_mutable.then(Arc::default), ..FileRoute::default() });
+        Arc::clone(lock(&self.files).entry(path.to_owned()).or_insert_with(new_route))
     }
 }
 
@@ -163,9 +164,10 @@ fn lifetime(target: &str, now: SystemTime) -> Duration {
     let ends = parameters.filter(|(name, _)| name.to_ascii_lowercase().ends_with("expires"));
     let now = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
     // A number above one billion is a Unix time, and a smaller number is a duration.
-    let seconds = ends
-        .filter_map(|(_, value)| value.parse::<u64>().ok())
-        .map(|end| if end > 1_000_000_000 { end.saturating_sub(now) } else { end });
+    let seconds = ends.filter_map(|(_, value)| value.parse::<u64>().ok()).map(|end| {
+        let is_unix_time = end > 1_000_000_000;
+        if is_unix_time { end.saturating_sub(now) } else { end }
+    });
     let lifetime = seconds.min().map_or(DEFAULT_LIFETIME, Duration::from_secs);
     (lifetime / 10 * 9).clamp(MIN_LIFETIME, Duration::from_secs(24 * 3600))
 }

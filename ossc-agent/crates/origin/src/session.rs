@@ -225,7 +225,8 @@ impl Session {
     pub(crate) fn pause(&self, wait: Duration) {
         let now = Instant::now();
         let mut until = lock(&self.paused_until);
-        if until.is_none_or(|until| until <= now) {
+        let is_new_pause = until.is_none_or(|until| until <= now);
+        if is_new_pause {
             tracing::warn!(
                 event = "hub_limit_reached",
                 wait_ms = millis(wait),
@@ -339,7 +340,7 @@ impl Session {
         let http_request = exchange::Request {
             method: method.clone(),
             authority: route.map_or_else(|| self.endpoint.authority(), |route| &route.server),
-            hub: request.storage_route().and(Some(self.endpoint.authority())),
+            hub: if request.storage_route().is_some() { Some(self.endpoint.authority()) } else { None },
             target: &target,
             headers: &headers,
             body: Bytes::new(),
@@ -440,15 +441,15 @@ pub(crate) struct AuthRecovery {
 
 impl AuthRecovery {
     /// Tries to correct the cause of `error`. Returns true if the request should be signed and sent again.
-    pub(crate) async fn recover(&mut self, client: &Session, error: &Error) -> bool {
+    pub(crate) async fn recover(&mut self, session: &Session, error: &Error) -> bool {
         let Some(service) = error.service() else { return false };
 
-        if client.endpoint.provider.is_web_api
+        if session.endpoint.provider.is_web_api
             && let Some(wait) = service.retry_after
             && self.waits < MAX_WAITS
         {
             self.waits += 1;
-            client.pause(wait);
+            session.pause(wait);
             return true;
         }
 
@@ -465,11 +466,11 @@ impl AuthRecovery {
         let is_clock_wrong = || {
             service.operation == "HEAD"
                 && service.status == 403
-                && service.date.as_deref().is_some_and(|date| client.clock.is_skewed_from(date))
+                && service.date.as_deref().is_some_and(|date| session.clock.is_skewed_from(date))
         };
         if !self.has_corrected_clock && (error.reaction() == Reaction::SetClock || is_clock_wrong()) {
             self.has_corrected_clock = true;
-            return service.date.as_deref().is_some_and(|date| client.clock.sync_to_date_header(date));
+            return service.date.as_deref().is_some_and(|date| session.clock.sync_to_date_header(date));
         }
 
         if error.reaction() == Reaction::SetRegion && !self.has_corrected_region {
@@ -480,13 +481,13 @@ impl AuthRecovery {
                 region,
                 "signing requests for the region that the store names"
             );
-            return client.endpoint.set_region(region);
+            return session.endpoint.set_region(region);
         }
 
         if error.is_expired_credentials() && !self.has_renewed_credentials {
             self.has_renewed_credentials = true;
             let Some(used) = &self.last_credentials else { return false };
-            return client.credentials.renew_rejected(used, &client.dialer).await;
+            return session.credentials.renew_rejected(used, &session.dialer).await;
         }
         false
     }

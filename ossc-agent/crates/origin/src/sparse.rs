@@ -147,7 +147,7 @@ impl<R: Read> Read for Expanded<R> {
 /// and one for its length.
 fn read_map(data: &mut io::Take<impl Read>) -> io::Result<Vec<u64>> {
     let stored = data.limit();
-    let mut next = || {
+    let mut next_number = || {
         let mut line = Vec::new();
         let mut byte = [0];
         while line.len() < MAX_LINE_BYTES {
@@ -160,15 +160,15 @@ fn read_map(data: &mut io::Take<impl Read>) -> io::Result<Vec<u64>> {
         Err(invalid("has a damaged map"))
     };
 
-    let count = next()?;
+    let count = next_number()?;
     if count > MAX_REGIONS {
         return Err(invalid(&format!("has more than {MAX_REGIONS} regions")));
     }
-    let map = (0..2 * count).map(|_| next()).collect::<io::Result<_>>()?;
+    let map = (0..2 * count).map(|_| next_number()).collect::<io::Result<_>>()?;
 
     // Skip the padding.
-    let read = stored - data.limit();
-    io::copy(&mut data.take(read.next_multiple_of(RECORD_BYTES) - read), &mut io::sink())?;
+    let map_bytes = stored - data.limit();
+    io::copy(&mut data.take(map_bytes.next_multiple_of(RECORD_BYTES) - map_bytes), &mut io::sink())?;
     Ok(map)
 }
 

@@ -96,8 +96,11 @@ impl State {
     /// Returns the cached terms of a file, starting with the term that contains `offset`. Returns `None` if the terms
     /// are unknown or their addresses have expired.
     fn terms(&self, object: &Object, offset: u64) -> Option<&[Term]> {
-        let mut newest_first = self.reconstructions.iter().rev().filter(|it| it.key == object.key);
-        let terms = &newest_first.find(|it| it.range.start() / QUERY_BYTES == offset / QUERY_BYTES)?.terms;
+        let mut newest_first =
+            self.reconstructions.iter().rev().filter(|reconstruction| reconstruction.key == object.key);
+        let terms = &newest_first
+            .find(|reconstruction| reconstruction.range.start() / QUERY_BYTES == offset / QUERY_BYTES)?
+            .terms;
         let terms = &terms[terms.partition_point(|term| term.in_file.end() <= offset)..];
         if terms.first()?.address.has_expired() { None } else { Some(terms) }
     }
@@ -207,7 +210,7 @@ impl Xet {
     /// Handles a failure of Xet: falls back to plain HTTP for a while, and discards the cached terms of the file.
     pub(crate) fn on_failure(&self, key: &str, error: &Error) {
         let mut state = lock(&self.state);
-        state.reconstructions.retain(|it| it.key != key);
+        state.reconstructions.retain(|reconstruction| reconstruction.key != key);
         state.required.remove(key);
         state.failed_at = Some(Instant::now());
         self.report(error);
@@ -228,14 +231,14 @@ impl Xet {
     /// Finds the term that contains `offset`, and queries Xet if necessary. The query continues even if the caller
     /// gives up, so that a retry receives the result.
     pub(crate) async fn term_at(self: &Arc<Self>, object: &Object, offset: u64) -> Result<Term> {
-        let known = move |this: &Self, object: &Object| {
+        let known_term = move |this: &Self, object: &Object| {
             lock(&this.state)
                 .terms(object, offset)?
                 .first()
-                .filter(|it| it.in_file.start() <= offset)
+                .filter(|term| term.in_file.start() <= offset)
                 .cloned()
         };
-        if let Some(term) = known(self, object) {
+        if let Some(term) = known_term(self, object) {
             return Ok(term);
         }
 
@@ -243,12 +246,13 @@ impl Xet {
         let owned = object.clone();
         let found = tokio::spawn(async move {
             let mut token = this.token.lock().await;
-            if known(&this, &owned).is_none() {
+            if known_term(&this, &owned).is_none() {
                 this.query(&mut token, &owned, offset).await?;
             }
-            Ok::<_, Error>(known(&this, &owned))
+            Ok::<_, Error>(known_term(&this, &owned))
         });
-        found.await.unwrap_or(Ok(None))?.ok_or_else(|| self.invalid(object, "the query was interrupted"))
+        let term = found.await.unwrap_or(Ok(None))?;
+        term.ok_or_else(|| self.invalid(object, "the query was interrupted"))
     }
 
     /// Queries the terms at `offset`, and caches them. After a failure, the next query fetches a new token.
@@ -263,9 +267,9 @@ impl Xet {
 
         // Start the query at `offset`, so that the first term begins there. For a file that must be read from Xet,
         // query the whole aligned section instead.
-        let first = offset - offset % QUERY_BYTES;
-        let start = if self.is_required(object) { first } else { offset };
-        let range = ByteRange::new(start, object.size.min(first + QUERY_BYTES));
+        let section_start = offset - offset % QUERY_BYTES;
+        let start = if self.is_required(object) { section_start } else { offset };
+        let range = ByteRange::new(start, object.size.min(section_start + QUERY_BYTES));
 
         let hub = session.endpoint.authority();
         // Never send the hub's token to an address of Xet, even if the address is on the hub's own server.
@@ -296,7 +300,9 @@ impl Xet {
 
         let kept = &mut lock(&self.state).reconstructions;
         kept.push_back(Reconstruction { key: object.key.clone(), range, terms, response_bytes: body.len() });
-        while kept.iter().map(|it| it.response_bytes).sum::<usize>() > MAX_RECONSTRUCTION_BYTES {
+        while kept.iter().map(|reconstruction| reconstruction.response_bytes).sum::<usize>()
+            > MAX_RECONSTRUCTION_BYTES
+        {
             kept.pop_front();
         }
         Ok(())

@@ -41,7 +41,7 @@ pub(super) struct SignedHead {
 
 impl SignedHead {
     pub(super) fn new(
-        client: &Session,
+        session: &Session,
         target: &str,
         object: &Object,
         credentials: Option<Arc<Credentials>>,
@@ -51,15 +51,15 @@ impl SignedHead {
         let etag = parse_etag(object.etag.as_str())
             .ok_or_else(|| Error::protocol(target, "the object has no usable ETag"))?;
 
-        let clock_offset = client.clock.offset_seconds();
+        let clock_offset = session.clock.offset_seconds();
         // Send credentials only to the source itself. A hub's token must not reach the hub's storage, and a presigned
         // address needs no token.
         let is_at_origin = route.as_ref().is_none_or(|route| route.is_at_hub);
-        let signing = if is_at_origin { credentials.as_deref() } else { None };
-        let headers = client.signed_headers("GET", &object.key, &[], form.headers, signing)?;
+        let signing_credentials = if is_at_origin { credentials.as_deref() } else { None };
+        let headers = session.signed_headers("GET", &object.key, &[], form.headers, signing_credentials)?;
         let (to, path) = match &route {
             Some(route) => (&route.server, route.target()),
-            None => (client.endpoint.authority(), &*client.target(&object.key, &[], signing)?),
+            None => (session.endpoint.authority(), &*session.target(&object.key, &[], signing_credentials)?),
         };
 
         // Omit `If-Match` for a file with a route, because the ETag in a hub's listing differs from the ETag in its
@@ -112,9 +112,9 @@ impl SignedHead {
         clock_offset: i64,
         route: Option<&Arc<Route>>,
     ) -> bool {
-        let same_key = self.credentials.as_ref().map(Arc::as_ptr) == credentials.map(Arc::as_ptr);
+        let same_credentials = self.credentials.as_ref().map(Arc::as_ptr) == credentials.map(Arc::as_ptr);
         let same_route = self.route.as_ref().map(Arc::as_ptr) == route.map(Arc::as_ptr);
-        same_key
+        same_credentials
             && same_route
             && self.key == object.key
             && self.etag == object.etag

@@ -128,14 +128,14 @@ impl Connection {
             let refusal = ErrorResponse::new(session.endpoint.provider, status);
             let is_signed = false;
             Error::Service(Box::new(session.service_error("GET", &target, &refusal, is_signed)))
-        } else if !response.head.has_only(term.in_xorb) {
+        } else if !response.head.is_xorb_range(term.in_xorb) {
             let host = &term.address.server.host;
             xet.invalid(object, &format!("status {status} from {host}, without the requested chunks"))
         } else {
             let decoder = Decoder::new(term, range.start());
             let term = Some(Box::new(TermReader { decoder, xet: Arc::clone(xet), key: object.key.clone() }));
             let has_checksums = true;
-            return Ok(Received { response, length: range.len(), digest: (None, has_checksums), term });
+            return Ok(Received { response, length: range.len(), digest: None, has_checksums, term });
         };
         Err(response.observed.fail(error))
     }
@@ -145,8 +145,8 @@ impl Connection {
     fn select_socket(&mut self, is_for_terms: bool) {
         if self.is_for_terms != is_for_terms {
             self.is_for_terms = is_for_terms;
-            std::mem::swap(&mut self.idle, &mut self.other.0);
-            std::mem::swap(&mut self.server, &mut self.other.1);
+            std::mem::swap(&mut self.idle, &mut self.other_idle);
+            std::mem::swap(&mut self.server, &mut self.other_server);
         }
     }
 }

@@ -84,8 +84,12 @@ impl CredentialCache {
         }
 
         let started_at = Instant::now();
-        let usable =
-            || self.cached().filter(|cached| !self.is_past(cached.renew_at) || !self.is_past(cached.expires));
+        let usable = || {
+            self.cached().filter(|cached| {
+                let is_expired = self.is_past(cached.renew_at) && self.is_past(cached.expires);
+                !is_expired
+            })
+        };
         if let Some(cached) = usable() {
             // If the lock is taken, another caller is renewing the keys.
             if self.is_past(cached.renew_at)
@@ -113,9 +117,9 @@ impl CredentialCache {
     pub(crate) async fn renew_rejected(&self, rejected: &Arc<Credentials>, dialer: &Dialer) -> bool {
         let started_at = Instant::now();
         let mut last = self.last_attempt.lock().await;
-        let replaced =
+        let is_replaced =
             || self.cached().and_then(|cached| cached.credentials).is_some_and(|key| key != *rejected);
-        if replaced() {
+        if is_replaced() {
             return true;
         }
         if last.ended >= Some(started_at) {
@@ -127,7 +131,7 @@ impl CredentialCache {
             source = self.source.name(),
             "the store rejected the credentials; requesting new ones from their source"
         );
-        self.renew(&mut last, dialer).await.is_ok() && replaced()
+        self.renew(&mut last, dialer).await.is_ok() && is_replaced()
     }
 
     /// Queries the source and caches the keys. If that fails, the old keys stay in use while they are valid.
@@ -180,10 +184,10 @@ impl CachedCredentials {
         let expires = credentials.as_ref().and_then(|credentials| credentials.expiration);
         let renew_at = expires.map(|expires| {
             let life = expires.duration_since(now).unwrap_or_default();
-            let early = (life / 100)
-                .saturating_mul(RENEW_AT_PERCENT)
-                .min(life.saturating_sub(MIN_REMAINING_LIFETIME));
-            now + early.max(MIN_RENEWAL_INTERVAL)
+            let usual_delay = (life / 100).saturating_mul(RENEW_AT_PERCENT);
+            let longest_delay = life.saturating_sub(MIN_REMAINING_LIFETIME);
+            let delay = usual_delay.min(longest_delay);
+            now + delay.max(MIN_RENEWAL_INTERVAL)
         });
         Self { credentials: credentials.map(Arc::new), expires, renew_at }
     }

@@ -75,10 +75,11 @@ impl ParsedKeys {
         let name = normalize_key(name);
         let value = unquote(value);
         let name = KEY_NAME_PREFIXES.iter().find_map(|prefix| name.strip_prefix(prefix)).unwrap_or(&name);
-        let secret = || (!value.is_empty()).then(|| Secret::new(value));
+        let given = if value.is_empty() { None } else { Some(value) };
+        let secret = || given.map(Secret::new);
         match name {
             "type" | "mode" => self.kind = value.to_owned(),
-            "accesskeyid" => self.id = (!value.is_empty()).then(|| value.to_owned()),
+            "accesskeyid" => self.id = given.map(str::to_owned),
             "accesskeysecret" | "secretaccesskey" => self.secret = secret(),
             "securitytoken" | "ststoken" | "sessiontoken" => self.token = secret(),
             "expiration" => self.expiration = parse_expiration(value)?,
@@ -132,11 +133,11 @@ fn parse_json(json: &Json) -> Result<Credentials, String> {
         _ => (json, "in the file".to_owned()),
     };
 
-    let mut found = ParsedKeys::default();
+    let mut parsed = ParsedKeys::default();
     if let Json::Object(entries) = keys {
         let mut spellings = HashMap::new();
         for (name, value) in entries {
-            let is_field = found.set_field(name, value.as_str().unwrap_or_default())?;
+            let is_field = parsed.set_field(name, value.as_str().unwrap_or_default())?;
             if !is_field {
                 continue;
             }
@@ -149,7 +150,7 @@ fn parse_json(json: &Json) -> Result<Credentials, String> {
             }
         }
     }
-    found.into_credentials(&place)
+    parsed.into_credentials(&place)
 }
 
 /// Parses an ini file, such as `[default]` followed by `access_key_id = ...`. Comments may appear anywhere.
@@ -187,12 +188,12 @@ fn parse_ini(text: &str) -> Result<Credentials, String> {
         }
     }
 
-    let with_keys = |wanted: &str| {
+    let position_with_keys = |wanted: &str| {
         sections.iter().position(|(name, found)| name.eq_ignore_ascii_case(wanted) && !found.is_empty())
     };
-    let found = SECTIONS.iter().find_map(|name| with_keys(name));
-    if let Some(at) = found {
-        let (name, found) = sections.swap_remove(at);
+    let chosen_section = SECTIONS.iter().find_map(|name| position_with_keys(name));
+    if let Some(index) = chosen_section {
+        let (name, found) = sections.swap_remove(index);
         let place = if name.is_empty() { "in the file".to_owned() } else { format!("in section [{name}]") };
         return found.into_credentials(&place);
     }
@@ -223,8 +224,8 @@ pub(crate) fn strip_comment(value: &str) -> &str {
     let begins_word = |at: &usize| {
         value.get(..*at).is_some_and(|before| before.is_empty() || before.ends_with(char::is_whitespace))
     };
-    let comment = value.match_indices(['#', ';']).map(|(at, _)| at).find(begins_word);
-    value.get(..comment.unwrap_or(value.len())).unwrap_or(value).trim_end()
+    let comment_start = value.match_indices(['#', ';']).map(|(at, _)| at).find(begins_word);
+    value.get(..comment_start.unwrap_or(value.len())).unwrap_or(value).trim_end()
 }
 
 /// Reads a file that contains a token.

@@ -72,7 +72,8 @@ impl<'a> TokenClient<'a> {
         let server = Authority::parse(server)
             .map_err(|reason| CredentialsError::permanent(format!("its address: {reason}")))?;
 
-        let authority = &if self.is_local { server } else { self.dialer.proxies.apply(server) };
+        let server = if self.is_local { server } else { self.dialer.proxies.apply(server) };
+        let authority = &server;
         let path = target.split('?').next().unwrap_or_default();
         let info = self.info.unwrap_or(RequestInfo::control(Operation::Credentials, path, 1));
         let request = exchange::Request {

@@ -50,8 +50,8 @@ impl UserShell {
     /// Runs a one-line command as `user`, and returns its output and exit status. If `user` is not the current user,
     /// the first call needs CAP_SETUID and CAP_SETGID on the calling thread.
     pub(crate) async fn output(&self, command: &str, user: Uid) -> io::Result<(Zeroizing<Vec<u8>>, String)> {
-        let kept = lock(&self.0).take().filter(|shell| shell.user == user);
-        let mut shell = match kept {
+        let reusable = lock(&self.0).take().filter(|shell| shell.user == user);
+        let mut shell = match reusable {
             Some(shell) => shell,
             None => Shell::start(user)?,
         };

@@ -35,7 +35,8 @@ impl DirectoryAccess {
         let is_below = |root: &PathBuf| {
             source.starts_with(root) && source.components().all(|part| part != Component::ParentDir)
         };
-        if roots.as_ref().is_some_and(|roots| !roots.iter().any(is_below)) {
+        let is_allowed = roots.as_ref().is_none_or(|roots| roots.iter().any(is_below));
+        if !is_allowed {
             let wanted = "pods may not read this directory; \
                  hint: an administrator can add it to volumes.directories in the chart's values";
             return Err(SettingError::invalid("from", &source.to_string_lossy(), wanted));

@@ -94,7 +94,8 @@ impl FileReader {
                 PooledBuffer::acquire(pieces.capacity().max(shared.min_piece.load(Ordering::Relaxed)));
             directory.pool.spawn(move || {
                 let deadline = Instant::now() + Duration::from_secs_f64(buffer.len() as f64 / MIN_SPEED);
-                let piece = read_piece(&*file.ok_or(io::ErrorKind::NotFound)?, range, buffer);
+                let file = file.ok_or(io::ErrorKind::NotFound)?;
+                let piece = read_piece(&file, range, buffer);
                 let min_piece = if Instant::now() < deadline { MIN_PIECE } else { 0 };
                 shared.min_piece.store(min_piece, Ordering::Relaxed);
                 piece

@@ -203,7 +203,8 @@ impl Directory {
         let path = PathBuf::from(format!("{bucket}/{prefix}"));
         let path = if path.is_dir() { path.canonicalize()? } else { path };
         let snapshots = path.join("snapshots");
-        if !(prefix.starts_with("models--") && snapshots.is_dir()) {
+        let is_hub_cache = prefix.starts_with("models--") && snapshots.is_dir();
+        if !is_hub_cache {
             return Ok(path);
         }
 
@@ -270,8 +271,9 @@ impl Directory {
         }
         // In a hub's cache, the name of a large blob is its SHA-256. Small blobs are named after their git hashes,
         // which are not used here because users edit those files.
-        let blob =
-            fs::read_link(path).ok().filter(|target| target.parent().is_some_and(|it| it.ends_with("blobs")));
+        let blob = fs::read_link(path)
+            .ok()
+            .filter(|target| target.parent().is_some_and(|folder| folder.ends_with("blobs")));
         let digest = blob.and_then(|blob| Digest::from_hex(Algorithm::Sha256, blob.file_name()?.to_str()?));
 
         let owner_may_execute = metadata.mode() & 0o100 != 0;
@@ -338,8 +340,8 @@ impl Directory {
         // The folders that remain to be visited. Each has its key, and its own and its ancestors' inodes for detecting
         // cycles.
         let mut folders = vec![(root, prefix.clone(), vec![inode(&metadata)])];
-        let mut count = 0;
-        while let Some((folder, above, inodes)) = folders.pop() {
+        let mut entry_count = 0;
+        while let Some((folder, above, ancestor_inodes)) = folders.pop() {
             let entries = match access.with(&folder, Path::read_dir) {
                 Err(error) if above != *prefix => {
                     walked.add(format!("{above}/*"), Err(error));
@@ -360,8 +362,8 @@ impl Directory {
                     continue;
                 }
 
-                count += 1;
-                if count > MAX_ENTRIES {
+                entry_count += 1;
+                if entry_count > MAX_ENTRIES {
                     return refuse(&format!(
                         "it has more than {MAX_ENTRIES} files; hint: check that the path names one model"
                     ));
@@ -373,14 +375,16 @@ impl Directory {
                     _ if entry.file_name().to_str().is_none() => {
                         refuse("its name is not UTF-8; hint: skip it with --exclude")
                     }
-                    Ok(metadata) if inodes.contains(&inode(&metadata)) => {
+                    Ok(metadata) if ancestor_inodes.contains(&inode(&metadata)) => {
                         refuse("it is a link to a folder above it; hint: skip it with --exclude")
                     }
                     Ok(_) if entry.file_type()?.is_symlink() && path.canonicalize().is_ok_and(is_written) => {
                         refuse("it is a link into the model directory; hint: use another model directory")
                     }
                     Ok(metadata) if metadata.is_dir() => {
-                        folders.push((path, key, [&inodes[..], &[inode(&metadata)]].concat()));
+                        let mut path_inodes = ancestor_inodes.clone();
+                        path_inodes.push(inode(&metadata));
+                        folders.push((path, key, path_inodes));
                         continue;
                     }
                     metadata => metadata.and_then(|metadata| self.describe(&path, key.clone(), &metadata)),
@@ -391,7 +395,7 @@ impl Directory {
 
         // Treat a tree without any file as empty, because the mount point of an unmounted share may contain only
         // folders.
-        if walked.listed.iter().all(|one| one.object.key.ends_with('/')) {
+        if walked.listed.iter().all(|entry| entry.object.key.ends_with('/')) {
             walked.listed.clear();
         }
         walked.listed.sort_by(|a, b| a.object.key.cmp(&b.object.key));
@@ -423,13 +427,15 @@ impl Walked {
                 && !object.name.ends_with(".json")
         };
         let names: Vec<_> =
-            chosen.extract_if(.., is_dangling).map(|one| directory.url(&one.object.key)).collect();
+            chosen.extract_if(.., is_dangling).map(|entry| directory.url(&entry.object.key)).collect();
         if !names.is_empty() {
             let links = summarize_names(&names, names.len());
             tracing::warn!(event = "broken_links_skipped", links, "skipped broken links");
         }
 
-        if let Some((key, error)) = chosen.iter().find_map(|one| self.errors.remove_entry(&one.object.key)) {
+        if let Some((key, error)) =
+            chosen.iter().find_map(|entry| self.errors.remove_entry(&entry.object.key))
+        {
             return Err(directory.error(&key, "read", error));
         }
         excluded.retain(|object| !self.errors.contains_key(&object.key));

@@ -76,7 +76,8 @@ impl ThreadPool {
         };
 
         std::thread::Builder::new().name("ossc-share".to_owned()).spawn(dispatch)?;
-        result.recv().map_err(io::Error::other)??;
+        let start_result = result.recv().map_err(io::Error::other)?;
+        start_result?;
         Ok(Self { jobs, answers: Arc::default() })
     }
 

@@ -161,7 +161,7 @@ impl ServiceError {
         let text = String::from_utf8_lossy(from_header.as_deref().unwrap_or(response.body));
         let mut document: ErrorDocument = quick_xml::de::from_str(&text)
             .ok()
-            .filter(|d: &ErrorDocument| !d.code.is_empty())
+            .filter(|document: &ErrorDocument| !document.code.is_empty())
             .unwrap_or_default();
 
         // A store includes a request id or at least an error code in each response, whereas a proxy includes neither.
@@ -214,7 +214,8 @@ impl ServiceError {
 
     /// What the client does about the error.
     pub(super) fn reaction(&self) -> Reaction {
-        match (self.provider.reaction(&self.code).0, self.status) {
+        let (reaction_to_code, _) = self.provider.reaction(&self.code);
+        match (reaction_to_code, self.status) {
             _ if self.is_outage => Reaction::Retry,
             (Reaction::ByStatus, 429) => Reaction::SlowDown,
             (Reaction::ByStatus, 401 | 408 | 500..) => Reaction::Retry,
@@ -261,7 +262,8 @@ impl ServiceError {
         if [&self.code, &self.message].iter().any(|text| text.to_ascii_lowercase().contains("kms")) {
             return "the object is encrypted with a KMS key: the credentials also need kms:Decrypt for that key";
         }
-        self.provider.reaction(&self.code).1
+        let (_, advice) = self.provider.reaction(&self.code);
+        advice
     }
 }
 

@@ -150,49 +150,49 @@ pub(crate) fn select_some(listed: Vec<ListedObject>, patterns: &ObjectFilter) ->
 fn select_model_objects(listed: Vec<ListedObject>, patterns: &ObjectFilter) -> Selection {
     let roles: Vec<_> = listed
         .iter()
-        .map(|one| (has_children(&listed, &one.object.name), is_hadoop_marker(&listed, one)))
+        .map(|entry| (has_children(&listed, &entry.object.name), is_hadoop_marker(&listed, entry)))
         .collect();
 
     let mut skipped = Skipped::default();
-    let mut used = patterns.no_matches();
+    let mut matched_patterns = patterns.no_matches();
     let mut chosen = Vec::with_capacity(listed.len());
     let mut left_out = Vec::new();
-    for (mut one, (is_parent, is_hadoop_marker)) in listed.into_iter().zip(roles) {
+    for (mut entry, (is_parent, is_hadoop_marker)) in listed.into_iter().zip(roles) {
         if is_hadoop_marker {
             continue;
         }
-        if one.is_empty()
-            && let Some(folder) = one.object.name.strip_suffix(HADOOP_MARKER)
+        if entry.is_empty()
+            && let Some(folder) = entry.object.name.strip_suffix(HADOOP_MARKER)
         {
-            one.object.name = format!("{folder}/");
+            entry.object.name = format!("{folder}/");
         }
-        if one.is_empty() && is_parent {
-            skipped.folders.add(&one);
+        if entry.is_empty() && is_parent {
+            skipped.folders.add(&entry);
             continue;
         }
 
-        match patterns.classify(&one.object.name, &mut used) {
+        match patterns.classify(&entry.object.name, &mut matched_patterns) {
             FilterResult::Included => {}
             FilterResult::DefaultExcluded => {
-                skipped.tool_files.add(&one);
-                left_out.push(one.object);
+                skipped.tool_files.add(&entry);
+                left_out.push(entry.object);
                 continue;
             }
             FilterResult::Excluded => {
-                skipped.excluded.add(&one);
-                left_out.push(one.object);
+                skipped.excluded.add(&entry);
+                left_out.push(entry.object);
                 continue;
             }
         }
 
-        match invalid_name_reason(&one, is_parent) {
-            Some(reason) if !is_weight(&one.object.name) => skipped.invalid.add_with(&one, reason),
-            _ => chosen.push(one),
+        match invalid_name_reason(&entry, is_parent) {
+            Some(reason) if !is_weight(&entry.object.name) => skipped.invalid.add_with(&entry, reason),
+            _ => chosen.push(entry),
         }
     }
 
     skipped.log();
-    for pattern in patterns.unmatched(&used) {
+    for pattern in patterns.unmatched(&matched_patterns) {
         tracing::warn!(
             event = "pattern_unmatched",
             pattern,
@@ -208,24 +208,24 @@ fn has_children(sorted: &[ListedObject], name: &str) -> bool {
         return false;
     }
     let folder = format!("{name}/");
-    let first = sorted.partition_point(|one| one.object.name < folder);
-    sorted.get(first).is_some_and(|one| one.object.name.starts_with(&folder))
+    let first = sorted.partition_point(|entry| entry.object.name < folder);
+    sorted.get(first).is_some_and(|entry| entry.object.name.starts_with(&folder))
 }
 
 /// Whether the object is Hadoop's marker for a folder that would exist even without the marker.
-fn is_hadoop_marker(sorted: &[ListedObject], one: &ListedObject) -> bool {
-    let Some(folder) = one.object.name.strip_suffix(HADOOP_MARKER) else { return false };
-    one.is_empty() && (folder.is_empty() || has_children(sorted, folder))
+fn is_hadoop_marker(sorted: &[ListedObject], entry: &ListedObject) -> bool {
+    let Some(folder) = entry.object.name.strip_suffix(HADOOP_MARKER) else { return false };
+    entry.is_empty() && (folder.is_empty() || has_children(sorted, folder))
 }
 
 /// Returns the reason why the object cannot be stored as a file, if there is one. The crate `modeldir` checks all names
 /// again.
-fn invalid_name_reason(one: &ListedObject, is_parent: bool) -> Option<&'static str> {
-    let name = one.object.name.as_str();
+fn invalid_name_reason(entry: &ListedObject, is_parent: bool) -> Option<&'static str> {
+    let name = entry.object.name.as_str();
     let path = name.strip_suffix('/').unwrap_or(name);
     if validate_object_name(path).is_err() {
         Some(" (not a valid file name)")
-    } else if name.ends_with('/') && one.object.size > 0 {
+    } else if name.ends_with('/') && entry.object.size > 0 {
         Some(" (the name of a folder, but the object has content)")
     } else if is_parent {
         Some(" (there is a folder of the same name)")

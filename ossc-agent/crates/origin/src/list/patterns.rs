@@ -132,8 +132,8 @@ impl ObjectFilter {
 
         let including = self.include.matches(name, &mut used.include);
         if is_default_excluded(name) {
-            let names_it = |text: &&str| is_default_excluded(text) || MATCH_ALL.contains(text);
-            return if including.iter().any(names_it) {
+            let selects_tool_files = |text: &&str| is_default_excluded(text) || MATCH_ALL.contains(text);
+            return if including.iter().any(selects_tool_files) {
                 FilterResult::Included
             } else {
                 FilterResult::DefaultExcluded

@@ -274,11 +274,11 @@ impl HttpSource for HuggingFace {
             };
         }
 
-        let new = || {
+        let new_xet = || {
             let token = format!("{base}/api/models/{repository}/xet-read-token/{id}");
             Xet::new(Arc::clone(&self.repository), token, format!("{base}/{repository}/resolve/{id}"))
         };
-        Some(Arc::clone(xet.get_or_init(new)))
+        Some(Arc::clone(xet.get_or_init(new_xet)))
     }
 
     async fn probe_rate_limit(&self) -> Result<()> {

@@ -97,14 +97,15 @@ fn folder(repository: &str, env: &dyn Variables, home: Option<&Path>) -> Option<
     let named = env.get("MODELSCOPE_CACHE").map(|path| expand(path, env, home));
     let cache = named.clone().or_else(|| Some(home?.join(".cache/modelscope")))?;
     let (organization, name) = repository.split_once('/')?;
-    let flat = |above: &Path| above.join("models").join(organization).join(name.replace('.', "___"));
+    let flat_folder_in = |root: &Path| root.join("models").join(organization).join(name.replace('.', "___"));
 
     if has_earlier_client(env, home) {
-        return Some(flat(&named.unwrap_or_else(|| cache.join("hub"))));
+        return Some(flat_folder_in(&named.unwrap_or_else(|| cache.join("hub"))));
     }
 
-    let used =
-        [flat(&cache), flat(&cache.join("hub"))].into_iter().find(|folder| entries(folder).next().is_some());
+    let used = [flat_folder_in(&cache), flat_folder_in(&cache.join("hub"))]
+        .into_iter()
+        .find(|folder| entries(folder).next().is_some());
     Some(used.unwrap_or_else(|| cache.join("models").join(repository.replace('/', "--"))))
 }
 
@@ -117,7 +118,7 @@ fn has_earlier_client(env: &dyn Variables, home: Option<&Path>) -> bool {
 
     let programs = std::env::split_paths(env.get_raw("PATH").unwrap_or_default());
     let prefixes =
-        programs.filter_map(|bin| Some(bin.parent()?.to_owned())).chain(home.map(|it| it.join(".local")));
+        programs.filter_map(|bin| Some(bin.parent()?.to_owned())).chain(home.map(|home| home.join(".local")));
     prefixes
         .flat_map(|prefix| entries(&prefix.join("lib")))
         .filter(|python| {
@@ -208,7 +209,7 @@ impl HttpSource for ModelScope {
         let response = self.repository.get(&(self.target("repo/files") + "&Recursive=True"), &[]).await?;
         let entries = parse_json::<Page>(&response.body).map(|page| page.data.files).unwrap_or_default();
         *lock(&self.last_commits) =
-            entries.into_iter().filter_map(|it| Some((it.path, it.revision?))).collect();
+            entries.into_iter().filter_map(|entry| Some((entry.path, entry.revision?))).collect();
 
         let files = parse_page(&response.body).map_err(|reason| self.repository.bad_listing(&reason))?;
         self.repository.select(files, filter)

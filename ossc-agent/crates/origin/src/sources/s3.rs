@@ -97,7 +97,7 @@ fn parse_address(address: &WebAddress<'_>) -> Result<Option<Location>, &'static 
         google::locate(Location { revision: address.parameter("generation")?, ..Location::in_bucket(path) })
             .map(Some)
     };
-    let at = |host, path: &str| {
+    let at_endpoint = |host, path: &str| {
         let endpoint = Some(format!("{}://{host}{}", address.scheme, address.port));
         Ok(Some(Location { endpoint, ..Location::in_bucket(path) }))
     };
@@ -121,9 +121,9 @@ fn parse_address(address: &WebAddress<'_>) -> Result<Option<Location>, &'static 
     } else if matches!(host, "storage.googleapis.com" | "storage.cloud.google.com") {
         google(&address.object_path()?)
     } else if let Some((bucket, host)) = host.split_once('.').filter(|(_, rest)| Store::is_endpoint(rest)) {
-        at(host, &format!("{bucket}/{}", address.object_path()?))
+        at_endpoint(host, &format!("{bucket}/{}", address.object_path()?))
     } else if Store::is_endpoint(host) {
-        at(host, &address.object_path()?)
+        at_endpoint(host, &address.object_path()?)
     } else {
         Ok(None)
     }
@@ -133,10 +133,13 @@ fn parse_address(address: &WebAddress<'_>) -> Result<Option<Location>, &'static 
 /// `BUCKET.s3.dualstack.REGION`.
 fn in_aws(labels: &str, path: &str) -> Option<Location> {
     let labels: Vec<&str> = labels.split('.').collect();
-    let at = labels.iter().rposition(|label| *label == "s3" || label.starts_with("s3-"))?;
-    let region = labels.get(at)?.strip_prefix("s3-").or_else(|| labels.get(at + 1..)?.last().copied());
+    let service_index = labels.iter().rposition(|label| *label == "s3" || label.starts_with("s3-"))?;
+    let region = labels
+        .get(service_index)?
+        .strip_prefix("s3-")
+        .or_else(|| labels.get(service_index + 1..)?.last().copied());
 
-    let bucket = labels.get(..at)?.join(".");
+    let bucket = labels.get(..service_index)?.join(".");
     let url = if bucket.is_empty() {
         Location::in_bucket(path)
     } else {

@@ -71,7 +71,8 @@ impl Decoder {
 
     /// Returns the buffer for the next bytes of the response. Call this only after all output was taken.
     pub(crate) fn room(&mut self) -> &mut [u8] {
-        &mut self.buffer[self.filled..self.header.map_or(HEADER_BYTES, |header| header.packed)]
+        let expected_bytes = self.header.map_or(HEADER_BYTES, |header| header.packed);
+        &mut self.buffer[self.filled..expected_bytes]
     }
 
     /// Processes `count` bytes that were put into [`Self::room`].
@@ -121,8 +122,10 @@ impl Decoder {
 fn parse_header(bytes: &[u8]) -> Option<Header> {
     // The header has the version 0, three bytes of packed size, the compression, and three bytes of unpacked size.
     let &[0, p0, p1, p2, compression, u0, u1, u2, ..] = bytes else { return None };
-    let size =
-        |bytes| Some(u32::from_le_bytes(bytes) as usize).filter(|it| (1..=MAX_CHUNK_BYTES).contains(it));
+    let size = |bytes| {
+        let size = u32::from_le_bytes(bytes) as usize;
+        (1..=MAX_CHUNK_BYTES).contains(&size).then_some(size)
+    };
     Some(Header { packed: size([p0, p1, p2, 0])?, compression, unpacked: size([u0, u1, u2, 0])? })
 }
 

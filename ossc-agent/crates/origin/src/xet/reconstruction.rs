@@ -61,11 +61,12 @@ pub(crate) fn parse<A: Clone>(
     // Discard the parser's message, because it may quote a presigned address.
     let document: Document<'_> = serde_json::from_slice(body).map_err(|_| "it is not a reconstruction")?;
 
-    let mut signed = BTreeMap::new();
+    let mut signed_ranges = BTreeMap::new();
     for (hash, fetches) in &document.xorbs {
         for Fetch { url, ranges } in fetches {
             let address = parse_url(url)?;
-            signed.extend(ranges.iter().map(|range| ((*hash, range.chunks.start), (address.clone(), range))));
+            signed_ranges
+                .extend(ranges.iter().map(|range| ((*hash, range.chunks.start), (address.clone(), range))));
         }
     }
 
@@ -73,7 +74,7 @@ pub(crate) fn parse<A: Clone>(
     let term = |ListedTerm { hash, unpacked_length, range }: &ListedTerm<'_>| {
         // Find the last signed range of this xorb that begins at or before the term's first chunk.
         let (_, (address, SignedRange { chunks, bytes })) =
-            signed.range((*hash, 0)..=(*hash, range.start)).next_back()?;
+            signed_ranges.range((*hash, 0)..=(*hash, range.start)).next_back()?;
         let packed = u64::from(bytes.end().checked_sub(*bytes.start())?) + 1;
         let in_file = ByteRange::at(end, (*unpacked_length).into());
         end = in_file.end();

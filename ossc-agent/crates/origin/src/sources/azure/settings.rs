@@ -62,8 +62,8 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
     let mut parts = bucket.split('@');
     let container = parts.next().unwrap_or_default();
     let mut connection = ConnectionString(settings.env.get(CONNECTION).unwrap_or_default());
-    let named = ACCOUNT.iter().find_map(|name| settings.first_word(name));
-    let account = parts.next().or(account_at(&endpoint)).or(named).or(connection.account());
+    let account_variable = ACCOUNT.iter().find_map(|name| settings.first_word(name));
+    let account = parts.next().or(account_at(&endpoint)).or(account_variable).or(connection.account());
 
     let mut warn_if_other_account = |owner: Option<&str>| {
         let is_other = owner.is_some() && owner != account;
@@ -76,7 +76,7 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
     if is_connection_for_other_account {
         connection.0 = "";
     }
-    let are_keys_for_other_account = warn_if_other_account(named);
+    let are_keys_for_other_account = warn_if_other_account(account_variable);
     let are_keys_usable = !are_keys_for_other_account;
 
     if let Some(account) = account {

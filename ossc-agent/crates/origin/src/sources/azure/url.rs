@@ -23,7 +23,9 @@ pub(super) fn parse(text: &str) -> Option<Parsed> {
             after_scheme(rest).and_then(with_host)
         }
         // The Triton Inference Server writes `as://ACCOUNT/CONTAINER/PREFIX`.
-        "as" if rest.starts_with('/') => after_scheme(rest).map(|at| in_account(&at.bucket, &at.prefix)),
+        "as" if rest.starts_with('/') => {
+            after_scheme(rest).map(|location| in_account(&location.bucket, &location.prefix))
+        }
         _ => parse_address(&WebAddress::parse(text)?)?,
     };
 
@@ -105,9 +107,11 @@ pub(super) fn check_bucket(name: &str) -> Result<(), &'static str> {
         Some((container, account)) => (container, Some(account)),
         None => (name, None),
     };
-    let is_name = |name: &str, longest, more: &str| {
-        (3..=longest).contains(&name.len())
-            && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || more.contains(c))
+    let is_name = |name: &str, max_length, other_characters: &str| {
+        (3..=max_length).contains(&name.len())
+            && name
+                .chars()
+                .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || other_characters.contains(c))
     };
 
     if !is_name(container, 63, "-$") {

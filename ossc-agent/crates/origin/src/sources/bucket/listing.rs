@@ -73,11 +73,11 @@ pub(crate) async fn list(bucket: &impl Bucket, filter: &ObjectFilter) -> Result<
 
     let folder = format!("{prefix}/");
     match bucket.first_stat(prefix).await {
-        Ok(one) if one.object.size > 0 => Ok((vec![one], Vec::new())),
-        Ok(one) => {
-            let below = list_folder(bucket, &folder, filter).await?;
-            if below.0.is_empty() {
-                return Ok((vec![one], Vec::new()));
+        Ok(single) if single.object.size > 0 => Ok((vec![single], Vec::new())),
+        Ok(single) => {
+            let (chosen, excluded) = list_folder(bucket, &folder, filter).await?;
+            if chosen.is_empty() {
+                return Ok((vec![single], Vec::new()));
             }
 
             tracing::info!(
@@ -85,7 +85,7 @@ pub(crate) async fn list(bucket: &impl Bucket, filter: &ObjectFilter) -> Result<
                 object = session.object_url(prefix),
                 "skipped an empty object that only marks a folder; the files in the folder are loaded"
             );
-            Ok(below)
+            Ok((chosen, excluded))
         }
         // Either the object does not exist, or the credentials may only read the objects below it. In both cases, the
         // prefix may be a folder.
@@ -95,15 +95,15 @@ pub(crate) async fn list(bucket: &impl Bucket, filter: &ObjectFilter) -> Result<
                 %error,
                 "the path names no readable object; listing it as a folder"
             );
-            let below = list_folder(bucket, &folder, filter).await?;
+            let (chosen, excluded) = list_folder(bucket, &folder, filter).await?;
             // Some caches in front of a store refuse every HEAD, so look for the single object with a listing.
             if error.status == 403
-                && below.0.is_empty()
-                && let Some(one) = list_one(bucket, prefix).await
+                && chosen.is_empty()
+                && let Some(single) = list_one(bucket, prefix).await
             {
-                return Ok((resolve_symlinks(bucket, vec![one]).await?, Vec::new()));
+                return Ok((resolve_symlinks(bucket, vec![single]).await?, Vec::new()));
             }
-            Ok(below)
+            Ok((chosen, excluded))
         }
         Err(error) => Err(error),
     }
@@ -118,7 +118,7 @@ pub(crate) async fn list_one<B: Bucket>(bucket: &B, key: &str) -> Option<ListedO
 
     let folder = key.strip_suffix(session.name(key))?;
     let page = parse(&response.body, folder, B::PAGING, session.endpoint.provider.polynomial).ok()?;
-    page.objects.into_iter().find(|one| one.object.key == key)
+    page.objects.into_iter().find(|entry| entry.object.key == key)
 }
 
 async fn list_folder<B: Bucket>(bucket: &B, prefix: &str, filter: &ObjectFilter) -> Result<Selection> {
@@ -135,7 +135,7 @@ async fn list_all_pages<B: Bucket>(bucket: &B, prefix: &str) -> Result<Vec<Liste
     let is_plain = B::PAGING == Paging::Plain;
     let mut objects: Vec<ListedObject> = Vec::new();
     let mut cursor: Option<Cursor> = None;
-    let mut seen = HashSet::new();
+    let mut seen_marks = HashSet::new();
 
     for _ in 0..MAX_PAGES {
         let page = bucket.page(prefix, cursor.as_ref()).await?;
@@ -151,7 +151,14 @@ async fn list_all_pages<B: Bucket>(bucket: &B, prefix: &str) -> Result<Vec<Liste
             _ => None,
         };
         // `insert` records each mark, and returns false if an earlier page had the same mark.
-        let is_repeated = first.into_iter().chain(token).any(|mark| !seen.insert(mark));
+        let mut is_repeated = false;
+        for mark in first.into_iter().chain(token) {
+            let is_new = seen_marks.insert(mark);
+            if !is_new {
+                is_repeated = true;
+                break;
+            }
+        }
         if is_repeated {
             match (cursor, objects.last()) {
                 (Some(Cursor::Token(_)), Some(last)) if is_plain => {
@@ -186,14 +193,14 @@ async fn list_all_pages<B: Bucket>(bucket: &B, prefix: &str) -> Result<Vec<Liste
 /// because S3's listing does not show whether they are restored.
 async fn resolve_symlinks<B: Bucket>(bucket: &B, listed: Vec<ListedObject>) -> Result<Vec<ListedObject>> {
     let listing_hides_restores = B::PAGING == Paging::Plain;
-    let needs_head = |one: &ListedObject| one.is_symlink || (one.is_archived && listing_hides_restores);
+    let needs_head = |entry: &ListedObject| entry.is_symlink || (entry.is_archived && listing_hides_restores);
     let (links, mut found): (Vec<_>, Vec<_>) = listed.into_iter().partition(needs_head);
 
     let stat = |link: ListedObject| async move { (bucket.stat(&link.object.key).await, link.object.key) };
     let mut requests = stream::iter(links).map(stat).buffer_unordered(SYMLINK_CONCURRENCY);
     while let Some(done) = requests.next().await {
         match done {
-            (Ok(one), _) => found.push(one),
+            (Ok(entry), _) => found.push(entry),
             (Err(Error::Service(error)), key) if (400..500).contains(&error.status) && !is_weight(&key) => {
                 tracing::warn!(
                     event = "symlink_skipped",

@@ -43,15 +43,17 @@ impl Config {
 /// Whether `folder` is `path` or one of its ancestors, checking at most `levels` paths. Also compares inodes, because
 /// bind mounts give one folder several paths.
 fn is_within(path: &Path, folder: &Path, levels: usize) -> bool {
-    let inode = |path: &Path| path.metadata().ok().map(|about| (about.dev(), about.ino()));
-    let wanted = inode(folder);
-    path.ancestors().take(levels).any(|above| above == folder || (wanted.is_some() && inode(above) == wanted))
+    let inode = |path: &Path| path.metadata().ok().map(|metadata| (metadata.dev(), metadata.ino()));
+    let folder_inode = inode(folder);
+    path.ancestors()
+        .take(levels)
+        .any(|ancestor| ancestor == folder || (folder_inode.is_some() && inode(ancestor) == folder_inode))
 }
 
 /// Resolves the links in an absolute path, whose components need not exist.
 fn resolve(path: &Path) -> PathBuf {
-    path.components().fold(PathBuf::new(), |above, part| match (part, above.parent()) {
+    path.components().fold(PathBuf::new(), |resolved, part| match (part, resolved.parent()) {
         (Component::ParentDir, Some(parent)) => parent.to_owned(),
-        _ => above.join(part).canonicalize().unwrap_or_else(|_| above.join(part)),
+        _ => resolved.join(part).canonicalize().unwrap_or_else(|_| resolved.join(part)),
     })
 }

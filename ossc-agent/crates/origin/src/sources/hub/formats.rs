@@ -65,24 +65,27 @@ impl Format {
 pub(super) fn split_off_copies(listed: Vec<ListedObject>) -> (Vec<ListedObject>, Vec<Object>) {
     let folder = |name: &str| name.rsplit_once('/').map_or("", |(folder, _)| folder).to_owned();
 
-    let mut found = HashSet::new();
-    for one in &listed {
-        let name = one.object.name.as_str();
+    let mut preferred_formats = HashSet::new();
+    for entry in &listed {
+        let name = entry.object.name.as_str();
         if let Some(format) = Format::of(name)
             && format < Format::Other
         {
-            found.insert((folder(name), format));
+            preferred_formats.insert((folder(name), format));
         }
     }
 
-    let is_copy = |one: &ListedObject| {
-        let name = one.object.name.as_str();
+    let is_copy = |entry: &ListedObject| {
+        let name = entry.object.name.as_str();
         match Format::of(name) {
             None | Some(Format::Safetensors) => false,
-            Some(Format::Other) => !found.is_empty(),
+            // `Other` is the worst format, so any other format in the repository makes this file a copy.
+            Some(Format::Other) => !preferred_formats.is_empty(),
             // Only a better format in the same folder makes this file a copy, because another folder may hold a
             // different part of the model.
-            Some(own) => found.iter().any(|(other, format)| *format < own && *other == folder(name)),
+            Some(own_format) => preferred_formats
+                .iter()
+                .any(|(other_folder, format)| *format < own_format && *other_folder == folder(name)),
         }
     };
     let (copies, chosen): (Vec<_>, Vec<_>) = listed.into_iter().partition(is_copy);
@@ -102,7 +105,7 @@ pub(super) fn split_off_copies(listed: Vec<ListedObject>) -> (Vec<ListedObject>,
         );
     }
 
-    (chosen, copies.into_iter().map(|one| one.object).collect())
+    (chosen, copies.into_iter().map(|entry| entry.object).collect())
 }
 
 #[cfg(test)]

@@ -149,8 +149,9 @@ pub(crate) fn file(
     digest: Option<Digest>,
     modified: SystemTime,
 ) -> Result<Object, String> {
-    let Some(etag) = id.and_then(parse_etag).filter(|_| size <= Object::MAX_SIZE) else {
-        return Err(format!("{path} has no usable id or size"));
+    let etag = match id.and_then(parse_etag) {
+        Some(etag) if size <= Object::MAX_SIZE => etag,
+        _ => return Err(format!("{path} has no usable id or size")),
     };
 
     Ok(Object {

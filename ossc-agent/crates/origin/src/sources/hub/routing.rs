@@ -53,7 +53,8 @@ impl Repository {
                 io::Error::other(error),
             )
         };
-        Ok(file.set(found.map_err(failed)??))
+        let search_result = found.map_err(failed)?;
+        Ok(file.set(search_result?))
     }
 
     /// Asks the hub where a file is stored. Small files are not looked up, because the hub usually serves them itself.
@@ -78,7 +79,8 @@ impl Repository {
             route = next.map_err(|reason| Error::protocol(&url, reason))?;
             if !route.is_at_hub {
                 // Validate the hash, because it becomes part of later requests (huggingface.co/docs/xet/file-id).
-                let is_hash = |text: &&str| text.len() == 64 && text.bytes().all(|it| it.is_ascii_hexdigit());
+                let is_hash =
+                    |text: &&str| text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
                 if let Some(hash) = response.header("x-xet-hash").filter(is_hash) {
                     self.session.routes.for_file(&object.key).xet_hash.get_or_init(|| hash.to_owned());
                 }

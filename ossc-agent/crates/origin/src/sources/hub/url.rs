@@ -36,8 +36,8 @@ fn parse_short(text: &str) -> Parsed {
     let (repository, path, revision) = match text.split_once('@') {
         Some((name, rest)) if name.matches('/').count() <= 1 => {
             // Only revisions such as `refs/pr/1` contain slashes, and they have three components.
-            let parts = if rest.starts_with("refs/") { 3 } else { 1 };
-            let end = rest.match_indices('/').nth(parts - 1).map_or(rest.len(), |(at, _)| at);
+            let revision_parts = if rest.starts_with("refs/") { 3 } else { 1 };
+            let end = rest.match_indices('/').nth(revision_parts - 1).map_or(rest.len(), |(at, _)| at);
             let (revision, path) = rest.split_at(end);
             (name, path, Some(decode(revision)?))
         }

@@ -55,7 +55,7 @@ impl Entry {
 }
 
 /// Converts a user name and a secret into a refresh token, or into credentials for the scheme `Basic`.
-fn of_user(user: &str, secret: &str) -> Credentials {
+fn user_credentials(user: &str, secret: &str) -> Credentials {
     match user {
         REFRESH_TOKEN => Credentials::new(user, secret),
         _ => Credentials::new("Basic", &STANDARD.encode(format!("{user}:{secret}"))),
@@ -92,7 +92,7 @@ pub(super) async fn find(
 
     let answer: Value = serde_json::from_slice(&output).unwrap_or_default();
     match (answer["Username"].as_str(), answer["Secret"].as_str()) {
-        (Some(user), Some(secret)) if !secret.is_empty() => Ok(Keys::Own(of_user(user, secret))),
+        (Some(user), Some(secret)) if !secret.is_empty() => Ok(Keys::Own(user_credentials(user, secret))),
         _ if status == "0" || output.starts_with(b"credentials not found") => Ok(entry.stored_keys()),
         _ => Err(format!("docker-credential-{helper} failed with status {status}")),
     }
@@ -133,12 +133,12 @@ fn keys_in(auth: &Json) -> Option<Credentials> {
     let field = |name| auth.get(name)?.as_str().filter(|value| !value.is_empty());
 
     if let Some(token) = field("identitytoken") {
-        return Some(of_user(REFRESH_TOKEN, token));
+        return Some(user_credentials(REFRESH_TOKEN, token));
     }
     if let Some(encoded) = field("auth") {
         return Some(Credentials::new("Basic", encoded));
     }
-    Some(of_user(field("username")?, field("password")?))
+    Some(user_credentials(field("username")?, field("password")?))
 }
 
 /// The first keys in `auths` that are for the host of a repository, but for another namespace.
@@ -172,7 +172,8 @@ fn closeness(key: &str, repository: &str) -> Option<(bool, usize)> {
         return Some((is_exact, namespace.len()));
     }
     // Older clients stored the URL of the registry's API as the key. Such a key matches every repository on the host.
-    (key.contains("://") || ["v1", "v2"].contains(&namespace)).then_some((is_exact, 0))
+    let names_whole_registry = key.contains("://") || ["v1", "v2"].contains(&namespace);
+    names_whole_registry.then_some((is_exact, 0))
 }
 
 /// Splits a repository, or a key of the configuration, into host and path. The text may be a URL.

@@ -130,8 +130,9 @@ impl Manifest {
     /// If this is an index, returns the digest of the manifest for this machine's architecture, or else the digest of
     /// the first manifest.
     pub(crate) fn in_index(&self) -> Option<Digest> {
-        let own = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
-        let for_this_machine = self.manifests.iter().find(|entry| entry.platform["architecture"] == own);
+        let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+        let for_this_machine =
+            self.manifests.iter().find(|entry| entry.platform["architecture"] == architecture);
         sha256(&for_this_machine.or(self.manifests.first())?.digest)
     }
 
@@ -158,7 +159,8 @@ impl Manifest {
         let kitfile: Value = serde_json::from_slice(kitfile).ok()?;
         let path = kitfile["model"]["path"].as_str()?;
         let is_packed = self.layers.iter().any(|layer| layer.name() == Some(path));
-        (path.contains([':', '@']) && !is_packed).then(|| path.to_owned())
+        let is_reference = path.contains([':', '@']) && !is_packed;
+        is_reference.then(|| path.to_owned())
     }
 
     /// Whether this is a container image. The type of the configuration is not enough to tell, because Ollama uses the
@@ -237,10 +239,10 @@ impl Manifest {
         let (_, stem, extension) =
             role.ok_or("has no file name; Ollama's models load only if they are GGUF files")?;
 
-        let count =
-            |layers: usize| self.layers.iter().take(layers).filter(|it| it.media_type == kind).count();
-        let number = count(index + 1);
-        let all = count(MAX_LAYERS);
+        let count_in_first =
+            |layers: usize| self.layers.iter().take(layers).filter(|layer| layer.media_type == kind).count();
+        let number = count_in_first(index + 1);
+        let all = count_in_first(MAX_LAYERS);
         let part = if all > 1 { format!("-{number:05}-of-{all:05}") } else { String::new() };
         Ok(format!("{stem}{part}{extension}"))
     }

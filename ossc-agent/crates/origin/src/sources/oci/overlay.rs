@@ -78,9 +78,11 @@ impl Overlay {
     fn insert(&mut self, name: String, node: Node) {
         let mut has_replaced = self.remove_below(&name);
         for (end, _) in name.match_indices('/') {
-            has_replaced |= name.get(..end).and_then(|above| self.nodes.remove(above)).is_some();
+            let removed_parent = name.get(..end).and_then(|parent| self.nodes.remove(parent));
+            has_replaced |= removed_parent.is_some();
         }
-        has_replaced |= self.nodes.insert(name.clone(), node).is_some();
+        let previous = self.nodes.insert(name.clone(), node);
+        has_replaced |= previous.is_some();
         if has_replaced {
             self.replaced.get_or_insert(name);
         }

@@ -27,8 +27,8 @@ pub(crate) fn parse(text: &str) -> Option<Parsed> {
     let tag = tag.strip_prefix(':').unwrap_or("latest");
 
     let is_word = |word: &str| {
-        word.starts_with(|it: char| it.is_ascii_alphanumeric() || it == '_')
-            && word.bytes().all(|it| it.is_ascii_alphanumeric() || b"._-".contains(&it))
+        word.starts_with(|first: char| first.is_ascii_alphanumeric() || first == '_')
+            && word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
     };
 
     let library = if host == default && !name.contains('/') { "library/" } else { "" };

@@ -204,7 +204,7 @@ impl Registry {
             return Ok(None);
         }
 
-        let single_file_digest = single_file_digest.clone().filter(|_| members.len() == 1);
+        let single_file_digest = if members.len() == 1 { single_file_digest.clone() } else { None };
         let mut files = Vec::new();
         for member in members {
             let id = format!("{digest}-{}-{size}", member.range.start());
@@ -269,7 +269,7 @@ impl Registry {
     /// because the download will fail in the same way and report the error.
     async fn redirects_to_http(&self, image: &Image) -> bool {
         let ask = async || {
-            let largest = image.layers.iter().map(|it| &it.layer).max_by_key(|it| it.size)?;
+            let largest = image.layers.iter().map(|entry| &entry.layer).max_by_key(|layer| layer.size)?;
             let route = self.repository.at_hub(&format!("{}/blobs/sha256:{}", self.path, largest.digest));
             let response =
                 self.repository.ask(Method::GET, "", &route, &[("range", "bytes=0-0")]).await.ok()?;
@@ -368,7 +368,8 @@ impl Registry {
     /// Applies the layers to each other. If `must_stream` is true, all layers are used and streamed. Otherwise the base
     /// image is skipped, and each layer is read by ranges if possible.
     async fn contents(&self, image: &Image, must_stream: bool) -> Result<Contents> {
-        let layers: Vec<_> = image.layers.iter().filter(|it| must_stream || !it.layer.is_base).collect();
+        let layers: Vec<_> =
+            image.layers.iter().filter(|entry| must_stream || !entry.layer.is_base).collect();
         let changes: Vec<_> = layers.iter().map(|layer| self.changes(image, layer, must_stream)).collect();
         let changes: Vec<_> = stream::iter(changes).buffered(MAX_PARALLEL_LAYERS).try_collect().await?;
 
@@ -393,18 +394,20 @@ impl Registry {
         let image = self.image.get_or_try_init(|| self.read_image()).await?;
         let refuse = |reason: String| self.repository.bad_listing(&reason);
 
-        let has_compressed = image.layers.iter().any(|it| it.layer.is_compressed && !it.layer.is_base);
+        let has_compressed =
+            image.layers.iter().any(|entry| entry.layer.is_compressed && !entry.layer.is_base);
         let is_image = image.manifest.is_image();
-        let mut contents = self.contents(image, is_image && has_compressed).await?;
+        let must_stream = is_image && has_compressed;
+        let mut contents = self.contents(image, must_stream).await?;
 
         if is_image && !has_compressed {
             let has_weights = || {
                 contents
                     .overlay
                     .files()
-                    .is_ok_and(|files| files.iter().any(|it| may_be_weights(&it.key, it.size)))
+                    .is_ok_and(|files| files.iter().any(|file| may_be_weights(&file.key, file.size)))
             };
-            let needs_base = image.layers.iter().any(|it| it.layer.is_base) && !has_weights();
+            let needs_base = image.layers.iter().any(|entry| entry.layer.is_base) && !has_weights();
             if contents.has_streams || contents.overlay.replaced.is_some() || needs_base {
                 let must_stream = true;
                 contents = self.contents(image, must_stream).await?;
@@ -503,12 +506,17 @@ impl HttpSource for Registry {
     }
 
     fn in_blob(&self, object: &Object) -> Option<(u64, u64)> {
-        let (offset, size) = object.etag.as_str().trim_matches('"').split_once('-')?.1.split_once('-')?;
+        let etag = object.etag.as_str().trim_matches('"');
+        let (_digest, position) = etag.split_once('-')?;
+        let (offset, size) = position.split_once('-')?;
         offset.parse().ok().zip(size.parse().ok())
     }
 
     fn archive_of(&self, object: &Object) -> Option<Arc<Archive>> {
-        lock(&self.archives).get(&object.key).cloned().filter(|_| !object.is_unpacked())
+        if object.is_unpacked() {
+            return None;
+        }
+        lock(&self.archives).get(&object.key).cloned()
     }
 
     /// Returns the blob's address at the registry, and leaves any redirect to the GET. It sends no HEAD, because public

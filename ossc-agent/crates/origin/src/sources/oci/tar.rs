@@ -89,12 +89,12 @@ impl TarIndex {
         let start = self.position;
         let end = self.position + window.len() as u64;
         let first = start.next_multiple_of(RECORD_BYTES);
-        let part = |from: u64, to: u64| {
+        let window_slice = |from: u64, to: u64| {
             let index = |offset: u64| usize::try_from(offset.min(end) - start).unwrap_or(usize::MAX);
             window.get(index(from)..index(to)).unwrap_or_default()
         };
 
-        let mut archive = tar::Archive::new(Cursor::new(part(first, end)));
+        let mut archive = tar::Archive::new(Cursor::new(window_slice(first, end)));
         let mut is_at_end = true;
         for entry in archive.entries_with_seek().map_err(|error| error.to_string())? {
             let mut entry = match entry {
@@ -111,10 +111,10 @@ impl TarIndex {
             }
 
             let sparse = SparseFile::of(&mut entry).map_err(|error| error.to_string())?;
-            let at = first + entry.raw_file_position();
-            let stop = at
+            let data_start = first + entry.raw_file_position();
+            let data_end = data_start
                 .checked_add(entry.size())
-                .filter(|stop| *stop <= size)
+                .filter(|data_end| *data_end <= size)
                 .ok_or("a file ends after the layer")?;
 
             let name = match classify(&entry, sparse.as_ref(), folder)? {
@@ -126,10 +126,10 @@ impl TarIndex {
                 }
             };
 
-            let is_read = stop <= end && self.kept_bytes < MAX_KEPT_BYTES / 2;
-            let kept = part(self.position, if is_read { stop } else { at });
+            let is_read = data_end <= end && self.kept_bytes < MAX_KEPT_BYTES / 2;
+            let kept = window_slice(self.position, if is_read { data_end } else { data_start });
             self.tail.extend(kept);
-            self.position = stop;
+            self.position = data_end;
             self.entries += 1;
             self.kept_bytes += kept.len();
             if self.exceeds_limits() {
@@ -139,13 +139,13 @@ impl TarIndex {
                 ));
             }
 
-            if !is_read && stop > at {
+            if !is_read && data_end > data_start {
                 self.unread.push((std::mem::take(&mut self.tail), name.clone()));
             }
-            let digest = Digest::new(Algorithm::Sha256, &Sha256::digest(part(at, stop)))
-                .filter(|_| is_read || stop == at);
+            let digest = Digest::new(Algorithm::Sha256, &Sha256::digest(window_slice(data_start, data_end)))
+                .filter(|_| is_read || data_end == data_start);
             if let Some(name) = name {
-                self.members.push(Member { name, range: ByteRange::new(at, stop), digest });
+                self.members.push(Member { name, range: ByteRange::new(data_start, data_end), digest });
             }
             is_at_end = false;
         }
@@ -155,7 +155,7 @@ impl TarIndex {
             if end < size {
                 return Err("it has more data after the end of its archive".to_owned());
             }
-            self.tail.extend(part(self.position, end));
+            self.tail.extend(window_slice(self.position, end));
             self.position = end;
         }
         Ok(())

@@ -76,8 +76,11 @@ pub(crate) fn region_id(text: &str) -> Option<String> {
     }
 
     let name = text.strip_prefix("oss-").unwrap_or(&text);
-    let id =
-        ENDPOINT_SUFFIXES.iter().find_map(|way| name.strip_suffix(way)).unwrap_or(name).replace('_', "-");
+    let id = ENDPOINT_SUFFIXES
+        .iter()
+        .find_map(|suffix| name.strip_suffix(suffix))
+        .unwrap_or(name)
+        .replace('_', "-");
 
     // A region id begins with a two-letter code for a country or an area, or with `eusc` at AWS. This rule rejects
     // `accelerate`, which is not a region.
@@ -101,7 +104,8 @@ pub(crate) fn endpoint_for_region(text: &str) -> Option<String> {
     let text = text.to_ascii_lowercase();
     let name = text.strip_prefix("oss-").unwrap_or(&text);
     let is_plain = REGION_PREFIXES.iter().any(|area| name.split('-').next() == Some(area));
-    (is_plain && !text.contains('.') && region_id(&text).is_some()).then(|| format!("oss-{name}{DOMAIN}"))
+    let is_region = is_plain && !text.contains('.') && region_id(&text).is_some();
+    is_region.then(|| format!("oss-{name}{DOMAIN}"))
 }
 
 #[cfg(test)]

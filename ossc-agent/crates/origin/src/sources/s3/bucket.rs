@@ -153,12 +153,15 @@ impl S3Bucket {
     /// Fetches an object's metadata with a HEAD. For a composite checksum, sends further HEADs to find the sizes of the
     /// parts.
     async fn describe(&self, key: &str, ask: Ask) -> Result<ListedObject> {
-        let headers = self.get_headers(true);
+        let is_whole = true;
+        let headers = self.get_headers(is_whole);
         let mut response = self.session.request(Method::HEAD, key, &[], headers).await;
         if !headers.is_empty() && has_status(&response, &[400]) {
             response = self.session.request(Method::HEAD, key, &[], &[]).await;
             // If the request succeeded without the header, stop sending the header.
-            self.asks_for_checksum.fetch_and(response.is_err(), Ordering::Relaxed);
+            if response.is_ok() {
+                self.asks_for_checksum.store(false, Ordering::Relaxed);
+            }
         }
         let response = response?;
 
@@ -171,8 +174,9 @@ impl S3Bucket {
         found.object.digest = match offered {
             Some(Offered::Whole(digest)) => Some(digest),
             Some(Offered::Composite(digest, count)) => {
-                let told = self.parts.ask(&found.object, &digest, count, ask).await;
-                told.or_else(|| rclone_md5(&|name| response.header(name)))
+                let with_part_sizes = self.parts.ask(&found.object, &digest, count, ask).await;
+                with_part_sizes
+                    .or_else(|| rclone_md5(&|name| response.header(name)))
                     .or_else(|| parts::guess(digest, found.object.size, count))
             }
             None => None,

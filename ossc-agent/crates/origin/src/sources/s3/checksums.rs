@@ -61,7 +61,10 @@ pub(super) fn offered(header: HeaderLookup<'_>) -> Option<Offered> {
     let has_own_key = header("x-amz-server-side-encryption").is_some_and(|kind| kind != "AES256")
         || header("x-amz-server-side-encryption-customer-algorithm").is_some();
     let md5 = || {
-        let digest = Digest::from_hex(Algorithm::Md5, etag.split('-').next()?).filter(|_| !has_own_key)?;
+        if has_own_key {
+            return None;
+        }
+        let digest = Digest::from_hex(Algorithm::Md5, etag.split('-').next()?)?;
         if etag.contains('-') {
             Some(Offered::Composite(digest, parts_in(etag)?))
         } else {

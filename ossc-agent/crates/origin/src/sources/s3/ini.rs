@@ -11,29 +11,31 @@ use crate::credentials::file::strip_comment;
 ///
 /// `key` must be in lower case. `a.b` means the key `b` that is nested in the key `a`.
 pub(super) fn find(text: &str, section: &[&str], key: &str) -> Option<Zeroizing<String>> {
-    let mut is_inside = false;
+    let mut is_in_section = false;
     // The last key that was not nested, and its indentation.
-    let mut above: Option<(String, usize)> = None;
+    let mut parent_key: Option<(String, usize)> = None;
 
     let lines = text.lines().flat_map(|line| line.split('\r'));
     for line in lines.filter(|line| !line.trim_start().starts_with(['#', ';'])) {
         if let Some(name) = section_name(line) {
-            is_inside = is_section(name, section);
-            above = None;
+            is_in_section = is_section(name, section);
+            parent_key = None;
             continue;
         }
-        if !is_inside {
+        if !is_in_section {
             continue;
         }
 
         let Some((name, value)) = line.split_once(['=', ':']) else { continue };
         let name = name.trim().to_ascii_lowercase();
         let indentation = line.len() - line.trim_start().len();
-        let is_found = match &above {
-            Some((parent, outer)) if indentation > *outer => key.split_once('.') == Some((parent, &name)),
+        let is_found = match &parent_key {
+            Some((parent, parent_indentation)) if indentation > *parent_indentation => {
+                key.split_once('.') == Some((parent, &name))
+            }
             _ => {
                 let is_found = name == key;
-                above = Some((name, indentation));
+                parent_key = Some((name, indentation));
                 is_found
             }
         };
@@ -53,7 +55,8 @@ pub(super) fn has_section(text: &str, section: &[&str]) -> bool {
 }
 
 fn section_name(line: &str) -> Option<&str> {
-    Some(line.trim().strip_prefix('[')?.split_once(']')?.0.trim())
+    let (name, _) = line.trim().strip_prefix('[')?.split_once(']')?;
+    Some(name.trim())
 }
 
 /// Whether a section's name, such as `NAME`, `profile NAME` or `profile "NAME"`, consists of the words in `section`.

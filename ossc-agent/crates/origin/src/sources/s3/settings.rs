@@ -80,8 +80,9 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
 
     let store = Store::at(&config.endpoint);
     // As with the `aws` command, an endpoint that is set for all services also applies to STS.
-    let general = env.get("AWS_ENDPOINT_URL").filter(|url| *url == config.endpoint && !store.is_known());
-    profile.sts_url = env.get("AWS_ENDPOINT_URL_STS").or(general).map(str::to_owned);
+    let shared_endpoint =
+        env.get("AWS_ENDPOINT_URL").filter(|url| *url == config.endpoint && !store.is_known());
+    profile.sts_url = env.get("AWS_ENDPOINT_URL_STS").or(shared_endpoint).map(str::to_owned);
 
     config.credentials = match google::configure(config, settings)? {
         Some(key) => key,
