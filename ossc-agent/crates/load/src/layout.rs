@@ -60,8 +60,8 @@ pub(crate) async fn lay_out(
     let in_memory = start.in_memory
         && required_descriptors(&listing.objects, spec.files.block_size) + listing.objects.len() as u64
             <= limit;
-    // The gate (the fanotify listener that blocks readers) needs an open descriptor for each file. Other loads can
-    // close and reopen files.
+    // The gate (the fanotify listener that blocks readers) needs an open descriptor for each file. A load without a
+    // gate can close and reopen files.
     if !has_descriptors && start.gating == Gating::Gated {
         return Err(Error::TooManyFiles { files: listing.objects.len(), limit });
     }
@@ -99,8 +99,8 @@ pub(crate) async fn lay_out(
     };
 
     let files = ossc_modeldir::Config { model_dir: destination.model_dir().to_owned(), ..spec.files };
-    // With peers, do not resume from the client's partial files: peers must not receive bytes that a user of this
-    // machine provided.
+    // With peers, do not resume from the partial files that the hub's client left: peers must not receive bytes that a
+    // user of this machine provided.
     let cache = if spec.peers.is_none() { destination.cache().cloned() } else { None };
     let cached_copy = spec.cached_copy.clone();
     let resume = move |model: &ModelFiles| {
@@ -158,11 +158,11 @@ pub(crate) struct FetchOptions {
     /// The audit log for the requests between peers, and the exporter for the spans of files.
     pub(crate) observers: Observers,
     /// Whether a keeper (the process that keeps readers blocked while the agent restarts) is blocking readers of these
-    /// files. If so, a load that fails to start does not hand the destination back to its user.
+    /// files. If so, a load that fails to start does not call `Destination::release`.
     pub(crate) is_takeover: bool,
     /// Whether the objects come from the records of an earlier load, and not from a listing.
     pub(crate) is_recorded: bool,
-    /// Whether the plan chose the disk or memory.
+    /// Where the downloaded bytes are stored first: on the disk or in memory.
     pub(crate) medium: Medium,
 }
 

@@ -1,8 +1,8 @@
 //! Finds the versions of a model that earlier loads have recorded.
 //!
-//! A load that cannot use its source needs such a version, either in the model directory or in the disk copy of a model
-//! in memory. A *pinned* version is a version that programs have already been given. `plan` calls this module, which
-//! writes nothing.
+//! A load that cannot use its source needs such a version. The version is usually in the model directory. If that
+//! directory is in memory, the version may also be in a copy on a disk. A *pinned* version is a version that programs
+//! have already been given. `plan` calls this module, which writes nothing.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -28,7 +28,8 @@ pub(crate) fn is_pinned_version(spec: &LoadSpec, objects: &[Object]) -> bool {
 pub(crate) fn pinned_listing(spec: &LoadSpec) -> Option<Listing> {
     let model_dir = &spec.files.model_dir;
     let objects = match spec.volume {
-        // Accept all recorded objects, because the CSI driver may have given the first agent a different URL for them.
+        // Accept all recorded objects, because the CSI driver may have given a different URL to the agent that
+        // recorded them.
         Some(_) => ossc_modeldir::recorded_objects(model_dir).ok()?,
         None => objects(spec, model_dir, None).ok()?,
     };
@@ -46,7 +47,9 @@ pub(crate) fn pinned_copy(spec: &LoadSpec, destination: &Destination) -> Option<
     (spec.version.is_some() && is_pinned_version(spec, &copy.objects)).then_some(copy)
 }
 
-/// The complete model of an earlier load, if the load names an immutable version: a volume's, or a commit of a hub.
+/// The complete model of an earlier load, if the load names a version that cannot change.
+///
+/// The version of a CSI volume cannot change, and neither can a commit of a hub.
 pub(crate) fn immutable_listing(spec: &LoadSpec, destination: &Destination) -> Result<Option<Listing>> {
     if spec.volume.is_some() {
         let is_complete = |it: &Listing| {
@@ -105,8 +108,8 @@ pub(crate) fn listing(spec: &LoadSpec, destination: &Destination) -> Result<List
         Vec::new()
     };
     if spec.sources.iter().all(|source| source.include.is_empty()) {
-        // Drop files such as `.gitattributes`. Only a download fetches them, and the learned read order belongs to the
-        // model without them.
+        // Drop files such as `.gitattributes`, which only the `download` command fetches. The order in which programs
+        // read the model was learned for the model without these files.
         objects.retain(|object| !ossc_origin::is_default_excluded(&object.name));
     }
 
@@ -119,8 +122,9 @@ pub(crate) fn listing(spec: &LoadSpec, destination: &Destination) -> Result<List
 
 /// The objects that earlier loads of this URL have recorded.
 ///
-/// `None` if the directory is empty, or has another model. For a hub's cache the listing is empty, because the hub's
-/// client examines its cache by itself.
+/// Returns `None` if the directory is empty, or if its records describe another model. Returns an empty listing if
+/// there is nothing for ossc to check: another program filled the directory, or the destination is a hub's cache,
+/// which the hub's client checks by itself.
 pub(crate) fn local_listing(spec: &LoadSpec, destination: &Destination) -> Option<Listing> {
     let Destination::Directory(model_dir) = destination else { return Some(Listing::recorded(Vec::new())) };
     let objects = objects(spec, model_dir, None).unwrap_or_default();
