@@ -35,9 +35,9 @@ fn keeps_other_weights(spec: &LoadSpec, listing: &Listing, model_dir: &Path) -> 
     // A directory that another tool has filled has no records.
     let loaded = loaded_files(model_dir, &listing::locations(spec), &listing.objects).unwrap_or_default();
     let replaced = loaded.iter().filter(|file| file.is_in_scope).map(|file| &file.object);
-    let own: HashSet<_> = replaced.chain(&listing.objects).map(|object| &object.name).collect();
+    let own_names: HashSet<_> = replaced.chain(&listing.objects).map(|object| &object.name).collect();
 
-    all_files(model_dir).filter(|name| !own.contains(name)).any(|name| {
+    all_files(model_dir).filter(|name| !own_names.contains(name)).any(|name| {
         let size = model_dir.join(&name).metadata().map_or(0, |metadata| metadata.len());
         is_weights(&name, size)
     })

@@ -36,9 +36,10 @@ pub fn find(spec: &LoadSpec, dir: Option<&Path>, missing: &[u64], is_measured: b
     let is_on_disk = !spec.in_memory
         && dir.is_some_and(|dir| File::open(dir).and_then(FileSystem::of).is_ok_and(FileSystem::is_disk));
     let mut found = Vec::new();
-    if is_on_disk && memory::free_memory().is_some_and(|free| free.reclaimable > total) {
-        let dirty_limit = memory::dirty_limit();
-        found = of_disk(missing, if is_measured { None } else { dirty_limit });
+    let fits_in_memory = || memory::free_memory().is_some_and(|free| free.reclaimable > total);
+    if is_on_disk && fits_in_memory() {
+        let dirty_limit = if is_measured { None } else { memory::dirty_limit() };
+        found = of_disk(missing, dirty_limit);
     }
 
     // Count only physical interfaces. Bridges, tunnels and the links of containers have no `device` entry.
@@ -47,10 +48,11 @@ pub fn find(spec: &LoadSpec, dir: Option<&Path>, missing: &[u64], is_measured: b
             && nic.address.is_some_and(|address| address.as_sockaddr_in().is_some())
             && Path::new(&format!("/sys/class/net/{}/device", nic.interface_name)).exists()
     };
-    let nics: BTreeSet<_> =
-        getifaddrs().into_iter().flatten().filter(is_usable).map(|nic| nic.interface_name).collect();
-
-    if nics.len() > 1 && spec.fetch.nics.is_empty() && spec.sources.iter().any(|it| it.path().is_none()) {
+    let addresses = getifaddrs().into_iter().flatten();
+    let nics: BTreeSet<_> = addresses.filter(is_usable).map(|nic| nic.interface_name).collect();
+    let kernel_chooses_nic = nics.len() > 1 && spec.fetch.nics.is_empty();
+    let has_remote_source = spec.sources.iter().any(|source| source.path().is_none());
+    if kernel_chooses_nic && has_remote_source {
         let seen = format!(
             "the routing table chooses among the NICs {}, usually only one",
             Vec::from_iter(nics).join(", ")

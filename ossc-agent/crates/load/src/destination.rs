@@ -142,11 +142,11 @@ impl Destination {
     /// Hands the destination back to its user, who then owns the files. Without a `model`, does nothing while another
     /// process holds the model directory.
     pub fn release(&self, model: Option<&ModelFiles>) {
-        let given = match self {
+        let ownership_change = match self {
             Self::HubCache { cache, .. } => return ossc_hub_cache::release_cache(cache, model),
             Self::Directory(_) | Self::CompleteCache { .. } => model.map(ModelFiles::give_to_owner),
         };
-        if let Some(Err(error)) = given {
+        if let Some(Err(error)) = ownership_change {
             tracing::warn!(
                 event = "model_dir_not_given",
                 error = error_chain(&error),
@@ -188,12 +188,12 @@ impl Destination {
 /// Creates the missing folders of a path on behalf of `owner`, as far as that user could have created them.
 fn create_for(owner: Owner, path: &Path) -> io::Result<()> {
     let path = std::path::absolute(path)?;
-    let existing = path.ancestors().find(|above| above.exists()).unwrap_or(&path);
+    let existing = path.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(&path);
     let mut folder = open_with_flags(existing, OFlag::O_DIRECTORY)?;
 
     for part in path.strip_prefix(existing).unwrap_or(Path::new("")) {
-        let above = folder.metadata()?;
-        if !ossc_hub_cache::may_write(owner.user, &above) {
+        let parent = folder.metadata()?;
+        if !ossc_hub_cache::may_write(owner.user, &parent) {
             break;
         }
 
@@ -201,11 +201,16 @@ fn create_for(owner: Owner, path: &Path) -> io::Result<()> {
         mkdirat(&folder, part, mode)?;
         folder = open_beneath(folder.as_fd(), part.as_ref(), OFlag::O_RDONLY | OFlag::O_DIRECTORY, mode)?;
 
-        let inherited = Mode::from_bits_truncate(above.mode()) & (Mode::S_ISGID | Mode::S_IWGRP);
+        let inherited = Mode::from_bits_truncate(parent.mode()) & (Mode::S_ISGID | Mode::S_IWGRP);
         // A setgid folder is shared by a group, so the new folder keeps that group and its write permission.
         let is_shared = inherited.contains(Mode::S_ISGID);
-        fchmod(&folder, if is_shared { mode | inherited } else { mode })?;
-        fchown(&folder, Some(owner.user), (!is_shared).then_some(owner.group))?;
+        if is_shared {
+            fchmod(&folder, mode | inherited)?;
+            fchown(&folder, Some(owner.user), None)?;
+        } else {
+            fchmod(&folder, mode)?;
+            fchown(&folder, Some(owner.user), Some(owner.group))?;
+        }
     }
     Ok(())
 }

@@ -52,15 +52,21 @@ pub(crate) fn missing_bytes(stored: &ModelFiles) -> u64 {
 /// Checks that the disk can store the bytes that `stored` lacks, once an earlier version frees `replaced_bytes`.
 pub(crate) fn check(rule: CopyRule, stored: &ModelFiles, replaced_bytes: u64) -> Result<(), NoCopy> {
     let missing = missing_bytes(stored);
+    if missing == 0 {
+        return Ok(());
+    }
+
     let folder = File::open(stored.model_dir()).ok();
-    let is_overlay = || folder.iter().flat_map(FileSystem::of).any(|it| it.name() == "overlayfs");
+    let is_overlay = || {
+        let file_system = folder.as_ref().and_then(|folder| FileSystem::of(folder).ok());
+        file_system.is_some_and(|file_system| file_system.name() == "overlayfs")
+    };
 
     let space = folder.as_ref().and_then(|folder| FreeSpace::of(folder).ok());
     let free = space.and_then(|space| space.bytes).unwrap_or(u64::MAX).saturating_add(replaced_bytes);
     let reserve = space.map_or(0, |space| space.total / 100 * RESERVE_PERCENT);
 
     match rule {
-        _ if missing == 0 => Ok(()),
         CopyRule::Never => Err(NoCopy::Declined),
         _ if missing > free => Err(NoCopy::NoRoom),
         CopyRule::InPod if is_overlay() => Err(NoCopy::WritableLayer),

@@ -115,15 +115,17 @@ impl Load {
 
     /// Fetches the files of these names before all others, in this order. Ignores unknown names.
     pub fn prioritize(&self, names: &[String]) {
-        let identical = |name: &String| {
+        let find_identical = |name: &String| {
             let duplicate =
                 self.placement.hub.as_ref()?.duplicates.iter().find(|object| object.name == *name)?;
             self.model.files().iter().find(|file| file.object().etag == duplicate.etag)
         };
 
         // Go in reverse order, because each call puts its file in front of all other files.
-        for file in names.iter().rev().filter_map(|name| self.model.find(name).or_else(|| identical(name))) {
-            self.fetcher.plan_first(file.id());
+        for name in names.iter().rev() {
+            if let Some(file) = self.model.find(name).or_else(|| find_identical(name)) {
+                self.fetcher.plan_first(file.id());
+            }
         }
     }
 

@@ -43,7 +43,7 @@ pub(crate) async fn lay_out(
     spec: &LoadSpec,
     destination: &Destination,
     mut listing: Listing,
-    start: StartOptions,
+    options: StartOptions,
     cold_files: &HashSet<String>,
     started: Instant,
 ) -> Result<Layout> {
@@ -54,29 +54,42 @@ pub(crate) async fn lay_out(
 
     let limit = ossc_sys::process::raise_nofile_limit()
         .map_err(ossc_sys::Error::context("raise the open file limit"))?;
-    let has_descriptors = required_descriptors(&listing.objects, spec.files.block_size) <= limit;
+    let required = required_descriptors(&listing.objects, spec.files.block_size);
+    let has_descriptors = required <= limit;
 
-    // In memory, each file needs one more descriptor.
-    let in_memory = start.in_memory
-        && required_descriptors(&listing.objects, spec.files.block_size) + listing.objects.len() as u64
-            <= limit;
+    // In memory, each file needs one more descriptor. If the limit is too low for that, load to the disk instead.
+    let required_in_memory = required + listing.objects.len() as u64;
+    let in_memory = options.in_memory && required_in_memory <= limit;
+
     // The gate (the fanotify listener that blocks readers) needs an open descriptor for each file. A load without a
     // gate can close and reopen files.
-    if !has_descriptors && start.gating == Gating::Gated {
+    if !has_descriptors && options.gating == Gating::Gated {
         return Err(Error::TooManyFiles { files: listing.objects.len(), limit });
     }
-    // Divide by two, because a file may need a second descriptor for its journal.
-    let descriptor_budget = usize::try_from(limit.saturating_sub(DESCRIPTORS_BESIDES_FILES) / 2).ok();
+    let descriptor_budget = if has_descriptors {
+        // All files can stay open, so no budget is needed.
+        None
+    } else {
+        // Divide by two, because a file may need a second descriptor for its journal.
+        usize::try_from(limit.saturating_sub(DESCRIPTORS_BESIDES_FILES) / 2).ok()
+    };
 
     let shards = ShardCheck::of(spec, destination, &listing);
-    let start = match destination.open()? {
-        None => start,
-        // In a hub's cache, the model directory holds the files only until they are complete.
-        directory => StartOptions { directory, role: DirectoryRole::Staging, keep_edited: true, ..start },
+    let options = match destination.open()? {
+        None => options,
+        // Only a hub's cache returns a directory. There, the model directory holds the files only until they are
+        // complete.
+        Some(staging_dir) => StartOptions {
+            directory: Some(staging_dir),
+            role: DirectoryRole::Staging,
+            keep_edited: true,
+            ..options
+        },
     };
     if !listing.excluded.is_empty() {
-        let mixed = update::compare(spec, destination.model_dir(), &listing, update::Loader::Download).mixed;
-        listing.excluded.retain(|object| !mixed.contains(&object.name));
+        // Do not keep an excluded shard at its old version if the update replaces other shards of the same series.
+        let comparison = update::compare(spec, destination.model_dir(), &listing, update::Loader::Download);
+        listing.excluded.retain(|object| !comparison.stale_shards.contains(&object.name));
     }
 
     // If each source is a single object, the other files in the directory probably belong to the same model. They are
@@ -84,21 +97,21 @@ pub(crate) async fn lay_out(
     let names_objects = shards::names_objects(spec, &listing);
     let replaces_commit = update::replaces_commit(spec, &listing);
     let Listing { objects, excluded, is_recorded, hub, layer_bytes, .. } = listing;
-    let keep_edited = start.keep_edited || is_recorded;
-    let start = StartOptions {
+    let keep_edited = options.keep_edited || is_recorded;
+    let options = StartOptions {
         excluded,
         keep_edited,
         objects_from: if is_recorded { ObjectsFrom::Records } else { ObjectsFrom::Listing },
         locations: locations(spec),
-        descriptors: if has_descriptors { None } else { descriptor_budget },
+        descriptors: descriptor_budget,
         owner: spec.caller,
         in_memory,
         is_sparse: spec.wait_mode.policy().is_sparse,
         other_copies: spec.other_copies.clone(),
-        ..start
+        ..options
     };
 
-    let files = ossc_modeldir::Config { model_dir: destination.model_dir().to_owned(), ..spec.files };
+    let config = ossc_modeldir::Config { model_dir: destination.model_dir().to_owned(), ..spec.files };
     // With peers, do not resume from the partial files that the hub's client left: peers must not receive bytes that a
     // user of this machine provided.
     let cache = if spec.peers.is_none() { destination.cache().cloned() } else { None };
@@ -111,7 +124,12 @@ pub(crate) async fn lay_out(
             ossc_hub_cache::resume_partial_files(cache, model);
         }
     };
-    let model = on_thread(move || ModelFiles::open_with(&files, objects, start).inspect(resume)).await??;
+    let open_and_resume = move || -> Result<ModelFiles, ossc_modeldir::Error> {
+        let model = ModelFiles::open_with(&config, objects, options)?;
+        resume(&model);
+        Ok(model)
+    };
+    let model = on_thread(open_and_resume).await??;
     if replaces_commit {
         model.require_sync();
     }
@@ -121,10 +139,11 @@ pub(crate) async fn lay_out(
         log_other_models(&model.report().other_url_files);
     }
 
+    // The stand-in receives the bytes in memory, in place of the files on the disk.
     let stand_in = if in_memory { model.stand_in(cold_files)? } else { None };
     Ok(Layout {
         stand_in,
-        model: Arc::new(model),
+        stored: Arc::new(model),
         destination: destination.clone(),
         shards,
         hub,
@@ -137,8 +156,9 @@ pub(crate) async fn lay_out(
 /// The files after they have been laid out. New files are still hidden.
 #[derive(Debug)]
 pub(crate) struct Layout {
-    /// The files.
-    pub(crate) model: Arc<ModelFiles>,
+    /// The files in the model directory.
+    pub(crate) stored: Arc<ModelFiles>,
+    /// The files that receive the bytes instead of `stored`, if the model is loaded into memory.
     stand_in: Option<ModelFiles>,
     destination: Destination,
     shards: ShardCheck,
@@ -181,22 +201,21 @@ pub(crate) enum PeerUse {
 impl Layout {
     /// Starts the threads that fetch and verify the files. If that fails, undoes the layout.
     pub(crate) fn start(self, spec: &LoadSpec, client: Client, options: FetchOptions) -> Result<Load> {
-        let model = Arc::clone(&self.model);
+        let stored = Arc::clone(&self.stored);
         let destination = self.destination.clone();
         let is_takeover = options.is_takeover;
 
         match self.fetch(spec, client, options) {
             Ok(load) => Ok(load),
             Err(error) => {
-                destination.undo(&model, is_takeover)?;
+                destination.undo(&stored, is_takeover)?;
                 Err(error)
             }
         }
     }
 
     fn fetch(self, spec: &LoadSpec, client: Client, options: FetchOptions) -> Result<Load> {
-        let Self { model: stored, stand_in, destination, shards, hub, has_descriptors, started, layer_bytes } =
-            self;
+        let Self { stored, stand_in, destination, shards, hub, has_descriptors, started, layer_bytes } = self;
         let (model, medium) = match stand_in {
             Some(stand_in) => (Arc::new(stand_in), options.medium),
             None => (Arc::clone(&stored), Medium::Disk { suggests_memory: false }),
@@ -232,9 +251,10 @@ impl Layout {
 
         let policy = spec.wait_mode.policy();
         let OpenReport { replaced, unlisted, .. } = stored.report();
-        let size_of = |name| stored.model_dir().join(name).symlink_metadata().map_or(0, |about| about.len());
+        let size_of =
+            |name| stored.model_dir().join(name).symlink_metadata().map_or(0, |metadata| metadata.len());
         let replaced_bytes = replaced.iter().chain(unlisted).map(size_of).sum();
-        let no_copy = disk_copy::check(spec.copy_rule, &stored, replaced_bytes);
+        let copy_check = disk_copy::check(spec.copy_rule, &stored, replaced_bytes);
         let placement = Placement { destination, model: stored, hub, policy, locks: None };
 
         let (cancel_sender, cancellations) = unbounded_channel();
@@ -249,7 +269,7 @@ impl Layout {
             initial_bytes_ready: fetcher.progress().bytes_ready,
             model,
             medium,
-            no_copy: no_copy.err(),
+            no_copy: copy_check.err(),
             placement,
             fetcher,
             peers,
@@ -388,14 +408,14 @@ fn log_report(report: &OpenReport, started: Instant) {
 
 /// Logs one line for each other URL whose weights stay in the directory. `files` are sorted by their URLs.
 fn log_other_models(files: &[OtherFile]) {
-    for model in files.chunk_by(|a, b| a.url == b.url) {
-        let names = model.iter().map(|file| file.name.clone());
+    for files_of_url in files.chunk_by(|a, b| a.url == b.url) {
+        let names = files_of_url.iter().map(|file| file.name.clone());
         let weights: Vec<_> = names.filter(|name| ossc_modeldir::is_weights(name, 0)).collect();
         if weights.is_empty() {
             continue;
         }
 
-        let url = model.first().and_then(|file| file.url.as_deref());
+        let url = files_of_url.first().and_then(|file| file.url.as_deref());
         tracing::warn!(
             event = "other_file_kept",
             file = ossc_origin::summarize_names(&weights, weights.len()),

@@ -62,9 +62,12 @@ impl Listing {
             "objects listed"
         );
 
-        let is_chosen = spec.weights.is_some() && spec.sources.iter().all(|source| source.exclude.is_empty());
-        let has_weights = |objects: &[Object]| objects.iter().any(|it| is_weights(&it.name, it.size));
-        if is_chosen && self.hub.is_none() && has_weights(&self.excluded) && !has_weights(&self.objects) {
+        let is_chosen_automatically =
+            spec.weights.is_some() && spec.sources.iter().all(|source| source.exclude.is_empty());
+        let has_weights =
+            |objects: &[Object]| objects.iter().any(|object| is_weights(&object.name, object.size));
+        let skips_all_weights = has_weights(&self.excluded) && !has_weights(&self.objects);
+        if is_chosen_automatically && self.hub.is_none() && skips_all_weights {
             tracing::warn!(
                 event = "all_weights_skipped",
                 "all weights of {} are in folders that engines do not read; \
@@ -123,8 +126,8 @@ impl Preconnect {
 /// the files.
 fn distant_connections(spec: &LoadSpec, object_bytes: u64) -> u32 {
     let descriptors = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft);
-    let most = u32::try_from(descriptors / ossc_fetch::DESCRIPTOR_RATIO).unwrap_or(u32::MAX);
-    spec.fetch.distant_connections(object_bytes).min(most).max(spec.fetch.initial_connections())
+    let max_connections = u32::try_from(descriptors / ossc_fetch::DESCRIPTOR_RATIO).unwrap_or(u32::MAX);
+    spec.fetch.distant_connections(object_bytes).min(max_connections).max(spec.fetch.initial_connections())
 }
 
 /// Lists the objects in the buckets, or in the repository of a hub.
@@ -198,8 +201,9 @@ fn connect_if_distant(spec: &LoadSpec, client: &Client, listed: &SavedListing, o
 
     let bytes = total_size(&listed.objects);
     let count = listed.objects.len();
-    let wanted =
-        distant_connections(spec, bytes / count.max(1) as u64).min(count.try_into().unwrap_or(u32::MAX));
+    let average_size = bytes / count.max(1) as u64;
+    let one_per_object = u32::try_from(count).unwrap_or(u32::MAX);
+    let wanted = distant_connections(spec, average_size).min(one_per_object);
     if wanted > opened {
         client.on_late_listing(wanted - opened);
     }
@@ -247,7 +251,8 @@ impl LayerIndexes for StoredIndexes {
 
 /// Makes this client list the files of the layers that were unpacked into `model_dir`.
 pub(crate) fn use_layer_indexes(client: &Client, model_dir: &Path) {
-    client.set_layer_indexes(&(Arc::new(StoredIndexes(model_dir.to_owned())) as _));
+    let indexes: Arc<dyn LayerIndexes> = Arc::new(StoredIndexes(model_dir.to_owned()));
+    client.set_layer_indexes(&indexes);
 }
 
 /// The locations of all sources of the model.

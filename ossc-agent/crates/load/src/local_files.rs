@@ -28,11 +28,13 @@ impl Plan<'_> {
 
         // Check only that the files exist, because a copy of the directory has other inodes, and a user may have edited
         // a file.
-        let (there, missing): (Vec<_>, Vec<_>) =
-            objects.iter().map(|it| &it.name).partition(|name| model_dir.join(name).exists());
-        let begun: HashSet<_> = there.iter().filter_map(|name| series_of(name)).collect();
-        let is_begun = |name: &str| series_of(name).is_some_and(|series| begun.contains(&series));
-        let Some(&name) = missing.iter().min_by_key(|name| !is_begun(name)) else { return Ok(()) };
+        let (present, missing): (Vec<_>, Vec<_>) =
+            objects.iter().map(|object| &object.name).partition(|name| model_dir.join(name).exists());
+        let begun_series: HashSet<_> = present.iter().filter_map(|name| series_of(name)).collect();
+        let is_in_begun_series =
+            |name: &str| series_of(name).is_some_and(|series| begun_series.contains(&series));
+        // Report a shard of a begun series if there is one (`false` sorts first), and otherwise the first missing file.
+        let Some(&name) = missing.iter().min_by_key(|name| !is_in_begun_series(name)) else { return Ok(()) };
 
         let error = Error::MissingOffline {
             name: name.clone(),
@@ -40,7 +42,7 @@ impl Plan<'_> {
             files: objects.len(),
             model_dir: model_dir.clone(),
         };
-        if is_begun(name) || there.is_empty() || is_unfinished(model_dir) {
+        if is_in_begun_series(name) || present.is_empty() || is_unfinished(model_dir) {
             return Err(error);
         }
 

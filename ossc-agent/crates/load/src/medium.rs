@@ -105,7 +105,7 @@ impl MemoryFacts {
     pub fn of_objects(spec: &LoadSpec, objects: &[Object]) -> Self {
         // Leave out the layers of OCI images, because they are always unpacked into the model directory.
         let objects: Vec<_> =
-            objects.iter().filter(|it| !it.is_layer() && !it.is_unpacked()).cloned().collect();
+            objects.iter().filter(|object| !object.is_layer() && !object.is_unpacked()).cloned().collect();
         let whole = ossc_base::total_size(&objects);
         let missing = missing_files(&spec.files.model_dir, objects.clone()).unwrap_or(objects);
         let needed = space_needed(missing.iter().map(|object| object.size));
@@ -117,9 +117,11 @@ impl MemoryFacts {
     pub fn of(spec: &LoadSpec, missing: u64) -> Self {
         let model_dir = &spec.files.model_dir;
         let space = space_of(model_dir);
-        let incoming =
-            fs::read_dir(model_dir.join(STATE_DIR).join(INCOMING_DIR)).into_iter().flatten().flatten();
-        let hidden: u64 = incoming.filter_map(|entry| Some(entry.metadata().ok()?.blocks() * 512)).sum();
+        // A directory or an entry that cannot be read counts as empty.
+        let incoming_dir = model_dir.join(STATE_DIR).join(INCOMING_DIR);
+        let entries = fs::read_dir(incoming_dir).into_iter().flatten().filter_map(std::io::Result::ok);
+        let hidden_files = entries.filter_map(|entry| entry.metadata().ok());
+        let hidden: u64 = hidden_files.map(|metadata| metadata.blocks() * 512).sum();
         let is_tmpfs = space.is_some_and(|space| space.is_memory);
 
         let program = &spec.program_memory;
@@ -186,11 +188,11 @@ impl MemoryFacts {
         // A tmpfs has no dirty limit. Its files are in memory anyway, so only a lack of room counts there.
         let prefers_memory =
             self.dirty_limit.is_some_and(|limit| self.in_memory || missing > limit || avoids_disk);
-        let is_wanted = !has_room || prefers_memory;
+        let wants_memory = !has_room || prefers_memory;
 
         if self.in_memory && missing > usable {
             Err(Error::NotEnoughMemory { need: missing, have: usable })
-        } else if self.on_disk || !is_wanted || self.heeds_setback() {
+        } else if self.on_disk || !wants_memory || self.heeds_setback() {
             Ok(Medium::Disk { suggests_memory: false })
         } else if self.in_memory || self.can_spare() || (!has_room && self.is_worth_trying()) {
             Ok(Medium::Memory)
@@ -205,8 +207,11 @@ impl MemoryFacts {
 
     /// Whether to avoid memory because an earlier load into memory went wrong. That requires an alternative that works.
     fn heeds_setback(self) -> bool {
+        if self.in_memory {
+            return false;
+        }
+
         match self.setback {
-            _ if self.in_memory => false,
             Some(Setback::Killed) => self.has_room() || self.can_stream,
             Some(Setback::Interrupted) => self.has_room() && !self.declines_copy,
             None => false,
@@ -223,16 +228,17 @@ impl MemoryFacts {
     /// reclaim the memory of these files.
     fn can_spare(self) -> bool {
         let free = self.free_memory.min(self.program_limit);
-        let models = |count: u64, further: u64| self.whole.saturating_mul(count).saturating_add(further);
+        let model_sizes_plus =
+            |count: u64, extra_bytes: u64| self.whole.saturating_mul(count).saturating_add(extra_bytes);
         let for_program = match self.usage {
             MemoryUse::Gpu => free / 2,
             // The program needs one copy of the model, and twice the model's size for its context.
-            MemoryUse::Copy => models(3, LLAMA_CPP_BYTES),
+            MemoryUse::Copy => model_sizes_plus(3, LLAMA_CPP_BYTES),
             // The program sizes its cache by the free memory, so each byte of the model would shrink that cache. Take
             // only 1 %, by which the free memory varies anyway.
             MemoryUse::AllFree => free - free / 100,
             // Weights in float32 take twice the size of bfloat16, and the context takes as much again.
-            MemoryUse::Conversion => models(4, PYTORCH_BYTES),
+            MemoryUse::Conversion => model_sizes_plus(4, PYTORCH_BYTES),
         };
         self.missing <= free.saturating_sub(for_program)
     }

@@ -78,7 +78,7 @@ impl Plan<'_> {
         }
 
         let cold_bytes =
-            ossc_base::total_size(self.listing.all_objects().filter(|it| cold.contains(&it.name)));
+            ossc_base::total_size(self.listing.all_objects().filter(|object| cold.contains(&object.name)));
         let whole = ossc_base::total_size(self.listing.all_objects());
         let facts = MemoryFacts::of_objects(self.spec(), &self.listing.objects);
         Some(facts.with_cold_bytes(cold_bytes, whole).with_replaced_bytes(replaced_bytes))
@@ -136,7 +136,8 @@ impl Plan<'_> {
     fn large_missing_files(&self) -> HashSet<String> {
         let listing = &self.listing;
         let model_dir = self.destination.model_dir();
-        let large = listing.objects.iter().filter(|it| is_large(it)).map(|object| object.name.clone());
+        let large =
+            listing.objects.iter().filter(|object| is_large(object)).map(|object| object.name.clone());
         if listing.hub.is_some() || update::is_first_load(model_dir, &listing.objects) {
             return large.collect();
         }
@@ -154,8 +155,9 @@ impl Plan<'_> {
     /// snapshot cannot be rolled back.
     fn has_fixed_files(&self) -> bool {
         self.listing.hub.as_ref().is_some_and(|hub| {
+            let is_modelscope = hub.cache.hub == Hub::ModelScope;
             hub.cache.has_no_symlinks
-                || hub.cache.hub == Hub::ModelScope && update::replaces_commit(self.spec(), &self.listing)
+                || (is_modelscope && update::replaces_commit(self.spec(), &self.listing))
         })
     }
 }
@@ -170,14 +172,18 @@ pub fn may_need_library(spec: &LoadSpec) -> bool {
         let commit = ossc_hub_cache::cached_commit(cache)?;
         let snapshot = ossc_hub_cache::snapshot_dir(cache, &commit);
         let weights = all_files(&snapshot).filter(|name| is_weights(name, 0));
-        let bytes: u64 =
-            weights.flat_map(|name| snapshot.join(name).metadata()).map(|about| about.len()).sum();
+        let metadata = weights.filter_map(|name| snapshot.join(name).metadata().ok());
+        let bytes: u64 = metadata.map(|metadata| metadata.len()).sum();
         (bytes > 0 && HubFiles::new(cache, commit).has_whole_version()).then_some(bytes)
     };
 
     let is_for_disk = |bytes| matches!(MemoryFacts::of(spec, bytes).choose(), Ok(Medium::Disk { .. }));
     let stays_on_disk = spec.hub_cache.as_ref().and_then(cached_bytes).is_some_and(is_for_disk);
-    !spec.on_disk && (!stays_on_disk || has_placeholders(&spec.files.model_dir))
+    if spec.on_disk {
+        return false;
+    }
+
+    !stays_on_disk || has_placeholders(&spec.files.model_dir)
 }
 
 /// Whether a program has weights of this directory open or mapped. This finds programs that ossc has not started.

@@ -58,8 +58,9 @@ pub(super) fn has_own_leftovers(model_dir: &Path) -> bool {
 /// Whether this process may change the model directory and its state, or create them.
 #[must_use]
 pub fn is_writable(model_dir: &Path) -> bool {
-    let is_open = |path: &Path| matches!(eaccess(path, AccessFlags::W_OK), Ok(()) | Err(Errno::ENOENT));
-    is_open(model_dir) && is_open(&model_dir.join(STATE_DIR))
+    let is_writable_or_absent =
+        |path: &Path| matches!(eaccess(path, AccessFlags::W_OK), Ok(()) | Err(Errno::ENOENT));
+    is_writable_or_absent(model_dir) && is_writable_or_absent(&model_dir.join(STATE_DIR))
 }
 
 /// Whether the model directory is in use by an unfinished load, or is locked by a process that has no socket in the
@@ -73,7 +74,8 @@ fn is_taken(model_dir: &Path) -> bool {
         // returns the state directory to a user.
         let owner = owner_of(&state).map(Uid::as_raw);
         entries.any(|entry| {
-            entry.metadata().is_ok_and(|it| it.file_type().is_socket() && Some(it.uid()) == owner)
+            let Ok(metadata) = entry.metadata() else { return false };
+            metadata.file_type().is_socket() && Some(metadata.uid()) == owner
         })
     };
     is_loading || (ossc_modeldir::is_locked(model_dir) && !has_socket())

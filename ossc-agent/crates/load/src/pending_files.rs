@@ -63,8 +63,10 @@ pub struct PendingFiles {
     incomplete: BTreeSet<FileId>,
     /// Files that the object store refuses or that failed, with the reason.
     refused: BTreeMap<FileId, String>,
-    /// The fetcher's step count, and when it last changed.
-    last_activity: (u64, Instant),
+    /// The fetcher's count of steps at the last check.
+    last_steps: u64,
+    /// When a check last found that count changed.
+    last_activity: Instant,
 }
 
 impl PendingFiles {
@@ -81,7 +83,8 @@ impl PendingFiles {
                 .collect(),
             refused: BTreeMap::new(),
             // The timeout starts at the first check, because the setup before it may be slow.
-            last_activity: (u64::MAX, Instant::now()),
+            last_steps: u64::MAX,
+            last_activity: Instant::now(),
         }
     }
 
@@ -122,19 +125,20 @@ impl PendingFiles {
     /// Gives up on all files if the fetcher made no progress for too long. Call this several times a second.
     pub fn give_up_if_idle(&mut self, fetcher: &Fetcher, timeouts: IdleTimeouts) {
         let (steps, failure) = fetcher.activity();
-        if steps != self.last_activity.0 {
-            self.last_activity = (steps, Instant::now());
+        if steps != self.last_steps {
+            self.last_steps = steps;
+            self.last_activity = Instant::now();
             return;
         }
 
-        let is_refused = failure.refused_at.is_some_and(|time| time > self.last_activity.1);
+        let is_refused = failure.refused_at.is_some_and(|time| time > self.last_activity);
         let timeout = match (is_refused, self.is_within_file(fetcher)) {
             (true, false) => timeouts.refused,
             (true, true) => timeouts.refused_within_file,
             (false, false) => timeouts.at_start,
             (false, true) => timeouts.within_file,
         };
-        if self.last_activity.1.elapsed() >= timeout {
+        if self.last_activity.elapsed() >= timeout {
             let seconds = timeout.as_secs();
             let cause = failure.cause;
             let why = format!("no data received for {seconds} s (--reader-timeout): {cause}");
@@ -149,7 +153,8 @@ impl PendingFiles {
     fn is_within_file(&self, fetcher: &Fetcher) -> bool {
         let Progress { bytes_ready, bytes_in_flight, .. } = fetcher.progress();
         let complete = self.model.files().iter().filter(|file| file.is_complete());
-        bytes_ready > complete.map(|file| file.size()).sum() || bytes_in_flight > 0
+        let complete_bytes: u64 = complete.map(|file| file.size()).sum();
+        bytes_ready > complete_bytes || bytes_in_flight > 0
     }
 
     /// Calls [`Self::give_up_if_idle`], and checks that the load can continue.
@@ -161,7 +166,10 @@ impl PendingFiles {
             return Err(ossc_modeldir::Error::io("write to", self.model.model_dir())(source).into());
         }
         self.give_up_if_idle(fetcher, timeouts);
-        self.completion_error().map_or(Ok(()), Err)
+        match self.completion_error() {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 
     fn name(&self, file: FileId) -> Option<String> {
@@ -176,7 +184,8 @@ impl PendingFiles {
     /// The error that ends the load, if all of the files are refused.
     pub fn completion_error(&self) -> Option<Error> {
         let Self { model, incomplete, refused, .. } = self;
-        if !incomplete.iter().all(|file| refused.contains_key(file)) {
+        let are_all_refused = incomplete.iter().all(|file| refused.contains_key(file));
+        if !are_all_refused {
             return None;
         }
 

@@ -72,9 +72,9 @@ impl Placement {
             hub.show_all(&self.model, holds_locks).map_err(io::Error::other)?;
         }
 
-        let of_load = |(name, id)| Some((name, Arc::clone(load.file(id)?)));
-        let is_needed = |(_, file): &(_, Arc<File>)| !file.is_visible();
-        Ok(ids.into_iter().filter_map(of_load).filter(is_needed).collect())
+        let with_file_of_load = |(name, id)| Some((name, Arc::clone(load.file(id)?)));
+        let is_hidden = |(_, file): &(_, Arc<File>)| !file.is_visible();
+        Ok(ids.into_iter().filter_map(with_file_of_load).filter(is_hidden).collect())
     }
 
     /// Whether the client of the program waits at its locks.

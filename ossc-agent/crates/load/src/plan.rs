@@ -404,7 +404,10 @@ impl<'a> Planner<'a> {
     async fn check_update(&self, mut candidate: Candidate) -> Result<Candidate> {
         let Candidate { listing, destination, .. } = &mut candidate;
         // A cache gives each URL a directory of its own.
-        let shared_dir = (!matches!(self.purpose, Purpose::Cache(_))).then(|| destination.model_dir());
+        let shared_dir = match self.purpose {
+            Purpose::Cache(_) => None,
+            _ => Some(destination.model_dir()),
+        };
         base_model::check(self.spec, &self.client, listing, shared_dir)?;
 
         let loader = match self.purpose {
@@ -422,7 +425,8 @@ impl<'a> Planner<'a> {
 
         // Hide the excluded files in subfolders, such as `original`, from the check. The engine cannot use the weights
         // there as its model.
-        let side_files: Vec<_> = listing.excluded.extract_if(.., |it| it.name.contains('/')).collect();
+        let side_files: Vec<_> =
+            listing.excluded.extract_if(.., |object| object.name.contains('/')).collect();
         for earlier in cache.replaced() {
             update::check(self.spec, &Destination::Directory(earlier), &self.client, listing, loader).await?;
         }
@@ -434,7 +438,7 @@ impl<'a> Planner<'a> {
     fn find_copy(&self, basis: Basis, excluded: &[Object]) -> Result<Option<Candidate>> {
         let spec = self.spec;
         let destination = self.destination();
-        let is_takeover = matches!(self.purpose, Purpose::Agent(Agent { is_takeover: true, .. }));
+        let is_takeover = matches!(self.purpose, Purpose::Agent(agent) if agent.is_takeover);
 
         let listing = match (self.purpose, basis) {
             // Only an agent skips the listing for a commit. A download lists even a commit, because its patterns may

@@ -43,8 +43,9 @@ pub(crate) fn pinned_listing(spec: &LoadSpec) -> Option<Listing> {
 /// The load's pinned version, if its disk copy is complete. After a reboot, the disk copy is all that remains of a
 /// model in memory.
 pub(crate) fn pinned_copy(spec: &LoadSpec, destination: &Destination) -> Option<Listing> {
-    let copy = complete_listing(spec, destination).ok()??;
-    (spec.version.is_some() && is_pinned_version(spec, &copy.objects)).then_some(copy)
+    let Ok(Some(copy)) = complete_listing(spec, destination) else { return None };
+    let is_pinned = spec.version.is_some() && is_pinned_version(spec, &copy.objects);
+    is_pinned.then_some(copy)
 }
 
 /// The complete model of an earlier load, if the load names a version that cannot change.
@@ -52,8 +53,9 @@ pub(crate) fn pinned_copy(spec: &LoadSpec, destination: &Destination) -> Option<
 /// The version of a CSI volume cannot change, and neither can a commit of a hub.
 pub(crate) fn immutable_listing(spec: &LoadSpec, destination: &Destination) -> Result<Option<Listing>> {
     if spec.volume.is_some() {
-        let is_complete = |it: &Listing| {
-            missing_files(&spec.files.model_dir, it.objects.clone()).is_ok_and(|all| all.is_empty())
+        let is_complete = |listing: &Listing| {
+            missing_files(&spec.files.model_dir, listing.objects.clone())
+                .is_ok_and(|missing| missing.is_empty())
         };
         Ok(pinned_listing(spec).filter(is_complete))
     } else if destination.cache().is_some_and(|cache| is_commit(&cache.revision)) {
@@ -66,16 +68,20 @@ pub(crate) fn immutable_listing(spec: &LoadSpec, destination: &Destination) -> R
 /// The model of an earlier load of the same URL, if it is complete.
 pub(crate) fn complete_listing(spec: &LoadSpec, destination: &Destination) -> Result<Option<Listing>> {
     let Ok(listing) = listing(spec, destination) else { return Ok(None) };
+    // Only the listing of a hub's cache can be empty, and then no file is left to check.
     if listing.objects.is_empty() {
         return Ok(Some(listing));
     }
 
     if destination.cache().is_none() {
+        let loaded =
+            loaded_files(destination.model_dir(), &locations(spec), &listing.objects).unwrap_or_default();
         // An unfinished update may have recorded files of this URL, while programs still see the version from another
         // URL.
-        let loaded = loaded_files(destination.model_dir(), &locations(spec), &listing.objects);
-        let sources: HashSet<_> = listing.objects.iter().map(|object| object.source.0).collect();
-        if sources.len() < spec.sources.len() || loaded.iter().flatten().any(|file| file.is_superseded) {
+        let shows_other_version = loaded.iter().any(|file| file.is_superseded);
+        let recorded_sources: HashSet<_> = listing.objects.iter().map(|object| object.source.0).collect();
+        let has_unrecorded_source = recorded_sources.len() < spec.sources.len();
+        if has_unrecorded_source || shows_other_version {
             return Ok(None);
         }
     }
@@ -86,7 +92,7 @@ pub(crate) fn complete_listing(spec: &LoadSpec, destination: &Destination) -> Re
         destination.cache().is_none()
             && ossc_modeldir::compare_read_only(destination.model_dir(), &missing).is_some()
     };
-    let is_complete = is_copied(spec, destination, missing.clone())? || are_intact();
+    let is_complete = missing.is_empty() || is_copied(spec, destination, missing.clone())? || are_intact();
     Ok(is_complete.then_some(listing))
 }
 
@@ -113,10 +119,15 @@ pub(crate) fn listing(spec: &LoadSpec, destination: &Destination) -> Result<List
         objects.retain(|object| !ossc_origin::is_default_excluded(&object.name));
     }
 
-    match HubFiles::select_recorded(cache, &mut objects, &mut excluded) {
-        Some((hub, true)) => Ok(Listing { excluded, hub: Some(hub), ..Listing::recorded(objects) }),
-        Some((_, false)) => Ok(Listing::recorded(Vec::new())),
-        None => Err(Error::NothingRecorded { model_dir }),
+    let Some((hub, is_commit_recorded)) = HubFiles::select_recorded(cache, &mut objects, &mut excluded)
+    else {
+        return Err(Error::NothingRecorded { model_dir });
+    };
+    if is_commit_recorded {
+        Ok(Listing { excluded, hub: Some(hub), ..Listing::recorded(objects) })
+    } else {
+        // The hub's client downloaded this commit, so no record describes its files.
+        Ok(Listing::recorded(Vec::new()))
     }
 }
 
@@ -133,7 +144,12 @@ pub(crate) fn local_listing(spec: &LoadSpec, destination: &Destination) -> Optio
     // Another program may have filled a directory that has no records.
     let is_of_other_program = loaded.is_empty() && all_files(model_dir).next().is_some();
     let is_superseded = loaded.iter().any(|file| file.is_superseded);
-    (!is_superseded && (has_own_files || is_of_other_program)).then(|| Listing::recorded(objects))
+    if is_superseded {
+        return None;
+    }
+
+    let is_usable = has_own_files || is_of_other_program;
+    is_usable.then(|| Listing::recorded(objects))
 }
 
 /// The objects that an earlier load of the same URL recorded, in the model directory or else in its disk copy.
@@ -159,14 +175,20 @@ pub fn missing_files(model_dir: &Path, objects: Vec<Object>) -> Result<Vec<Objec
         matches!(file.state, Completeness::Complete { .. }) && file.object.etag == object.etag
     };
     let files = ossc_modeldir::inspect(model_dir, "", objects)?.files.into_iter();
-    let missing = files.filter(|(object, file)| !file.as_ref().is_ok_and(|file| is_complete(object, file)));
+    let missing = files.filter(|(object, inspected)| match inspected {
+        Ok(file) => !is_complete(object, file),
+        Err(_) => true,
+    });
     Ok(missing.map(|(object, _)| object).collect())
 }
 
 /// Whether the copy on a disk has a complete file for each of these objects.
 pub(crate) fn is_copied(spec: &LoadSpec, destination: &Destination, objects: Vec<Object>) -> Result<bool> {
+    if objects.is_empty() {
+        return Ok(true);
+    }
+
     match copy_dir(spec, destination) {
-        _ if objects.is_empty() => Ok(true),
         Some(copy_dir) => Ok(missing_files(copy_dir, objects)?.is_empty()),
         None => Ok(false),
     }

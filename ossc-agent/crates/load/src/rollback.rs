@@ -18,8 +18,9 @@ pub(crate) const UNKNOWN_PID: u32 = 0;
 impl Destination {
     /// Finds a running process among `readers`, or among the processes that read an earlier attempt at the update.
     pub fn living_reader(&self, readers: &[u32]) -> Option<u32> {
-        let own = readers.iter().copied().find(|pid| *pid == UNKNOWN_PID || ossc_sys::procfs::is_alive(*pid));
-        own.or_else(|| ossc_modeldir::reader_of_update(self.model_dir()))
+        let own_reader =
+            readers.iter().copied().find(|pid| *pid == UNKNOWN_PID || ossc_sys::procfs::is_alive(*pid));
+        own_reader.or_else(|| ossc_modeldir::reader_of_update(self.model_dir()))
     }
 
     /// Records the programs that have read an update. The next loads need this record if this load is killed or fails.
@@ -59,10 +60,11 @@ impl Destination {
         }
 
         let loaded = loaded_files(self.model_dir(), &listing::locations(spec), &[]).ok()?;
+        let has_previous_version =
+            loaded.iter().any(|file| file.is_previous && file.object.key.starts_with(spec.key_prefix()));
+        let is_superseded = loaded.iter().any(|file| file.is_superseded);
         let is_abandoned =
-            loaded.iter().any(|it| it.is_previous && it.object.key.starts_with(spec.key_prefix()))
-                && !loaded.iter().any(|file| file.is_superseded)
-                && !ossc_modeldir::is_locked(self.model_dir());
+            has_previous_version && !is_superseded && !ossc_modeldir::is_locked(self.model_dir());
         is_abandoned.then(|| loaded.into_iter().map(|file| file.object).collect())
     }
 
@@ -71,7 +73,8 @@ impl Destination {
     #[must_use]
     pub fn has_load_to_withdraw(&self, spec: &LoadSpec) -> bool {
         let loaded = || loaded_files(self.model_dir(), &listing::locations(spec), &[]).unwrap_or_default();
-        has_placeholders(self.model_dir()) && (self.moves_files() || loaded().iter().any(|it| it.is_previous))
+        let has_previous_version = || loaded().iter().any(|file| file.is_previous);
+        has_placeholders(self.model_dir()) && (self.moves_files() || has_previous_version())
     }
 
     /// Makes the earlier version visible again, after the program of an incomplete load has ended. `commit` is the

@@ -56,8 +56,8 @@ impl<'a> Seed<'a> {
         }
 
         let records = ossc_modeldir::file_records(model_dir).unwrap_or_default();
-        let records =
-            records.iter().filter(|it| it.is_complete()).map(|it| (it.object().name.as_str(), it)).collect();
+        let complete = records.iter().filter(|record| record.is_complete());
+        let records = complete.map(|record| (record.object().name.as_str(), record)).collect();
         let files = match &mut self.listing {
             Some(listing) => open_in_cache(spec, listing, &records),
             None => open_in_directory(spec, &records),
@@ -99,22 +99,24 @@ fn open_in_cache(spec: &LoadSpec, listing: &mut Listing, records: &Records<'_>) 
         spec.files.block_size.unwrap_or_else(|| BlockSize::for_model(total_size(&hub.downloaded)));
     let objects: HashMap<_, _> = hub.downloaded.iter().map(|object| (&object.name, object)).collect();
 
-    let complete = |(name, size, file): (String, u64, File)| {
+    let to_complete_file = |(name, size, file): (String, u64, File)| {
         let object: &Object = objects.get(&name).filter(|object| object.size == size)?;
         let layout = Layout::new(size, block_size)?;
         let crcs = match records.get(name.as_str()).filter(|record| record.object().etag == object.etag) {
             Some(record) if !is_unchanged(record, &file) => return None,
             Some(record) if record.blocks().0 == layout => record.blocks().1,
-            _ => object.digest.as_ref().map(|_| &[][..])?,
+            // Without checksums for the blocks, offer the file only if the object has a digest.
+            _ if object.digest.is_some() => &[][..],
+            _ => return None,
         };
         Some(CompleteFile::new(object.clone(), layout, file, crcs))
     };
-    Some(hub.open_downloaded().into_iter().filter_map(complete).collect())
+    Some(hub.open_downloaded().into_iter().filter_map(to_complete_file).collect())
 }
 
 /// Whether a file still matches its record. An unknown inode is accepted, because a copied directory, as in a container
 /// image, has different inodes than were recorded.
 fn is_unchanged(record: &FileRecord, file: &File) -> bool {
-    file.metadata().is_ok_and(|about| about.len() == record.object().size)
+    file.metadata().is_ok_and(|metadata| metadata.len() == record.object().size)
         && !matches!(record.condition_of(file), Condition::Edited | Condition::Damaged)
 }

@@ -66,9 +66,11 @@ impl Setback {
 /// Whether the text of the [`OOM`] marker shows a kill. Either the watcher process saw the kill, or the watcher
 /// vanished and the machine's count of kills has risen since.
 fn shows_kill(text: &str) -> bool {
-    let Some((boot, kills)) = text.split_once(' ') else { return text == KILLED };
+    let Some((boot, recorded_kills)) = text.split_once(' ') else { return text == KILLED };
+    let Ok(recorded_kills) = recorded_kills.parse::<u64>() else { return false };
+
     let is_same_boot = boot_id().is_ok_and(|id| id == boot);
-    is_same_boot && kills.parse().is_ok_and(|kills: u64| OomCounter::of_machine().kills() > kills)
+    is_same_boot && OomCounter::of_machine().kills() > recorded_kills
 }
 
 /// Records that the model is in memory, and that none of the machine's first `machine_kills` OOM kills hit its program.

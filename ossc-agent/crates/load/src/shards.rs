@@ -83,10 +83,11 @@ impl ShardCheck {
 
         for index in &self.indexes {
             let Some(bytes) = self.read_index(model, index) else { continue };
-            let is_there =
-                |shard: &&String| self.model_dir.join(shard).metadata().is_ok_and(|it| it.len() > 0);
+            let is_on_disk = |shard: &&String| {
+                self.model_dir.join(shard).metadata().is_ok_and(|metadata| metadata.len() > 0)
+            };
             let shards = shards_of(index, &bytes);
-            names.extend(shards.iter().filter(is_there).cloned());
+            names.extend(shards.iter().filter(is_on_disk).cloned());
             indexed.extend(shards);
 
             self.warn_of_foreign_unsplit_file(index);
@@ -168,7 +169,8 @@ pub(super) fn shards_of(index: &str, bytes: &[u8]) -> Names {
     let Ok(Index { weight_map }) = serde_json::from_slice(bytes) else { return Names::new() };
     let leaves: BTreeSet<&str> = weight_map.values().map(|name| name.trim_start_matches("./")).collect();
     let valid = leaves.into_iter().filter(|leaf| ossc_base::validate_object_name(leaf).is_ok());
-    valid.map(|leaf| format!("{}{leaf}", split_folder(index).0)).collect()
+    let (folder, _) = split_folder(index);
+    valid.map(|leaf| format!("{folder}{leaf}")).collect()
 }
 
 /// Whether the folder contains the model as one unsplit file, such as `model.safetensors`. Engines prefer that file to
@@ -186,8 +188,8 @@ pub(super) fn find_gap(index: &str, bytes: &[u8], names: &Names) -> Option<Gap> 
     }
 
     let description = format!("{index} lists missing shards: {}", summarize_names(&missing, missing.len()));
-    let has_weights =
-        names.iter().any(|name| split_folder(name).0 == split_folder(index).0 && is_weights(name, 0));
+    let is_beside_index = |name: &str| split_folder(name).0 == split_folder(index).0;
+    let has_weights = names.iter().any(|name| is_beside_index(name) && is_weights(name, 0));
     Some(Gap {
         description: escape_control(&description),
         has_other_weights: missing.len() == shards.len() && has_weights,
@@ -203,14 +205,15 @@ pub(super) fn find_numbering_gap<'a>(
     names: &Names,
     indexed: &Names,
 ) -> Option<String> {
-    let mut sizes = HashMap::<_, usize>::new();
+    let mut shards_per_series = HashMap::<_, usize>::new();
     for series in names.iter().filter_map(|name| series_of(name)) {
-        *sizes.entry(series).or_default() += 1;
+        *shards_per_series.entry(series).or_default() += 1;
     }
 
     listed.filter(|name| is_weights(name, 0) && !indexed.contains(*name)).find_map(|name| {
-        let series @ (_, count) = series_of(name)?;
-        let found = sizes.get(&series).filter(|found| **found < count)?;
+        let series = series_of(name)?;
+        let (_, count) = series;
+        let found = shards_per_series.get(&series).filter(|found| **found < count)?;
         Some(escape_control(&format!("{name} is one of {count} shards, and only {found} of them exist")))
     })
 }

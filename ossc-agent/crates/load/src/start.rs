@@ -43,7 +43,10 @@ pub async fn start<R: Readers>(
     readers: &R,
     monitor: &mut dyn UnpackMonitor,
 ) -> Result<ControlFlow<R::Complete, Load>> {
-    let mut plan = unpack(plan.roll_back()?, monitor).await?.roll_back()?;
+    let plan = plan.roll_back()?;
+    let plan = unpack(plan, monitor).await?;
+    // If the unpacking failed, the plan may have fallen back to a version that needs a rollback too.
+    let mut plan = plan.roll_back()?;
     plan.log_setback();
     if let WaitMode::Preload(_) = plan.spec().wait_mode {
         plan.cold_files = plan.cold_files();
@@ -82,7 +85,7 @@ pub async fn start<R: Readers>(
     let policy = spec.wait_mode.policy();
     let peers = match purpose {
         // The files are restored from the disk copy. Do not fetch or use peers, because the store may not be reachable.
-        Purpose::Agent(_) if is_recorded && needs_copy(spec, &destination, &layout.model)? => PeerUse::Off,
+        Purpose::Agent(_) if is_recorded && needs_copy(spec, &destination, &layout.stored)? => PeerUse::Off,
         Purpose::Agent(_) => PeerUse::Required,
         _ => PeerUse::Optional,
     };
@@ -134,7 +137,10 @@ fn gating_of(purpose: Purpose<'_>) -> Gating {
 
 /// Unpacks the layers whose files the destination lacks.
 async fn unpack<'a>(plan: Plan<'a>, monitor: &mut dyn UnpackMonitor) -> Result<Plan<'a>> {
-    if !plan.uses_source() || !plan.listing.objects.iter().any(|it| it.is_layer() || it.is_unpacked()) {
+    let comes_from_layers =
+        plan.listing.objects.iter().any(|object| object.is_layer() || object.is_unpacked());
+    let needs_unpacking = plan.uses_source() && comes_from_layers;
+    if !needs_unpacking {
         return Ok(plan);
     }
 

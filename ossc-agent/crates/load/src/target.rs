@@ -49,9 +49,13 @@ pub(super) fn resolve(spec: &LoadSpec, kind: Target, objects: &mut [Object]) -> 
 /// Returns the file name of `target`, if the target names a file and not a directory. That is the case if it is an
 /// existing file, or if it does not exist and has the object's extension.
 fn file_name<'a>(target: &'a Path, object: &str) -> Option<&'a str> {
-    let has_extension = target.extension().is_some_and(|own| Some(own) == Path::new(object).extension());
+    let has_same_extension =
+        target.extension().is_some_and(|extension| Some(extension) == Path::new(object).extension());
     let has_slash = target.as_os_str().as_encoded_bytes().ends_with(b"/");
-    let is_file = target.metadata().map_or(has_extension && !has_slash, |found| found.is_file());
+    let is_file = match target.metadata() {
+        Ok(metadata) => metadata.is_file(),
+        Err(_) => has_same_extension && !has_slash,
+    };
     if is_file { target.file_name()?.to_str() } else { None }
 }
 

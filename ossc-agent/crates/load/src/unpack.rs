@@ -90,8 +90,11 @@ impl Unpacker<'_> {
 
         // An earlier version in another directory may hold some of the layers. The files of these layers are later
         // copied from there.
-        let layers =
-            listing.objects.iter().filter(|it| it.is_layer()).filter_map(|it| self.client.layer_of(it));
+        let layers = listing
+            .objects
+            .iter()
+            .filter(|object| object.is_layer())
+            .filter_map(|object| self.client.layer_of(object));
         for layer in layers {
             if let Some(index) = self.spec.other_copies.iter().find_map(|other| layer_index(other, &layer.id))
             {
@@ -105,8 +108,11 @@ impl Unpacker<'_> {
         // Make two rounds, because the contents of one layer can show that the other layers of the image must be
         // unpacked too.
         for _ in 0..2 {
-            let layers =
-                listing.objects.iter().filter(|it| it.is_layer()).filter_map(|it| self.client.layer_of(it));
+            let layers = listing
+                .objects
+                .iter()
+                .filter(|object| object.is_layer())
+                .filter_map(|object| self.client.layer_of(object));
             let jobs: BTreeMap<_, _> =
                 layers.map(|layer| (layer.id.clone(), Job { layer, wanted: None })).collect();
             if !jobs.is_empty() {
@@ -151,8 +157,12 @@ impl Unpacker<'_> {
     /// The files of layers that are neither in the directory nor in another copy. After a reboot, this reads the files
     /// that were not flushed.
     async fn missing_files(self, listing: &Listing) -> Result<Vec<Object>> {
-        let objects: Vec<_> =
-            listing.objects.iter().filter(|it| it.is_unpacked() && it.size > 0).cloned().collect();
+        let objects: Vec<_> = listing
+            .objects
+            .iter()
+            .filter(|object| object.is_unpacked() && object.size > 0)
+            .cloned()
+            .collect();
         let model_dir = self.model_dir.to_owned();
         let others = self.spec.other_copies.clone();
 
@@ -160,9 +170,9 @@ impl Unpacker<'_> {
             let mut missing = recorded::missing_files(&model_dir, objects.clone()).unwrap_or(objects);
             for other in &others {
                 let recorded = ossc_modeldir::complete_etags(other).unwrap_or_default();
-                let (there, rest): (Vec<_>, _) =
-                    missing.iter().cloned().partition(|it| recorded.contains(it.etag.as_str()));
-                if compare_read_only(other, &there).is_some() {
+                let (in_other_copy, rest): (Vec<_>, _) =
+                    missing.iter().cloned().partition(|object| recorded.contains(object.etag.as_str()));
+                if compare_read_only(other, &in_other_copy).is_some() {
                     missing = rest;
                 }
             }
@@ -188,7 +198,8 @@ impl Unpacker<'_> {
         self.announce(total_size(&objects));
 
         let layers = Arc::new(LayerStreams::start(self.spec, self.client, &files, objects)?);
-        let fetcher = AbortOnDrop(&layers.fetcher);
+        let fetcher = &layers.fetcher;
+        let _abort_on_drop = AbortOnDrop(fetcher);
         monitor.unpacking_started(&layers);
 
         let start = |(job, layer): (Job, &Arc<File>)| {
@@ -211,19 +222,22 @@ impl Unpacker<'_> {
                 },
                 _ = tick.tick(), if failure.is_none() => {
                     // The decoders do not count as readers of the model.
-                    let progress = LoadProgress { held: 0, ..fetcher.0.load_progress() };
+                    let progress = LoadProgress { held: 0, ..fetcher.load_progress() };
                     monitor.unpacking_progressed(&progress).is_break().then_some(Error::Cancelled)
                 }
             };
             // Keep looping until the other threads have removed their files.
             if let Some(error) = error {
                 failure.get_or_insert(error);
-                fetcher.0.abort();
+                fetcher.abort();
             }
         }
 
         monitor.unpacking_ended();
-        failure.map_or(Ok(fetcher.0.load_progress().fetched), Err)
+        match failure {
+            Some(error) => Err(error),
+            None => Ok(fetcher.load_progress().fetched),
+        }
     }
 
     fn announce(self, bytes: u64) {
@@ -269,12 +283,12 @@ fn unpack_layer(
     };
 
     for _ in 0..TRIES {
-        let (has_digest, unpacked) =
+        let (matches_digest, unpacked) =
             layers.read(stream, |bytes| archive::unpack(bytes, layer, files, &is_wanted))?;
         let reason = match unpacked {
             Err(Fault::Local(error)) => return Err(error.into()),
             Err(Fault::Invalid(reason)) => reason,
-            Ok(_) if !has_digest => "its bytes do not match its SHA-256".to_owned(),
+            Ok(_) if !matches_digest => "its bytes do not match its SHA-256".to_owned(),
             Ok((entries, unpacked)) => {
                 let index = serde_json::to_vec(&entries).unwrap_or_default();
                 files.keep_layer(&layer.id, &index, unpacked)?;

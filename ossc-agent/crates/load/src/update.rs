@@ -58,7 +58,7 @@ pub(super) struct Comparison {
     outdated: Vec<String>,
     /// Excluded shards whose other shards the load replaces. They must be removed, so that shards of two versions are
     /// not mixed.
-    pub(super) mixed: Vec<String>,
+    pub(super) stale_shards: Vec<String>,
 }
 
 impl Comparison {
@@ -169,8 +169,8 @@ pub(crate) async fn check(
         return Ok(());
     }
     let directories = [Some(destination.model_dir()), recorded::copy_dir(spec, destination)];
-    let mut found = directories.into_iter().flatten().map(|dir| compare(spec, dir, listing, loader));
-    let Some(mut comparison) = found.find(|it| it.update.has_weights()) else {
+    let mut comparisons = directories.into_iter().flatten().map(|dir| compare(spec, dir, listing, loader));
+    let Some(mut comparison) = comparisons.find(|comparison| comparison.update.has_weights()) else {
         return Ok(());
     };
 
@@ -184,7 +184,8 @@ pub(crate) async fn check(
         if fault.is_none() && is_replacement && !is_share {
             // Check only the files whose size has changed. Retrained weights have the same size as the loaded weights,
             // so they need no request.
-            let resized = listing.objects.iter().filter(|it| update.loaded.get(&it.name) != Some(&it.size));
+            let resized =
+                listing.objects.iter().filter(|object| update.loaded.get(&object.name) != Some(&object.size));
             fault = truncated::find(client, destination.model_dir(), resized).await;
         }
         if let Some(fault) = fault {
@@ -198,7 +199,10 @@ pub(crate) async fn check(
 
     // If the old version must be removed to make room, first check that the new version can be read. A successful
     // listing does not prove that permission.
-    let fetched = listing.objects.iter().filter(|it| update.fetched.contains(&it.name) && !it.is_unpacked());
+    let fetched = listing
+        .objects
+        .iter()
+        .filter(|object| update.fetched.contains(&object.name) && !object.is_unpacked());
     if let Some(largest) = fetched.clone().max_by_key(|object| object.size)
         && !FreeSpace::has_room(&directory, ossc_base::total_size(fetched))
     {
@@ -227,9 +231,11 @@ pub(super) async fn check_unchanged(spec: &LoadSpec, client: &Client, model: &Mo
     }
 
     let listing = client.list_with_archived().await?;
-    let current: HashMap<_, _> = listing.objects.iter().map(|it| (&it.key, &it.etag)).collect();
-    let is_changed =
-        |it: &&Object| is_essential(&it.name, it.size) && current.get(&it.key) != Some(&&it.etag);
+    let listed_etags: HashMap<_, _> =
+        listing.objects.iter().map(|object| (&object.key, &object.etag)).collect();
+    let is_changed = |object: &&Object| {
+        is_essential(&object.name, object.size) && listed_etags.get(&object.key) != Some(&&object.etag)
+    };
 
     // If the version has its own directory, check only the files that it shares with the previous version. Only these
     // files can have been outdated.
@@ -302,7 +308,8 @@ fn compare_with_cache(mut update: Update, hub: &HubFiles, loader: Loader) -> Com
         _ => None,
     };
     if let Some(snapshot) = &snapshot {
-        let with_size = |name: String| snapshot.join(&name).metadata().ok().map(|it| (name, it.len()));
+        let with_size =
+            |name: String| snapshot.join(&name).metadata().ok().map(|metadata| (name, metadata.len()));
         let names = ossc_hub_cache::replaceable_files(&hub.cache, snapshot);
         update.loaded = names.into_iter().filter_map(with_size).collect();
     }
@@ -319,7 +326,7 @@ fn compare_with_cache(mut update: Update, hub: &HubFiles, loader: Loader) -> Com
         snapshot,
         intact,
         outdated: Vec::new(),
-        mixed: Vec::new(),
+        stale_shards: Vec::new(),
     }
 }
 
@@ -335,21 +342,23 @@ fn compare_with_directory(
         listing.excluded.iter().chain(&listing.objects).map(|object| (&object.name, object)).collect();
     let mut loaded = ossc_modeldir::loaded_files(model_dir, &listing::locations(spec), &listing.objects)
         .unwrap_or_default();
-    loaded.retain(|file| loader != Loader::Takeover || file.is_previous);
+    if loader == Loader::Takeover {
+        loaded.retain(|file| file.is_previous);
+    }
 
     let mut intact = HashMap::new();
     let mut outdated = Vec::new();
     for LoadedFile { object, is_intact, is_in_scope, is_other_model, .. } in loaded {
         let successor = listed.get(&object.name);
         let is_excluded =
-            update.excluded.contains_key(&object.name) && successor.is_some_and(|it| it.key == object.key);
+            update.excluded.contains_key(&object.name) && successor.is_some_and(|new| new.key == object.key);
         let is_from_other_url = is_other_model || (loader == Loader::Download && !is_in_scope);
         let is_replaced = update.fetched.contains(&object.name);
         if is_excluded || (is_from_other_url && !is_replaced) {
             update.kept.insert(object.name.clone());
         }
 
-        if successor.is_some_and(|it| it.etag == object.etag) {
+        if successor.is_some_and(|new| new.etag == object.etag) {
             update.fetched.remove(&object.name);
             if is_intact {
                 intact.insert(object.name.clone(), model_dir.join(&object.name));
@@ -363,23 +372,24 @@ fn compare_with_directory(
     let fetched = listing
         .objects
         .iter()
-        .filter(|it| update.fetched.contains(&it.name) && is_weights(&it.name, it.size));
+        .filter(|object| update.fetched.contains(&object.name) && is_weights(&object.name, object.size));
     let series: BTreeSet<_> = fetched.filter_map(|object| series_of(&object.name)).collect();
-    let (mixed, outdated): (Vec<_>, _) =
-        outdated.into_iter().partition(|name| series_of(name).is_some_and(|own| series.contains(&own)));
-    for name in &mixed {
+    let (stale_shards, outdated): (Vec<_>, _) = outdated
+        .into_iter()
+        .partition(|name| series_of(name).is_some_and(|own_series| series.contains(&own_series)));
+    for name in &stale_shards {
         update.kept.remove(name);
     }
 
-    Comparison { update, directory: model_dir.to_owned(), snapshot: None, intact, outdated, mixed }
+    Comparison { update, directory: model_dir.to_owned(), snapshot: None, intact, outdated, stale_shards }
 }
 
 /// Whether a load of these objects replaces no version that programs could use.
 pub(crate) fn is_first_load(model_dir: &Path, objects: &[Object]) -> bool {
     let continues_records = || {
-        let listed: HashSet<_> = objects.iter().map(|it| (&it.name, it.etag.as_str())).collect();
+        let listed: HashSet<_> = objects.iter().map(|object| (&object.name, object.etag.as_str())).collect();
         let recorded = ossc_modeldir::recorded_objects(model_dir).unwrap_or_default();
-        recorded.iter().all(|it| listed.contains(&(&it.name, it.etag.as_str())))
+        recorded.iter().all(|object| listed.contains(&(&object.name, object.etag.as_str())))
     };
     !has_earlier_weights(model_dir) && (continues_records() || ossc_modeldir::has_placeholders(model_dir))
 }

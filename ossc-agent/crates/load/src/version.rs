@@ -114,8 +114,11 @@ pub enum SilenceLimit {
 impl Rules {
     /// The basis on which a local copy may be used after this failure. `None` means that the start fails.
     fn basis_after(self, failure: Failure) -> Option<Basis> {
+        if self.is_in_use {
+            return Some(Basis::Pinned);
+        }
+
         match failure {
-            _ if self.is_in_use => Some(Basis::Pinned),
             Failure::OtherVersion => Some(Basis::Pinned),
             Failure::Outage => self.accepts_outage.then_some(Basis::Outage),
             Failure::TemporaryRefusal => self.accepts_temporary_refusal.then_some(Basis::Outage),

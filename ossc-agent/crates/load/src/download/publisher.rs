@@ -73,18 +73,20 @@ impl Publisher {
             *count = count.saturating_sub(1);
         }
 
-        let must_wait = self.is_update || !self.first.is_empty() || self.missing_weights == Some(0);
+        let awaits_index = !self.first.is_empty();
+        let awaits_second_listing = self.missing_weights == Some(0);
+        let must_wait = self.is_update || awaits_index || awaits_second_listing;
         if must_wait { Ok(Vec::new()) } else { self.show_waiting(load) }
     }
 
     /// Switches to the new version, whose files are all complete. Returns the files for which a program may be waiting.
     pub(super) async fn finish(&mut self, load: &Load, spec: &LoadSpec) -> Result<Vec<Arc<File>>> {
-        let mut awaited = Vec::new();
+        let mut shown_files = Vec::new();
         if self.missing_weights.is_some() && !self.is_update {
             if let Some(source) = &load.source {
                 update::check_shown(spec, source, &load.model).await?;
             }
-            awaited = self.show_waiting(load)?;
+            shown_files = self.show_waiting(load)?;
         }
 
         if self.is_update {
@@ -108,7 +110,7 @@ impl Publisher {
         if let Some(hub) = &load.placement.hub {
             hub.show(load.placement.model.files())?;
         }
-        Ok(awaited)
+        Ok(shown_files)
     }
 
     fn show_waiting(&mut self, load: &Load) -> Result<Vec<Arc<File>>> {

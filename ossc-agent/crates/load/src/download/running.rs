@@ -126,7 +126,8 @@ impl RunningDownload {
         let mut progress = self.load.progress();
         let started = self.load.started;
 
-        if !self.sync || !matches!(result, Ok(true)) {
+        let needs_sync = self.sync && matches!(result, Ok(true));
+        if !needs_sync {
             self.load.placement.model.cancel_sync();
         }
 

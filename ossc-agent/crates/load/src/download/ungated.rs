@@ -56,7 +56,7 @@ impl Readers for Ungated {
 
         let has_cold_files = !plan.cold_files.is_empty();
         let needs_load = |condition| match condition {
-            Condition::Complete { durable, .. } => has_cold_files || spec.sync_at_exit && !durable,
+            Condition::Complete { durable, .. } => has_cold_files || (spec.sync_at_exit && !durable),
             condition => condition == Condition::Unsynced,
         };
         let shard_check = ShardCheck::of(spec, &plan.destination, &plan.listing);
@@ -103,7 +103,7 @@ async fn unverified_if_complete(
 ) -> Result<Option<usize>> {
     let listed: HashSet<&str> =
         listing.objects.iter().chain(&listing.excluded).map(|object| object.name.as_str()).collect();
-    let is_gone = |file: &LoadedFile| file.is_in_scope && !listed.contains(file.object.name.as_str());
+    let is_unlisted = |file: &LoadedFile| file.is_in_scope && !listed.contains(file.object.name.as_str());
 
     let Ok(loaded) = ossc_modeldir::loaded_files(model_dir, &listing::locations(spec), &listing.objects)
     else {
@@ -113,7 +113,7 @@ async fn unverified_if_complete(
     // If identical files came from another URL, a load must rewrite their ready files (the per-file records of
     // downloaded blocks) to name this URL.
     let needs_records = loaded.iter().any(|file| file.is_superseded) && other_users::is_writable(model_dir);
-    if loaded.iter().any(is_gone) || needs_records || other_users::has_own_leftovers(model_dir) {
+    if loaded.iter().any(is_unlisted) || needs_records || other_users::has_own_leftovers(model_dir) {
         return Ok(None);
     }
 

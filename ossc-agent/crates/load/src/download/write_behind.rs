@@ -109,7 +109,7 @@ async fn copy(
         model.write_behind(&stand_in, &cancel_flag).map(|()| model.is_complete())
     }));
 
-    let write = async {
+    let wait_until_written = async {
         while !stored.is_complete() {
             // Check for room repeatedly, because other programs fill the disk too.
             check_room()?;
@@ -123,7 +123,7 @@ async fn copy(
     };
     let (result, is_written) = tokio::select! {
         result = &mut copied => (Some(result), Ok(false)),
-        is_written = write => (None, is_written),
+        is_written = wait_until_written => (None, is_written),
     };
 
     let bytes = copied_early.bytes + missing.saturating_sub(disk_copy::missing_bytes(stored));

@@ -55,8 +55,8 @@ pub(crate) async fn add_checksums(
         Ok(())
     };
 
-    let needing = objects.iter_mut().enumerate().filter(|(index, _)| indices.contains(index));
-    stream::iter(needing)
+    let without_checksum = objects.iter_mut().enumerate().filter(|(index, _)| indices.contains(index));
+    stream::iter(without_checksum)
         .map(|(_, object)| add(object))
         .buffer_unordered(MAX_PARALLEL_REQUESTS)
         .try_collect()

@@ -83,8 +83,8 @@ pub(super) fn unpack<'a>(
 
         let mut left = size;
         while left > 0 {
-            let piece =
-                buffer.get_mut(..WRITE_BYTES.min(left.try_into().unwrap_or(usize::MAX))).unwrap_or_default();
+            let length = usize::try_from(left).unwrap_or(usize::MAX).min(WRITE_BYTES);
+            let piece = buffer.get_mut(..length).unwrap_or_default();
             contents
                 .read_exact(piece)
                 .map_err(|error| Fault::Invalid(format!("{name} is damaged or truncated: {error}")))?;
@@ -124,7 +124,10 @@ pub(super) fn unpack<'a>(
         }
 
         allowed.set(stored.saturating_add(MAX_HEADER_BYTES));
-        let path = sparse.as_ref().map_or_else(|| entry.path_bytes().into_owned(), |it| it.path.clone());
+        let path = match &sparse {
+            Some(sparse) => sparse.path.clone(),
+            None => entry.path_bytes().into_owned(),
+        };
         let link = entry.link_name_bytes().unwrap_or_default().into_owned();
         let change =
             match classify(entry.header().entry_type(), &path, &link, folder).map_err(Fault::Invalid)? {
@@ -218,11 +221,11 @@ fn classify(kind: EntryType, path: &[u8], link: &[u8], folder: &str) -> Result<O
         })
     };
 
-    let beside = name.strip_suffix(leaf).unwrap_or_default();
+    let name_prefix = name.strip_suffix(leaf).unwrap_or_default();
     let name = name.to_owned();
     Ok(Some(match (kind, leaf.strip_prefix(WHITEOUT)) {
-        _ if leaf == OPAQUE => LayerEntry::Opaque { name: beside.trim_end_matches('/').to_owned() },
-        (_, Some(hidden)) => LayerEntry::Whiteout { name: format!("{beside}{hidden}") },
+        _ if leaf == OPAQUE => LayerEntry::Opaque { name: name_prefix.trim_end_matches('/').to_owned() },
+        (_, Some(hidden)) => LayerEntry::Whiteout { name: format!("{name_prefix}{hidden}") },
         (EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse, _) => {
             LayerEntry::File { name, size: 0, crc64: 0 }
         }

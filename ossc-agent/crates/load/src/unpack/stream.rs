@@ -113,8 +113,8 @@ impl LayerStreams {
 
         drop(reader);
         let found = hashing.join().map_err(|_| io::Error::other("it panicked")).map_err(failed())?;
-        let has_digest = layer.object().digest.as_ref().is_some_and(|digest| *digest.value() == *found);
-        Ok((has_digest, consumed))
+        let matches_digest = layer.object().digest.as_ref().is_some_and(|digest| *digest.value() == *found);
+        Ok((matches_digest, consumed))
     }
 
     /// The number of blocks in this layer's window, given the other layers that are being read.
@@ -128,7 +128,8 @@ impl LayerStreams {
 /// that they finish at the same time.
 fn window(size: u64, active: &[u64]) -> u32 {
     let shared = u64::from(MAX_BLOCKS.get()).saturating_sub(MIN_WINDOW * active.len() as u64);
-    let share = size.saturating_mul(shared) / active.iter().sum::<u64>().max(size).max(1);
+    let total_size = active.iter().sum::<u64>().max(size).max(1);
+    let share = size.saturating_mul(shared) / total_size;
     u32::try_from(MIN_WINDOW + share).unwrap_or(MAX_BLOCKS.get())
 }
 
@@ -172,9 +173,10 @@ impl LayerReader<'_> {
             fetcher.demand(
                 id,
                 layout.range_of(BlockIndex(self.next)),
-                Box::new(move |it| drop(done.send(it))),
+                Box::new(move |outcome| drop(done.send(outcome))),
             );
-            self.failure = result.recv().ok()?.err();
+            let Ok(outcome) = result.recv() else { return None };
+            self.failure = outcome.err();
         }
         None
     }

@@ -112,8 +112,10 @@ impl Update {
             }
 
             // An upload may replace the index before its first shard, while the source still has the old shards.
-            let is_ahead = self.loaded.contains_key(name) && self.fetched.contains(name) && !has_new_weights;
-            if let Some(gap) = find_gap(name, bytes, &names).filter(|gap| !gap.has_other_weights || is_ahead)
+            let is_ahead_of_shards =
+                self.loaded.contains_key(name) && self.fetched.contains(name) && !has_new_weights;
+            if let Some(gap) =
+                find_gap(name, bytes, &names).filter(|gap| !gap.has_other_weights || is_ahead_of_shards)
             {
                 return Some(gap.description);
             }
@@ -145,8 +147,8 @@ impl Update {
         // A new file of an unknown kind may be the model in another format. A name that begins with a dot does not
         // count, because uploads give such names to their unfinished files.
         let may_be_model = |(name, size): (&String, &u64)| {
-            let is_other = *size == 0 || is_training_state(name) || split_folder(name).1.starts_with('.');
-            self.fetched.contains(name) && may_be_weights(name, *size) && !is_other
+            let is_ruled_out = *size == 0 || is_training_state(name) || split_folder(name).1.starts_with('.');
+            self.fetched.contains(name) && may_be_weights(name, *size) && !is_ruled_out
         };
         if any_weights(&self.listed) || any_weights(&self.excluded) || self.listed.iter().any(may_be_model) {
             return None;

@@ -29,12 +29,16 @@ pub(super) async fn find(
     objects: impl Iterator<Item = &Object>,
 ) -> Option<String> {
     // Compute this lazily, because it reads the record of every file in the directory.
-    let known = LazyLock::new(|| ossc_modeldir::complete_etags(model_dir).unwrap_or_default());
-    let new = objects.filter(|object| is_model_file(&object.name) && !known.contains(object.etag.as_str()));
+    let complete_etags_on_disk =
+        LazyLock::new(|| ossc_modeldir::complete_etags(model_dir).unwrap_or_default());
+    let new_objects = objects.filter(|object| {
+        is_model_file(&object.name) && !complete_etags_on_disk.contains(object.etag.as_str())
+    });
 
-    let checks = stream::iter(new).map(|object| timeout(HEADER_TIMEOUT, check(client, object)));
+    let checks = stream::iter(new_objects).map(|object| timeout(HEADER_TIMEOUT, check(client, object)));
     let faults: Vec<_> = checks.buffered(MAX_PARALLEL_REQUESTS).collect().await;
-    faults.into_iter().find_map(|fault| fault.ok()?)
+    // A check that timed out has found no fault.
+    faults.into_iter().find_map(|timed_check| timed_check.unwrap_or(None))
 }
 
 async fn check(client: &Client, object: &Object) -> Option<String> {
