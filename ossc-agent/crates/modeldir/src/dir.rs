@@ -3,8 +3,8 @@
 //! No lookup follows a symlink, leaves the directory, or crosses a mount, even if another process creates one at the
 //! same time (openat2(2)).
 //!
-//! A placeholder is a symbolic link that takes the name of an incomplete file and fails every access. The keeper is the
-//! process that keeps readers blocked while the agent restarts.
+//! A placeholder is a symbolic link that stands where an incomplete file will appear. Every access through the link
+//! fails. The keeper is the process that keeps readers blocked while the agent restarts.
 
 use std::fs::{self, File};
 use std::io;
@@ -73,8 +73,8 @@ pub(super) fn open_read_write(dir: &File, path: &Path) -> io::Result<File> {
     let open = |flags| open_in(dir, path, flags | OFlag::O_NOFOLLOW);
     match open(OFlag::O_RDWR) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            // Change the mode by the path in /proc. A keeper leaves a hidden file without any permission, so only
-            // `O_PATH` can open it, and fchmod(2) does not accept such a descriptor.
+            // The keeper may have removed all permissions from the file, and then only `O_PATH` can open it. Because
+            // fchmod(2) does not accept such a descriptor, change the mode through the descriptor's path in /proc.
             let found = open(OFlag::O_PATH)?;
             let stat = FileStat::of(&found)?;
             if !stat.is_file {
@@ -130,8 +130,9 @@ pub(super) fn remove_if_exists(dir: impl AsFd, name: &str) -> io::Result<()> {
 /// The maximum number of files that a report names.
 const MAX_NAMES: usize = 100;
 
-/// Names below `root` for which `is_listed` returns false, in order. Unreadable directories are skipped, and no file is
-/// opened.
+/// Returns the first [`MAX_NAMES`] files found below `root` for which `is_listed` returns false, sorted by name.
+///
+/// Unreadable directories are skipped, and no file is opened.
 pub(super) fn find_foreign(root: &Path, is_listed: impl Fn(&str) -> bool) -> Vec<String> {
     let mut found: Vec<_> = all_files(root).filter(|name| !is_listed(name)).take(MAX_NAMES).collect();
     found.sort();

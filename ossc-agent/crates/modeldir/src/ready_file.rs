@@ -55,20 +55,21 @@ const ALGORITHMS: [(&str, Algorithm); 8] = [
 /// Contents of a ready file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ReadyRecord {
-    /// The object at the version that the data file is filled from.
+    /// The object whose bytes the data file receives. Its ETag identifies the version.
     pub(super) object: Object,
     pub(super) loaded_from: LoadedFrom,
-    /// Its checked name.
+    /// The object's name, validated as a path below the model directory.
     pub(super) name: ObjectPath,
     pub(super) layout: Layout,
-    /// The boot and device instance in which the bits are valid without a sync.
+    /// Identifies the boot of the machine and the instance of the mounted device. While both stay the same, the page
+    /// cache still has all written bytes, so `bits` is valid even without a sync.
     pub(super) cache_epoch: String,
     /// The inode of the data file.
     pub(super) identity: Identity,
-    /// Set once the file is complete and its checksum did not differ.
+    /// Set once the file is complete, and its checksum either matched or could not be compared.
     pub(super) completion: Option<Completion>,
-    /// Whether the file was kept although the listing does not have its object. In the record of an earlier version,
-    /// the flag means that the version stays hidden after the update ("kept aside").
+    /// Whether the file was kept although the listing does not have its object. In the record of a file that an update
+    /// has replaced, the flag has a second meaning: the old file stays in the state directory after the update.
     pub(super) is_unlisted: bool,
     /// `verify` found wrong bytes in the file.
     pub(super) is_wrong: bool,
@@ -80,8 +81,9 @@ pub(super) struct ReadyRecord {
     pub(super) crcs: Vec<u64>,
 }
 
-/// The [`Location`](crate::Location) of the load that last listed a file. The ready files of some releases lack these
-/// fields.
+/// The source ([`Location`](crate::Location)) in which a load last found the file's object.
+///
+/// The ready files of some releases lack these fields.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LoadedFrom {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -243,6 +245,7 @@ pub(super) enum RecordError {
 
 impl ReadyRecord {
     pub(super) fn encode(&self) -> Result<Vec<u8>, serde_json::Error> {
+        // The header's field names are part of the stored format, so some differ from the names in this struct.
         let mut bytes = serde_json::to_vec(&Header {
             format: FORMAT.to_owned(),
             version: match self.object.polynomial {
@@ -268,8 +271,8 @@ impl ReadyRecord {
 
         bytes.reserve(2 + (self.bits.len() + self.crcs.len() + 1) * WORD_BYTES);
         if self.completion.is_some_and(|completion| completion.durable) {
-            // `true` is one byte shorter than `false`. Pad the header to its length before the sync, so that the file
-            // can be overwritten in place.
+            // `true` is one byte shorter than `false`. Add a space, so that the header stays as long as it was while
+            // `durable` was false. The ready file can then be overwritten in place.
             bytes.push(b' ');
         }
         bytes.push(b'\n');

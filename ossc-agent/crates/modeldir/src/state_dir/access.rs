@@ -35,15 +35,16 @@ pub(super) struct Access {
     incoming: Arc<File>,
     ready: Arc<File>,
     is_team: bool,
-    /// False if the file system dictates the modes, or if another member of the team may own the entries.
+    /// Whether a change of mode must succeed. It need not succeed if the file system may take all modes from its mount
+    /// options, or if another member of the team may own the entries.
     can_change_modes: bool,
     /// Whether other users may read everything. The mutex is held while a file is being hidden.
     is_shared: Mutex<bool>,
 }
 
 impl Access {
-    /// Takes the directories of a locked state. If the model directory belongs to a team, gives the team access to
-    /// them.
+    /// Takes the state directory, which the caller has locked, and its two subdirectories. If the model directory
+    /// belongs to a team, gives the team access to all three.
     pub(super) fn new(
         model: &ModelDir,
         dir: Arc<File>,
@@ -68,7 +69,7 @@ impl Access {
         [&self.dir, &self.incoming, &self.ready]
     }
 
-    /// Lets the users who can enter the directory read a new ready file.
+    /// Makes a new ready file readable for all users who have access to the state directory.
     pub(super) fn open_up(&self, file: &File) -> io::Result<()> {
         if self.is_team || self.is_shared() {
             unless_dictated(fchmod(file, self.file_mode()), self.can_change_modes)?;
@@ -81,8 +82,8 @@ impl Access {
         *lock(&self.is_shared)
     }
 
-    /// Lets other users read everything, unless a file is hidden here. Earlier versions that an update kept aside do
-    /// not count, because they are complete and were visible before.
+    /// Lets other users read everything, unless a file is hidden here. Files of an earlier version that stay here after
+    /// an update do not count, because they are complete and were visible before.
     pub(super) fn share(&self) -> io::Result<()> {
         let mut is_shared = lock(&self.is_shared);
         if *is_shared || !file_names(&self.incoming)?.iter().all(|name| is_aside(&self.ready, name)) {
