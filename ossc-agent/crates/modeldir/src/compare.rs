@@ -140,8 +140,8 @@ fn compare_batch(
 
     let mut outcomes = Vec::with_capacity(unidentified.len());
     for ((index, found), known) in unidentified.into_iter().enumerate().zip(known) {
-        let is_linked_elsewhere =
-            found.links(directories) > names.get(&found.entry.stat.ino).copied().unwrap_or(1);
+        let known_links = names.get(&found.entry.stat.ino).copied().unwrap_or(1);
+        let is_linked_elsewhere = found.links(directories) > known_links;
         let checksums = known.or_else(|| read.remove(&index));
         let outcome = found.classify(checksums, is_linked_elsewhere, cache_epoch);
         outcomes.push((found, outcome));
@@ -159,9 +159,9 @@ fn read_with_progress(reading: &Reading<'_>, count: usize) -> Vec<io::Result<Fil
 
     std::thread::scope(|scope| {
         // The sender is dropped when this closure returns, which ends the loop of the logging thread.
-        let (_running, is_done) = channel::<()>();
+        let (_sender, receiver) = channel::<()>();
         scope.spawn(move || {
-            while is_done.recv_timeout(PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            while receiver.recv_timeout(PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 tracing::info!(
                     event = "file_comparison_progressed",
                     compared = %ByteSize(total.0 - reading.left().0),
@@ -284,9 +284,10 @@ impl UnidentifiedFile {
         let is_valid = validate(record, &self.entry.stat, cache_epoch) == Validity::Complete;
         let digest = &record.object.digest;
 
-        let is_known = |wanted| digest.as_ref().is_some_and(|digest| digest.is_comparable(wanted));
+        let has_comparable_digest =
+            |wanted| digest.as_ref().is_some_and(|digest| digest.is_comparable(wanted));
         let is_usable = is_valid
-            && self.wanted_digest().is_none_or(is_known)
+            && self.wanted_digest().is_none_or(has_comparable_digest)
             && polynomial == self.polynomial()
             && self.layout().is_none_or(|layout| layout == record.layout);
         if !is_usable {
@@ -322,7 +323,7 @@ impl UnidentifiedFile {
 
         // The gate can block the readers of an inode on behalf of only one file, so the inode must not be shared.
         // A file from a registry's layer may have several names with the same inode.
-        let has_own_inode = || self.entry.is_ours && !object.is_unpacked() || self.links(directories) == 1;
+        let has_own_inode = || (self.entry.is_ours && !object.is_unpacked()) || self.links(directories) == 1;
         let is_plausible = has_no_other_version
             && has_own_inode()
             && self.recorded_checksums(cache_epoch, compared).is_none();
@@ -347,18 +348,19 @@ impl UnidentifiedFile {
                 record.object.size == entry.stat.size && record.file_crc64() == sums.file_crc64
             };
             if let Some(object) = object.as_ref().filter(|object| object.size == entry.stat.size) {
-                let same = loaded().find(|record| is_same_version(record, object) && is_loaded(record));
-                let has_digest = object.crc64() == Some(sums.file_crc64)
-                    || object.digest.is_some() && object.digest == sums.digest;
-                if same.is_some() || has_digest || object.size == 0 {
+                let same_version =
+                    loaded().find(|record| is_same_version(record, object) && is_loaded(record));
+                let matches_digest = object.crc64() == Some(sums.file_crc64)
+                    || (object.digest.is_some() && object.digest == sums.digest);
+                if same_version.is_some() || matches_digest || object.size == 0 {
                     if !entry.is_ours && is_linked_elsewhere {
                         return CompareOutcome::Foreign("a file with several hard links");
                     }
-                    let digest = object.digest.clone().or_else(|| same?.object.digest.clone());
-                    let verified = has_digest || same.is_some_and(ReadyRecord::is_verified);
+                    let digest = object.digest.clone().or_else(|| same_version?.object.digest.clone());
+                    let verified = matches_digest || same_version.is_some_and(ReadyRecord::is_verified);
                     let object = Object { digest, ..object.clone() };
                     let mut record = sums.to_record(&self.name, object, verified, &entry.stat, cache_epoch);
-                    record.ignores_md5 = same.is_some_and(|record| record.ignores_md5);
+                    record.ignores_md5 = same_version.is_some_and(|record| record.ignores_md5);
                     return CompareOutcome::ListedObject(Box::new(record));
                 }
             }
@@ -375,10 +377,13 @@ impl UnidentifiedFile {
         let own_record = known.for_inode(&entry.stat);
         // A file that was not synced when the machine went down is damaged, not edited. The crash may also have lost
         // its ready file.
-        let is_damaged = own_record.map_or(entry.is_ours && known.current.is_none(), |record| {
-            record.cache_epoch != cache_epoch
-                && record.completion.is_some_and(|completion| !completion.durable)
-        });
+        let is_damaged = match own_record {
+            Some(record) => {
+                record.cache_epoch != cache_epoch
+                    && record.completion.is_some_and(|completion| !completion.durable)
+            }
+            None => entry.is_ours && known.current.is_none(),
+        };
         if loaded().next().is_some() && !is_damaged {
             return CompareOutcome::Edited;
         }
@@ -577,10 +582,11 @@ impl FileToRead<'_> {
             return whole;
         }
 
-        let word = |blocks: &[Option<u64>]| {
-            blocks.iter().rev().fold(0, |word, crc64| word << 1 | u64::from(crc64.is_some()))
+        // The first block of each chunk becomes the lowest bit of its word.
+        let to_word = |blocks: &[Option<u64>]| {
+            blocks.iter().rev().fold(0, |word, crc64| (word << 1) | u64::from(crc64.is_some()))
         };
-        let bits = progress.block_crcs.chunks(u64::BITS as usize).map(word).collect();
+        let bits = progress.block_crcs.chunks(u64::BITS as usize).map(to_word).collect();
         ReadyRecord { completion: None, bits, ..whole }
     }
 }

@@ -232,8 +232,8 @@ impl File {
             return None;
         }
 
-        let found = fs::symlink_metadata(&self.path);
-        let found = if self.is_moved.load(Ordering::Acquire) { self.kept().metadata() } else { found };
+        let at_path = fs::symlink_metadata(&self.path);
+        let found = if self.is_moved.load(Ordering::Acquire) { self.kept().metadata() } else { at_path };
         match found {
             Ok(meta) if meta.nlink() == 0 => Some(ExternalChange::Deleted),
             Ok(meta) if (meta.dev(), meta.ino()) != (self.stat.dev, self.stat.ino) => {

@@ -29,7 +29,7 @@ pub(super) const PLACEHOLDER_SUFFIX: &str = "/ossc-load-was-interrupted";
 
 /// Opens an entry that exists.
 pub(super) fn open_in(dir: &File, path: impl AsRef<Path>, flags: OFlag) -> io::Result<File> {
-    create_in(dir, path, flags, Mode::empty())
+    file::open_beneath(dir.as_fd(), path.as_ref(), flags, Mode::empty())
 }
 
 /// Opens an entry. If `O_CREAT` creates the entry, it receives this mode.
@@ -94,7 +94,7 @@ pub(super) fn open_read_write(dir: &File, path: &Path) -> io::Result<File> {
 
 /// Ignores a refused change of mode, unless the change `is_required`. A network share or a Windows file system may take
 /// all modes from its mount options, and refuse to change them.
-pub(super) fn unless_dictated(result: nix::Result<()>, is_required: bool) -> io::Result<()> {
+pub(super) fn ignore_refused_chmod(result: nix::Result<()>, is_required: bool) -> io::Result<()> {
     match result {
         Err(error) if !is_required && is_unsupported(error) => Ok(()),
         result => Ok(result?),
@@ -145,7 +145,8 @@ pub fn all_files(root: &Path) -> impl Iterator<Item = String> {
     let next_directory = move || {
         let directory = directories.pop()?;
         let mut names = Vec::new();
-        for entry in fs::read_dir(root.join(&directory)).into_iter().flatten().flatten() {
+        let Ok(entries) = fs::read_dir(root.join(&directory)) else { return Some(names) };
+        for entry in entries.filter_map(Result::ok) {
             let name = format!("{directory}{}", entry.file_name().to_string_lossy());
             if name == STATE_DIR {
                 continue;

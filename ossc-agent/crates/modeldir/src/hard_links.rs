@@ -22,7 +22,8 @@ use ossc_base::{Object, total_size};
 /// Their ready files are copied, too. The load then checks the linked files like any file of an earlier load. Returns
 /// the number of bytes that the load still has to fetch.
 pub fn link_equal_files(model_dir: &Path, objects: &[Object], others: &[PathBuf]) -> Result<u64> {
-    let mut missing: HashMap<&str, &Object> = objects.iter().map(|it| (it.name.as_str(), it)).collect();
+    let mut missing: HashMap<&str, &Object> =
+        objects.iter().map(|object| (object.name.as_str(), object)).collect();
     let model = ModelDir::open_existing(model_dir)?;
     let mut rollback = Rollback::default();
     let state = StateDir::open(&model, Duration::ZERO, &mut rollback)?;
@@ -32,7 +33,9 @@ pub fn link_equal_files(model_dir: &Path, objects: &[Object], others: &[PathBuf]
         for record in state_dir::read_unlocked(&other).unwrap_or_default().all() {
             let name = &record.name;
             let is_equal = missing.get(name.as_str()).is_some_and(|object| is_same_version(record, object));
-            if !is_equal || record.completion.is_none() || other.identity_of(name) != Some(record.identity) {
+            let can_link =
+                is_equal && record.completion.is_some() && other.identity_of(name) == Some(record.identity);
+            if !can_link {
                 continue;
             }
 
@@ -64,7 +67,8 @@ pub fn copy_equal_files(model_dir: &Path, objects: &[Object], other: &Path) -> R
     rollback.disarm();
 
     let other = ModelDir::open_existing(other)?;
-    let wanted: HashMap<&str, &Object> = objects.iter().map(|it| (it.name.as_str(), it)).collect();
+    let wanted: HashMap<&str, &Object> =
+        objects.iter().map(|object| (object.name.as_str(), object)).collect();
     for record in state_dir::read_unlocked(&other)?.all() {
         let name = &record.name;
         let is_equal = wanted.get(name.as_str()).is_some_and(|object| is_same_version(record, object));

@@ -149,8 +149,9 @@ pub fn inspect(model_dir: &Path, prefix: &str, objects: Vec<Object>) -> Result<I
     unlisted.sort_by(|a, b| a.path.cmp(&b.path));
 
     let listed: HashSet<&str> = files.iter().map(|(object, _)| object.name.as_str()).collect();
-    let named: HashSet<&str> = unlisted.iter().map(|found| found.object.name.as_str()).collect();
-    let foreign_files = find_foreign(model.path(), |name| listed.contains(name) || named.contains(name));
+    let unlisted_names: HashSet<&str> = unlisted.iter().map(|found| found.object.name.as_str()).collect();
+    let foreign_files =
+        find_foreign(model.path(), |name| listed.contains(name) || unlisted_names.contains(name));
     Ok(Inspection { files, unlisted, foreign_files })
 }
 
@@ -196,11 +197,11 @@ fn inspect_file(
 
 /// The file that has the visible name, if no agent made it.
 fn foreign_file(model: &ModelDir, name: &ObjectPath) -> Result<Option<InvalidReason>> {
-    let taken = |path, what| Ok(Some(InvalidReason::ForeignFile { path, what }));
+    let foreign = |path, what| Ok(Some(InvalidReason::ForeignFile { path, what }));
     match model.find(name) {
-        Ok(Some(entry)) if !entry.is_ours => taken(model.path_of(name), entry.kind()),
+        Ok(Some(entry)) if !entry.is_ours => foreign(model.path_of(name), entry.kind()),
         Ok(_) => Ok(None),
-        Err(Error::PathOccupied { path, what }) => taken(path, what),
+        Err(Error::PathOccupied { path, what }) => foreign(path, what),
         Err(error) => Err(error),
     }
 }

@@ -44,7 +44,11 @@ impl Location {
     /// all repositories of a model hub have an empty prefix.
     pub(super) fn has_made(&self, record: &ReadyRecord) -> bool {
         let bucket = record.loaded_from.bucket.as_ref();
-        self.contains(record) && bucket.map_or(!self.prefix.is_empty(), |bucket| *bucket == self.bucket)
+        let accepts_bucket = match bucket {
+            Some(bucket) => *bucket == self.bucket,
+            None => !self.prefix.is_empty(),
+        };
+        self.contains(record) && accepts_bucket
     }
 
     /// Whether the file of a record was loaded from exactly this URL.
@@ -107,11 +111,13 @@ pub fn compare_read_only(model_dir: &Path, objects: &[Object]) -> Option<usize> 
 
     let is_unverified = |object: &Object| {
         let name = model.parse_name(&object.name)?;
-        let stat = model.find(&name).ok()??.stat;
+        let Ok(Some(entry)) = model.find(&name) else { return None };
+        let stat = entry.stat;
         let record = records.by_hash.get(&name.hash());
 
         // Do not open an incomplete file, because a gate may block this process.
-        if !stat.is_file || stat.size != object.size || record.is_some_and(|it| it.completion.is_none()) {
+        let is_incomplete = record.is_some_and(|record| record.completion.is_none());
+        if !stat.is_file || stat.size != object.size || is_incomplete {
             return None;
         }
         let Some(record) = record.filter(|record| is_same_version(record, object)) else {
@@ -130,7 +136,9 @@ pub fn compare_read_only(model_dir: &Path, objects: &[Object]) -> Option<usize> 
             let piece = |(block, _)| (&file, record.layout.range_of(block), object.polynomial);
             let pieces: Vec<_> = record.ready_blocks().map(piece).collect();
             let (found, _) = verifier::compute(&pieces, None, |_, _| ());
-            if !found.iter().flatten().eq(&record.crcs) {
+            // A block that cannot be read has no checksum, so the two sequences differ.
+            let matches_record = found.iter().flatten().eq(&record.crcs);
+            if !matches_record {
                 return None;
             }
         }

@@ -54,7 +54,8 @@ pub fn loaded_files(model_dir: &Path, locations: &[Location], objects: &[Object]
         let record = if previous.is_empty() {
             let stat = stat.as_ref()?;
             // Fall back to matching by size, because the files in a copy of the directory have other inodes.
-            record_of(Identity::of(stat)).or_else(|| complete().find(|it| it.object.size == stat.size))?
+            record_of(Identity::of(stat))
+                .or_else(|| complete().find(|record| record.object.size == stat.size))?
         } else {
             record_of(*previous.get(name)?)?
         };
@@ -65,7 +66,8 @@ pub fn loaded_files(model_dir: &Path, locations: &[Location], objects: &[Object]
                 && stat.is_some_and(|stat| validate(record, &stat, &cache_epoch) == Validity::Complete),
             is_in_scope: same_model.contains(name),
             is_other_model: other_models.contains(name),
-            is_superseded: same_model.contains(name) && !locations.iter().any(|it| it.is_url_of(record)),
+            is_superseded: same_model.contains(name)
+                && !locations.iter().any(|location| location.is_url_of(record)),
             is_previous: !previous.is_empty(),
         })
     };

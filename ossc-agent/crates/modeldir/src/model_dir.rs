@@ -25,7 +25,8 @@ use nix::sys::stat::{Mode, fchmod, mkdirat};
 use nix::unistd::{Gid, UnlinkatFlags, fchown, getegid, geteuid, getgroups, syncfs, unlinkat};
 
 use super::dir::{
-    is_placeholder, is_unsupported, open_dir, open_for_reading, open_path, open_read_write, unless_dictated,
+    ignore_refused_chmod, is_placeholder, is_unsupported, open_dir, open_for_reading, open_path,
+    open_read_write,
 };
 use super::error::{Context, Error, Result};
 use super::object_path::{ObjectPath, STATE_DIR};
@@ -150,7 +151,7 @@ impl ModelDir {
         let is_member =
             || geteuid().is_root() || getegid() == group || getgroups().is_ok_and(|own| own.contains(&group));
         let is_inherited = mode.contains(Mode::S_ISGID)
-            || metadata.gid() != metadata.uid() && self.is_local() && is_member();
+            || (metadata.gid() != metadata.uid() && self.is_local() && is_member());
         let members_may_replace = mode & (Mode::S_IWGRP | Mode::S_ISVTX) == Mode::S_IWGRP;
 
         if members_may_replace && is_inherited { Some(metadata.gid()) } else { None }
@@ -178,7 +179,8 @@ impl ModelDir {
     /// which copies a file of an image to the writable layer before any change.
     pub(super) fn is_unchangeable(&self, stat: &FileStat) -> bool {
         let user = geteuid();
-        self.is_on_overlay() || stat.uid != user.as_raw() && !user.is_root()
+        let may_change = stat.uid == user.as_raw() || user.is_root();
+        self.is_on_overlay() || !may_change
     }
 
     pub(super) fn is_on_overlay(&self) -> bool {
@@ -344,8 +346,11 @@ impl ModelDir {
             if is_new {
                 // Set the mode explicitly, because the umask must not keep readers out.
                 let mode = if self.is_team { TEAM_DIRECTORY_MODE } else { DIRECTORY_MODE };
-                unless_dictated(self.pass_group_on(&parent).and(fchmod(&*parent, mode)), self.is_local())
-                    .context("set the mode of", &path)?;
+                ignore_refused_chmod(
+                    self.pass_group_on(&parent).and(fchmod(&*parent, mode)),
+                    self.is_local(),
+                )
+                .context("set the mode of", &path)?;
             }
         }
         Ok(())
@@ -356,6 +361,7 @@ impl ModelDir {
         let Ok(folder) = open_dir(&self.root, name.as_path()) else {
             return;
         };
+        // Skip a folder or an entry that cannot be read.
         for entry in fs::read_dir(fd_path(&folder)).into_iter().flatten().flatten() {
             let below = format!("{}/{}", name.as_str(), entry.file_name().to_string_lossy());
             if let Some(below) = self.parse_name(&below) {
@@ -459,7 +465,8 @@ impl OwnFiles {
         let is_proof = self.is_ungated || identity.born.is_some();
         let is_recorded =
             || lock(&self.recorded).get(&name.hash()).is_some_and(|own| own.contains(&identity));
-        Ok(file::owner_xattr(file)? == Some(owner_mark(name, stat.ino)) || is_proof && is_recorded())
+        let has_owner_mark = file::owner_xattr(file)? == Some(owner_mark(name, stat.ino));
+        Ok(has_owner_mark || (is_proof && is_recorded()))
     }
 
     /// Marks a file, unless it is marked.

@@ -386,8 +386,9 @@ impl ModelFiles {
 
         for record in pending.unlisted.iter().filter_map(|file| file.record.as_ref()) {
             state.write_earlier(record)?;
-            directories
-                .add_undo(&mut switch, &record.name, |it, name| it.state.remove_earlier_record(&name.hash()));
+            directories.add_undo(&mut switch, &record.name, |locked, name| {
+                locked.state.remove_earlier_record(&name.hash())
+            });
         }
 
         // Sync before renaming. After a power loss, either the files with the new names then have their bytes, or the
@@ -516,27 +517,28 @@ impl ModelFiles {
     /// state over again.
     pub fn give_to_owner(&self) -> Result<()> {
         let Directories { model, state } = &*self.directories;
-        let owns_directory = |owner: &Owner| model.root().metadata().is_ok_and(|it| it.uid() == owner.user);
+        let owns_directory =
+            |owner: &Owner| model.root().metadata().is_ok_and(|root| root.uid() == owner.user);
         let Some(owner) = self.owner.filter(owns_directory) else { return Ok(()) };
 
         let team = model.team();
         let owner = Owner { group: team.unwrap_or(owner.group), ..owner };
         let is_team = team.is_some();
 
-        let names = count_names(self.files.iter().map(|file| file.inode().ino));
+        let link_counts = count_names(self.files.iter().map(|file| file.inode().ino));
         for file in &self.files {
-            let names = names.get(&file.inode().ino).copied().unwrap_or(1);
+            let link_count = link_counts.get(&file.inode().ino).copied().unwrap_or(1);
             let give = || {
                 for directory in file.name.ancestors() {
                     // Skip a directory that the user has removed.
                     if let Ok(entry) = open_path(model.root(), directory)
                         && entry.metadata()?.is_dir()
                     {
-                        owner.take(&entry, 1, is_team)?;
+                        owner.chown(&entry, /* link_count */ 1, is_team)?;
                     }
                 }
                 // Skip an incomplete file, because programs may still have it open.
-                if file.is_complete() { owner.take(&*file.open()?, names, is_team) } else { Ok(()) }
+                if file.is_complete() { owner.chown(&*file.open()?, link_count, is_team) } else { Ok(()) }
             };
             give().context("change the owner of", file.path())?;
         }

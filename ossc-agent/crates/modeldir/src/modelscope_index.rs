@@ -39,7 +39,7 @@ pub fn encode(index: &Index) -> Vec<u8> {
 /// dictionaries and strings.
 #[must_use]
 pub fn decode(mut bytes: &[u8]) -> Option<Index> {
-    let number = |bytes: &mut &[u8], size: usize| {
+    let take_number = |bytes: &mut &[u8], size: usize| {
         Some(bytes.split_off(..size)?.iter().rev().fold(0, |value, byte| value << 8 | usize::from(*byte)))
     };
     let mut strings = Vec::new();
@@ -53,15 +53,19 @@ pub fn decode(mut bytes: &[u8]) -> Option<Index> {
         match opcode {
             // SHORT_BINUNICODE, BINUNICODE.
             0x8c | b'X' => {
-                let length = number(&mut bytes, size)?;
+                let length = take_number(&mut bytes, size)?;
                 let text = str::from_utf8(bytes.split_off(..length)?).ok()?;
                 top = Some(text);
                 strings.push(text);
             }
             // BINGET, LONG_BINGET.
-            b'h' | b'j' => strings.push((*memo.get(&number(&mut bytes, size)?)?)?),
+            b'h' | b'j' => {
+                let key = take_number(&mut bytes, size)?;
+                let value: Option<&str> = *memo.get(&key)?;
+                strings.push(value?);
+            }
             // BINPUT, LONG_BINPUT, MEMOIZE.
-            b'q' | b'r' => _ = memo.insert(number(&mut bytes, size)?, top),
+            b'q' | b'r' => _ = memo.insert(take_number(&mut bytes, size)?, top),
             0x94 => _ = memo.insert(memo.len(), top),
             // PROTO, FRAME.
             0x80 => _ = bytes.split_off(..1)?,

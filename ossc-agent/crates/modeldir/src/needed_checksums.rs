@@ -47,10 +47,10 @@ pub fn objects_needing_checksum(model_dir: &Path, objects: &[Object]) -> Result<
     let listed: HashSet<_> = objects.iter().map(|object| (&object.key, object.etag.as_str())).collect();
     let loaded =
         records.by_hash.values().filter(|record| record.completion.is_some()).map(|record| &record.object);
-    let gone = loaded.filter(|object| {
+    let unlisted = loaded.filter(|object| {
         object.size >= MIN_RENAMED_SIZE && !listed.contains(&(&object.key, object.etag.as_str()))
     });
-    let sizes_of_gone: HashSet<u64> = gone.map(|object| object.size).collect();
+    let unlisted_sizes: HashSet<u64> = unlisted.map(|object| object.size).collect();
 
     let is_unproven = |object: &Object| {
         // `open` rejects an invalid name later.
@@ -62,7 +62,7 @@ pub fn objects_needing_checksum(model_dir: &Path, objects: &[Object]) -> Result<
         object.digest.is_none()
             && object.size > 0
             && !is_loaded
-            && (sizes_of_gone.contains(&object.size)
+            && (unlisted_sizes.contains(&object.size)
                 || stat().is_some_and(|stat| stat.is_file && stat.size == object.size))
     };
 
@@ -82,5 +82,6 @@ pub fn objects_needing_checksum(model_dir: &Path, objects: &[Object]) -> Result<
     let others: Vec<_> =
         unproven.iter().copied().filter(|index| !is_small_and_rewritten(&objects[*index])).collect();
 
-    Ok(if unproven.len() - others.len() > MAX_SMALL_REWRITTEN { others } else { unproven })
+    let small_rewritten_count = unproven.len() - others.len();
+    Ok(if small_rewritten_count > MAX_SMALL_REWRITTEN { others } else { unproven })
 }

@@ -147,7 +147,7 @@ pub(super) fn open(
     // Also sync a load that only adds files to a loaded model. Inference engines obey such a file, for example a chat
     // template, so it must not contain zeros after a power loss.
     let OpenReport { new, resumed, complete, .. } = model_files.report;
-    let is_addition = resumed.files == 0 && (1..complete.bytes).contains(&new.bytes);
+    let is_addition = resumed.files == 0 && new.bytes > 0 && new.bytes < complete.bytes;
     if may_update && (has_earlier || is_addition || model_files.is_update()) {
         model_files.require_sync();
     }
@@ -237,7 +237,9 @@ impl Start {
 
         let directories = &self.directories;
         let is_ungated = self.options.gating == Gating::Ungated;
-        if previous_version::prepare(directories, records, changes, is_ungated, self.is_takeover, rollback)? {
+        let was_restored =
+            previous_version::prepare(directories, records, changes, is_ungated, self.is_takeover, rollback)?;
+        if was_restored {
             *records = directories.state.read_records(&directories.model)?;
         }
         Ok(())
@@ -255,12 +257,11 @@ impl Start {
     fn local_files(&self, records: &Records) -> Option<LocalFiles> {
         // Do not copy a file that a keeper guards, because opening it would block until a gate answers.
         let may_copy = |name: &ObjectPath| {
-            !self.is_takeover
-                || self
-                    .directories
-                    .model
-                    .identity_of(name)
-                    .is_some_and(|file| !self.inherited.contains(file.ino))
+            if !self.is_takeover {
+                return true;
+            }
+            let identity = self.directories.model.identity_of(name);
+            identity.is_some_and(|identity| !self.inherited.contains(identity.ino))
         };
         match self.options.role {
             DirectoryRole::Model => LocalFiles::find(records, may_copy, &self.options.other_copies),

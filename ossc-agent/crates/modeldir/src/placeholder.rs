@@ -131,7 +131,11 @@ pub(super) fn create_for_library(
 
 /// Removes this entry of a directory if it is a placeholder. Returns whether it did.
 pub(super) fn remove(parent: &File, name: &str) -> bool {
-    is_placeholder(parent, name) && unlinkat(parent, name, UnlinkatFlags::NoRemoveDir).is_ok()
+    if !is_placeholder(parent, name) {
+        return false;
+    }
+
+    unlinkat(parent, name, UnlinkatFlags::NoRemoveDir).is_ok()
 }
 
 /// Removes the placeholders that remain once a model is visible. They stand for files that the model no longer has.

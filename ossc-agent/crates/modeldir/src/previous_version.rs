@@ -86,8 +86,8 @@ fn read(model: &ModelDir) -> Vec<PreviousFile> {
 
 /// The inodes of the previous version by their names. Empty unless an update is unfinished.
 pub(super) fn identities(model: &ModelDir) -> Inodes {
-    let named = |file: PreviousFile| Some((model.parse_name(&file.name)?, file.identity));
-    read(model).into_iter().filter_map(named).collect()
+    let to_entry = |file: PreviousFile| Some((model.parse_name(&file.name)?, file.identity));
+    read(model).into_iter().filter_map(to_entry).collect()
 }
 
 /// Opens a file of the loaded version, which an unfinished update may have hidden. Needs no lock.
@@ -173,8 +173,8 @@ fn available(directories: &Directories) -> Option<Inodes> {
 fn new_files(model: &ModelDir, records: &Records, old: &Inodes) -> Inodes {
     let described = records.by_hash.values().map(|record| (record.name.clone(), record.identity));
     let damaged = records.damaged_hashes();
-    let marked = |name| {
-        let entry = model.find(&name).ok()??;
+    let claim_for_update = |name| {
+        let Ok(Some(entry)) = model.find(&name) else { return None };
         // Without privileges, only the ready file proves that a load created a file. If a power loss has damaged the
         // ready file, the update must have just written it. So a read-only file with that name belongs to the update.
         let is_read_only = entry.stat.is_file && entry.stat.mode & !0o111 == DATA_MODE.bits();
@@ -187,7 +187,7 @@ fn new_files(model: &ModelDir, records: &Records, old: &Inodes) -> Inodes {
         Some((name, entry.identity()))
     };
 
-    let all = described.chain(records.undescribed(model).into_iter().filter_map(marked));
+    let all = described.chain(records.undescribed(model).into_iter().filter_map(claim_for_update));
     all.filter(|(name, identity)| {
         old.get(name) != Some(identity) && model.identity_of(name) == Some(*identity)
     })
@@ -323,10 +323,12 @@ fn living_readers(model: &ModelDir) -> Vec<u32> {
     let note = state_dir::read_note(model, READERS).unwrap_or_default();
     let text = String::from_utf8(note).unwrap_or_default();
 
-    let pid = |line: &str| {
-        line.split(' ').next()?.parse().ok().filter(|pid| line_of(*pid).as_deref() == Some(line))
+    let living_pid = |line: &str| {
+        let pid: u32 = line.split(' ').next()?.parse().ok()?;
+        let is_same_process = line_of(pid).as_deref() == Some(line);
+        is_same_process.then_some(pid)
     };
-    text.lines().filter_map(pid).collect()
+    text.lines().filter_map(living_pid).collect()
 }
 
 /// A living program that has read a part of an unfinished update.
@@ -393,6 +395,8 @@ impl ModelFiles {
 /// readers, while it holds the lock that the keeper needs to release them.
 pub(super) fn has_held_files(model: &ModelDir, records: &Records) -> bool {
     let is_visible = |record: &ReadyRecord| model.identity_of(&record.name) == Some(record.identity);
-    records.by_hash.values().filter(|record| record.completion.is_none()).any(is_visible)
+    let shows_incomplete_file =
+        records.by_hash.values().filter(|record| record.completion.is_none()).any(is_visible);
+    shows_incomplete_file
         && matches!(ControlSocket::KEEPER.connect_to_query(model.path()), Ok(ConnectOutcome::Connected(_)))
 }

@@ -293,8 +293,8 @@ impl ReadyRecord {
             return Err(RecordError::Checksum);
         }
 
-        let line = body.iter().position(|byte| *byte == b'\n').ok_or(RecordError::Header)?;
-        let (header, words) = body.split_at(line);
+        let header_length = body.iter().position(|byte| *byte == b'\n').ok_or(RecordError::Header)?;
+        let (header, words) = body.split_at(header_length);
         let words = words.get(1..).unwrap_or_default();
 
         let polynomial = Self::check_version(header)?;
@@ -324,7 +324,8 @@ impl ReadyRecord {
     pub(super) fn ready_blocks(&self) -> impl Iterator<Item = (BlockIndex, u64)> + '_ {
         let is_set = |block: u32| {
             let word = self.bits.get((block / u64::BITS) as usize).copied().unwrap_or(0);
-            word >> (block % u64::BITS) & 1 == 1
+            let bit = 1_u64 << (block % u64::BITS);
+            word & bit != 0
         };
         let blocks = (0..self.layout.block_count()).zip(self.crcs.iter().copied());
         blocks.filter(move |(block, _)| is_set(*block)).map(|(block, crc)| (BlockIndex(block), crc))
@@ -348,7 +349,8 @@ impl ReadyRecord {
     /// Whether the complete file has the digest of this object. Returns `None` if the record cannot tell.
     pub(super) fn has_digest_of(&self, object: &Object) -> Option<bool> {
         let digest = object.digest.as_ref()?;
-        self.completion?;
+        // Only the record of a complete file can tell.
+        let _completion = self.completion?;
 
         if self.is_wrong || self.object.size != object.size {
             return Some(false);
@@ -382,7 +384,10 @@ impl ReadyRecord {
         let crcs: Vec<u64> = numbers(crcs);
 
         let ready: usize = bits.iter().map(|word| word.count_ones() as usize).sum();
-        let has_excess_bits = bits.last().is_some_and(|last| blocks % 64 != 0 && last >> (blocks % 64) != 0);
+        // If the last word is only partly used, its unused high bits must be zero.
+        let used_bits = blocks % 64;
+        let last_word = bits.last().copied().unwrap_or(0);
+        let has_excess_bits = used_bits != 0 && (last_word >> used_bits) != 0;
         if has_excess_bits || (header.sealed.is_some() && ready != blocks) {
             return None;
         }
@@ -429,15 +434,18 @@ pub(super) fn combine_crcs(
 
     let power = |bytes| polynomial.power(8 * bytes);
     let full = power(layout.block_size().bytes());
-    let last = power(layout.size() % layout.block_size().bytes());
-    // If the size is a multiple of the block size, the remainder above is 0, and the last block is a full one.
-    let tail = if last == Polynomial::ONE { full } else { last };
+    let last = match layout.size() % layout.block_size().bytes() {
+        // The size is a multiple of the block size, so the last block is a full one.
+        0 => full,
+        remainder => power(remainder),
+    };
 
     let mut crc = 0;
     let mut left = layout.block_count();
     for block in blocks {
         left = left.saturating_sub(1);
-        crc = polynomial.multiply(crc, if left == 0 { tail } else { full }) ^ block;
+        let shift = if left == 0 { last } else { full };
+        crc = polynomial.multiply(crc, shift) ^ block;
     }
     crc
 }

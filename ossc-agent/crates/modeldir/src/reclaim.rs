@@ -93,8 +93,8 @@ pub(super) fn space_needed(start_plan: &StartPlan, folders: usize, in_memory: bo
         }
     }
 
-    let above: HashSet<&str> = start_plan.files.iter().flat_map(|file| file.name.ancestors()).collect();
-    needed.new_directories = (above.len() + folders) as u64;
+    let ancestors: HashSet<&str> = start_plan.files.iter().flat_map(|file| file.name.ancestors()).collect();
+    needed.new_directories = (ancestors.len() + folders) as u64;
     needed
 }
 
@@ -116,8 +116,8 @@ pub(super) fn check_room_for_file(model: &ModelDir, size: u64, unpacked: u64, at
     needed.add_file(size.saturating_add(unpacked));
 
     let space = FreeSpace::of(&**model.root()).context("examine", model.path())?;
-    let check = |most: u64| {
-        let bytes = space.bytes.map(|free| free.saturating_add(unpacked).min(most));
+    let check = |max_free: u64| {
+        let bytes = space.bytes.map(|free| free.saturating_add(unpacked).min(max_free));
         needed.check(FreeSpace { bytes, ..space }, model.path())
     };
     check(u64::MAX).or_else(|_| check(at_start))
@@ -178,13 +178,14 @@ fn is_pinned(model: &ModelDir, inherited: &InheritedFds, dir: &File, path: &Path
         lease::is_open_elsewhere(file.as_fd())
             .unwrap_or_else(|error| error.kind() == ErrorKind::PermissionDenied)
     };
-    let is_in_use = |file| file::has_shared_extents(&file) || model.has_local_leases() && may_be_open(&file);
+    let is_in_use =
+        |file| file::has_shared_extents(&file) || (model.has_local_leases() && may_be_open(&file));
 
     // Do not open a file that was inherited from the keeper (the process that keeps readers blocked while the agent
     // restarts), because the open would block.
     metadata.nlink() > 1
         || model.is_on_overlay()
-        || !inherited.contains(metadata.ino()) && open_for_reading(dir, path).is_ok_and(is_in_use)
+        || (!inherited.contains(metadata.ino()) && open_for_reading(dir, path).is_ok_and(is_in_use))
 }
 
 /// Fails unless the load fits once the visible files of the old version are removed.

@@ -155,8 +155,10 @@ pub(super) fn validate(record: &ReadyRecord, stat: &FileStat, cache_epoch: &str)
 /// Whether a ready file describes this version of the object, and there is no evidence that the file has other bytes.
 pub(super) fn is_same_version(record: &ReadyRecord, object: &Object) -> bool {
     let known = &record.object;
-    let mut digests = known.digest.iter().zip(&object.digest);
-    let is_other_digest = digests.any(|(known, listed)| known.is_comparable(listed) && known != listed);
+    let is_other_digest = match (&known.digest, &object.digest) {
+        (Some(recorded), Some(listed)) => recorded.is_comparable(listed) && recorded != listed,
+        _ => false,
+    };
     (&known.key, known.size, &known.etag) == (&object.key, object.size, &object.etag)
         // Checksums of blocks that have another polynomial cannot be compared with the object's.
         && known.polynomial == object.polynomial

@@ -147,7 +147,8 @@ impl Directories {
             Err(error) if is_unsupported(error) && (!self.model.is_local() || self.model.is_team()) => {
                 match fstatat(to_dir, to, AtFlags::AT_SYMLINK_NOFOLLOW) {
                     Err(Errno::ENOENT) => renameat(from_dir, from, to_dir, to),
-                    found => found.and(Err(Errno::EEXIST)),
+                    Err(error) => Err(error),
+                    Ok(_) => Err(Errno::EEXIST),
                 }
             }
             linked => linked,
@@ -176,8 +177,8 @@ impl Directories {
         self.state.remove_data(&leaf)?;
         let was_moved = self.move_aside(name, &leaf, |entry| entry.identity() == former.identity)?;
         if was_moved {
-            self.add_undo(rollback, name, move |it, name| {
-                it.show_backup(name, &leaf, /* may_replace */ false)
+            self.add_undo(rollback, name, move |directories, name| {
+                directories.show_backup(name, &leaf, /* may_replace */ false)
             });
         }
         Ok(())
@@ -212,8 +213,8 @@ impl Directories {
             self.state.remove_data(&leaf)?;
             link(self.state.incoming(), &leaf)?;
         }
-        self.add_undo(rollback, name, move |it, name| {
-            it.show_backup(name, &leaf, /* may_replace */ false)
+        self.add_undo(rollback, name, move |directories, name| {
+            directories.show_backup(name, &leaf, /* may_replace */ false)
         });
         Ok(())
     }
@@ -273,7 +274,7 @@ impl Directories {
     /// Moves a visible file to the free name `leaf` among the hidden files. Returns whether it was the expected file.
     /// If it was not, the file is moved back.
     fn move_aside(&self, name: &ObjectPath, leaf: &str, is_expected: impl Fn(Entry) -> bool) -> Result<bool> {
-        let _closed = self.state.close()?;
+        let _unshared = self.state.unshare()?;
         let parent = self.model.parent_of(name)?;
         let incoming = self.state.incoming();
         let path = self.model.path_of(name);
@@ -296,5 +297,6 @@ impl Directories {
 fn edited_name(leaf: &str, number: u32) -> String {
     let day = Timestamp::now().strftime("%F");
     let suffix = if number == 1 { format!("{EDITED}{day}") } else { format!("{EDITED}{day}-{number}") };
-    format!("{}{suffix}", &leaf[..leaf.floor_char_boundary(NAME_MAX - suffix.len())])
+    let kept_length = leaf.floor_char_boundary(NAME_MAX - suffix.len());
+    format!("{}{suffix}", &leaf[..kept_length])
 }

@@ -110,8 +110,8 @@ impl LocalFiles {
         let threads = ossc_sys::processors::scaled(THREADS) as usize;
         thread::scope(|scope| {
             for first in 0..threads.min(new.len()) {
-                let own = new.iter().skip(first).step_by(threads);
-                scope.spawn(|| own.for_each(|file| self.copy(&lookup, model, file)));
+                let share = new.iter().skip(first).step_by(threads);
+                scope.spawn(|| share.for_each(|file| self.copy(&lookup, model, file)));
             }
         });
     }
@@ -127,8 +127,8 @@ impl LocalFiles {
                 // The plan already examined the file of the same name.
                 None if record.name == file.name => false,
                 None => {
-                    record.loaded_from.bucket == file.loaded_from.bucket && is_same_version(record, object)
-                        || has_same_digest(record, object)
+                    let is_same_bucket = record.loaded_from.bucket == file.loaded_from.bucket;
+                    (is_same_bucket && is_same_version(record, object)) || has_same_digest(record, object)
                 }
             };
             let directory = other.as_deref().unwrap_or(model);

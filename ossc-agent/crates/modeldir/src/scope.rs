@@ -143,8 +143,8 @@ fn is_other_url(record: &ReadyRecord, location: &Location) -> bool {
 /// Whether a file has weights, or may be a model in an unknown format.
 fn may_be_model(object: &Object) -> bool {
     let has_extension = split_folder(&object.name).1.contains('.');
-    is_weights(&object.name, object.size)
-        || has_extension && !COMPANION_TYPES.contains(&extension_of(&object.name))
+    let has_unknown_type = has_extension && !COMPANION_TYPES.contains(&extension_of(&object.name));
+    is_weights(&object.name, object.size) || has_unknown_type
 }
 
 /// Whether no engine reads a file, such as `README.md` or `LICENSE`.
@@ -226,7 +226,7 @@ impl<'a> ListedModel<'a> {
     /// Whether the listing has weights or a configuration with the name of this object, in any number of shards.
     fn replaces(&self, object: &Object) -> bool {
         let is_configuration = FileRole::of(&object.name) == FileRole::Configuration;
-        let is_proof = is_weights(&object.name, object.size) || is_configuration && !self.is_established;
+        let is_proof = is_weights(&object.name, object.size) || (is_configuration && !self.is_established);
         is_proof && self.unsharded_names.contains(&unsharded_name(&object.name))
     }
 

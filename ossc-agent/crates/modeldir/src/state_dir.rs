@@ -121,7 +121,7 @@ impl StateDir {
         let access = Access::new(model, dir, Arc::clone(&incoming), Arc::clone(&ready)).map_err(failed())?;
         let access = Arc::new(access);
         if access.is_shared() {
-            drop(access.close().map_err(failed())?);
+            drop(access.unshare().map_err(failed())?);
             let access = Arc::clone(&access);
             rollback.push(move || access.share());
         }
@@ -161,8 +161,8 @@ impl StateDir {
 
     /// Denies other users access to the directory, before a file is hidden in it. Keep the guard until the file is
     /// hidden.
-    pub(super) fn close(&self) -> Result<MutexGuard<'_, bool>> {
-        self.access.close().context("set the modes in", &self.path)
+    pub(super) fn unshare(&self) -> Result<MutexGuard<'_, bool>> {
+        self.access.unshare().context("set the modes in", &self.path)
     }
 
     /// Makes a user the owner of the directory and its files. The directories are changed last, because their new owner
@@ -172,10 +172,10 @@ impl StateDir {
             for name in file_names(dir)? {
                 let entry = open_path(dir, &name)?;
                 if entry.metadata()?.is_file() {
-                    owner.take(&entry, 1, is_team)?;
+                    owner.chown(&entry, /* link_count */ 1, is_team)?;
                 }
             }
-            owner.take(dir, 1, is_team)
+            owner.chown(dir, /* link_count */ 1, is_team)
         };
 
         for dir in self.access.directories().into_iter().rev() {
@@ -189,8 +189,8 @@ impl StateDir {
     pub(super) fn read_records(&self, model: &ModelDir) -> Result<Records> {
         let mut records = read_records(&self.ready, &self.path.join(READY_DIR), model)?;
         for (hash, record) in &records.earlier {
-            if !records.by_hash.contains_key(hash) && model.identity_of(&record.name) == Some(record.identity)
-            {
+            let is_visible = || model.identity_of(&record.name) == Some(record.identity);
+            if !records.by_hash.contains_key(hash) && is_visible() {
                 self.write_record(record, /* sync */ true)?;
                 records.by_hash.insert(hash.clone(), record.clone());
             }
@@ -300,7 +300,8 @@ impl StateDir {
             let rename = |flags| renameat2(&*self.ready, temporary.as_str(), &*self.ready, hash, flags);
             // The exchange fails if there is no old file, or if the file system cannot exchange names. Use a plain
             // rename then.
-            if is_last || rename(RenameFlags::RENAME_EXCHANGE).is_err() {
+            let was_exchanged = if is_last { false } else { rename(RenameFlags::RENAME_EXCHANGE).is_ok() };
+            if !was_exchanged {
                 rename(RenameFlags::empty())?;
             }
             if sync { self.ready.sync_all() } else { Ok(()) }
@@ -350,13 +351,15 @@ impl StateDir {
     /// Renames a hidden data file that is named by the hash alone, so that it has the suffix of this cache epoch. Some
     /// releases create files without the suffix.
     pub(super) fn claim_data(&self, name: &ObjectPath) -> Result<()> {
-        if self.data_suffix.is_empty()
-            || self.find_data(name)?.is_some()
-            || self.find_hidden(name, &name.hash())?.is_none()
-        {
+        if self.data_suffix.is_empty() || self.find_data(name)?.is_some() {
             return Ok(());
         }
-        self.rename_data(&name.hash(), &self.data_name(name))
+
+        let name_without_suffix = name.hash();
+        if self.find_hidden(name, &name_without_suffix)?.is_none() {
+            return Ok(());
+        }
+        self.rename_data(&name_without_suffix, &self.data_name(name))
     }
 
     /// The hidden data file of a name, if there is one.
@@ -387,9 +390,14 @@ impl StateDir {
     /// Marks the earlier version of a name as kept aside, which means that it stays hidden after a finished update.
     /// Returns whether the version carries that mark afterwards.
     pub(super) fn keep_aside(&self, hash: &str) -> bool {
-        read_record(&self.ready, &earlier_name(hash), 0).is_ok_and(|record| {
-            record.is_unlisted || self.write_earlier(&ReadyRecord { is_unlisted: true, ..record }).is_ok()
-        })
+        let Ok(record) = read_record(&self.ready, &earlier_name(hash), /* model_path_len */ 0) else {
+            return false;
+        };
+        if record.is_unlisted {
+            return true;
+        }
+
+        self.write_earlier(&ReadyRecord { is_unlisted: true, ..record }).is_ok()
     }
 
     /// Whether a hidden data file is marked as kept aside.
@@ -554,8 +562,9 @@ fn read_records(ready: &File, path: &Path, model: &ModelDir) -> Result<Records> 
     for mark in marks {
         let record = records.by_hash.get_mut(mark.trim_end_matches(WRONG_SUFFIX));
         if let Some(record) = record {
-            record.is_wrong |=
-                read_whole(ready, &mark).is_ok_and(|bytes| bytes == record.identity.to_text().as_bytes());
+            let identity = record.identity.to_text();
+            let marks_this_inode = read_whole(ready, &mark).is_ok_and(|bytes| bytes == identity.as_bytes());
+            record.is_wrong |= marks_this_inode;
         }
     }
 

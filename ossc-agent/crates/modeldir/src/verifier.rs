@@ -68,16 +68,16 @@ pub(super) fn compute(
         let buffer = &mut AlignedBuffer::new(READ_SIZE);
         let mut found = Vec::new();
         loop {
-            let Some((own, mut hasher)) = lock(&tasks).next() else { return found };
+            let Some((indexes, mut hasher)) = lock(&tasks).next() else { return found };
             // For the first piece, the index wraps around, so there is no piece before it.
-            if let (Some(hasher), Some(before)) = (&mut hasher, pieces.get(own.start.wrapping_sub(1)))
-                && hasher.missing().start() < before.1.end()
+            if let (Some(hasher), Some(previous)) = (&mut hasher, pieces.get(indexes.start.wrapping_sub(1)))
+                && hasher.missing().start() < previous.1.end()
             {
                 // The hasher's range begins inside the previous piece, so read that piece too. Ignore an error, because
                 // the task that owns the piece reports it.
-                piece_crc64(*before, buffer, Some(hasher)).ok();
+                piece_crc64(*previous, buffer, Some(hasher)).ok();
             }
-            for (index, piece) in own.clone().zip(pieces.get(own).unwrap_or_default()) {
+            for (index, piece) in indexes.clone().zip(pieces.get(indexes).unwrap_or_default()) {
                 let crc64 = piece_crc64(*piece, buffer, hasher.as_mut());
                 if let Ok(crc64) = &crc64 {
                     on_read(index, *crc64);

@@ -90,11 +90,11 @@ impl File {
     /// Whether the file is anonymous, and [`Self::write_behind`] has not stored it on the disk yet.
     #[must_use]
     pub fn is_only_in_memory(&self) -> bool {
-        self.anonymous.as_ref().is_some_and(|it| !it.is_stored.load(Ordering::Relaxed))
+        self.anonymous.as_ref().is_some_and(|anonymous| !anonymous.is_stored.load(Ordering::Relaxed))
     }
 
     pub(super) fn collapses(&self) -> bool {
-        self.anonymous.as_ref().is_some_and(|it| it.collapses.load(Ordering::Relaxed))
+        self.anonymous.as_ref().is_some_and(|anonymous| anonymous.collapses.load(Ordering::Relaxed))
     }
 
     /// Requests huge pages for the block that contains `offset`. Each request interrupts all CPUs, so one request
@@ -108,10 +108,15 @@ impl File {
         let length = self.layout.block_size().bytes().max(PIECE_SIZE);
         let range = ByteRange::at(offset - offset % length, length).clip(self.size());
         let is_first = lock(&anonymous.collapsed).insert((self.generation(), range.start()));
-        if is_first
-            && let Some(mapping) = self.parallel_writer.mapping(self.kept(), self.size())
-            && mapping.collapse(range).is_err_and(|error| error.raw_os_error() != Some(Errno::EAGAIN as i32))
-        {
+        if !is_first {
+            return;
+        }
+
+        let Some(mapping) = self.parallel_writer.mapping(self.kept(), self.size()) else { return };
+        let result = mapping.collapse(range);
+        let is_lasting_failure =
+            result.is_err_and(|error| error.raw_os_error() != Some(Errno::EAGAIN as i32));
+        if is_lasting_failure {
             anonymous.collapses.store(false, Ordering::Relaxed);
         }
     }
@@ -128,8 +133,10 @@ impl File {
     /// Whether a program used this anonymous file since the last call.
     #[must_use]
     pub fn take_use(&self) -> bool {
-        let was_opened =
-            self.anonymous.as_ref().is_some_and(|it| it.was_opened.swap(false, Ordering::Relaxed));
+        let was_opened = self
+            .anonymous
+            .as_ref()
+            .is_some_and(|anonymous| anonymous.was_opened.swap(false, Ordering::Relaxed));
         was_opened || self.is_in_use().unwrap_or(true)
     }
 
@@ -229,10 +236,11 @@ impl File {
         let mut buffer = vec![0; READ_SIZE];
         let mut offset = 0;
         // Stop when cancelled, at the end of the file, or after an error.
-        while let (false, Ok(count @ 1..)) =
-            (is_cancelled.load(Ordering::Relaxed), self.read_at(offset, &mut buffer))
-        {
-            offset += count as u64;
+        while !is_cancelled.load(Ordering::Relaxed) {
+            match self.read_at(offset, &mut buffer) {
+                Ok(0) | Err(_) => break,
+                Ok(count) => offset += count as u64,
+            }
         }
     }
 

@@ -99,7 +99,7 @@ impl File {
         }
 
         let current = self.to_record(disk.completion);
-        let is_known = current.object == record.object
+        let is_up_to_date = current.object == record.object
             && current.loaded_from == record.loaded_from
             && current.completion == record.completion
             && !record.is_unlisted;
@@ -113,7 +113,7 @@ impl File {
                 /* is_last */ true,
             )
         };
-        if is_known {
+        if is_up_to_date {
             self.record.set_dirty(false);
         } else {
             let saved = save();
@@ -158,7 +158,7 @@ impl File {
         self.visible.store(true, Ordering::Release);
         disk.former = None;
         let ino = self.stat.ino;
-        self.directories.add_undo(rollback, &self.name, move |it, name| it.hide(name, ino));
+        self.directories.add_undo(rollback, &self.name, move |directories, name| directories.hide(name, ino));
         Ok(())
     }
 
@@ -182,9 +182,9 @@ impl File {
         let former = self.former().map(|former| former.identity);
         let directories = &self.directories;
         let is_other = |found: Entry| found.stat.is_file && Some(found.identity()) != former;
-        !self.is_visible()
-            && (matches!(directories.state.find_data(&self.name), Ok(None))
-                || directories.model.find(&self.name).ok().flatten().is_some_and(is_other))
+        let lost_hidden_file = || matches!(directories.state.find_data(&self.name), Ok(None));
+        let shows_other_file = || directories.model.find(&self.name).ok().flatten().is_some_and(is_other);
+        !self.is_visible() && (lost_hidden_file() || shows_other_file())
     }
 
     /// Hides the file, unless it is complete.

@@ -26,8 +26,8 @@ pub(super) struct ParallelWriter {
 impl ParallelWriter {
     /// Writes all of `bytes` at `offset`. `size` is the size of the file.
     pub(super) fn write_at(&self, file: &fs::File, size: u64, bytes: &[u8], offset: u64) -> io::Result<()> {
-        let take_one = |count| (count < MAX_PWRITES).then_some(count + 1);
-        let must_wait = self.pwrites.fetch_update(Ordering::AcqRel, Ordering::Acquire, take_one).is_err();
+        let take_slot = |count| (count < MAX_PWRITES).then_some(count + 1);
+        let must_wait = self.pwrites.fetch_update(Ordering::AcqRel, Ordering::Acquire, take_slot).is_err();
         if must_wait && let Some(mapping) = self.mapping(file, size) {
             let was_written = mapping.write_at(bytes, offset);
             if was_written {

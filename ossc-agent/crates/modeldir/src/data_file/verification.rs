@@ -212,7 +212,7 @@ impl File {
         let read = self.hash_range(range, &mut hasher);
 
         if let Some(progress) =
-            lock(&self.verification.progress).as_mut().filter(|known| known.epoch == epoch)
+            lock(&self.verification.progress).as_mut().filter(|progress| progress.epoch == epoch)
         {
             if hasher.missing().is_empty() {
                 progress.finished.push(hasher);
@@ -246,7 +246,8 @@ impl File {
         let mut known = lock(&self.verification.progress);
         let epoch = self.epoch();
         let expected = self.pending_digest()?;
-        known.take_if(|known| known.epoch != epoch);
+        // Discard the progress of an earlier epoch.
+        known.take_if(|progress| progress.epoch != epoch);
         let Progress { waiting, .. } = &mut **known.get_or_insert_with(|| {
             let waiting = VecDeque::from(Hasher::split(expected, self.size(), MAX_INLINE_HASH));
             Box::new(Progress { epoch, count: waiting.len(), waiting, finished: Vec::new() })
@@ -270,8 +271,9 @@ impl File {
 
     /// The digest of all blocks, if it is calculated.
     fn take_digest(&self) -> Option<Digest> {
-        let is_finished =
-            |known: &mut Box<Progress>| known.epoch == self.epoch() && known.finished.len() == known.count;
+        let is_finished = |progress: &mut Box<Progress>| {
+            progress.epoch == self.epoch() && progress.finished.len() == progress.count
+        };
         let progress = lock(&self.verification.progress).take_if(is_finished)?;
         Hasher::join(progress.finished)
     }

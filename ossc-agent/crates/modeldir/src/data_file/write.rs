@@ -355,8 +355,15 @@ impl File {
         };
 
         // Discard a failed copy: its bytes may come from a file that the readers may not access.
-        let crcs =
-            copy().or_else(|error| opened.set_len(0).and(opened.set_len(object.size)).and(Err(error)))?;
+        let crcs = match copy() {
+            Ok(crcs) => crcs,
+            Err(error) => {
+                let emptied = opened.set_len(0);
+                let resized = opened.set_len(object.size);
+                emptied.and(resized)?;
+                return Err(error);
+            }
+        };
 
         for (block, crc64) in layout.blocks().zip(crcs) {
             self.commit(block, crc64);

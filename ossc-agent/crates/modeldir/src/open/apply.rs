@@ -23,7 +23,7 @@ use nix::unistd::linkat;
 
 use super::Start;
 use crate::data_file::{Descriptor, File, Parts};
-use crate::dir::unless_dictated;
+use crate::dir::ignore_refused_chmod;
 use crate::error::{Context, Error, Result};
 use crate::file_role::is_weights;
 use crate::loaded::Location;
@@ -104,11 +104,11 @@ impl Start {
         let files = self.open_files(plan.files, rollback)?;
         unpacked::remove(state, |_| true)?;
 
-        let above: BTreeSet<_> = plan.unlisted.iter().flat_map(|file| file.name.ancestors()).collect();
-        let above = above.into_iter().filter_map(|name| model.parse_name(name));
+        let ancestors: BTreeSet<_> = plan.unlisted.iter().flat_map(|file| file.name.ancestors()).collect();
+        let ancestors = ancestors.into_iter().filter_map(|name| model.parse_name(name));
         let folders: HashSet<_> = folders.into_iter().collect();
         let pending = Mutex::new(PendingStart {
-            old_folders: above.filter(|name| !folders.contains(name)).collect(),
+            old_folders: ancestors.filter(|name| !folders.contains(name)).collect(),
             unlisted: plan.unlisted,
             stale_records: plan.stale_records,
             unused,
@@ -208,7 +208,7 @@ impl Start {
         let has_other_mode = stat.mode & !0o111 != DATA_MODE.bits();
         let is_revoked = stat.mode == 0 && !visible;
         if has_other_mode && !is_unchangeable && (!keeps_mode || is_revoked) {
-            unless_dictated(fchmod(&handle, DATA_MODE), model.is_local())
+            ignore_refused_chmod(fchmod(&handle, DATA_MODE), model.is_local())
                 .context("set the mode of", &path)?;
         }
 
@@ -271,7 +271,8 @@ impl Start {
         if former.is_some() {
             state.make_record_earlier(&name.hash())?;
         }
-        self.directories.add_undo(rollback, name, move |it, _| it.state.rename_data(&current, &earlier));
+        self.directories
+            .add_undo(rollback, name, move |locked, _| locked.state.rename_data(&current, &earlier));
         Ok(())
     }
 
@@ -349,7 +350,8 @@ impl Start {
 
         let Some(crcs) = unpacked::block_crcs(state, object, &self.cache_epoch) else { return Ok(None) };
         state.rename_data(&Part::Verified.name(&object.etag, &self.cache_epoch), &state.data_name(name))?;
-        self.directories.add_undo(rollback, name, |it, name| it.state.remove_data(&it.state.data_name(name)));
+        self.directories
+            .add_undo(rollback, name, |locked, name| locked.state.remove_data(&locked.state.data_name(name)));
 
         let handle = state.open_data(name)?;
         self.mark(&handle, name)?;
@@ -387,7 +389,7 @@ impl Start {
             return Ok(None);
         }
 
-        self.directories.add_undo(rollback, name, move |it, _| it.state.remove_data(&to));
+        self.directories.add_undo(rollback, name, move |locked, _| locked.state.remove_data(&to));
         model.own_files().insert(name, identity);
         state.open_data(name).map(Some)
     }
@@ -477,7 +479,7 @@ impl Start {
         }
 
         self.directories
-            .add_undo(rollback, &file.name, move |it, name| restore_records(&it.state, name, &known));
+            .add_undo(rollback, &file.name, move |locked, name| restore_records(&locked.state, name, &known));
         if file.layout().block_count() == 0 {
             file.finalize()?;
         }

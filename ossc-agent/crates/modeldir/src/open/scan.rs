@@ -192,7 +192,7 @@ impl Start {
             (Ok(Some(Entry { stat, is_ours: true, .. })), Some(record))
                 if inherited.contains(stat.ino) && self.is_resumable(record, object, &stat) =>
             {
-                return Ok(Found::Held { record: record.clone(), missing: missing(&stat) });
+                return Ok(Found::Held { record: record.clone(), missing: unallocated_bytes(&stat) });
             }
             // If the lookup failed, it fails again below.
             _ => {}
@@ -211,7 +211,7 @@ impl Start {
         // The kernel drops bytes that it cannot write to the disk, and reports this only while it remembers the inode.
         let is_unsynced =
             model.is_on_disk() && record.completion.is_some_and(|completion| !completion.durable);
-        if !entry.is_ours || is_unsynced && recover::has_hole(directories, name, &entry.stat, inherited)? {
+        if !entry.is_ours || (is_unsynced && recover::has_hole(directories, name, &entry.stat, inherited)?) {
             return Ok(Found::Unknown(entry));
         }
         Ok(Found::Intact { record: record.clone(), entry })
@@ -238,7 +238,7 @@ impl Start {
             // In a team's directory, only the member who owns an incomplete file can continue it.
             let is_writable = !self.directories.model.is_team() || stat.uid == geteuid().as_raw();
             if is_writable && self.is_resumable(record, object, &stat) {
-                let missing = missing(&stat);
+                let missing = unallocated_bytes(&stat);
                 *plan = FilePlan::Resume { record: record.clone(), missing, visible: false, former };
                 return Ok(());
             }
@@ -265,6 +265,6 @@ impl Start {
 }
 
 /// Bytes of a file that have no space allocated yet.
-fn missing(stat: &FileStat) -> u64 {
+fn unallocated_bytes(stat: &FileStat) -> u64 {
     stat.size.saturating_sub(stat.allocated)
 }

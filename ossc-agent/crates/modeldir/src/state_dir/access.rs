@@ -23,7 +23,7 @@ use nix::unistd::{Gid, Uid, fchownat};
 
 use super::layout::{DIRECTORY_MODE, LOCK_FILE, SHARED_DIRECTORY_MODE, SHARED_FILE_MODE, TEAM_FILE_MODE};
 use super::record::is_aside;
-use crate::dir::{file_names, open_for_reading, unless_dictated};
+use crate::dir::{file_names, ignore_refused_chmod, open_for_reading};
 use crate::model_dir::{ModelDir, TEAM_DIRECTORY_MODE};
 use ossc_base::lock;
 use ossc_sys::procfs::fd_path;
@@ -72,7 +72,7 @@ impl Access {
     /// Makes a new ready file readable for all users who have access to the state directory.
     pub(super) fn open_up(&self, file: &File) -> io::Result<()> {
         if self.is_team || self.is_shared() {
-            unless_dictated(fchmod(file, self.file_mode()), self.can_change_modes)?;
+            ignore_refused_chmod(fchmod(file, self.file_mode()), self.can_change_modes)?;
         }
         Ok(())
     }
@@ -86,7 +86,11 @@ impl Access {
     /// an update do not count, because they are complete and were visible before.
     pub(super) fn share(&self) -> io::Result<()> {
         let mut is_shared = lock(&self.is_shared);
-        if *is_shared || !file_names(&self.incoming)?.iter().all(|name| is_aside(&self.ready, name)) {
+        if *is_shared {
+            return Ok(());
+        }
+        let has_hidden_file = file_names(&self.incoming)?.iter().any(|name| !is_aside(&self.ready, name));
+        if has_hidden_file {
             return Ok(());
         }
 
@@ -101,7 +105,7 @@ impl Access {
 
     /// Denies other users access to the directories, for at least as long as the caller keeps the guard. Even a process
     /// that already has one of the directories open can then open no file in it.
-    pub(super) fn close(&self) -> io::Result<MutexGuard<'_, bool>> {
+    pub(super) fn unshare(&self) -> io::Result<MutexGuard<'_, bool>> {
         let mut is_shared = lock(&self.is_shared);
         if *is_shared {
             self.set_modes(/* is_shared */ false)?;
@@ -123,7 +127,7 @@ impl Access {
         } else {
             fchmodat(dir.as_fd(), name, mode, FchmodatFlags::FollowSymlink)
         };
-        unless_dictated(changed, self.can_change_modes)
+        ignore_refused_chmod(changed, self.can_change_modes)
     }
 
     fn set_modes(&self, is_shared: bool) -> io::Result<()> {
@@ -134,7 +138,7 @@ impl Access {
             (true, true) => TEAM_DIRECTORY_MODE,
         };
         for dir in self.directories() {
-            unless_dictated(fchmod(dir, mode), self.can_change_modes)?;
+            ignore_refused_chmod(fchmod(dir, mode), self.can_change_modes)?;
         }
         Ok(())
     }
@@ -151,13 +155,13 @@ pub struct Owner {
 
 impl Owner {
     /// Makes this user the owner of an entry that belongs to root. The entry must be a directory, or a file with
-    /// exactly `names` hard links.
+    /// exactly `link_count` hard links.
     ///
     /// The entry's group changes only if it is root's group. With `is_team`, the group also receives the owner's
     /// permissions. An `O_PATH` descriptor is enough.
-    pub(crate) fn take(self, entry: &File, names: u64, is_team: bool) -> io::Result<()> {
+    pub(crate) fn chown(self, entry: &File, link_count: u64, is_team: bool) -> io::Result<()> {
         let metadata = entry.metadata()?;
-        let is_expected = metadata.is_dir() || metadata.is_file() && metadata.nlink() == names;
+        let is_expected = metadata.is_dir() || (metadata.is_file() && metadata.nlink() == link_count);
         if metadata.uid() != 0 || !is_expected {
             return Ok(());
         }

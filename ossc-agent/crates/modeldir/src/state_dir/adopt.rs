@@ -166,7 +166,7 @@ fn empty_old(old: &File, new: &File) -> io::Result<()> {
     for name in file_names(old)? {
         let metadata = open_path(old, &name).and_then(|found| found.metadata());
         let is_own_socket =
-            metadata.is_ok_and(|it| it.file_type().is_socket() && it.uid() == geteuid().as_raw());
+            metadata.is_ok_and(|entry| entry.file_type().is_socket() && entry.uid() == geteuid().as_raw());
         if is_own_socket {
             let moved = renameat(old, name.as_str(), new, name.as_str());
             if moved.is_ok() {

@@ -21,7 +21,7 @@ use nix::fcntl::{AtFlags, FcntlArg, OFlag, fcntl, openat};
 use nix::sys::stat::{Mode, fchmod, fstatat, major, minor};
 
 use super::layout::{FILE_MODE, LOCK_FILE, TEAM_FILE_MODE};
-use crate::dir::{create_in, open_for_reading, remove_if_exists, state_dir, unless_dictated};
+use crate::dir::{create_in, ignore_refused_chmod, open_for_reading, remove_if_exists, state_dir};
 use crate::error::{Error, Result};
 use crate::object_path::STATE_DIR;
 use crate::rollback::Rollback;
@@ -71,7 +71,7 @@ impl Lock {
         let flags = OFlag::O_RDWR | OFlag::O_CREAT | OFlag::O_NOFOLLOW;
         let open_once = || create_in(dir, LOCK_FILE, flags, FILE_MODE);
         let is_empty =
-            || fstatat(&**dir, LOCK_FILE, AtFlags::AT_SYMLINK_NOFOLLOW).is_ok_and(|it| it.st_size == 0);
+            || fstatat(&**dir, LOCK_FILE, AtFlags::AT_SYMLINK_NOFOLLOW).is_ok_and(|stat| stat.st_size == 0);
         let open = || {
             let lock = match open_once() {
                 // The file's creator was killed before it could give the other users access, so replace the file.
@@ -84,7 +84,8 @@ impl Lock {
             };
             let lock = lock.map_err(failed)?;
             if has_other_users {
-                unless_dictated(fchmod(&lock, TEAM_FILE_MODE), /* is_required */ false).map_err(failed)?;
+                ignore_refused_chmod(fchmod(&lock, TEAM_FILE_MODE), /* is_required */ false)
+                    .map_err(failed)?;
             }
             Ok::<_, Error>(lock)
         };
@@ -177,8 +178,9 @@ fn is_locked_by_other_user(lock: &File) -> bool {
 
     // Read the user from the status file, because /proc/PID may belong to root even for a process of another user.
     let status = holder.and_then(|pid| fs::read_to_string(format!("/proc/{pid}/status")).ok());
-    let uid = status.as_deref().and_then(|text| text.lines().find_map(|line| line.strip_prefix("Uid:")));
-    uid.and_then(|ids| ids.split_whitespace().next()?.parse().ok()).is_some_and(|uid: u32| uid != own.uid())
+    let uids = status.as_deref().and_then(|text| text.lines().find_map(|line| line.strip_prefix("Uid:")));
+    let real_uid: Option<u32> = uids.and_then(|uids| uids.split_whitespace().next()?.parse().ok());
+    real_uid.is_some_and(|uid| uid != own.uid())
 }
 
 /// Finds the process that locked a file, in lines such as `1: FLOCK  ADVISORY  WRITE 4711 fd:01:1234 0 EOF`
@@ -216,13 +218,13 @@ fn owner_pid(lock: &File) -> Option<u32> {
 fn has_open(pid: u32, lock: &File) -> bool {
     let Ok(ours) = lock.metadata() else { return true };
     // If `pid` is this process, do not count the descriptor `lock` itself.
-    let own = usize::from(pid == std::process::id());
+    let own_descriptors = usize::from(pid == std::process::id());
     match fs::read_dir(format!("/proc/{pid}/fd")) {
         Ok(descriptors) => {
             // A descriptor may be closed during the check.
             let files = descriptors.flatten().filter_map(|descriptor| fs::metadata(descriptor.path()).ok());
             let same = files.filter(|theirs| (theirs.dev(), theirs.ino()) == (ours.dev(), ours.ino()));
-            same.count() > own
+            same.count() > own_descriptors
         }
         Err(error) => error.kind() != io::ErrorKind::NotFound,
     }

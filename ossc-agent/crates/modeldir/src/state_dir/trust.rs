@@ -25,7 +25,7 @@ use super::adopt;
 use super::layout::{
     DIRECTORY_MODE, FILE_MODE, JOURNAL_SUFFIX, TEMPORARY_SUFFIX, WRONG_SUFFIX, open_directory,
 };
-use crate::dir::{create_in, file_names, remove_if_exists, unless_dictated};
+use crate::dir::{create_in, file_names, ignore_refused_chmod, remove_if_exists};
 use crate::error::{Context, Error, Result};
 use crate::model_dir::{ModelDir, TEAM_DIRECTORY_MODE};
 use crate::rollback::Rollback;
@@ -90,7 +90,7 @@ pub(super) fn open_team_directory(
 
     if dir.metadata().is_ok_and(|metadata| metadata.mode() & 0o777 == DIRECTORY_MODE.bits()) {
         let opened_up = model.pass_group_on(&dir).and(fchmod(&*dir, TEAM_DIRECTORY_MODE - Mode::S_IRWXO));
-        unless_dictated(opened_up, /* is_required */ false).context("set the mode of", path)?;
+        ignore_refused_chmod(opened_up, /* is_required */ false).context("set the mode of", path)?;
     }
     Ok(dir)
 }
@@ -99,7 +99,7 @@ pub(super) fn open_team_directory(
 /// them.
 pub(super) fn remove_work_of_others(ready: &File) -> io::Result<()> {
     let is_temporary = |name: &String| {
-        name.ends_with(JOURNAL_SUFFIX) || name.ends_with(TEMPORARY_SUFFIX) && !name.ends_with(WRONG_SUFFIX)
+        name.ends_with(JOURNAL_SUFFIX) || (name.ends_with(TEMPORARY_SUFFIX) && !name.ends_with(WRONG_SUFFIX))
     };
     for name in file_names(ready)?.into_iter().filter(is_temporary) {
         if fstatat(ready, name.as_str(), AtFlags::AT_SYMLINK_NOFOLLOW)?.st_uid != geteuid().as_raw() {

@@ -161,7 +161,7 @@ impl Hasher {
 
     /// Whether such a digest of `size` bytes may have several segments.
     pub(crate) fn is_divisible(expected: &Digest, size: u64) -> bool {
-        expected.is_composite() || crc32_algorithm(expected.algorithm()).is_some() && size > CRC32_SEGMENT
+        expected.is_composite() || (crc32_algorithm(expected.algorithm()).is_some() && size > CRC32_SEGMENT)
     }
 
     /// Begins a digest, and splits the work into hashers for adjacent ranges. Each hasher but the last covers at least
@@ -212,12 +212,14 @@ impl Hasher {
     /// Adds `bytes`, which begin at `offset` in the file. Bytes before the hasher's position are skipped. If the bytes
     /// begin after that position, nothing is added.
     pub(crate) fn update_at(&mut self, offset: u64, bytes: &[u8]) {
-        let known = self.position.checked_sub(offset).and_then(|known| usize::try_from(known).ok());
-        self.update(known.and_then(|known| bytes.get(known..)).unwrap_or_default());
+        let hashed_length = self.position.checked_sub(offset).and_then(|length| usize::try_from(length).ok());
+        let new_bytes = hashed_length.and_then(|length| bytes.get(length..));
+        self.update(new_bytes.unwrap_or_default());
     }
 
     fn finish_segment(&mut self) {
-        self.values.push(self.state.take().unwrap_or_else(|| self.segments.begin()).finish());
+        let state = self.state.take().unwrap_or_else(|| self.segments.begin());
+        self.values.push(state.finish());
         self.todo.start += 1;
     }
 
