@@ -104,7 +104,9 @@ fn attach(target: &Path, prepare: impl FnOnce() -> io::Result<()> + Send) -> io:
     let built = std::thread::scope(|scope| {
         std::thread::Builder::new().spawn_scoped(scope, build).map(|thread| thread.join())
     });
-    let tree = built?.map_err(|_| io::Error::other("the thread that mounts panicked"))??;
+    let joined = built?;
+    let Ok(result) = joined else { return Err(io::Error::other("the thread that mounts panicked")) };
+    let tree = result?;
 
     Ok(move_mount(&tree, c"", CWD, target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?)
 }
@@ -177,9 +179,10 @@ fn lock_flags() -> io::Result<()> {
     // A process with several threads cannot create a user namespace, so a forked child creates it.
     // SAFETY: the child only calls unshare(2), write(2) and pause(2), and allocates nothing.
     let ForkResult::Parent { child } = unsafe { fork() }? else {
-        let errno = unshare(CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNS)
-            .err()
-            .map_or(0, |errno| errno as i32);
+        let errno = match unshare(CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNS) {
+            Ok(()) => 0,
+            Err(errno) => errno as i32,
+        };
         // The child has no other way to report a failure of this write.
         write(&writer, &errno.to_ne_bytes()).ok();
         loop {

@@ -40,7 +40,10 @@ pub(crate) unsafe fn guard<R>(addresses: Range<usize>, read: impl FnOnce() -> R)
         // SAFETY: the handler only uses variables of its thread, mmap(2) and sigaction(2).
         unsafe { sigaction(Signal::SIGBUS, &action) }
     };
-    PREVIOUS_ACTION.get_or_init(install).as_ref().ok()?;
+    let is_installed = PREVIOUS_ACTION.get_or_init(install).is_ok();
+    if !is_installed {
+        return None;
+    }
 
     set_guarded([addresses.start, addresses.end]);
     let result = read();

@@ -159,15 +159,15 @@ impl ChildProcess {
     /// Waits until the program exits, and forwards signals to it meanwhile. Returns the exit status, and whether any
     /// forwarded signal was a shutdown signal.
     pub async fn wait_forwarding(&mut self, signals: &mut Signals) -> (ExitStatus, bool) {
-        let mut is_stopped = false;
+        let mut has_shutdown_signal = false;
         loop {
             tokio::select! {
                 biased;
                 caught = signals.next() => {
                     self.forward_signal(caught.0);
-                    is_stopped |= caught.is_shutdown();
+                    has_shutdown_signal |= caught.is_shutdown();
                 }
-                status = self.wait() => return (status, is_stopped),
+                status = self.wait() => return (status, has_shutdown_signal),
             }
         }
     }

@@ -204,20 +204,21 @@ impl Group {
         Ok(())
     }
 
-    /// Reads up to `most` waiting events, and never more than `MAX_BATCH_EVENTS`. Returns `WouldBlock` if no event
-    /// waits.
+    /// Reads up to `max_events` waiting events, and never more than `MAX_BATCH_EVENTS`. Returns `WouldBlock` if no
+    /// event waits.
     ///
     /// The kernel opens a descriptor for each event. If that fails (`EMFILE`), the kernel denies the event by itself,
-    /// so `most` must not exceed the number of free descriptors.
+    /// so `max_events` must not exceed the number of free descriptors.
     ///
     /// `mark` is the kind of mark that the group is used with, and determines the length of a record. A pre-content
-    /// record without a range is half as long as one with a range, so the call may return up to twice `most` events.
+    /// record without a range is half as long as one with a range, so the call may return up to twice `max_events`
+    /// events.
     ///
     /// The caller must consume all events. Otherwise the descriptors of the remaining events leak.
     pub fn read<'b>(
         &self,
         mark: Mark,
-        most: usize,
+        max_events: usize,
         buffer: &'b mut EventBuffer,
     ) -> io::Result<impl Iterator<Item = Result<PermissionEvent, MalformedRecord>> + use<'b>> {
         let record_len = match mark {
@@ -226,7 +227,7 @@ impl Group {
         };
         // Always leave room for one record with a range. An earlier agent may have left marks whose events have ranges,
         // and the kernel does not return an event that does not fit into the buffer.
-        let len = (most.min(MAX_BATCH_EVENTS) * record_len).clamp(RANGE_RECORD_LEN, MAX_BATCH_BYTES);
+        let len = (max_events.min(MAX_BATCH_EVENTS) * record_len).clamp(RANGE_RECORD_LEN, MAX_BATCH_BYTES);
         let filled = buffer.fill(&self.fd, len)?.min(len);
 
         Ok(EventRecords::new(&buffer.bytes[..filled]).map(|record| {
@@ -398,7 +399,8 @@ impl Silencer {
         self.group.change_mark(libc::FAN_MARK_REMOVE, libc::FAN_OPEN, file)?;
 
         opened?;
-        let event = event?.ok_or_else(|| io::Error::other("no event"))?.map_err(io::Error::other)?;
+        let Some(parsed) = event? else { return Err(io::Error::other("no event")) };
+        let event = parsed.map_err(io::Error::other)?;
 
         // SAFETY: replaces an open descriptor by another of the same file, in one step, so that its owner still has
         // one.

@@ -264,7 +264,7 @@ pub fn create_public_dirs(path: &Path, mut on_created: impl FnMut(&Path)) -> io:
         // A directory that a group shares passes on its set-group-ID bit (inode(7)), so pass on the group's right to
         // write as well. Such a directory is set-group-ID (0o2000) and group-writable (0o020), but not sticky (0o1000).
         let is_group_directory =
-            |parent: &Path| parent.metadata().is_ok_and(|it| it.mode() & 0o3020 == 0o2020);
+            |parent: &Path| parent.metadata().is_ok_and(|metadata| metadata.mode() & 0o3020 == 0o2020);
         let is_shared = !geteuid().is_root() && directory.parent().is_some_and(is_group_directory);
         let mode = if is_shared { 0o2775 } else { 0o755 };
         match fchmod(&created, Mode::from_bits_truncate(mode)) {

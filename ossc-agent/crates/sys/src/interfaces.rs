@@ -51,8 +51,9 @@ fn is_physical(interface: &Path) -> bool {
     }
 
     let entries = fs::read_dir(interface).into_iter().flatten().flatten();
-    let mut lower = entries.filter(|it| it.file_name().to_string_lossy().starts_with("lower_")).peekable();
-    lower.peek().is_some() && lower.all(|it| is_physical(&it.path()))
+    let mut lower_interfaces =
+        entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("lower_")).peekable();
+    lower_interfaces.peek().is_some() && lower_interfaces.all(|entry| is_physical(&entry.path()))
 }
 
 #[cfg(test)]

@@ -222,8 +222,8 @@ fn is_unanswered(error: &io::Error) -> bool {
 
 fn model_dir_in_name(lock: &Path) -> Option<DirectoryId> {
     let mut numbers = lock.file_name()?.to_str()?.strip_prefix("ossc-")?.split('-');
-    let mut next = || u64::from_str_radix(numbers.next()?, 16).ok();
-    Some(DirectoryId { device: next()?, inode: next()? })
+    let mut next_number = || u64::from_str_radix(numbers.next()?, 16).ok();
+    Some(DirectoryId { device: next_number()?, inode: next_number()? })
 }
 
 /// Keeps other processes from creating locks, and from removing unfinished locks, until the result is dropped. Returns
@@ -318,7 +318,8 @@ fn remove_unfinished(lock: &PinnedLock) -> io::Result<()> {
 /// As for [`find`] and [`PinnedLock::remove`].
 pub fn remove_guarded_by(model_dir: &Path, group: BorrowedFd<'_>) -> io::Result<()> {
     for lock in find(model_dir)? {
-        if lock.request(group, LOCK_IS_GUARD).is_ok() {
+        let is_guarded_by_group = lock.request(group, LOCK_IS_GUARD).is_ok();
+        if is_guarded_by_group {
             lock.remove()?;
         }
     }
@@ -348,7 +349,9 @@ pub fn remove_abandoned(model_dir: &Path, hidden: &Path) -> io::Result<bool> {
 /// Whether another process has a file of this directory open.
 fn is_any_open(directory: &Path) -> io::Result<bool> {
     for entry in fs::read_dir(directory)? {
-        let (path, kind) = entry.and_then(|entry| Ok((entry.path(), entry.file_type()?)))?;
+        let entry = entry?;
+        let path = entry.path();
+        let kind = entry.file_type()?;
 
         let is_open = if kind.is_dir() {
             is_any_open(&path)?

@@ -92,7 +92,8 @@ impl LogFile {
 
         let mut open = lock(&self.open);
         let OpenFile { file, has_partial_line } = &mut *open;
-        if std::mem::take(has_partial_line) {
+        if *has_partial_line {
+            *has_partial_line = false;
             file.write_all(b"\n")?;
         }
 

@@ -115,7 +115,9 @@ pub fn full_cgroup_of(pid: u32) -> Option<FullCgroup> {
         let Some(limit) = cgroup.files.limits.iter().filter_map(|file| cgroup.number(file)).min() else {
             continue;
         };
-        if cgroup.number(cgroup.files.usage)? < limit / 10 * 9 {
+        let usage = cgroup.number(cgroup.files.usage)?;
+        let is_nearly_full = usage >= limit / 10 * 9;
+        if !is_nearly_full {
             continue;
         }
 
@@ -138,7 +140,10 @@ impl OomCounter {
         let cgroups =
             limited_cgroups(&own_cgroups().unwrap_or_default(), &own_mount_table().unwrap_or_default());
         let mut files = cgroups.iter().map(|cgroup| cgroup.dir.join(cgroup.files.events));
-        Self(files.find(|file| file.exists()).unwrap_or_else(|| Self::of_machine().0))
+        match files.find(|file| file.exists()) {
+            Some(file) => Self(file),
+            None => Self::of_machine(),
+        }
     }
 
     /// The counter of the whole machine, which a container can read too, and which outlives any cgroup.

@@ -30,10 +30,10 @@ pub fn unique_mount_id(file: BorrowedFd<'_>) -> io::Result<u64> {
 /// these tables, but the open file keeps its mount alive, so that id stays valid.
 pub fn is_in_mount_table(file: BorrowedFd<'_>, pid: u32) -> io::Result<bool> {
     let mount = procfs::mount_id_in_table(file)?;
-    let is_in = |table: &str| procfs::parse_mounts(table).any(|known| Some(known.id) == mount);
+    let lists_mount = |table: &str| procfs::parse_mounts(table).any(|known| Some(known.id) == mount);
     // Also check this process's table, because the table of a process in a chroot lacks the mount that contains its
     // root.
-    Ok(is_in(&procfs::mount_table_of(pid)?) || is_in(&procfs::own_mount_table()?))
+    Ok(lists_mount(&procfs::mount_table_of(pid)?) || lists_mount(&procfs::own_mount_table()?))
 }
 
 #[cfg(test)]

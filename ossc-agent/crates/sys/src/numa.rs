@@ -100,7 +100,8 @@ impl fmt::Display for Nodes {
 
 /// The nodes of this process's inherited memory policy, from a line such as `55d0c000 bind:0-1 file=/a` (numa(7)).
 fn own_policy() -> Option<BTreeSet<usize>> {
-    let line = BufReader::new(File::open("/proc/self/numa_maps").ok()?).lines().next()?.ok()?;
+    let maps = File::open("/proc/self/numa_maps").ok()?;
+    let Some(Ok(line)) = BufReader::new(maps).lines().next() else { return None };
     let (_, rest) = line.split(" file=").next()?.split_once(':')?;
     parse_list(rest.split(' ').next()?)
 }

@@ -93,20 +93,21 @@ pub fn populate(file: &impl AsFd, range: ByteRange, request: u64) -> io::Result<
         populate_page(mapping, 0).ok();
     }
 
-    let offset = |at| libc::off_t::try_from(at).map_err(|_| Errno::EFBIG);
-    let last = offset(range.end() - 1)?;
-    let len = offset(request)?;
+    let to_off_t = |at| libc::off_t::try_from(at).map_err(|_| Errno::EFBIG);
+    let last = to_off_t(range.end() - 1)?;
+    let len = to_off_t(request)?;
     let step = usize::try_from(request).unwrap_or(usize::MAX).max(1);
 
     // Request the whole range. The kernel skips what the page fault above already read, which is everything on a new
     // kernel and a single page on an old kernel.
     for at in (range.start()..range.end()).step_by(step) {
         // If the file system does not support this (ESPIPE, EINVAL), only the page of the read below is loaded.
-        posix_fadvise(file, offset(at)?, len, PosixFadviseAdvice::POSIX_FADV_WILLNEED).ok();
+        posix_fadvise(file, to_off_t(at)?, len, PosixFadviseAdvice::POSIX_FADV_WILLNEED).ok();
     }
 
     // Wait for the last page. Unlike pread(2), a page fault does not start to read the next huge page.
-    if mapping.is_some_and(|mapping| populate_page(&mapping, mapping.len() - 1).is_ok()) {
+    let has_last_page = mapping.is_some_and(|mapping| populate_page(&mapping, mapping.len() - 1).is_ok());
+    if has_last_page {
         return Ok(());
     }
 
@@ -136,7 +137,10 @@ pub fn open_stored(path: &Path) -> Option<(fs::File, u64)> {
 /// The file must be one that [`open_stored`] accepts. The call raises no `IN_ACCESS` event (inotify(7)).
 pub fn read_ahead(path: &Path, start: u64, length: u64) -> Option<u64> {
     let (file, size) = open_stored(path)?;
-    let length = length.min(size.checked_sub(start + 1)? + 1);
+    if start >= size {
+        return None;
+    }
+    let length = length.min(size - start);
     let page = page_size() as u64;
 
     let advice = PosixFadviseAdvice::POSIX_FADV_WILLNEED;
@@ -160,10 +164,10 @@ pub fn cached_bytes(file: &impl AsFd, range: ByteRange) -> Option<u64> {
     }
 
     let file = file.as_fd();
-    let pages =
+    let bytes =
         cached_bytes_in_range(file, range.start(), range.len()).or_else(|| resident_bytes(file, range))?;
     // The kernel counts whole pages, even beyond the end of the range.
-    Some(pages.min(range.len()))
+    Some(bytes.min(range.len()))
 }
 
 /// Like [`cached_bytes`], but uses mincore(2), for kernels before 6.5 and for files of other users.

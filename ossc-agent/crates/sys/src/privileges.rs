@@ -119,12 +119,12 @@ fn try_retain_capabilities(kept: &[Capability]) -> Result<(), caps::errors::Caps
     }
 
     let permitted = caps::read(None, CapSet::Permitted)?;
-    let left: CapsHashSet =
+    let remaining: CapsHashSet =
         kept.iter().copied().filter(|capability| permitted.contains(capability)).collect();
 
     // Reduce the effective set first, because it must be a subset of the permitted set at every step.
-    caps::set(None, CapSet::Effective, &left)?;
-    caps::set(None, CapSet::Permitted, &left)?;
+    caps::set(None, CapSet::Effective, &remaining)?;
+    caps::set(None, CapSet::Permitted, &remaining)?;
     caps::clear(None, CapSet::Inheritable)
 }
 
@@ -163,7 +163,7 @@ pub fn access_files_as(user: u32, group: u32, all_ids: bool) -> io::Result<()> {
 
 /// The groups that the account database lists for `user`.
 fn groups_of_account(user: u32, group: u32) -> Option<Vec<libc::gid_t>> {
-    let account = User::from_uid(user.into()).ok()??;
+    let Ok(Some(account)) = User::from_uid(user.into()) else { return None };
     let name = CString::new(account.name).ok()?;
     let groups = getgrouplist(&name, group.into()).ok()?;
     Some(groups.into_iter().map(unistd::Gid::as_raw).collect())

@@ -41,12 +41,12 @@ static OPEN_FILES: OwnLimit = OwnLimit { resource: Resource::RLIMIT_NOFILE, init
 static CORE_BYTES: OwnLimit = OwnLimit { resource: Resource::RLIMIT_CORE, initial: OnceLock::new() };
 
 impl OwnLimit {
-    /// Sets the limit to at most `most`, and returns it.
-    fn set(&self, most: u64) -> io::Result<u64> {
+    /// Sets the limit to `wanted`, or to the hard limit if that is lower, and returns it.
+    fn set(&self, wanted: u64) -> io::Result<u64> {
         let (soft, hard) = getrlimit(self.resource)?;
         self.initial.get_or_init(|| soft);
 
-        let limit = hard.min(most);
+        let limit = hard.min(wanted);
         if soft != limit {
             setrlimit(self.resource, limit, hard)?;
         }
@@ -54,7 +54,10 @@ impl OwnLimit {
     }
 
     fn restore(&self) -> io::Result<()> {
-        self.initial.get().map_or(Ok(()), |soft| self.set(*soft).map(drop))
+        if let Some(soft) = self.initial.get() {
+            self.set(*soft)?;
+        }
+        Ok(())
     }
 }
 
@@ -77,7 +80,8 @@ pub fn reserve_fd_table() {
     let size = hard.min(RESERVED_FDS.into());
     if setrlimit(Resource::RLIMIT_NOFILE, size, hard).is_ok() {
         // Opening the highest descriptor makes the kernel grow the table.
-        drop(duplicate_fd_from(io::stderr(), RawFd::try_from(size).unwrap_or(0) - 1));
+        let highest_fd = RawFd::try_from(size).unwrap_or(0) - 1;
+        drop(duplicate_fd_from(io::stderr(), highest_fd));
         setrlimit(Resource::RLIMIT_NOFILE, soft, hard).ok();
     }
 }

@@ -115,7 +115,9 @@ pub const MEMINFO: &str = "/proc/meminfo";
 /// A field in bytes; the file counts in KiB. `name` includes the colon.
 #[must_use]
 pub fn meminfo_field(table: &str, name: &str) -> Option<u64> {
-    field(table, name)?.trim_end_matches("kB").trim().parse::<u64>().ok()?.checked_mul(1024)
+    let number = field(table, name)?.trim_end_matches("kB").trim();
+    let kibibytes: u64 = number.parse().ok()?;
+    kibibytes.checked_mul(1024)
 }
 
 /// Signals of a thread. Signal N is bit N - 1.
@@ -152,10 +154,10 @@ pub fn is_local_administrator(pid: u32) -> io::Result<bool> {
     let status = read(pid, "status")?;
     let capabilities = parse_field(pid, &status, "CapEff", |value| u64::from_str_radix(value, 16).ok())?;
 
+    let has_sys_admin = capabilities & caps::Capability::CAP_SYS_ADMIN.bitmask() != 0;
     // If this process has several ids, /proc belongs to another namespace, and `pid` is another process there.
-    Ok(has_one_id(&read(OWN, "status")?)?
-        && has_one_id(&status)?
-        && capabilities & caps::Capability::CAP_SYS_ADMIN.bitmask() != 0)
+    let own_status = read(OWN, "status")?;
+    Ok(has_one_id(&own_status)? && has_one_id(&status)? && has_sys_admin)
 }
 
 /// The signals of a thread, or of the first thread of a process.

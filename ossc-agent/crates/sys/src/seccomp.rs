@@ -16,7 +16,8 @@ pub fn without_files<T: Send>(function: impl FnOnce() -> T + Send) -> Option<T> 
             Some(function())
         };
         let thread = thread::Builder::new().spawn_scoped(scope, filtered).ok()?;
-        thread.join().ok()?
+        // A thread that panicked has no result either.
+        thread.join().unwrap_or(None)
     })
 }
 

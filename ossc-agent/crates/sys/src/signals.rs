@@ -52,7 +52,8 @@ pub fn defer_interrupt<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T>
     // SAFETY: this action was in place before.
     unsafe { sigaction(SIGINT, &earlier) }?;
 
-    if RECEIVED.swap(0, Ordering::SeqCst) != 0 {
+    let was_interrupted = RECEIVED.swap(0, Ordering::SeqCst) != 0;
+    if was_interrupted {
         raise(SIGINT)?;
     }
     result
@@ -128,15 +129,15 @@ struct CountedSignal {
 impl OtherSignals {
     pub(super) fn listen() -> io::Result<Self> {
         use libc::{SIGABRT, SIGIO, SIGPIPE, SIGPROF, SIGPWR, SIGSTKFLT, SIGVTALRM, SIGXCPU, SIGXFSZ};
-        let own = nix::unistd::getpid().as_raw();
+        let own_pid = nix::unistd::getpid().as_raw();
         let listen = |number| {
             let pending = Arc::new(AtomicU32::new(0));
             let counted = Arc::clone(&pending);
 
             let count = move |info: &libc::siginfo_t| {
                 // SAFETY: a signal that a process sent carries the sender's pid, and a code below 1 (sigaction(2)).
-                let is_of_other = info.si_code <= libc::SI_USER && unsafe { info.si_pid() } != own;
-                counted.fetch_add(is_of_other.into(), Ordering::SeqCst);
+                let is_from_other = info.si_code <= libc::SI_USER && unsafe { info.si_pid() } != own_pid;
+                counted.fetch_add(is_from_other.into(), Ordering::SeqCst);
             };
 
             // SAFETY: the handler only changes an atomic value, which is async-signal-safe.
@@ -146,12 +147,9 @@ impl OtherSignals {
         };
 
         let numbers = [SIGABRT, SIGIO, SIGPIPE, SIGPROF, SIGPWR, SIGSTKFLT, SIGVTALRM, SIGXCPU, SIGXFSZ];
-        numbers
-            .into_iter()
-            .chain(libc::SIGRTMIN()..=libc::SIGRTMAX())
-            .map(listen)
-            .collect::<io::Result<_>>()
-            .map(Self)
+        let real_time = libc::SIGRTMIN()..=libc::SIGRTMAX();
+        let signals = numbers.into_iter().chain(real_time).map(listen).collect::<io::Result<_>>()?;
+        Ok(Self(signals))
     }
 
     /// The number of the next signal. Cancel safe.

@@ -108,12 +108,12 @@ impl TcpSampler {
     fn record(&mut self, info: &libc::tcp_info) -> TcpSample {
         // Use the mean segment size if it exceeds the MSS. The host of a virtio NIC may coalesce packets, and a
         // coalesced packet counts as one segment (`tcp_segs_in()` in include/net/tcp.h).
-        let mean = info.tcpi_bytes_received / u64::from(info.tcpi_data_segs_in.max(1));
-        let segment = mean.min(MAX_PACKET_BYTES).max(info.tcpi_rcv_mss.into());
+        let mean_size = info.tcpi_bytes_received / u64::from(info.tcpi_data_segs_in.max(1));
+        let segment_size = mean_size.min(MAX_PACKET_BYTES).max(info.tcpi_rcv_mss.into());
         let bytes_since = |last: &mut u32, count: u32| {
             let new_segments = count.wrapping_sub(*last);
             *last = count;
-            u64::from(new_segments) * segment
+            u64::from(new_segments) * segment_size
         };
         let at_most = bytes_since(&mut self.segments, info.tcpi_data_segs_in);
         let out_of_order_bytes = bytes_since(&mut self.out_of_order, info.tcpi_rcv_ooopack);

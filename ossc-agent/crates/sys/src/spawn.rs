@@ -25,28 +25,28 @@ const SPAWN_FAILED: u32 = 0;
 /// # Errors
 /// Those of [`Command::spawn`], and of pipe(2).
 pub fn spawn_paused(command: &mut Command, on_pid: impl FnOnce(u32) + Send) -> io::Result<Child> {
-    let (mut pids, mut report) = pipe()?;
-    let (mut go, mut release) = pipe()?;
-    let mut end = report.try_clone()?;
+    let (mut pid_reader, mut pid_writer) = pipe()?;
+    let (mut release_reader, mut release_writer) = pipe()?;
+    let mut failure_writer = pid_writer.try_clone()?;
 
-    let hold = move || {
-        report.write_all(&std::process::id().to_ne_bytes())?;
-        go.read_exact(&mut [0])
+    let pause_before_exec = move || {
+        pid_writer.write_all(&std::process::id().to_ne_bytes())?;
+        release_reader.read_exact(&mut [0])
     };
     // SAFETY: between fork and exec the closure only calls getpid(2), write(2) and read(2) on descriptors
     // made before the fork: all are async-signal-safe, and nothing is allocated.
-    unsafe { command.pre_exec(hold) };
+    unsafe { command.pre_exec(pause_before_exec) };
     super::start_state::restore(command);
 
     std::thread::scope(|scope| {
         let releaser = scope.spawn(move || -> io::Result<()> {
             let mut pid = [0; size_of::<u32>()];
-            pids.read_exact(&mut pid)?;
+            pid_reader.read_exact(&mut pid)?;
             match u32::from_ne_bytes(pid) {
                 SPAWN_FAILED => Ok(()),
                 pid => {
                     on_pid(pid);
-                    release.write_all(&[1])
+                    release_writer.write_all(&[1])
                 }
             }
         });
@@ -56,7 +56,7 @@ pub fn spawn_paused(command: &mut Command, on_pid: impl FnOnce(u32) + Send) -> i
         let child = command.spawn();
         // If no child sent its pid, this write wakes the releaser. Otherwise the releaser has closed its end of the
         // pipe, and the write fails harmlessly.
-        end.write_all(&SPAWN_FAILED.to_ne_bytes()).ok();
+        failure_writer.write_all(&SPAWN_FAILED.to_ne_bytes()).ok();
 
         match releaser.join() {
             Ok(Ok(())) => child,
@@ -69,13 +69,13 @@ pub fn spawn_paused(command: &mut Command, on_pid: impl FnOnce(u32) + Send) -> i
 /// Makes the kernel kill the program of `command` when the spawning thread exits (`PR_SET_PDEATHSIG`, prctl(2)).
 pub(super) fn kill_with_parent(command: &mut Command) {
     let parent = getpid();
-    let arm = move || {
+    let request_kill = move || {
         set_pdeathsig(Signal::SIGKILL)?;
         // If the parent exited before the call above, the signal would never arrive.
         if getppid() == parent { Ok(()) } else { Err(Errno::ESRCH.into()) }
     };
     // SAFETY: the closure only makes system calls, and allocates nothing.
-    unsafe { command.pre_exec(arm) };
+    unsafe { command.pre_exec(request_kill) };
 }
 
 /// Spawns `command` as a daemon (daemon(7)). It is not a child of this process, receives no signals from the terminal,
@@ -135,7 +135,8 @@ pub fn spawn_detached_from_init(
     // SAFETY: this child never returns, so it uses none of the descriptors again. Before Linux 5.9 the call fails.
     unsafe { libc::syscall(libc::SYS_close_range, 3, libc::c_uint::MAX, 0) };
 
-    if let Ok(true) = clone_process(libc::SIGCHLD) {
+    let is_grandchild = matches!(clone_process(libc::SIGCHLD), Ok(true));
+    if is_grandchild {
         // SAFETY: both lists end with a null pointer, and their strings are alive.
         unsafe { libc::execve(program.as_ptr(), arguments.as_ptr(), environment.as_ptr()) };
         // SAFETY: the call exits without running any more code of this process.

@@ -30,9 +30,8 @@ pub fn is_writable() -> bool {
 
     // Only a timeout means that the reader has stalled. If poll(2) itself fails, the write is attempted anyway.
     let timed_out = ready == Ok(0);
-    let is_writable = !timed_out;
-    IS_STALLED.store(!is_writable, Ordering::Relaxed);
-    is_writable
+    IS_STALLED.store(timed_out, Ordering::Relaxed);
+    !timed_out
 }
 
 /// Whether standard error is the stream that `id` names in the form `DEVICE:INODE`. systemd sets `JOURNAL_STREAM` in
@@ -55,13 +54,15 @@ pub fn close() {
 #[must_use]
 pub fn is_last_writer() -> bool {
     let target = |pid, fd| fs::read_link(format!("/proc/{pid}/fd/{fd}")).ok();
-    let own = target(std::process::id(), 2);
-    let name = procfs::name_of(std::process::id()).ok();
-    let is_other_writer =
-        |pid| (target(pid, 1) == own || target(pid, 2) == own) && procfs::name_of(pid).ok() != name;
+    let own_stream = target(std::process::id(), 2);
+    let own_name = procfs::name_of(std::process::id()).ok();
+    let is_other_writer = |pid| {
+        (target(pid, 1) == own_stream || target(pid, 2) == own_stream)
+            && procfs::name_of(pid).ok() != own_name
+    };
 
     // The links of pipes and sockets look like relative paths: `pipe:[INODE]` and `socket:[INODE]` (proc_pid_fd(5)).
-    let is_pipe_or_socket = own.as_ref().is_some_and(|link| link.is_relative());
+    let is_pipe_or_socket = own_stream.as_ref().is_some_and(|link| link.is_relative());
     if !is_pipe_or_socket {
         return false;
     }

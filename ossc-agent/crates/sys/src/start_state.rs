@@ -91,6 +91,11 @@ pub fn resume_handlers() -> io::Result<()> {
 
 fn restore_now() -> io::Result<()> {
     super::process::restore_limits()?;
-    restore_actions(Signal::iterator().filter(|which| ![Signal::SIGKILL, Signal::SIGSTOP].contains(which)))?;
-    Ok(SIGNALS.get().map_or(Ok(()), |(_, blocked)| blocked.thread_set_mask())?)
+    let is_catchable = |which: &Signal| !matches!(which, Signal::SIGKILL | Signal::SIGSTOP);
+    restore_actions(Signal::iterator().filter(is_catchable))?;
+
+    if let Some((_, blocked)) = SIGNALS.get() {
+        blocked.thread_set_mask()?;
+    }
+    Ok(())
 }

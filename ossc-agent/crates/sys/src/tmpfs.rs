@@ -25,8 +25,8 @@ const FLAGS: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV);
 pub fn mount(at: &Path, size: u64, nodes: Option<&Nodes>) -> io::Result<String> {
     // Use huge pages only if they are small, because programs read one huge page at a time (`st_blksize`). On a kernel
     // with pages of 64 KiB, Python would read 512 MiB for the header of a file.
-    let has_small_pages = huge_page_size(page_size() as u64) <= PIECE_SIZE;
-    let mut optional = if has_small_pages { vec!["huge=within_size"] } else { Vec::new() };
+    let has_small_huge_pages = huge_page_size(page_size() as u64) <= PIECE_SIZE;
+    let mut optional = if has_small_huge_pages { vec!["huge=within_size"] } else { Vec::new() };
     let policy = nodes.map(|nodes| format!("mpol=interleave:{nodes}"));
     if let Some(policy) = &policy {
         optional.push(policy);

@@ -24,7 +24,13 @@ pub fn readable<const N: usize>(
     }
 
     // `fds` holds one entry for each source that is present, in the same order.
-    Ok(sources.map(|source| source.is_some() && fds.remove(0).any() == Some(true)))
+    Ok(sources.map(|source| {
+        if source.is_none() {
+            return false;
+        }
+        let polled = fds.remove(0);
+        polled.any() == Some(true)
+    }))
 }
 
 /// An event loop with I/O and timers, which runs on the thread that calls it.

@@ -28,7 +28,10 @@ const fn factors(polynomial: Polynomial) -> [i64; 2] {
 /// from `state`. Returns `None` if folding would not be faster.
 pub(super) fn most(polynomial: Polynomial, state: u64, bytes: &[u8]) -> Option<([u8; STEP], &[u8])> {
     let (steps, rest) = bytes.as_chunks();
-    let (first, others) = steps.split_first().filter(|(_, others)| !others.is_empty())?;
+    let (first, others) = steps.split_first()?;
+    if others.is_empty() {
+        return None;
+    }
 
     let is_supported = is_x86_feature_detected!("avx2") && is_x86_feature_detected!("vpclmulqdq");
     if !is_supported || is_x86_feature_detected!("avx512vl") {

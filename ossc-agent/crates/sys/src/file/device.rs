@@ -54,12 +54,9 @@ fn mount_number(dev: u64) -> Option<u64> {
     // ext4 and xfs name the directory after the device (ext4_register_sysfs, xfs_mountfs). btrfs names the directory
     // after the file system's UUID, and lists the devices inside it.
     let by_device = ["/sys/fs/ext4", "/sys/fs/xfs"].map(|parent| Path::new(parent).join(name));
-    let by_uuid = fs::read_dir("/sys/fs/btrfs")
-        .into_iter()
-        .flatten()
-        .flatten()
-        .map(|entry| entry.path())
-        .filter(|path| path.join("devices").join(name).exists());
+    let btrfs_entries = fs::read_dir("/sys/fs/btrfs").into_iter().flatten().filter_map(Result::ok);
+    let by_uuid =
+        btrfs_entries.map(|entry| entry.path()).filter(|path| path.join("devices").join(name).exists());
 
     let mut candidates = by_device.into_iter().chain(by_uuid);
     candidates.find_map(|path| Some(fs::metadata(path).ok()?.ino()))

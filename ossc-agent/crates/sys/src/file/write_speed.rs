@@ -42,7 +42,9 @@ pub fn measure_write_speed(directory: &Path, time: Duration) -> io::Result<u64> 
 
     thread::scope(|scope| {
         let threads: Vec<_> = (0..THREADS).map(|_| scope.spawn(write)).collect();
-        threads.into_iter().map(|thread| thread.join().unwrap_or(Ok(()))).fold(Ok(()), Result::and)
+        // Join every thread, and return the first error.
+        let results = threads.into_iter().map(|thread| thread.join().unwrap_or(Ok(())));
+        results.fold(Ok(()), Result::and)
     })?;
     Ok(ossc_base::per_second(written.load(Relaxed), began.elapsed()))
 }

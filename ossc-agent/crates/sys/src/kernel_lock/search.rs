@@ -93,13 +93,15 @@ impl DirectoryId {
                 return Err(ErrorKind::TimedOut.into());
             }
 
-            if unless_gone(Self::of(&directory))? == Some(self) && directory.join(marker).try_exists()? {
+            let is_same_directory = unless_gone(Self::of(&directory))? == Some(self);
+            if is_same_directory && directory.join(marker).try_exists()? {
                 return Ok(true);
             }
 
             for entry in unless_gone(fs::read_dir(&directory))?.into_iter().flatten() {
                 let Some(entry) = unless_gone(entry)? else { break };
-                if entry.file_type().is_ok_and(|kind| kind.is_dir()) && !points.contains(&entry.path()) {
+                let is_directory = entry.file_type().is_ok_and(|kind| kind.is_dir());
+                if is_directory && !points.contains(&entry.path()) {
                     queue.push_back(entry.path());
                 }
             }

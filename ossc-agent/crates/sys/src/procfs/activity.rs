@@ -16,7 +16,8 @@ const LISTEN: &str = "0A";
 /// exited.
 #[must_use]
 pub fn activity(tid: u32) -> Option<String> {
-    let is_active = field(&read(tid, "status").ok()?, "State:")?.starts_with(['R', 'D']);
+    let status = read(tid, "status").ok()?;
+    let is_active = field(&status, "State:")?.starts_with(['R', 'D']);
     is_active.then(|| read(tid, "wchan").unwrap_or_default())
 }
 

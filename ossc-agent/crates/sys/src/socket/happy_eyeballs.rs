@@ -200,7 +200,10 @@ impl HappyEyeballs {
     /// Forgets that an address left a request unanswered, because the request was cancelled through no fault of the
     /// address.
     pub fn forget_silence(&self, address: SocketAddr) {
-        lock(&self.outcomes.0).retain(|known, (outcome, _)| *known != address || *outcome != Outcome::Silent);
+        let mut outcomes = lock(&self.outcomes.0);
+        if matches!(outcomes.get(&address), Some((Outcome::Silent, _))) {
+            outcomes.remove(&address);
+        }
     }
 
     /// Orders the addresses that `source` can reach.
@@ -209,8 +212,9 @@ impl HappyEyeballs {
     /// silent addresses come last. Within each rank the families alternate, beginning with the family that the resolver
     /// prefers.
     fn order(&self, addresses: &[SocketAddr], source: Option<&Nic>) -> Vec<SocketAddr> {
-        let usable = |address: &&SocketAddr| source.is_none_or(|source| source.can_connect_to(address.ip()));
-        let usable: Vec<SocketAddr> = addresses.iter().filter(usable).copied().collect();
+        let is_usable =
+            |address: &&SocketAddr| source.is_none_or(|source| source.can_connect_to(address.ip()));
+        let usable: Vec<SocketAddr> = addresses.iter().filter(is_usable).copied().collect();
         let Some(first) = usable.first() else { return usable };
 
         // Rotate each family, and number its addresses so that sorting interleaves the families.
@@ -246,16 +250,17 @@ fn failure(order: &[SocketAddr], failures: Vec<(SocketAddr, io::Error)>, limit: 
         return io::Error::new(io::ErrorKind::AddrNotAvailable, "no address of the source's IP version");
     }
     let is_pending = |address: &&SocketAddr| failures.iter().all(|(failed, _)| failed != *address);
-    let late = order.iter().filter(is_pending).map(|address| format!("{address}: timed out after {limit:?}"));
-    let late: Vec<String> = late.collect();
+    let timed_out =
+        order.iter().filter(is_pending).map(|address| format!("{address}: timed out after {limit:?}"));
+    let timed_out: Vec<String> = timed_out.collect();
 
     let kind = match failures.last() {
-        Some((_, error)) if late.is_empty() => error.kind(),
+        Some((_, error)) if timed_out.is_empty() => error.kind(),
         _ => io::ErrorKind::TimedOut,
     };
 
     let failed = failures.iter().map(|(address, error)| format!("{address}: {error}"));
-    io::Error::new(kind, failed.chain(late).collect::<Vec<_>>().join("; "))
+    io::Error::new(kind, failed.chain(timed_out).collect::<Vec<_>>().join("; "))
 }
 
 #[cfg(test)]
