@@ -87,7 +87,8 @@ use scheduler::PeerScheduler;
 use store::{Store, StoredFile};
 use upload_slots::UploadSlots;
 
-/// Maximum number of runtime threads, before scaling by the CPU count. With TLS, each thread sends about 10 Gbit/s.
+/// The number from which `processors::threads` derives the runtime's thread count for this machine. With TLS, each
+/// thread sends about 10 Gbit/s.
 const MAX_THREADS: u32 = 4;
 
 /// How long shutdown waits for running uploads.
@@ -105,7 +106,7 @@ const PORT_WAIT: Duration = Duration::from_secs(1);
 const SEEDER_LINK_DIVISOR: u64 = 2;
 const BYTES_PER_MEGABIT: u64 = 125_000;
 
-/// How planned and background blocks are currently chosen.
+/// How this node currently chooses the blocks that it fetches ahead of its readers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PeerMode {
     /// Blocks are chosen as if there were no peers.
@@ -301,7 +302,8 @@ impl Peers {
         }
     }
 
-    /// Claims the first of the `wanted` blocks that can be fetched immediately. Readers wait for these blocks.
+    /// Claims the first of the `wanted` blocks that can be fetched immediately. The caller passes the blocks that
+    /// readers are waiting for.
     ///
     /// Returns `None` if no slot is free for any of the blocks, which then stay queued.
     pub fn claim_first(&self, wanted: &mut dyn Iterator<Item = BlockId>) -> Option<BlockId> {
@@ -331,7 +333,8 @@ impl Peers {
         self.inner.scheduler().origin_share()
     }
 
-    /// Sets the number of reads from the origin that the connection controller of this node allows.
+    /// Sets how many reads from the origin this node may run at once. The crate `fetch` adapts that number to the
+    /// network.
     pub fn set_origin_slots(&self, slots: u32) {
         self.inner.scheduler().set_origin_slots(slots);
     }
@@ -420,8 +423,8 @@ impl Peers {
         }
     }
 
-    /// Stops accepting uploads, and waits up to `UPLOAD_DRAIN_TIMEOUT` for the running uploads. Called by the agent
-    /// before it stops.
+    /// Stops sending new blocks to peers, and waits up to `UPLOAD_DRAIN_TIMEOUT` for the blocks that are being sent.
+    /// Called by the agent before it stops.
     pub async fn finish_uploads(&self) {
         self.inner.upload_slots.drain(UPLOAD_DRAIN_TIMEOUT).await;
     }

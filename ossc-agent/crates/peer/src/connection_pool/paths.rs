@@ -1,10 +1,10 @@
 //! Chooses the NIC of this node and the address of a peer for each request.
 //!
 //! A *path* is a pair of a local NIC and an address of the peer. The first NIC is paired with the peer's first
-//! address, and so on. This also suits clusters with a separate network for each pair.
+//! address, and so on. The NICs may all share one network, or each such pair may be on a network of its own.
 //!
-//! A request takes the path with the fewest requests in flight, so a faster path carries more requests. If no pair
-//! works, requests fall back to the address under which the peer is a member of the cluster.
+//! A request takes the path whose NIC and address have the fewest requests in flight, so a faster path carries more
+//! requests. If no pair works, requests fall back to the address under which the peer is a member of the cluster.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
