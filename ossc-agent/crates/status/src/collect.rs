@@ -29,8 +29,10 @@ use ossc_sys::kernel_lock::LockState;
 use ossc_sys::procfs;
 use ossc_telemetry::metrics;
 
-/// Maximum number of refused files in the status. The limit is high because programs that wait for the load compare the
-/// number of refused files with the number of missing files.
+/// Maximum number of refused files (files that cannot be fetched) in the status.
+///
+/// Programs that wait for the load compare the number of refused files with the number of missing files. A truncated
+/// list would falsify that comparison, so the limit is high.
 const MAX_REFUSED_FILES: usize = 1000;
 /// Interval between two samples of the speeds.
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -134,7 +136,8 @@ pub(super) enum Detail {
 struct GateInfo {
     /// How readers are held.
     mode: String,
-    /// State of the kernel lock, the eBPF programs that fail reads of incomplete files once no process can block them.
+    /// State of the kernel lock. That lock consists of eBPF programs, which make reads of incomplete files fail when no
+    /// process is left to block the readers.
     lock: LockState,
 }
 
@@ -245,7 +248,7 @@ impl StatusCollector {
         self.readers.get().cloned().unwrap_or_default()
     }
 
-    /// The parts of the load, for metrics with labels and histograms.
+    /// The components of the load. Callers use them for what a [`Snapshot`] does not hold, such as histograms.
     pub(super) fn components(&self) -> &LoadComponents {
         &self.components
     }
