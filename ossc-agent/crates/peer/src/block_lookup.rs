@@ -276,13 +276,14 @@ impl PeerScheduler {
         let may_hold = |node: &NodeIndex| {
             self.can_ask(lookup, *node, now) && self.nodes[*node].is_announcement_stale(ttl, now)
         };
-        if let Some(node) = holder.or_else(|| ranks.into_iter().flatten().find(may_hold)) {
+        let likely_holder = holder.or_else(|| ranks.into_iter().flatten().find(may_hold));
+        if let Some(node) = likely_holder {
             return self.ask(lookup, node, Role::Holder, 0);
         }
 
         // A busy peer will send the block soon, so wait for it unless a reader is blocked.
-        let is_available = lookup.busy_peers > 0 && self.holders(lookup.at, now).next().is_some();
-        if is_available && !self.is_urgent(lookup) && !self.has_timed_out(lookup, now) {
+        let is_held_by_busy_peer = lookup.busy_peers > 0 && self.holders(lookup.at, now).next().is_some();
+        if is_held_by_busy_peer && !self.is_urgent(lookup) && !self.has_timed_out(lookup, now) {
             return lookup.pause();
         }
 
@@ -326,8 +327,8 @@ impl PeerScheduler {
 
     fn has_timed_out(&self, lookup: &BlockLookup, now: Instant) -> bool {
         let read_time = self.origin_limit.read_time(self.files.len(lookup.at)).unwrap_or_default();
-        let timeout =
-            self.in_flight.scale_timeout(FALLBACK_TIMEOUT).max(read_time.min(MAX_READ_TIME) * OWNER_READS);
+        let time_for_owner = read_time.min(MAX_READ_TIME) * OWNER_READS;
+        let timeout = self.in_flight.scale_timeout(FALLBACK_TIMEOUT).max(time_for_owner);
         now.saturating_duration_since(lookup.began) >= timeout
     }
 

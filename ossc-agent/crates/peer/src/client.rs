@@ -88,7 +88,7 @@ struct MinRateCheck {
     sender: NodeIndex,
     began: Instant,
     /// Bytes that were passed on to the caller.
-    lent: u64,
+    consumed: u64,
     /// Bytes that were already added to `arrived`, which is the sender's total.
     counted: AtomicU64,
     arrived: Arc<AtomicU64>,
@@ -100,19 +100,20 @@ impl MinRateCheck {
     /// Updates the sender's byte count for the detection of slow senders, and returns the bytes received so far.
     /// `buffered` is the number of bytes that were received but not yet passed on.
     fn count(&self, buffered: usize) -> u64 {
-        let bytes = self.lent + buffered as u64;
+        let bytes = self.consumed + buffered as u64;
         let already_counted = self.counted.fetch_max(bytes, Ordering::Relaxed);
         self.arrived.fetch_add(bytes.saturating_sub(already_counted), Ordering::Relaxed);
         bytes
     }
 
     /// Returns an error if the transfer is too slow.
-    fn fault(&self, buffered: usize) -> Option<BodyError> {
+    fn too_slow_error(&self, buffered: usize) -> Option<BodyError> {
         let took = self.began.elapsed();
         let bytes = self.count(buffered);
 
         let (max_time, is_measured) = self.max_transfer_time;
-        let is_overdue = took > max_time && (is_measured || bytes < MIN_RATE * took.as_secs());
+        let is_below_min_rate = bytes < MIN_RATE * took.as_secs();
+        let is_overdue = took > max_time && (is_measured || is_below_min_rate);
         if is_overdue || (took > RECHECK_INTERVAL && self.is_sender_avoided()) {
             return Some(BodyError::TooSlow { bytes, seconds: took.as_secs() });
         }
@@ -295,7 +296,7 @@ impl BlockFetch {
     async fn request_with_hedge(&mut self, first: BlockAttempt) -> Option<BlockBody> {
         let mut requests = JoinSet::new();
         requests.spawn(first.send(Arc::clone(&self.inner)));
-        let mut waiting = vec![first.node];
+        let mut pending_nodes = vec![first.node];
         let mut may_hedge = true;
 
         loop {
@@ -303,18 +304,18 @@ impl BlockFetch {
                 Some(response) = requests.join_next() => {
                     // An error means that the runtime shuts down.
                     let (node, response) = response.ok()?;
-                    waiting.retain(|other| *other != node);
+                    pending_nodes.retain(|other| *other != node);
                     if let Some(body) = self.on_response(node, response).await {
-                        self.cancel(waiting);
+                        self.cancel(pending_nodes);
                         return Some(body);
                     }
-                    if waiting.is_empty() {
+                    if pending_nodes.is_empty() {
                         return None;
                     }
                 }
                 () = tokio::time::sleep(HEDGE_INTERVAL) => {
                     if self.is_overdue() {
-                        self.cancel(waiting);
+                        self.cancel(pending_nodes);
                         return None;
                     }
                     if !may_hedge {
@@ -327,7 +328,7 @@ impl BlockFetch {
                     if let Some(node) = second {
                         let attempt = self.hedged_attempt(first, node);
                         requests.spawn(attempt.send(Arc::clone(&self.inner)));
-                        waiting.push(node);
+                        pending_nodes.push(node);
                         may_hedge = false;
                     }
                 }
@@ -400,7 +401,7 @@ impl BlockFetch {
                     inner: Arc::clone(&self.inner),
                     sender: node,
                     began: Instant::now(),
-                    lent: 0,
+                    consumed: 0,
                     counted: AtomicU64::new(0),
                     arrived: Arc::clone(&scheduler.nodes[node].arrived),
                     max_transfer_time: scheduler.max_transfer_time(),
@@ -543,8 +544,9 @@ impl BlockBody {
     /// If the connection breaks, or nothing or far too little arrives for a while. The error is final.
     pub async fn fill(&mut self, max: usize) -> Result<(), BodyError> {
         let check = &self.min_rate_check;
-        let filled = self.body.fill(max, |buffered| check.fault(buffered).is_none()).await;
-        filled.map_err(|error| check.fault(self.body.received().len()).unwrap_or_else(|| error.into()))
+        let filled = self.body.fill(max, |buffered| check.too_slow_error(buffered).is_none()).await;
+        filled
+            .map_err(|error| check.too_slow_error(self.body.received().len()).unwrap_or_else(|| error.into()))
     }
 
     /// The bytes that [`Self::fill`] received and [`Self::next`] did not return yet.
@@ -568,10 +570,11 @@ impl BlockBody {
     /// As [`Self::fill`].
     pub async fn receive_into(&mut self, sink: &mut impl Sink, max: usize) -> Result<usize, BodyError> {
         let received = self.body.receive_into(sink, max).await;
-        let count = received.map_err(|error| self.min_rate_check.fault(0).unwrap_or_else(|| error.into()))?;
+        let count = received
+            .map_err(|error| self.min_rate_check.too_slow_error(0).unwrap_or_else(|| error.into()))?;
         self.record(count);
 
-        match self.min_rate_check.fault(0) {
+        match self.min_rate_check.too_slow_error(0) {
             Some(error) if count < max => Err(error),
             _ => Ok(count),
         }
@@ -589,7 +592,7 @@ impl BlockBody {
 
     /// Records bytes that were passed on.
     fn record(&mut self, count: usize) {
-        self.min_rate_check.lent += count as u64;
+        self.min_rate_check.consumed += count as u64;
         self.min_rate_check.count(0);
         if let Some(audited) = &mut self.audited {
             audited.on_bytes(count as u64);

@@ -27,14 +27,14 @@ mod paths;
 mod tests;
 
 /// Timeout of a TCP connect. This timeout detects dead nodes, so it determines how much time a dead node costs.
-const CONNECT: Duration = Duration::from_millis(300);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Connect timeout for a peer that sent data recently. It is longer because on a saturated link the first packet may
 /// be lost, and is retransmitted only after a second (RFC 6298 section 2.1).
-const CONNECT_ALIVE: Duration = Duration::from_millis(1500);
+const ALIVE_CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long a peer's data counts as recent. This is the time of twelve polls for the peer's blocks.
 const ALIVE_WINDOW: Duration = Duration::from_secs(3);
 /// Timeout of a TLS handshake, which may queue behind other handshakes on a busy node.
-const HANDSHAKE: Duration = Duration::from_secs(2);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the head of a reply. It is added to the time for which the peer may delay its answer.
 ///
 /// Any data from the peer restarts the timeout, because on a full link a reply may queue behind many other replies.
@@ -220,10 +220,10 @@ impl ConnectionPool {
         // Use the longer timeout only for the address by which the member is known. A firewall may drop the packets
         // to its other addresses.
         let is_alive = lease.path.to == member && last_heard.is_within(ALIVE_WINDOW);
-        let timeout = if is_alive { CONNECT_ALIVE } else { CONNECT };
+        let timeout = if is_alive { ALIVE_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
 
         let (stream, _) = self.dialer.connect(&[lease.path.to], lease.nic(), timeout).await?;
-        let stream = with_timeout(HANDSHAKE, self.auth.connect(stream)).await?;
+        let stream = with_timeout(HANDSHAKE_TIMEOUT, self.auth.connect(stream)).await?;
         Ok(PeerConnection { stream: Stream::new(stream), last_heard })
     }
 
@@ -394,7 +394,8 @@ impl ResponseBody {
     fn add_to_hash(&mut self, count: usize) -> io::Result<()> {
         let Some((hash, expected)) = &mut self.hash else { return Ok(()) };
         let received = self.pieces.received();
-        hash.update(received.get(received.len().saturating_sub(count)..).unwrap_or_default());
+        let new_start = received.len().saturating_sub(count);
+        hash.update(received.get(new_start..).unwrap_or_default());
 
         if self.remaining == 0 && *hash.finalize().to_hex() != **expected {
             self.connection = None;

@@ -32,7 +32,9 @@ impl Name {
         let host = host.trim_matches('-').replace("--", "-x-");
 
         // Keep the end of a long host name, because it says more about the node than the beginning does.
-        let host = host.get(host.len().saturating_sub(MAX_NAME - port.len())..).unwrap_or_default();
+        let max_host_len = MAX_NAME - port.len();
+        let excess = host.len().saturating_sub(max_host_len);
+        let host = host.get(excess..).unwrap_or_default();
         let host = host.trim_start_matches('-');
 
         Self(if host.is_empty() { format!("node{port}") } else { format!("{host}{port}") })

@@ -87,8 +87,8 @@ use scheduler::PeerScheduler;
 use store::{Store, StoredFile};
 use upload_slots::UploadSlots;
 
-/// The number from which `processors::threads` derives the runtime's thread count for this machine. With TLS, each
-/// thread sends about 10 Gbit/s.
+/// Maximum number of runtime threads on a machine with up to 48 CPUs. With more CPUs, the maximum grows in proportion.
+/// With TLS, each thread sends about 10 Gbit/s.
 const MAX_THREADS: u32 = 4;
 
 /// How long shutdown waits for running uploads.
@@ -322,7 +322,10 @@ impl Peers {
     ///
     /// Returns `None` until discovery ends. Before that, peers exchange only the blocks that readers wait for.
     pub fn pick_block(&self, wanted: &mut dyn Iterator<Item = BlockId>) -> Option<BlockId> {
-        self.inner.discovered.get()?;
+        let is_discovery_over = self.inner.discovered.get().is_some();
+        if !is_discovery_over {
+            return None;
+        }
         self.inner.scheduler().pick_block(wanted, Instant::now())
     }
 
@@ -343,7 +346,9 @@ impl Peers {
     #[must_use]
     pub fn owner_count(&self) -> u64 {
         let scheduler = self.inner.scheduler();
-        if scheduler.fallback.is_reading() { 1 } else { scheduler.ownership.owner_count() }
+        // A node that has fallen back to the origin also reads blocks that other nodes own.
+        let reads_blocks_of_others = scheduler.fallback.is_reading();
+        if reads_blocks_of_others { 1 } else { scheduler.ownership.owner_count() }
     }
 
     /// Counts bytes received from the origin.
@@ -361,7 +366,7 @@ impl Peers {
     pub fn has_surplus_reads(&self) -> bool {
         let scheduler = self.inner.scheduler();
         let (origin_reads, _) = scheduler.fetches();
-        origin_reads > scheduler.max_demanded_reads()
+        origin_reads > scheduler.max_origin_reads_with_reserve()
     }
 
     /// Records that this node's own bandwidth limit delayed a transfer for a long time, so that no peer is blamed for

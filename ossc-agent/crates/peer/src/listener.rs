@@ -54,8 +54,10 @@ pub(super) fn alternate_ports(config: &Config) -> Result<Vec<u16>, Error> {
         _ => return Ok(Vec::new()),
     };
 
-    let [first, ..] = *key.body_hasher().update(config.cluster.as_str().as_bytes()).finalize().as_bytes();
-    let offsets = (0..ALTERNATE_PORT_COUNT).map(|number| 1 + (u16::from(first) + number) % MAX_PORT_OFFSET);
+    let cluster_hash = key.body_hasher().update(config.cluster.as_str().as_bytes()).finalize();
+    let [first_byte, ..] = *cluster_hash.as_bytes();
+    let offsets =
+        (0..ALTERNATE_PORT_COUNT).map(|number| 1 + (u16::from(first_byte) + number) % MAX_PORT_OFFSET);
     Ok(offsets.filter_map(|offset| config.listen.port().checked_add(offset)).collect())
 }
 
@@ -129,12 +131,15 @@ fn open_on_nics(
         return Ok((Vec::new(), Vec::new()));
     }
 
-    let all = interfaces::addresses();
+    let interface_addresses = interfaces::addresses();
     let address_of = |nic: &Nic| match nic {
         Nic::Address(address) if nic.can_connect_to(advertised.ip()) => Some(*address),
         Nic::Address(_) => None,
         Nic::Interface(name) => {
-            let mut own = all.iter().filter(|(interface, _)| interface == name).map(|(_, address)| *address);
+            let mut own = interface_addresses
+                .iter()
+                .filter(|(interface, _)| interface == name)
+                .map(|(_, address)| *address);
             own.find(|address| is_routable(address) && address.is_ipv4() == advertised.is_ipv4())
         }
     };
@@ -143,8 +148,8 @@ fn open_on_nics(
     // A user who advertises an address on another network, or behind a NAT, wants the peers to connect to that
     // address and not to the NICs.
     let is_on_nic = nics.iter().any(|(_, address)| *address == advertised.ip());
-    let is_elsewhere = config.advertise.is_some() && !is_on_nic;
-    if nics.len() < 2 || is_elsewhere || local.port() != advertised.port() {
+    let advertises_other_address = config.advertise.is_some() && !is_on_nic;
+    if nics.len() < 2 || advertises_other_address || local.port() != advertised.port() {
         return Ok((Vec::new(), Vec::new()));
     }
 
@@ -199,7 +204,8 @@ fn route_to(seed: &str) -> Option<(IpAddr, IpAddr)> {
     // failure to send it is ignored.
     thread::Builder::new().spawn(move || sender.send(seed.to_socket_addrs()).ok()).ok()?;
 
-    let mut addresses = receiver.recv_timeout(LOOKUP_TIMEOUT).ok()?.ok()?;
+    let lookup_result = receiver.recv_timeout(LOOKUP_TIMEOUT).ok()?;
+    let mut addresses = lookup_result.ok()?;
     addresses.find_map(|address| Some((source_towards(address.ip())?, address.ip())))
 }
 

@@ -184,9 +184,11 @@ fn read_private_key(path: &Path) -> Result<Ed25519KeyPair, Cause> {
 }
 
 fn read_public_key(path: &Path) -> Result<[u8; 32], Cause> {
-    let der =
-        SubjectPublicKeyInfoDer::from_pem_slice(&text::to_utf_8(&small_file::read(path, MAX_KEY_BYTES)?))?;
-    Ok(*der.strip_prefix(&SPKI).and_then(<[u8]>::as_array).ok_or("the file has no Ed25519 public key")?)
+    let pem = small_file::read(path, MAX_KEY_BYTES)?;
+    let der = SubjectPublicKeyInfoDer::from_pem_slice(&text::to_utf_8(&pem))?;
+
+    let key: Option<&[u8; 32]> = der.strip_prefix(&SPKI).and_then(<[u8]>::as_array);
+    Ok(*key.ok_or("the file has no Ed25519 public key")?)
 }
 
 #[cfg(test)]

@@ -99,7 +99,7 @@ pub(super) async fn run(
                 membership.on_poll_result(member, result);
             }
             // In a test, the load starts on all nodes at the same moment.
-            () = tokio::time::sleep(until(test_start)), if !until(test_start).is_zero() => {}
+            () = tokio::time::sleep(time_until(test_start)), if !time_until(test_start).is_zero() => {}
         }
 
         if membership.inner.discovered.get().is_none() && membership.is_discovery_over() {
@@ -330,12 +330,13 @@ impl Membership {
         let is_listed = self.seed_addresses.len() > 1 && self.states.values().any(|state| state.is_me);
         let knows_all = self.gossip.is_none() || is_listed || waited >= MIN_GOSSIP_DISCOVERY;
 
-        let waits_for_test_start = !until(self.inner.test_hooks.start).is_zero();
+        let waits_for_test_start = !time_until(self.inner.test_hooks.start).is_zero();
         if waits_for_test_start {
             return false;
         }
 
-        let is_settled = !expects_answers && ((all_heard && knows_all) || waited >= DISCOVERY_TIMEOUT);
+        let has_heard_whole_cluster = all_heard && knows_all;
+        let is_settled = !expects_answers && (has_heard_whole_cluster || waited >= DISCOVERY_TIMEOUT);
         is_settled || waited >= BUSY_DISCOVERY_TIMEOUT || self.inner.scheduler().nodes.has_complete_peer()
     }
 }
@@ -351,7 +352,7 @@ pub(super) fn at_ports(seed: SocketAddr, ports: &[u16]) -> impl Iterator<Item = 
 }
 
 /// Time until `start`. It is zero if `start` is `None` or has passed.
-fn until(start: Option<SystemTime>) -> Duration {
+fn time_until(start: Option<SystemTime>) -> Duration {
     start.and_then(|start| start.duration_since(SystemTime::now()).ok()).unwrap_or_default()
 }
 
@@ -399,15 +400,15 @@ fn poll_members(
         inner.scheduler().on_poll_timeout(name, Instant::now());
     }
 
-    let mut next: Vec<_> =
+    let mut due: Vec<_> =
         states.iter_mut().filter(|(_, state)| state.is_polled() && !state.is_polling).collect();
     // Each node polls in its own random order, so that the nodes do not all know the same peers.
-    fastrand::shuffle(&mut next);
-    next.sort_by_key(|(_, state)| state.asked);
-    let new_members = next.iter().filter(|(_, state)| state.asked.is_none()).count();
-    next.truncate(new_members.max(MAX_POLLS_PER_ROUND));
+    fastrand::shuffle(&mut due);
+    due.sort_by_key(|(_, state)| state.asked);
+    let new_members = due.iter().filter(|(_, state)| state.asked.is_none()).count();
+    due.truncate(new_members.max(MAX_POLLS_PER_ROUND));
 
-    for (&member, state) in next {
+    for (&member, state) in due {
         state.asked = Some(Instant::now());
         state.is_polling = true;
         let inner = Arc::clone(inner);
@@ -496,10 +497,12 @@ fn on_failure(inner: &PeerContext, member: SocketAddr, state: &mut MemberState, 
         }
     }
 
-    if state.failures >= MAX_FAILURES && state.heard.is_some_and(|heard| heard.elapsed() > GONE_TIMEOUT) {
+    let is_silent_for_long = state.heard.is_some_and(|heard| heard.elapsed() > GONE_TIMEOUT);
+    if state.failures >= MAX_FAILURES && is_silent_for_long {
         // Keep `asked`, so that the member is not polled at once like a new member.
         let failed = MemberState { asked: state.asked, failures: state.failures, ..MemberState::default() };
-        std::mem::replace(state, failed).on_gone(inner);
+        let previous = std::mem::replace(state, failed);
+        previous.on_gone(inner);
     }
 }
 

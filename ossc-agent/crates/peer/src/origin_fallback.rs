@@ -95,7 +95,8 @@ impl Rates {
     /// That rate is higher than `peers` while several nodes are loading, because this node then also reads its own
     /// share of the blocks from the store.
     fn lead(self, loading_nodes: u64) -> f64 {
-        self.origin / self.peers * loading_nodes.saturating_sub(1).max(1) as f64 / loading_nodes as f64
+        let other_nodes = loading_nodes.saturating_sub(1).max(1);
+        self.origin / self.peers * other_nodes as f64 / loading_nodes as f64
     }
 }
 
@@ -239,7 +240,8 @@ impl OriginFallback {
                     return Some(Phase::Active { began: now, baseline });
                 }
 
-                let is_over = (budget == 0 && self.blocks.is_empty()) || now.at >= began.at + TRIAL_TIME;
+                let has_finished_its_reads = budget == 0 && self.blocks.is_empty();
+                let is_over = has_finished_its_reads || now.at >= began.at + TRIAL_TIME;
                 if !is_over {
                     return None;
                 }
@@ -283,8 +285,9 @@ impl OriginFallback {
         let budget = now.missing_bytes.div_ceil(TRIAL_RATIO * now.loading_nodes);
 
         let is_recheck = matches!(self.phase, Phase::Recheck { .. });
-        let lasts = is_recheck || now.missing_bytes as f64 > baseline * gain * TRIAL_TIME.as_secs_f64();
-        if baseline <= rate && lasts {
+        let lasts_long_enough =
+            is_recheck || now.missing_bytes as f64 > baseline * gain * TRIAL_TIME.as_secs_f64();
+        if baseline <= rate && lasts_long_enough {
             Some(Phase::Trial { began: now, baseline, budget, gain })
         } else {
             None

@@ -189,7 +189,8 @@ impl OriginLimit {
     pub(super) fn own_reads(&self, wanted: u32) -> u32 {
         let Some(reads) = self.cluster_reads(wanted) else { return wanted };
         let min_reads = self.own.limit.map_or(MIN_READS, ClusterLimit::min_reads);
-        round_up(f64::from(reads) * self.share).max(min_reads).min(wanted)
+        let own_share = round_up(f64::from(reads) * self.share);
+        own_share.max(min_reads).min(wanted)
     }
 
     /// Time that one read takes for `bytes`. Returns `None` while nothing arrives.
@@ -430,7 +431,8 @@ impl OriginMeter {
                 reads: read_seconds / window.as_secs_f64(),
                 rate: arrived / window.as_secs_f64(),
             };
-            if window >= MAX_WINDOW || (window >= MIN_WINDOW && arrived >= load.reads * MIN_BYTES as f64) {
+            let has_enough_bytes = arrived >= load.reads * MIN_BYTES as f64;
+            if window >= MAX_WINDOW || (window >= MIN_WINDOW && has_enough_bytes) {
                 return load;
             }
         }

@@ -94,7 +94,7 @@ impl PeerScheduler {
         self.refresh(now);
 
         let source = if self.should_read_origin(at, now) {
-            if self.in_flight.origin_count() >= self.max_demanded_reads() {
+            if self.in_flight.origin_count() >= self.max_origin_reads_with_reserve() {
                 return false;
             }
             BlockSource::Origin
@@ -124,19 +124,19 @@ impl PeerScheduler {
         wanted: &mut dyn Iterator<Item = BlockId>,
         now: Instant,
     ) -> Option<(BlockId, BlockSource)> {
-        let nodes = self.ownership.owner_count();
-        let own_turn = self.ownership.own_index() % nodes;
-        let origin_free = self.in_flight.origin_count() < self.max_origin_reads();
-        let mut peer_free = self.has_free_peer_slot()
+        let owner_count = self.ownership.owner_count();
+        let own_turn = self.ownership.own_index() % owner_count;
+        let has_origin_slot = self.in_flight.origin_count() < self.max_origin_reads();
+        let mut looks_for_peer_block = self.has_free_peer_slot()
             && self.nodes.peers().any(|node| node.has_free_slot(self.settings.per_peer));
         let may_speculate = self.in_flight.speculative_count() < self.settings.max_speculative;
 
         let mut cached_limits = None;
-        let mut first_held = None;
+        let mut first_held_by_peer = None;
         let mut best: Option<BestBlock> = None;
-        let scanned = usize::try_from(MAX_SCANNED_BLOCKS + self.cluster_reads()).unwrap_or(usize::MAX);
-        for at in wanted.take(scanned) {
-            if !peer_free && !origin_free {
+        let max_scanned = usize::try_from(MAX_SCANNED_BLOCKS + self.cluster_reads()).unwrap_or(usize::MAX);
+        for at in wanted.take(max_scanned) {
+            if !looks_for_peer_block && !has_origin_slot {
                 break;
             }
 
@@ -150,38 +150,38 @@ impl PeerScheduler {
             }
 
             if self.should_read_origin(at, now) {
-                if origin_free && position <= limits.own {
+                if has_origin_slot && position <= limits.own {
                     return Some((at, BlockSource::Origin));
                 }
                 continue;
             }
 
-            if first_held.is_none() && self.files.holders(at).next().is_some() {
-                first_held = Some(at);
+            if first_held_by_peer.is_none() && self.files.holders(at).next().is_some() {
+                first_held_by_peer = Some(at);
             }
-            if !peer_free || position > limits.peer {
+            if !looks_for_peer_block || position > limits.peer {
                 continue;
             }
 
-            let number = position / self.files.block_bytes(at.0);
-            let group = number / nodes;
+            let block_number = position / self.files.block_bytes(at.0);
+            let group = block_number / owner_count;
             // `turn` is the block's place in its group, counted from the place at which this node begins.
-            let turn = (number % nodes + nodes - own_turn) % nodes;
+            let turn = (block_number % owner_count + owner_count - own_turn) % owner_count;
             match &best {
                 // Only a block of the same group could be better, so stop looking for blocks from peers.
-                Some(best) if group != best.group => peer_free = false,
+                Some(best) if group != best.group => looks_for_peer_block = false,
                 Some(best) if turn >= best.turn => {}
                 _ => {
                     if let Some(source) = self.free_peer_source(at, may_speculate, now) {
                         best = Some(BestBlock { group, turn, at, source });
                         // No block can be better than the block at turn 0.
-                        peer_free = turn > 0;
+                        looks_for_peer_block = turn > 0;
                     }
                 }
             }
         }
 
-        if let Some(at) = first_held
+        if let Some(at) = first_held_by_peer
             && self.try_fall_back(at)
         {
             return Some((at, BlockSource::Origin));
@@ -213,9 +213,9 @@ impl PeerScheduler {
 
     /// The approximate number of blocks that all nodes read from the origin at a time.
     fn cluster_reads(&self) -> u64 {
-        let all_alike = u64::from(self.max_origin_reads()) * self.ownership.owner_count();
+        let own_reads_times_owners = u64::from(self.max_origin_reads()) * self.ownership.owner_count();
         let limit = self.origin_limit.cluster_reads(self.settings.origin_slots);
-        limit.map_or(all_alike, |limit| all_alike.min(limit.into()))
+        limit.map_or(own_reads_times_owners, |limit| own_reads_times_owners.min(limit.into()))
     }
 
     /// Computes how far ahead this node may fetch. `first` is the first missing block of the load.
@@ -228,20 +228,21 @@ impl PeerScheduler {
         let max_distance = (load_bytes / MAX_WINDOW_DIVISOR).max(MIN_WINDOW_BLOCKS * block_bytes);
 
         // Even with a small model, each node needs some blocks of its own to read, and others to request.
-        let in_flight = self.cluster_reads().saturating_mul(block_bytes).min(load_bytes);
-        let for_each_node = MIN_BLOCKS_PER_NODE * self.ownership.owner_count() * first_bytes;
-        let min_distance = for_each_node.max(WINDOWS_PER_FLIGHT * in_flight);
+        let bytes_in_flight = self.cluster_reads().saturating_mul(block_bytes).min(load_bytes);
+        let bytes_for_all_nodes = MIN_BLOCKS_PER_NODE * self.ownership.owner_count() * first_bytes;
+        let min_distance = bytes_for_all_nodes.max(WINDOWS_PER_FLIGHT * bytes_in_flight);
 
         // Both distances start small, and grow with each completed block.
-        let initial = (load_bytes / INITIAL_WINDOW_DIVISOR).max(MIN_INITIAL_WINDOW_BLOCKS * block_bytes);
+        let initial_distance =
+            (load_bytes / INITIAL_WINDOW_DIVISOR).max(MIN_INITIAL_WINDOW_BLOCKS * block_bytes);
         let growth = WINDOW_GROWTH_PER_BLOCK * self.in_flight.completed * first_bytes;
-        let grown = initial.min(MAX_INITIAL_WINDOW).max(in_flight) + growth;
+        let grown_distance = initial_distance.min(MAX_INITIAL_WINDOW).max(bytes_in_flight) + growth;
 
         let is_small_cluster = self.ownership.owner_count() <= MAX_NODES_FOR_WIDE_START;
-        let wide_start = if is_small_cluster { for_each_node.max(2 * in_flight) } else { 0 };
-        let look_ahead = LOOK_AHEAD.min(max_distance).max(min_distance).min(grown.max(wide_start));
+        let wide_start = if is_small_cluster { bytes_for_all_nodes.max(2 * bytes_in_flight) } else { 0 };
+        let look_ahead = LOOK_AHEAD.min(max_distance).max(min_distance).min(grown_distance.max(wide_start));
         let look_ahead = look_ahead * (1 + SLOW_NODE_LOOK_AHEAD * self.ownership.slowdown_factor());
-        let window = WINDOW.min(max_distance).max(min_distance).min(grown);
+        let window = WINDOW.min(max_distance).max(min_distance).min(grown_distance);
 
         Limits { own: self.nodes.frontier().max(position) + look_ahead, peer: position + window }
     }

@@ -88,17 +88,19 @@ pub(super) fn bounded_ranks(candidates: &[Candidate], files: &[(ObjectId, u32)])
     }
 
     // Sort by key, so that the sum is rounded in the same way on every node.
-    let mut open = candidates.to_vec();
-    open.sort_by_key(|candidate| candidate.key);
-    let weights: f64 = open.iter().map(|candidate| candidate.weight).sum();
-    let mut room: BTreeMap<NodeIndex, f64> =
-        open.iter().map(|candidate| (candidate.node, blocks as f64 * candidate.weight / weights)).collect();
+    let mut with_room = candidates.to_vec();
+    with_room.sort_by_key(|candidate| candidate.key);
+    let total_weight: f64 = with_room.iter().map(|candidate| candidate.weight).sum();
+    let mut room: BTreeMap<NodeIndex, f64> = with_room
+        .iter()
+        .map(|candidate| (candidate.node, blocks as f64 * candidate.weight / total_weight))
+        .collect();
 
-    // `open` holds the nodes that still have room, and `room` how many more blocks each node may own.
+    // `with_room` holds the nodes that still have room, and `room` how many more blocks each node may own.
     let mut place = |object, block| {
         let mut best = ranks(candidates, object, block);
         let has_room = |node: &NodeIndex| room.get(node).is_some_and(|room| *room > 0.0);
-        let owner = best.into_iter().flatten().find(has_room).or_else(|| ranks(&open, object, block)[0]);
+        let owner = best.into_iter().flatten().find(has_room).or_else(|| ranks(&with_room, object, block)[0]);
 
         // The nodes that rank above the owner become its backups.
         let owner_rank = best.iter().position(|node| *node == owner).unwrap_or(RANKS - 1);
@@ -109,7 +111,7 @@ pub(super) fn bounded_ranks(candidates: &[Candidate], files: &[(ObjectId, u32)])
             moved.rotate_right(1);
             best[0] = owner;
             *room -= 1.0;
-            open.retain(|candidate| candidate.node != node || *room > 0.0);
+            with_room.retain(|candidate| candidate.node != node || *room > 0.0);
         }
         best
     };

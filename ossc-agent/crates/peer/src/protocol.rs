@@ -95,7 +95,7 @@ pub(super) struct ResponseHead {
 #[error("{0}")]
 pub(super) struct Malformed(String);
 
-fn bad(text: impl Into<String>) -> Malformed {
+fn malformed(text: impl Into<String>) -> Malformed {
     Malformed(text.into())
 }
 
@@ -170,10 +170,10 @@ pub(super) fn block_headers(role: Role, hop: u8, urgent: bool) -> Headers {
 
 /// Length of the head at the start of `bytes`, or None if it is not complete yet.
 fn head_length(parsed: httparse::Result<usize>, bytes: &[u8]) -> Result<Option<usize>, Malformed> {
-    match parsed.map_err(|error| bad(error.to_string()))? {
+    match parsed.map_err(|error| malformed(error.to_string()))? {
         httparse::Status::Complete(length) => Ok(Some(length)),
         httparse::Status::Partial if bytes.len() < MAX_HEAD => Ok(None),
-        httparse::Status::Partial => Err(bad(format!("the head has more than {MAX_HEAD} bytes"))),
+        httparse::Status::Partial => Err(malformed(format!("the head has more than {MAX_HEAD} bytes"))),
     }
 }
 
@@ -183,16 +183,17 @@ pub(super) fn parse_request(bytes: &[u8]) -> Result<Option<(RequestHead, usize)>
     let mut parsed = httparse::Request::new(&mut headers);
     let Some(length) = head_length(parsed.parse(bytes), bytes)? else { return Ok(None) };
     let (Some(method), Some(path)) = (parsed.method, parsed.path) else {
-        return Err(bad("the request line is missing"));
+        return Err(malformed("the request line is missing"));
     };
 
     let fields = Fields::new(parsed.headers)?;
     if fields.text("transfer-encoding")?.is_some() {
-        return Err(bad("transfer-encoding is not supported"));
+        return Err(malformed("transfer-encoding is not supported"));
     }
 
-    let name =
-        |header| fields.parse::<Name>(header)?.ok_or_else(|| bad(format!("header {header} is missing")));
+    let name = |header| {
+        fields.parse::<Name>(header)?.ok_or_else(|| malformed(format!("header {header} is missing")))
+    };
     let cluster = name("x-ossc-cluster")?;
     let from = name("x-ossc-node")?;
     let kind = parse_request_kind(method, path, &fields, &from)?;
@@ -228,15 +229,16 @@ fn parse_request_kind(
             RequestKind::Block(request, wait)
         }
         ("POST", ["gossip"]) if body_length <= MAX_BODY => {
-            let address =
-                fields.parse("x-ossc-address")?.ok_or_else(|| bad("header x-ossc-address is missing"))?;
+            let address = fields
+                .parse("x-ossc-address")?
+                .ok_or_else(|| malformed("header x-ossc-address is missing"))?;
             RequestKind::Gossip(body_length, address)
         }
-        _ => return Err(bad("the resource does not exist")),
+        _ => return Err(malformed("the resource does not exist")),
     };
 
     if body_length > 0 && !matches!(kind, RequestKind::Gossip(..)) {
-        return Err(bad("this request must not have a body"));
+        return Err(malformed("this request must not have a body"));
     }
     Ok(kind)
 }
@@ -248,11 +250,11 @@ fn parse_block_request(
     fields: &Fields<'_>,
     from: &Name,
 ) -> Result<BlockRequest, Malformed> {
-    let block = digits(block).ok_or_else(|| bad("the block number in the path is invalid"))?;
+    let block = parse_digits(block).ok_or_else(|| malformed("the block number in the path is invalid"))?;
     let role = match fields.text("x-ossc-role")? {
         Some("owner") => Role::Owner,
         Some("holder") => Role::Holder,
-        _ => return Err(bad("header x-ossc-role is missing or invalid")),
+        _ => return Err(malformed("header x-ossc-role is missing or invalid")),
     };
     let hop = u8::try_from(fields.number("x-ossc-hop")?.unwrap_or(0)).ok();
 
@@ -261,13 +263,13 @@ fn parse_block_request(
         object: parse_object_id(id)?,
         block: BlockIndex(block),
         role,
-        hop: hop.filter(|hop| *hop <= MAX_HOPS).ok_or_else(|| bad("header x-ossc-hop is invalid"))?,
+        hop: hop.filter(|hop| *hop <= MAX_HOPS).ok_or_else(|| malformed("header x-ossc-hop is invalid"))?,
         urgent: fields.text("x-ossc-prio")? == Some("read"),
     })
 }
 
 fn parse_object_id(id: &str) -> Result<ObjectId, Malformed> {
-    id.parse().map_err(|()| bad("the object id in the path is invalid"))
+    id.parse().map_err(|()| malformed("the object id in the path is invalid"))
 }
 
 /// Parses the reply head at the start of `bytes`. Returns it with its length, or None if it is not complete yet.
@@ -275,18 +277,21 @@ pub(super) fn parse_response(bytes: &[u8]) -> Result<Option<(ResponseHead, usize
     let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
     let mut parsed = httparse::Response::new(&mut headers);
     let Some(length) = head_length(parsed.parse(bytes), bytes)? else { return Ok(None) };
-    let status = parsed.code.ok_or_else(|| bad("the status is missing"))?;
+    let status = parsed.code.ok_or_else(|| malformed("the status is missing"))?;
 
     let fields = Fields::new(parsed.headers)?;
     let crc64 = fields.text("x-ossc-crc64")?;
-    let crc64 = crc64.map(|text| hex64(text).ok_or_else(|| bad("header x-ossc-crc64 is invalid")));
+    let crc64 =
+        crc64.map(|text| parse_hex64(text).ok_or_else(|| malformed("header x-ossc-crc64 is invalid")));
     let weight = fields.parse::<f64>("x-ossc-weight")?;
 
     let head = ResponseHead {
         nics: fields.list("x-ossc-nics", MAX_NICS)?,
         members: fields.list("x-ossc-members", MAX_MEMBERS)?,
         status,
-        length: fields.number("content-length")?.ok_or_else(|| bad("header content-length is missing"))?,
+        length: fields
+            .number("content-length")?
+            .ok_or_else(|| malformed("header content-length is missing"))?,
         crc64: crc64.transpose()?,
         fetched_by: fields.parse("x-ossc-by")?,
         queue: fields.number("x-ossc-queue")?.map(|queue| u32::try_from(queue).unwrap_or(u32::MAX)),
@@ -314,7 +319,8 @@ struct Fields<'a>(Vec<(String, &'a str)>);
 impl<'a> Fields<'a> {
     fn new(headers: &[httparse::Header<'a>]) -> Result<Self, Malformed> {
         let field = |header: &httparse::Header<'a>| {
-            let value = std::str::from_utf8(header.value).map_err(|_| bad("a header is not valid UTF-8"))?;
+            let value =
+                std::str::from_utf8(header.value).map_err(|_| malformed("a header is not valid UTF-8"))?;
             Ok((header.name.to_ascii_lowercase(), value))
         };
         headers.iter().map(field).collect::<Result<_, _>>().map(Self)
@@ -324,12 +330,12 @@ impl<'a> Fields<'a> {
     fn text(&self, name: &str) -> Result<Option<&'a str>, Malformed> {
         let mut found = self.0.iter().filter(|(header, _)| header == name).map(|(_, value)| *value);
         let first = found.next();
-        if found.next().is_some() { Err(bad(format!("header {name} is repeated"))) } else { Ok(first) }
+        if found.next().is_some() { Err(malformed(format!("header {name} is repeated"))) } else { Ok(first) }
     }
 
     fn parse<T: FromStr>(&self, name: &str) -> Result<Option<T>, Malformed> {
         let value = self.text(name)?.map(str::parse);
-        value.transpose().map_err(|_| bad(format!("header {name} is invalid")))
+        value.transpose().map_err(|_| malformed(format!("header {name} is invalid")))
     }
 
     /// The first `max` valid words of a header. Invalid words are skipped, so that later versions can add new kinds.
@@ -340,7 +346,7 @@ impl<'a> Fields<'a> {
 
     fn number(&self, name: &str) -> Result<Option<u64>, Malformed> {
         let Some(text) = self.text(name)? else { return Ok(None) };
-        digits(text).map(Some).ok_or_else(|| bad(format!("header {name} is not a number")))
+        parse_digits(text).map(Some).ok_or_else(|| malformed(format!("header {name} is not a number")))
     }
 
     fn millis(&self, name: &str) -> Result<Option<Duration>, Malformed> {
@@ -349,7 +355,7 @@ impl<'a> Fields<'a> {
 }
 
 /// Parses a decimal number without sign or space.
-fn digits<T: FromStr>(text: &str) -> Option<T> {
+fn parse_digits<T: FromStr>(text: &str) -> Option<T> {
     if !text.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
@@ -357,7 +363,7 @@ fn digits<T: FromStr>(text: &str) -> Option<T> {
 }
 
 /// Parses exactly 16 hexadecimal digits.
-fn hex64(text: &str) -> Option<u64> {
+fn parse_hex64(text: &str) -> Option<u64> {
     if text.len() != 16 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return None;
     }
@@ -383,8 +389,8 @@ pub(super) fn encode_announcement<'a>(haves: impl Iterator<Item = (ObjectId, u32
 
 /// Parses a `have` reply.
 pub(super) fn parse_announcement(reply: &ResponseHead, body: &[u8]) -> Result<PeerAnnouncement, Malformed> {
-    let name = reply.node.clone().ok_or_else(|| bad("header x-ossc-node is missing"))?;
-    let truncated = || bad("the body ends within the list");
+    let name = reply.node.clone().ok_or_else(|| malformed("header x-ossc-node is missing"))?;
+    let truncated = || malformed("the body ends within the list");
 
     let mut rest = body;
     let mut haves = Vec::new();

@@ -133,8 +133,8 @@ impl PeerScheduler {
 
         let node =
             self.nodes.on_announcement(announcement, &mut self.files, self.settings.zone.as_ref(), now)?;
-        let weight = self.nodes[node].weight / self.nodes[NodeIndex::ME].weight;
-        self.stragglers.on_report(node, load, weight, now);
+        let relative_weight = self.nodes[node].weight / self.nodes[NodeIndex::ME].weight;
+        self.stragglers.on_report(node, load, relative_weight, now);
 
         if is_avoided {
             self.nodes.check_origin_rate(self.slow_senders.peak_rate() / MIN_SPEEDUP, FALLBACK_TIMEOUT, now);
@@ -225,7 +225,7 @@ impl PeerScheduler {
     }
 
     /// [`Self::max_origin_reads`], plus the reads that are reserved for waiting readers.
-    pub(super) fn max_demanded_reads(&self) -> u32 {
+    pub(super) fn max_origin_reads_with_reserve(&self) -> u32 {
         self.max_origin_reads().saturating_add(READS_FOR_READERS).min(self.settings.origin_slots)
     }
 
@@ -327,16 +327,16 @@ impl PeerScheduler {
     /// Whether to abandon the origin read of a block. That is the case if a peer has received the block in the
     /// meantime, or has turned out to own it.
     pub(super) fn is_overtaken(&mut self, at: BlockId, now: Instant) -> bool {
-        let is_held = self.nodes.is_sharing() && self.holders(at, now).next().is_some();
+        let is_held_by_peer = self.nodes.is_sharing() && self.holders(at, now).next().is_some();
         if self.fallback.is_reading() || self.fallback.contains(at) {
-            return is_held && !self.fallback.keeps_reads(now);
+            return is_held_by_peer && !self.fallback.keeps_reads(now);
         }
 
         let is_duplicate = self.is_early(now)
             && self.early_reads.contains(&at)
             && self.is_sharing(now)
             && !self.is_assigned_to_me(at, now);
-        let may_abandon = (is_held || is_duplicate) && !self.origin_only.contains(&at);
+        let may_abandon = (is_held_by_peer || is_duplicate) && !self.origin_only.contains(&at);
         if !may_abandon {
             return false;
         }
@@ -364,9 +364,9 @@ impl PeerScheduler {
         self.refresh(now);
 
         let budget = self.files.total_bytes() / HEDGE_RATIO / self.ownership.owner_count();
-        let is_allowed = self.hedged_bytes + bytes <= budget.max(MIN_HEDGED_BYTES)
-            && bytes < self.files.len(at)
-            && self.holders(at, now).next().is_none();
+        let fits_budget = self.hedged_bytes + bytes <= budget.max(MIN_HEDGED_BYTES);
+        let is_part_of_block = bytes < self.files.len(at);
+        let is_allowed = fits_budget && is_part_of_block && self.holders(at, now).next().is_none();
 
         if is_allowed {
             self.hedged_bytes += bytes;

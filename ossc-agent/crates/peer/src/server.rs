@@ -28,15 +28,15 @@ use ossc_http::{MaybeTlsStream as Stream, with_timeout};
 use ossc_sys::file::AlignedBuffer;
 
 /// Time without a request after which a connection is closed. Peers keep their connections in use while they load.
-const IDLE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the rest of a request whose first byte has arrived, and for each chunk of a reply.
-const PROGRESS: Duration = Duration::from_secs(10);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of a TLS handshake.
-const HANDSHAKE: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Size of a chunk, in bytes.
-const CHUNK: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 /// The retry delay that a busy or refusing node asks for.
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// Delay after a failed accept, for example if the process is out of descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum number of connections, before scaling by the CPU count. It allows 4 connections for each node of a cluster
@@ -77,7 +77,7 @@ pub(super) async fn serve(inner: Arc<PeerContext>, listener: TcpListener) {
 
 async fn serve_connection(inner: &Arc<PeerContext>, stream: TcpStream, from: SocketAddr) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    let accepted = with_timeout(HANDSHAKE, inner.auth.accept(stream)).await;
+    let accepted = with_timeout(HANDSHAKE_TIMEOUT, inner.auth.accept(stream)).await;
     if let Some(refusal) = accepted.as_ref().err().and_then(Refusal::from_io_error) {
         inner.refusals.on_refused(from, None, &refusal);
     }
@@ -86,7 +86,7 @@ async fn serve_connection(inner: &Arc<PeerContext>, stream: TcpStream, from: Soc
     let mut received = BytesMut::new();
     loop {
         let request = stream.receive_head(&mut received, HEAD_ROOM, protocol::parse_request);
-        let request = match with_timeout(IDLE, request).await {
+        let request = match with_timeout(IDLE_TIMEOUT, request).await {
             Ok(Some(request)) => request,
             Ok(None) => return Ok(()),
             Err(error) => {
@@ -108,19 +108,20 @@ async fn serve_connection(inner: &Arc<PeerContext>, stream: TcpStream, from: Soc
             RequestKind::Have(address) => {
                 inner.add_members(address);
                 let (headers, body) = inner.availability_reply(&request.from);
-                responder.small(200, headers, &body).await?;
+                responder.send_small(200, headers, &body).await?;
             }
-            RequestKind::Digests(object) => responder.found(inner.checksums_reply(object)).await?,
-            RequestKind::Order => responder.found(inner.order().await).await?,
+            RequestKind::Digests(object) => responder.send_if_found(inner.checksums_reply(object)).await?,
+            RequestKind::Order => responder.send_if_found(inner.order().await).await?,
             RequestKind::Gossip(length, sender) => {
                 let message =
-                    with_timeout(PROGRESS, receive_body(responder.stream, &mut received, length)).await?;
+                    with_timeout(PROGRESS_TIMEOUT, receive_body(responder.stream, &mut received, length))
+                        .await?;
                 let key = inner.auth.key();
                 let is_authentic = key.is_none_or(|key| request.body_hash == Some(key.hash_body(&message)));
                 let is_accepted = is_authentic && inner.on_gossip_message(sender, &message);
 
                 let status = if is_accepted { 200 } else { 404 };
-                responder.small(status, vec![], &[]).await?;
+                responder.send_small(status, vec![], &[]).await?;
             }
         }
     }
@@ -157,21 +158,21 @@ impl Responder<'_> {
         }
 
         let queue = ("x-ossc-queue", inner.upload_slots.queue().to_string());
-        let retry = ("x-ossc-retry-ms", RETRY.as_millis().to_string());
+        let retry = ("x-ossc-retry-ms", RETRY_AFTER.as_millis().to_string());
         match decision {
             Decision::Send(file)
                 if let Some(permit) = inner.upload_slots.try_acquire(&request.from, request.urgent) =>
             {
                 self.send_block(&request.from, file, request.block, permit).await
             }
-            Decision::Send(_) | Decision::Busy => self.small(503, vec![queue, retry], &[]).await,
+            Decision::Send(_) | Decision::Busy => self.send_small(503, vec![queue, retry], &[]).await,
             Decision::Redirect(holder) => {
-                self.small(307, vec![queue, ("x-ossc-holder", holder.to_string())], &[]).await
+                self.send_small(307, vec![queue, ("x-ossc-holder", holder.to_string())], &[]).await
             }
             Decision::WaitForOrigin(_) | Decision::StartOrigin(_) | Decision::RetryLater => {
-                self.small(425, vec![queue, retry], &[]).await
+                self.send_small(425, vec![queue, retry], &[]).await
             }
-            Decision::NotHere => self.small(404, vec![queue], &[]).await,
+            Decision::NotHere => self.send_small(404, vec![queue], &[]).await,
         }
     }
 
@@ -187,7 +188,7 @@ impl Responder<'_> {
         let inner = self.inner;
         inner.prepare((id, block)).await?;
         let Some((file, crc64, fetched_by)) = inner.block(id, block) else {
-            return self.small(404, vec![], &[]).await;
+            return self.send_small(404, vec![], &[]).await;
         };
 
         let range = file.layout().range_of(block);
@@ -201,7 +202,7 @@ impl Responder<'_> {
         }
 
         let head = self.head(200, range.len(), headers);
-        with_timeout(PROGRESS, self.stream.write_all(head.as_bytes())).await?;
+        with_timeout(PROGRESS_TIMEOUT, self.stream.write_all(head.as_bytes())).await?;
         send_range(inner, self.stream, file, range).await?;
 
         inner.upload_slots.record_sent(range.len());
@@ -210,15 +211,15 @@ impl Responder<'_> {
     }
 
     /// Sends a small body, or status 404 if there is none.
-    async fn found(&mut self, body: Option<Vec<u8>>) -> io::Result<()> {
+    async fn send_if_found(&mut self, body: Option<Vec<u8>>) -> io::Result<()> {
         match body {
-            Some(body) => self.small(200, vec![], &body).await,
-            None => self.small(404, vec![], &[]).await,
+            Some(body) => self.send_small(200, vec![], &body).await,
+            None => self.send_small(404, vec![], &[]).await,
         }
     }
 
     /// Sends a reply with a small body or none.
-    async fn small(&mut self, status: u16, mut headers: Headers, body: &[u8]) -> io::Result<()> {
+    async fn send_small(&mut self, status: u16, mut headers: Headers, body: &[u8]) -> io::Result<()> {
         if let Some(key) = self.inner.auth.key()
             && !body.is_empty()
         {
@@ -251,21 +252,21 @@ async fn send_range(
     let mut buffer = AlignedBuffer::default();
 
     while at < range.end() {
-        let length = usize::try_from(range.end() - at).unwrap_or(CHUNK).min(CHUNK);
+        let length = usize::try_from(range.end() - at).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES);
         inner.upload_slots.throttle(length).await;
 
         let sent = match stream {
             Stream::Plain(stream) => {
-                with_timeout(PROGRESS, send_from_cache(stream, file, at, length)).await?
+                with_timeout(PROGRESS_TIMEOUT, send_from_cache(stream, file, at, length)).await?
             }
             Stream::Tls(_) => {
                 if buffer.is_empty() {
-                    buffer = AlignedBuffer::new(CHUNK);
+                    buffer = AlignedBuffer::new(CHUNK_BYTES);
                 }
                 let room = buffer.get_mut(..length).unwrap_or_default();
                 let read = file.read_at(at, room)?;
                 let bytes = buffer.get(..read).unwrap_or_default();
-                with_timeout(PROGRESS, stream.write_all(bytes)).await?;
+                with_timeout(PROGRESS_TIMEOUT, stream.write_all(bytes)).await?;
                 read
             }
         };
@@ -287,7 +288,7 @@ async fn send_from_cache(stream: &TcpStream, file: &StoredFile, at: u64, bytes: 
 }
 
 async fn send_all(stream: &mut Stream, message: &[u8]) -> io::Result<()> {
-    with_timeout(PROGRESS, async {
+    with_timeout(PROGRESS_TIMEOUT, async {
         stream.write_all(message).await?;
         stream.flush().await
     })

@@ -168,9 +168,11 @@ impl Window {
 
     /// The bytes and the sum of the requests of each source within the window.
     fn received(&self, sources: &[Inflow]) -> Vec<Inflow> {
-        let since =
-            |(sum, now): (&Inflow, &Inflow)| Inflow { bytes: now.bytes.saturating_sub(sum.bytes), ..*sum };
-        self.sources.iter().zip(sources).map(since).collect()
+        let during_window = |(recorded, current): (&Inflow, &Inflow)| Inflow {
+            bytes: current.bytes.saturating_sub(recorded.bytes),
+            requests: recorded.requests,
+        };
+        self.sources.iter().zip(sources).map(during_window).collect()
     }
 }
 
@@ -184,7 +186,9 @@ fn lags(node: NodeIndex, received: &[Inflow], owners: u64) -> bool {
     let others = (0..).map(NodeIndex).zip(received).skip(1).filter(|(other, _)| *other != node);
     let peers = sum(others.map(|(_, peer)| peer));
 
-    let share = origin.bytes.min((origin.bytes + peers.bytes) / owners.saturating_sub(1).max(1));
+    let other_owners = owners.saturating_sub(1).max(1);
+    let mean_of_others = (origin.bytes + peers.bytes) / other_owners;
+    let share = origin.bytes.min(mean_of_others);
     let speed = |source: &Inflow| source.bytes as f64 / source.requests.max(1) as f64;
     let delivers_little = sender.bytes as f64 * MIN_SPEEDUP < share as f64;
     let has_slow_requests = speed(sender) * RECOVERY_RATIO < speed(origin).max(speed(&peers));

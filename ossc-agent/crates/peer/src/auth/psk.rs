@@ -24,14 +24,14 @@ use ossc_base::{lock, text};
 use ossc_sys::small_file;
 
 /// Largest accepted difference between the clocks of two nodes, in seconds.
-const SKEW: u64 = 30;
+const MAX_SKEW_SECONDS: u64 = 30;
 /// Minimum length of a key, in bytes.
 const MIN_KEY: usize = 16;
 /// Maximum size of a key file, in bytes.
-const MAX_KEY: u64 = 4 << 10;
+const MAX_KEY_FILE_BYTES: u64 = 4 << 10;
 /// Maximum number of remembered nonces. Beyond this many requests within a minute, further requests are refused until
 /// some nonces expire.
-const MAX_SEEN: usize = 1 << 20;
+const MAX_SEEN_NONCES: usize = 1 << 20;
 
 /// Shared key, and the nonces of recent requests.
 pub(crate) struct PreSharedKey {
@@ -60,7 +60,7 @@ impl PreSharedKey {
             return Err("other users have access to the file; hint: set its mode to 0600 or 0440".into());
         }
 
-        let bytes = small_file::read(path, MAX_KEY)?;
+        let bytes = small_file::read(path, MAX_KEY_FILE_BYTES)?;
         // Decode a text, so that it yields the same key in whichever encoding an editor saved it. Other content is
         // used unchanged.
         let content = Zeroizing::new(match text::decode(&bytes) {
@@ -132,15 +132,15 @@ impl PreSharedKey {
         expected.verify_slice(&sum).map_err(|_| Refusal::Key)?;
 
         let now = now();
-        if time.abs_diff(now) > SKEW {
+        if time.abs_diff(now) > MAX_SKEW_SECONDS {
             return Err(Refusal::Clocks(time.abs_diff(now)));
         }
 
         let mut seen = lock(&self.seen);
-        if seen.len() >= MAX_SEEN {
-            seen.retain(|_, time| time.abs_diff(now) <= SKEW);
+        if seen.len() >= MAX_SEEN_NONCES {
+            seen.retain(|_, time| time.abs_diff(now) <= MAX_SKEW_SECONDS);
         }
-        if seen.len() >= MAX_SEEN {
+        if seen.len() >= MAX_SEEN_NONCES {
             return Err(Refusal::Other("there were too many requests within a minute"));
         }
         match seen.insert(nonce, time) {
@@ -253,10 +253,10 @@ mod tests {
     fn an_old_request_is_refused_and_a_reply_belongs_to_its_request() {
         let ours = key("0123456789abcdef");
         let plain = request(None);
-        let (time, nonce) = (now() - SKEW - 2, 7);
+        let (time, nonce) = (now() - MAX_SKEW_SECONDS - 2, 7);
         let sum = hex(ours.request_hmac(time, nonce, &plain.signed_fields));
         let old = ours.check(&request(Some(format!("{time} {nonce:032x} {sum}"))));
-        assert!(matches!(old, Err(Refusal::Clocks(seconds)) if seconds >= SKEW + 2), "{old:?}");
+        assert!(matches!(old, Err(Refusal::Clocks(seconds)) if seconds >= MAX_SKEW_SECONDS + 2), "{old:?}");
         let fields = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
         let signature = ours.sign_response("p1", &fields("200 crc"));
         let is_valid = |request, text| ours.is_valid_response(request, &fields(text), Some(&signature));

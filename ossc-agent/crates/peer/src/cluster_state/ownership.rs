@@ -68,7 +68,9 @@ impl Ownership {
         // Nodes that start together own blocks at once. A node that joins later owns no blocks until all nodes know
         // it.
         let may_own = |node: &Node| {
-            oldest.is_none_or(|oldest| node.started < oldest + JOIN_DELAY) || now >= node.started + JOIN_DELAY
+            let started_with_oldest = oldest.is_none_or(|oldest| node.started < oldest + JOIN_DELAY);
+            let is_known_to_all = now >= node.started + JOIN_DELAY;
+            started_with_oldest || is_known_to_all
         };
         let owners: Vec<_> = eligible()
             .filter(|(_, node)| may_own(node))

@@ -305,8 +305,8 @@ impl PeerTable {
     pub(crate) fn origin_share(&self, is_straggler: impl Fn(NodeIndex) -> bool) -> f64 {
         let own_weight = self[NodeIndex::ME].weight;
         let is_idle = |index, node: &Node| {
-            (node.is_draining || is_straggler(index))
-                && node.origin.is_some_and(|report| report.load.rate <= 0.0)
+            let reads_nothing = node.origin.is_some_and(|report| report.load.rate <= 0.0);
+            (node.is_draining || is_straggler(index)) && reads_nothing
         };
         let peer_weights: f64 = self
             .iter()
@@ -344,7 +344,8 @@ impl Node {
 
     /// Whether the node cannot be asked now, but is expected to answer soon.
     pub(crate) fn is_busy(&self, now: Instant) -> bool {
-        self.is_silent && self.busy_until.is_some_and(|until| now < until) && !self.is_avoided(now)
+        let is_presumed_busy = self.busy_until.is_some_and(|until| now < until);
+        self.is_silent && is_presumed_busy && !self.is_avoided(now)
     }
 
     pub(crate) fn is_avoided(&self, now: Instant) -> bool {
@@ -368,7 +369,9 @@ impl Node {
 
     /// Stops accepting blocks from the node. Returns true if it was not already quarantined.
     pub(crate) fn quarantine(&mut self) -> bool {
-        !std::mem::replace(&mut self.is_quarantined, true)
+        let was_quarantined = self.is_quarantined;
+        self.is_quarantined = true;
+        !was_quarantined
     }
 
     /// Counts a request to the node.

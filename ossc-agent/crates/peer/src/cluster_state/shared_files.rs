@@ -27,7 +27,7 @@ struct SharedFile {
     /// one place in memory.
     holders: Vec<u64>,
     /// Number of words in a row.
-    width: usize,
+    words_per_row: usize,
     /// Peers that load or have this version of the file.
     sharers: BTreeSet<NodeIndex>,
 }
@@ -51,7 +51,8 @@ impl SharedFiles {
         let mut start = 0;
         let shared = |(object, layout): (ObjectId, Layout)| {
             let holders = vec![0; layout.block_count() as usize];
-            let file = SharedFile { object, layout, start, holders, width: 1, sharers: BTreeSet::new() };
+            let file =
+                SharedFile { object, layout, start, holders, words_per_row: 1, sharers: BTreeSet::new() };
             start += layout.size();
             file
         };
@@ -101,9 +102,9 @@ impl SharedFiles {
     /// Peers that have the block, even if they cannot be asked.
     pub(crate) fn holders(&self, (file, block): BlockId) -> impl Iterator<Item = NodeIndex> + '_ {
         let file = self.files.get(file.index());
-        let row = file.and_then(|file| file.holders.chunks(file.width).nth(block.0 as usize));
+        let row = file.and_then(|file| file.holders.chunks(file.words_per_row).nth(block.0 as usize));
         let words = (0..).step_by(64).zip(row.unwrap_or_default());
-        words.flat_map(|(first, word)| ones(*word).map(move |bit| NodeIndex(first + bit)))
+        words.flat_map(|(first, word)| set_bits(*word).map(move |bit| NodeIndex(first + bit)))
     }
 
     /// Whether a node loads or has this version of a file. Only such a node can read the file's blocks from the store
@@ -128,7 +129,7 @@ impl SharedFiles {
         let haves: HashMap<_, _> = haves.into_iter().collect();
         let mut complete_files = 0;
         let mut first_missing = None;
-        let mut end = None;
+        let mut shared_end = None;
 
         for file in &mut self.files {
             let words = haves.get(&file.object);
@@ -150,13 +151,13 @@ impl SharedFiles {
                 complete_files += 1;
             }
             first_missing = first_missing.or(missing);
-            end = Some(file.start + file.layout.size());
+            shared_end = Some(file.start + file.layout.size());
         }
 
         LoadProgress {
-            has_shared_files: end.is_some(),
+            has_shared_files: shared_end.is_some(),
             is_complete: complete_files > 0 && complete_files == haves.len(),
-            frontier: first_missing.or(end).unwrap_or(0),
+            frontier: first_missing.or(shared_end).unwrap_or(0),
         }
     }
 }
@@ -171,7 +172,8 @@ impl SharedFile {
         let mut first_missing = None;
         for block in self.layout.blocks() {
             let word = words.get(block.0 as usize / 64);
-            let has_block = word.is_some_and(|word| word >> (block.0 % 64) & 1 == 1);
+            let mask = 1_u64 << (block.0 % 64);
+            let has_block = word.is_some_and(|word| *word & mask != 0);
             self.set_available(block, node, has_block);
             if !has_block && first_missing.is_none() {
                 first_missing = Some(self.position(block));
@@ -185,20 +187,21 @@ impl SharedFile {
         let bit = 1 << (node % 64);
 
         // Widen all rows if they have no word for this node yet.
-        if word >= self.width {
-            let padding = vec![0; word + 1 - self.width];
-            self.holders = self.holders.chunks(self.width).flat_map(|row| [row, &padding].concat()).collect();
-            self.width = word + 1;
+        if word >= self.words_per_row {
+            let padding = vec![0; word + 1 - self.words_per_row];
+            self.holders =
+                self.holders.chunks(self.words_per_row).flat_map(|row| [row, &padding].concat()).collect();
+            self.words_per_row = word + 1;
         }
 
-        if let Some(word) = self.holders.get_mut(block.0 as usize * self.width + word) {
+        if let Some(word) = self.holders.get_mut(block.0 as usize * self.words_per_row + word) {
             *word = if has_block { *word | bit } else { *word & !bit };
         }
     }
 }
 
 /// The indexes of the set bits, the lowest first.
-fn ones(mut word: u64) -> impl Iterator<Item = u16> {
+fn set_bits(mut word: u64) -> impl Iterator<Item = u16> {
     std::iter::from_fn(move || {
         if word == 0 {
             return None;

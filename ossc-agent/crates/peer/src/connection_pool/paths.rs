@@ -60,19 +60,21 @@ impl Paths {
         let now = Instant::now();
 
         let announced = state.addresses.get(&member).map_or(&[][..], Vec::as_slice);
-        let pairs = self.pairs(member, announced);
-        let mut candidates = [&pairs[..], &self.pairs(member, &[member.ip()])].concat();
+        let announced_paths = self.pairs(member, announced);
+        let fallback_paths = self.pairs(member, &[member.ip()]);
+
+        let mut candidates = announced_paths.clone();
+        candidates.extend(fallback_paths);
         candidates.retain(|path| !tried.contains(path));
         // Shuffle the candidates, so that ties are broken at random.
         fastrand::shuffle(&mut candidates);
 
         let path = candidates.into_iter().min_by_key(|path| {
             let is_down = state.breakers.get(path).is_some_and(|breaker| !breaker.is_closed(now));
-            let shared_ends =
-                |other: &Path| usize::from(other.nic == path.nic) + usize::from(other.to == path.to);
-            let is_fallback = !pairs.contains(path);
-            let load: usize = state.requests.iter().map(shared_ends).sum();
-            (is_down, is_fallback, load)
+            let is_fallback = !announced_paths.contains(path);
+            let requests_on_nic = state.requests.iter().filter(|other| other.nic == path.nic).count();
+            let requests_to_address = state.requests.iter().filter(|other| other.to == path.to).count();
+            (is_down, is_fallback, requests_on_nic + requests_to_address)
         })?;
 
         state.requests.push(path);
@@ -81,16 +83,18 @@ impl Paths {
 
     /// Pairs the NICs with these addresses of a member, so that every NIC and every address is part of a path.
     fn pairs(&self, member: SocketAddr, addresses: &[IpAddr]) -> Vec<Path> {
-        let nics = self.nics.iter().enumerate().filter(|(_, nic)| nic.can_connect_to(member.ip()));
-        let count = nics.clone().count().max(addresses.len());
-        let mut nics = nics.map(|(number, _)| number).cycle();
+        let usable_nics = self.nics.iter().enumerate().filter(|(_, nic)| nic.can_connect_to(member.ip()));
+        let path_count = usable_nics.clone().count().max(addresses.len());
 
-        let path = |address: &IpAddr| {
+        // The shorter of the two lists starts over until the longer list is used up.
+        let mut nic_numbers = usable_nics.map(|(number, _)| number).cycle();
+        let mut paths = Vec::new();
+        for address in addresses.iter().cycle().take(path_count) {
             let mut to = member;
             to.set_ip(*address);
-            Path { nic: nics.next(), to }
-        };
-        addresses.iter().cycle().take(count).map(path).collect()
+            paths.push(Path { nic: nic_numbers.next(), to });
+        }
+        paths
     }
 }
 
