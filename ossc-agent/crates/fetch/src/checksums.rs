@@ -64,7 +64,8 @@ impl Checksums {
     /// Marks the file, so that the origin is asked for all parts of the file's checksum. Returns false if the file
     /// was marked before.
     pub(super) fn doubt(&self, file: &File) -> bool {
-        self.advance(file, DOUBTED) < DOUBTED
+        let previous_state = self.advance(file, DOUBTED);
+        previous_state < DOUBTED
     }
 
     /// Whether the file was marked by [`Self::doubt`], and the origin has not answered yet.
@@ -90,7 +91,12 @@ impl Checksums {
     /// Records that the file's checksum is being requested. Returns true only for the first call for a file whose
     /// checksum is unknown. The caller must then call [`Self::ask`].
     pub(super) fn is_first_request(&self, file: &File) -> bool {
-        !self.is_answered(file) && self.advance(file, ASKED) == UNKNOWN
+        if self.is_answered(file) {
+            return false;
+        }
+
+        let previous_state = self.advance(file, ASKED);
+        previous_state == UNKNOWN
     }
 
     /// Asks the origin for the file's checksum, without retrying. An error is ignored here, because `worker` asks

@@ -87,7 +87,8 @@ impl Config {
     /// because peers wait for the blocks that this node reads from the store.
     #[must_use]
     pub fn peer_slots(&self) -> u32 {
-        (self.threads.saturating_mul(self.connections_per_thread).get() / 2).clamp(1, scaled(MAX_PEER_SLOTS))
+        let total_connections = self.threads.saturating_mul(self.connections_per_thread).get();
+        (total_connections / 2).clamp(1, scaled(MAX_PEER_SLOTS))
     }
 
     /// Connections that a load begins with if the store's first response is late. `object_bytes` is the average size of

@@ -73,14 +73,16 @@ pub(super) fn controller(max: u32, threads: u32) -> ConnectionController {
 
 /// The numbers of the connections that are always spare. They are the highest numbers below `max`.
 fn reserved(max: u32) -> Range<u32> {
-    max - SPARE.min(max / SPARE_RATIO)..max
+    let reserved_count = SPARE.min(max / SPARE_RATIO);
+    (max - reserved_count)..max
 }
 
 impl Connections {
     pub(super) fn new(max: u32, threads: u32, is_paused: bool) -> Self {
         let controller = controller(max, threads);
         let initial = controller.limit();
-        let unreserved = SPARE - (max - reserved(max).start);
+        let reserved_count = max - reserved(max).start;
+        let unreserved = SPARE - reserved_count;
         let limit = watch::Sender::new(Limit {
             active: initial,
             peak: initial,
@@ -134,7 +136,11 @@ impl Connections {
 
     /// Ends a pause, in which all connections are inactive.
     pub(super) fn resume(&self) {
-        self.limit.send_if_modified(|limit| std::mem::take(&mut limit.is_paused));
+        self.limit.send_if_modified(|limit| {
+            let was_paused = limit.is_paused;
+            limit.is_paused = false;
+            was_paused
+        });
     }
 
     /// The number of active connections and its maximum.
@@ -186,12 +192,13 @@ impl Connections {
 impl Limit {
     fn role(self, number: u32, max: u32) -> Role {
         // The unreserved spare connections are numbered directly after the active connections, and after the peak.
-        let follows = |start: u32| (start..start.saturating_add(self.unreserved)).contains(&number);
+        let is_spare_after = |start: u32| (start..start.saturating_add(self.unreserved)).contains(&number);
         if self.is_paused {
             Role::Inactive
         } else if number < self.active {
             Role::Active
-        } else if reserved(max).contains(&number) || follows(self.active) || follows(self.peak) {
+        } else if reserved(max).contains(&number) || is_spare_after(self.active) || is_spare_after(self.peak)
+        {
             Role::Spare
         } else {
             Role::Inactive

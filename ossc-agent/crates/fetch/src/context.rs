@@ -214,13 +214,13 @@ impl FetchContext {
     /// Called when `ModelFiles` commits a block. Releases the block's readers, and lets the file's digest catch up.
     pub(super) fn block_ready(&self, file: &Arc<File>, block: BlockIndex, source: BlockState) -> AfterBlock {
         self.arrived.with(|blocks| blocks.remove(&(file.id(), block)));
-        let flow = self.queue.block_ready(file.id(), block, source);
+        let after_block = self.queue.block_ready(file.id(), block, source);
         self.release_readers_of_parts(file);
 
         if file.needs_hashing() {
             self.hashers.follow(file, None);
         }
-        flow
+        after_block
     }
 
     /// Calls `done` when the file is complete, or when only the calculation of its digest is outstanding.

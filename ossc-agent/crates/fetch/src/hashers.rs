@@ -66,16 +66,16 @@ impl Hashers {
         let job = jobs.entry(file.id()).or_default();
         // A new block adds at most one thread. A waiter means that all blocks have arrived, which adds all available
         // threads.
-        let available = max_threads.saturating_sub(job.threads);
-        let added = if waiter.is_some() { available } else { available.min(1) };
+        let available_threads = max_threads.saturating_sub(job.threads);
+        let added_threads = if waiter.is_some() { available_threads } else { available_threads.min(1) };
         job.has_new_blocks = job.threads > 0;
-        job.threads += added;
+        job.threads += added_threads;
         if waiter.is_some() {
             job.waiter = waiter;
         }
         drop(jobs);
 
-        for _ in 0..added {
+        for _ in 0..added_threads {
             let state = Arc::clone(&self.state);
             let file = Arc::clone(file);
             pool.spawn_blocking(move || state.run(&file));
@@ -159,11 +159,14 @@ impl State {
 
             let mut jobs = lock(&self.jobs);
             let Some(job) = jobs.get_mut(&file.id()) else { return };
-            if outcome.is_ok() && std::mem::take(&mut job.has_new_blocks) {
+            if outcome.is_ok() && job.has_new_blocks {
+                job.has_new_blocks = false;
                 continue;
             }
 
-            job.error = job.error.take().or(outcome.err());
+            if job.error.is_none() {
+                job.error = outcome.err();
+            }
             job.threads -= 1;
             // The last thread removes the job. If there is no waiter, an error is dropped, because the next ready
             // block starts a thread that tries again.

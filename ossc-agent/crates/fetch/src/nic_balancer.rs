@@ -132,13 +132,15 @@ impl NicBalancer {
     pub(super) fn is_faster(&self, other: usize, own: usize, since: &RxSnapshot) -> bool {
         let other_bytes = self.received(other, since).unwrap_or(0);
         let own_bytes = self.received(own, since).unwrap_or(0);
-        other_bytes - other_bytes / 5 > own_bytes
+        let margin = other_bytes / 5;
+        other_bytes - margin > own_bytes
     }
 
     /// Whether the NIC `own` has received nothing after `since`, while another NIC has received bytes.
     pub(super) fn has_no_rx_since(&self, own: usize, since: Instant) -> bool {
         let since = self.nanos(since);
-        self.last_rx(own) <= since && (0..self.rx.len()).any(|at| at != own && self.last_rx(at) > since)
+        let has_received = |nic: usize| self.last_rx(nic) > since;
+        !has_received(own) && (0..self.rx.len()).any(|other| other != own && has_received(other))
     }
 
     /// When a NIC last received a byte, in nanoseconds since the epoch.
@@ -193,14 +195,14 @@ impl NicBalancer {
 
     /// Records a failed request. Returns true if this failure opens the breaker.
     pub(super) fn on_failure(&self, own: usize, failure: NicFailure, now: Instant) -> bool {
-        let last = self.last_rx(own);
+        let own_last_rx = self.last_rx(own);
         self.nics.with(|nics| {
             // If no other NIC has received bytes more recently than this NIC, the fault is probably not in this NIC.
-            let others_work =
-                others_up(nics, own).any(|(at, _)| failure == NicFailure::Slow || self.last_rx(at) > last);
+            let others_work = others_up(nics, own)
+                .any(|(at, _)| failure == NicFailure::Slow || self.last_rx(at) > own_last_rx);
 
             let Some(nic) = nics.get_mut(own) else { return false };
-            if failure == NicFailure::Broken && last > self.nanos(nic.last_failure) {
+            if failure == NicFailure::Broken && own_last_rx > self.nanos(nic.last_failure) {
                 nic.consecutive_failures = 0;
             }
             nic.consecutive_failures += 1;
@@ -256,7 +258,8 @@ impl NicBalancer {
             let target = least_loaded(nics);
             let connections = |at: usize| nics.get(at).map_or(0, |nic| nic.connections);
             let is_up = nics.get(own).is_some_and(NicState::is_up);
-            if is_up && connections(own) <= connections(target) + 1 {
+            let is_balanced = connections(own) <= connections(target) + 1;
+            if is_up && is_balanced {
                 return own;
             }
             move_connection(nics, own, target)

@@ -149,7 +149,8 @@ impl Parts {
         let mut slices = layout.slices_of(block, range) & !split.asked;
         let hedged_bytes = u64::from((slices & !split.rest).count_ones()) * Layout::SLICE_BYTES;
         // The whole read must fit the budget, because a reader gains nothing from only some of its bytes.
-        if hedged_bytes.max(range.len()) <= (HEDGE_BURST - self.hedged) / 4 {
+        let budget_for_one_read = (HEDGE_BURST - self.hedged) / 4;
+        if hedged_bytes.max(range.len()) <= budget_for_one_read {
             self.hedged += hedged_bytes;
         } else {
             slices &= split.rest;
@@ -295,7 +296,9 @@ impl Parts {
 
         // A block that has become ready is no longer in the list, so a claimed block is still missing here.
         let is_missing = self.blocks.remove(at).is_claimed;
-        self.failures = self.failures.saturating_add(u32::from(is_missing));
+        if is_missing {
+            self.failures = self.failures.saturating_add(1);
+        }
         is_missing
     }
 
@@ -347,8 +350,9 @@ impl SplitBlock {
     fn take(&mut self, is_awaited: bool, max_bytes: u64) -> Part {
         let slices = if is_awaited { &mut self.awaited } else { &mut self.rest };
         let first = slices.trailing_zeros();
-        let max = u32::try_from(max_bytes / Layout::SLICE_BYTES).unwrap_or(u32::MAX).max(1);
-        let count = (*slices >> first).trailing_ones().min(max);
+        let max_slices = u32::try_from(max_bytes / Layout::SLICE_BYTES).unwrap_or(u32::MAX).max(1);
+        let consecutive_slices = (*slices >> first).trailing_ones();
+        let count = consecutive_slices.min(max_slices);
         let range = self.layout.range_of_slices(self.block, first..first + count);
 
         *slices &= !self.layout.slices_of(self.block, range);

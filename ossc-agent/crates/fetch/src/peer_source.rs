@@ -49,8 +49,8 @@ pub(super) async fn fetch_from_peers(transfer: &mut Transfer<'_>, priority: Prio
         // A peer's unverified bytes must not overwrite slices that readers can already read. A block of which parts
         // were fetched separately is therefore buffered until it is verified. A part writes its slices before it
         // ends, so one of the two checks finds every part.
-        let has_no_running_parts = shared.queue.begin_peer_block(file.id(), block);
-        let has_parts = !has_no_running_parts || file.ready().slices(block).is_some();
+        let has_running_parts = !shared.queue.begin_peer_block(file.id(), block);
+        let has_parts = has_running_parts || file.ready().slices(block).is_some();
         let _permit = if has_parts { shared.block_buffers.acquire().await.ok() } else { None };
         let sender = Sender::Peer(PeerBlock {
             crc64: body.block_crc64(),

@@ -295,7 +295,8 @@ impl Queue {
         let mode = self.peers.as_ref().map(|peers| (peers, peers.mode()));
 
         self.state.with(|state| {
-            if std::mem::take(is_idle_poller) {
+            if *is_idle_poller {
+                *is_idle_poller = false;
                 state.has_idle_poller = false;
             }
 
@@ -305,8 +306,10 @@ impl Queue {
             if state.closing {
                 return Ok(Work::Shutdown);
             }
-            let peers_came_or_left =
-                mode.is_some_and(|(_, mode)| (mode == PeerMode::NoPeers) != had_no_peers);
+            let peers_came_or_left = mode.is_some_and(|(_, mode)| {
+                let has_no_peers = mode == PeerMode::NoPeers;
+                has_no_peers != had_no_peers
+            });
             if peers_came_or_left {
                 return Ok(Work::Recheck);
             }
@@ -378,7 +381,7 @@ impl Queue {
 
     /// Called when `ModelFiles` commits a block from this `source`.
     pub(super) fn block_ready(&self, file: FileId, block: BlockIndex, source: BlockState) -> AfterBlock {
-        let (done, flow, is_full) = self.state.with(|state| {
+        let (callbacks, after_block, is_full) = self.state.with(|state| {
             let pending = state.scheduler.block_ready(file, block, source);
             let is_full = pending == Some(0);
             if is_full {
@@ -398,12 +401,13 @@ impl Queue {
             }
 
             let is_cancelled = state.closing || state.scheduler.failure(file).is_some();
-            let flow = if is_cancelled { AfterBlock::Break } else { AfterBlock::Continue };
+            let after_block = if is_cancelled { AfterBlock::Break } else { AfterBlock::Continue };
 
             // A block that came from the copy on disk may arrive a second time, from a connection that was also
             // fetching it. Its waiters must be counted only the first time.
-            let done = if pending.is_some() { state.waiters.block_ready(file, block) } else { Vec::new() };
-            (done, flow, is_full)
+            let callbacks =
+                if pending.is_some() { state.waiters.block_ready(file, block) } else { Vec::new() };
+            (callbacks, after_block, is_full)
         });
 
         if is_full {
@@ -414,8 +418,8 @@ impl Queue {
             self.full_signal.notify_one();
         }
 
-        run_callbacks(done, &Ok(()));
-        flow
+        run_callbacks(callbacks, &Ok(()));
+        after_block
     }
 
     /// Counts a retry. `is_throttled` means that the object store asked for fewer requests.

@@ -77,7 +77,8 @@ impl RateLimiter {
         };
         let Some(now) = self.priority_changed.wait_until(check).await else { return };
 
-        let priority_slot = slot.min(now + self.priority_bucket.with(|bucket| bucket.reserve(time, now)));
+        let priority_delay = self.priority_bucket.with(|bucket| bucket.reserve(time, now));
+        let priority_slot = slot.min(now + priority_delay);
         if priority_slot > now {
             sleep_until(priority_slot.into()).await;
         }

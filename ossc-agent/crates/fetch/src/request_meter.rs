@@ -54,7 +54,9 @@ pub(super) struct RequestMeter<'a> {
 impl<'a> RequestMeter<'a> {
     /// Starts to measure a request as it is sent. A new connection counts as busy only from [`Self::on_response`] on.
     pub(super) fn start(connections: &'a Connections, is_new_connection: bool) -> Self {
-        connections.busy.fetch_add(u32::from(!is_new_connection), Ordering::Relaxed);
+        if !is_new_connection {
+            connections.busy.fetch_add(1, Ordering::Relaxed);
+        }
         let now = Instant::now();
         Self {
             connections,
@@ -76,7 +78,9 @@ impl<'a> RequestMeter<'a> {
 
         let is_new_connection = !self.is_open;
         self.is_open = true;
-        self.connections.busy.fetch_add(u32::from(is_new_connection), Ordering::Relaxed);
+        if is_new_connection {
+            self.connections.busy.fetch_add(1, Ordering::Relaxed);
+        }
         self.sample(body, now);
         self.restart_comparison();
 
@@ -115,8 +119,9 @@ impl<'a> RequestMeter<'a> {
             }
 
             if received.is_some() || now - began >= limit {
-                self.comparison
-                    .update(|it| Comparison { waited: it.waited + (now - began).min(limit), ..it });
+                let mut comparison = self.comparison.get();
+                comparison.waited += (now - began).min(limit);
+                self.comparison.set(comparison);
                 return received;
             }
         }
@@ -127,8 +132,8 @@ impl<'a> RequestMeter<'a> {
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
     pub(super) fn is_trickling(&self) -> bool {
         let Comparison { waited, own_before, all_before } = self.comparison.get();
-        let own = self.arrived() - own_before;
-        if own >= TRICKLE_BYTES {
+        let own_bytes = self.arrived() - own_before;
+        if own_bytes >= TRICKLE_BYTES {
             self.restart_comparison();
             return false;
         }
@@ -144,17 +149,22 @@ impl<'a> RequestMeter<'a> {
         self.restart_comparison();
 
         let busy = self.connections.busy.load(Ordering::Relaxed).max(1);
-        let mean = (self.comparison.get().all_before - all_before) / u64::from(busy);
+        let mean_bytes = (self.comparison.get().all_before - all_before) / u64::from(busy);
         // At the end of a load, too few connections are left to compare with. So also compare with the bytes that the
         // connection would have received at the speed that was measured earlier.
-        let earlier = match speed {
+        let bytes_at_earlier_speed = match speed {
             Some(speed) if busy <= limit / 2 => (speed * waited.as_secs_f64()) as u64,
             _ => 0,
         };
 
         // A request that receives nothing is left to the stall detector. `left` is 1, because a request that is still
         // waiting lacks at least one byte.
-        own > 0 && is_straggler(Pace { time: waited, received: own, left: 1 }, mean.max(earlier), &TRICKLE)
+        own_bytes > 0
+            && is_straggler(
+                Pace { time: waited, received: own_bytes, left: 1 },
+                mean_bytes.max(bytes_at_earlier_speed),
+                &TRICKLE,
+            )
     }
 
     fn restart_comparison(&self) {
@@ -202,6 +212,8 @@ impl<'a> RequestMeter<'a> {
 impl Drop for RequestMeter<'_> {
     fn drop(&mut self) {
         self.report(Instant::now());
-        self.connections.busy.fetch_sub(u32::from(self.is_open), Ordering::Relaxed);
+        if self.is_open {
+            self.connections.busy.fetch_sub(1, Ordering::Relaxed);
+        }
     }
 }

@@ -255,11 +255,11 @@ impl BlockScheduler {
         let has_room =
             |(request, _): &(Extent, _)| self.file(request.file).is_some_and(|file| !file.is_saturated());
 
-        let count = self.threads.div_ceil(2) as usize;
+        let max_offered = self.threads.div_ceil(2) as usize;
         // Peers may lack the last blocks of the first files, in which case the requests to peers go to a later file.
         // With peers, it is therefore not enough to watch the first request.
-        let watched = if thread.is_none() && self.whole_files.is_empty() { count } else { 1 };
-        if requests.clone().take(watched).all(|it| has_room(&it)) {
+        let watched_requests = if thread.is_none() && self.whole_files.is_empty() { max_offered } else { 1 };
+        if requests.clone().take(watched_requests).all(|entry| has_room(&entry)) {
             return Vec::new();
         }
         let has_demanded_range = || self.ranges.iter().any(|range| self.is_available(range, now, Demand));
@@ -268,10 +268,11 @@ impl BlockScheduler {
         }
 
         let first = requests.next().filter(has_room);
-        let mut next: Vec<_> = requests.filter(has_room).take(count).collect();
+        let mut next: Vec<_> = requests.filter(has_room).take(max_offered).collect();
         // Also offer the saturated files, so that they share the remaining connections. These connections would
         // otherwise all queue for the first file.
-        next.extend(background().filter(|it| thread.is_some() && !has_room(it)).take(count));
+        let saturated = background().filter(|entry| thread.is_some() && !has_room(entry));
+        next.extend(saturated.take(max_offered));
         next.sort_by_key(|entry @ (request, priority)| {
             let missing_if_long = match self.file(request.file) {
                 Some(file) if request.blocks.len() > MAX_SHORT_BLOCKS => Some(Reverse(file.missing())),
@@ -506,7 +507,7 @@ impl BlockScheduler {
         // model may be planned.
         let mut seen: Vec<Vec<bool>> = vec![Vec::new(); self.files.len()];
         let mut count = 0;
-        let mut count_with = |queues: [&VecDeque<Extent>; 2]| {
+        let mut add_to_count = |queues: [&VecDeque<Extent>; 2]| {
             let requests = queues.into_iter().flatten();
             for (file, block) in requests.flat_map(|request| missing_of(&self.files, request)) {
                 // `missing_of` returns only blocks of known files.
@@ -521,8 +522,8 @@ impl BlockScheduler {
             count
         };
 
-        let demand = count_with([&self.ranges, &self.whole_files]);
-        let requested = count_with([&self.readahead, &self.planned]);
+        let demand = add_to_count([&self.ranges, &self.whole_files]);
+        let requested = add_to_count([&self.readahead, &self.planned]);
         let background = if self.background { self.missing.saturating_sub(requested) } else { 0 };
         [demand, requested - demand, background]
     }
@@ -597,19 +598,19 @@ impl BlockScheduler {
             && stream.is_next_piece(&request.blocks)
             && self.precedes_awaited_file(file)
         {
-            let in_flight =
+            let blocks_in_flight =
                 blocks_per_request(self.request_bytes, stream.layout()).saturating_mul(self.connections);
-            let end = request.blocks.end.saturating_add(in_flight.saturating_mul(STREAM_AHEAD));
+            let end = request.blocks.end.saturating_add(blocks_in_flight.saturating_mul(STREAM_AHEAD));
             request.blocks.end = end.min(stream.layout().block_count());
 
             // Merge the demand into the stream's existing entry, because extents become smaller towards the end of
             // each entry.
-            let touches = |other: &&mut Extent| {
+            let overlaps_or_adjoins = |other: &&mut Extent| {
                 other.file == file
                     && other.blocks.start <= request.blocks.end
                     && request.blocks.start <= other.blocks.end
             };
-            if let Some(Extent { blocks, .. }) = self.whole_files.iter_mut().find(touches) {
+            if let Some(Extent { blocks, .. }) = self.whole_files.iter_mut().find(overlaps_or_adjoins) {
                 let first_missing =
                     stream.missing_in(request.blocks.clone()).next().map_or(u32::MAX, |block| block.0);
                 *blocks = blocks.start.min(first_missing)..blocks.end.max(request.blocks.end);
@@ -618,7 +619,8 @@ impl BlockScheduler {
         }
 
         let predecessor = self.whole_files.iter().rposition(|other| !self.is_needed_before(file, other.file));
-        self.whole_files.insert(predecessor.map_or(0, |index| index + 1), request);
+        let position = predecessor.map_or(0, |index| index + 1);
+        self.whole_files.insert(position, request);
     }
 
     /// Whether readers wait for a whole file that is needed after `file`.
@@ -629,13 +631,13 @@ impl BlockScheduler {
 
     /// Whether readers that wait for whole files need `file` before `other`.
     fn is_needed_before(&self, file: FileId, other: FileId) -> bool {
-        let (Some(this), Some(that)) = (self.file(file), self.file(other)) else {
+        let (Some(file_blocks), Some(other_blocks)) = (self.file(file), self.file(other)) else {
             return false;
         };
         if file < other {
-            this.is_needed_before_next(that)
+            file_blocks.is_needed_before_next(other_blocks)
         } else {
-            file > other && !that.is_needed_before_next(this)
+            file > other && !other_blocks.is_needed_before_next(file_blocks)
         }
     }
 }

@@ -82,16 +82,17 @@ impl Limit {
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversions saturate")]
     fn update(&mut self, sample: Sample) -> Option<u32> {
         let Sample { seconds, bytes, running, missing, rtt, queued_rate, is_link_full } = sample;
-        let average = bytes as f64 / seconds;
+        let average_rate = bytes as f64 / seconds;
 
         // Do not rely on `best_rate` alone, because the first measurement includes TCP's slow start.
-        let link_rate = self.best_rate.max(queued_rate.unwrap_or(average));
+        let link_rate = self.best_rate.max(queued_rate.unwrap_or(average_rate));
         self.for_path = MIN_TERMS.saturating_add((link_rate * rtt.as_secs_f64() / BYTES_IN_FLIGHT) as u32);
         let for_load = u32::try_from(missing / MISSING_BYTES_PER_TERM).unwrap_or(u32::MAX);
-        let least = self.for_path.max(for_load);
+        let min_terms = self.for_path.max(for_load);
 
         let elapsed = seconds - self.window_start_seconds;
-        if elapsed >= (WINDOW_BYTES / average).clamp(MIN_WINDOW_SECONDS, MAX_WINDOW_SECONDS) {
+        let window_seconds = (WINDOW_BYTES / average_rate).clamp(MIN_WINDOW_SECONDS, MAX_WINDOW_SECONDS);
+        if elapsed >= window_seconds {
             let rate = bytes.saturating_sub(self.window_start_bytes) as f64 / elapsed;
             self.window_start_seconds = seconds;
             self.window_start_bytes = bytes;
@@ -101,8 +102,9 @@ impl Limit {
                 if queued_rate.is_some() && running <= self.needed {
                     self.needed = self.needed.saturating_sub(1);
                 }
-            } else if running >= self.needed.max(least) {
-                self.needed = (f64::from(running) * (self.best_rate / rate).min(MAX_GROWTH)).ceil() as u32;
+            } else if running >= self.needed.max(min_terms) {
+                let growth = (self.best_rate / rate).min(MAX_GROWTH);
+                self.needed = (f64::from(running) * growth).ceil() as u32;
             }
         }
 
@@ -112,7 +114,7 @@ impl Limit {
         let trusts_queue = self
             .queued_at
             .is_some_and(|at| seconds < (at + QUEUE_TRUST_SECONDS).min(QUEUE_TRUST_UNTIL_SECOND));
-        (is_link_full || trusts_queue).then_some(self.needed.max(least))
+        (is_link_full || trusts_queue).then_some(self.needed.max(min_terms))
     }
 }
 
@@ -133,7 +135,9 @@ impl TermLimiter {
 
     /// Bytes per second below which the link is partly idle.
     pub(super) fn full_rate(&self) -> f64 {
-        self.state.with(|limit| limit.best_rate * MIN_UTILIZATION).max(self.bytes() as f64 / self.seconds())
+        let near_best_rate = self.state.with(|limit| limit.best_rate * MIN_UTILIZATION);
+        let average_rate = self.bytes() as f64 / self.seconds();
+        near_best_rate.max(average_rate)
     }
 
     /// The number of terms that the path needs, however short the load is.

@@ -92,7 +92,8 @@ pub(super) fn balance_files(shared: &FetchContext, extent: &mut Extent) {
             && file != extent.file
             && let Some(blocks) = scheduler.change(file, |file| file.claim(blocks, 1)).flatten()
         {
-            scheduler.give_back(&std::mem::replace(extent, Extent { file, blocks }));
+            let replaced = std::mem::replace(extent, Extent { file, blocks });
+            scheduler.give_back(&replaced);
         }
     });
 }
@@ -217,9 +218,11 @@ fn prepare_next_files(shared: &FetchContext, source: &impl Connection, file: &Fi
 /// Whether terms shorten a load of `size` bytes over a full link of `rate` bytes per second.
 fn saves_time(size: u64, rate: f64, connections: u32, threads: u32) -> bool {
     let unhashed = size.min(u64::from(connections) * TERM_BYTES) / 2;
-    rate <= MAX_RATE_PER_THREAD * f64::from(threads)
-        && connections <= MAX_CONNECTIONS
-        && SAVING * size as f64 / rate > unhashed as f64 / HASH_RATE + CHANGE_TIME
+    let saved_seconds = SAVING * size as f64 / rate;
+    let added_seconds = unhashed as f64 / HASH_RATE + CHANGE_TIME;
+    let threads_keep_up = rate <= MAX_RATE_PER_THREAD * f64::from(threads);
+
+    threads_keep_up && connections <= MAX_CONNECTIONS && saved_seconds > added_seconds
 }
 
 /// Returns an extent to the queue, where planned blocks keep their turn.
@@ -287,8 +290,8 @@ impl TermRequest {
     fn is_late(&mut self, shared: &FetchContext, block_bytes: u64) -> bool {
         let bytes = shared.term_limiter.bytes();
         let rate = shared.term_limiter.full_rate();
-        let lost_seconds =
-            self.on_time_at.elapsed().as_secs_f64() - (bytes - self.on_time_bytes) as f64 / rate;
+        let seconds_at_full_rate = (bytes - self.on_time_bytes) as f64 / rate;
+        let lost_seconds = self.on_time_at.elapsed().as_secs_f64() - seconds_at_full_rate;
 
         let is_behind = lost_seconds > 0.0 && shared.queue.has_idle_connections();
         let is_late = is_behind && lost_seconds > MAX_LOST_TIME + block_bytes as f64 / rate;

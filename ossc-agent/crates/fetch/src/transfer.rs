@@ -433,7 +433,8 @@ impl<'a> Transfer<'a> {
     /// cache can use large folios.
     fn next_chunk(&self, chunk_size: u64) -> usize {
         let missing = self.end - self.position;
-        usize::try_from(missing.min(chunk_size - self.position % chunk_size)).unwrap_or(usize::MAX)
+        let to_chunk_boundary = chunk_size - self.position % chunk_size;
+        usize::try_from(missing.min(to_chunk_boundary)).unwrap_or(usize::MAX)
     }
 
     /// Receives the next bytes straight into the file, which is in memory.
@@ -627,7 +628,7 @@ impl<'a> Transfer<'a> {
                 return Err(RequestError::Straggler { blames_nic: false });
             }
 
-            let arrived = meter.arrived();
+            let arrived_before = meter.arrived();
             if let Some(received) = meter.wait(body, &mut receive, limit).await {
                 if received.is_ok()
                     && let Some((_, wait)) = tracked
@@ -637,10 +638,10 @@ impl<'a> Transfer<'a> {
                 return received;
             }
 
-            let before = std::mem::replace(&mut buffered, body.buffered());
+            let buffered_before = std::mem::replace(&mut buffered, body.buffered());
             // Bytes that arrive behind a lost TCP segment count as progress too, because a new connection would have
             // to fetch them again.
-            let has_progress = buffered > before || meter.arrived() > arrived;
+            let has_progress = buffered > buffered_before || meter.arrived() > arrived_before;
             if has_progress {
                 self.count_bytes(sender, 0);
                 last_progress = Instant::now();

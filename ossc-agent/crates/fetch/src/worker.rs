@@ -112,7 +112,8 @@ impl<C: Connection + 'static> Worker<C> {
 
     /// Runs until the queue is closed.
     pub(super) async fn run(mut self) {
-        if self.shared.connections.reserved().next() == Some(self.number) {
+        let is_first_reserved = self.shared.connections.reserved().next() == Some(self.number);
+        if is_first_reserved {
             Box::pin(self.open_for_readers()).await;
         }
 
@@ -129,7 +130,10 @@ impl<C: Connection + 'static> Worker<C> {
                     // A HEAD request takes its connection from the dialer's pool. If connections are scarce, release
                     // this connection first.
                     let is_sharing = true;
-                    self.is_new_connection |= self.source.release_if_scarce(is_sharing);
+                    let was_released = self.source.release_if_scarce(is_sharing);
+                    if was_released {
+                        self.is_new_connection = true;
+                    }
                     Box::pin(self.finalize(file)).await;
                 }
                 Ok(Work::Recheck) => {}
@@ -206,14 +210,14 @@ impl<C: Connection + 'static> Worker<C> {
             let takes_parts =
                 role == Role::Spare && !connections.with(|path| path.is_backing_off(Instant::now()));
             // Poll, because peers may join or leave, and throttling may end.
-            let polls = self.shared.peers.is_some() || (role == Role::Spare && !takes_parts);
+            let must_poll = self.shared.peers.is_some() || (role == Role::Spare && !takes_parts);
             tokio::select! {
                 biased;
                 () = connections.role_changed(number, role) => {}
                 file = queue.next_full_file() => return Work::Finalize(file),
                 part = queue.next_awaited_part(!self.is_new_connection), if takes_parts => return Work::Part(part),
                 () = released, if !self.is_new_connection => self.is_new_connection = true,
-                () = tokio::time::sleep(POLL_INTERVAL), if polls => {}
+                () = tokio::time::sleep(POLL_INTERVAL), if must_poll => {}
                 () = self.shared.reached(ShutdownPhase::Draining) => return Work::Shutdown,
             }
         }
@@ -465,7 +469,9 @@ impl<C: Connection + 'static> Worker<C> {
         // The position moves back if the file lost bytes.
         let bytes = transfer.position.saturating_sub(start_position);
         self.request_sizer.record(bytes, elapsed.saturating_sub(transfer.latency));
-        self.is_new_connection &= transfer.position == start_position;
+        if transfer.position != start_position {
+            self.is_new_connection = false;
+        }
 
         result?;
         if self.shared.nics.on_success(self.nic) {

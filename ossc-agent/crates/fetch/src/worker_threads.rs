@@ -48,7 +48,8 @@ impl WorkerThreads {
         let handles = Mutex::new(ThreadHandles { handles: Vec::new(), ended });
         let started = Self { shared: Arc::clone(shared), handles };
 
-        let reserved_threads = u32::from(!shared.connections.reserved().is_empty());
+        let has_reserved_connections = !shared.connections.reserved().is_empty();
+        let reserved_threads = u32::from(has_reserved_connections);
         for number in 0..threads + reserved_threads {
             let fail = |source| StartError { number, source };
             // If the thread cannot start, this runtime would be dropped inside the caller's runtime, which panics.

@@ -73,7 +73,10 @@ impl WriteSlots {
         slots.writers.fetch_add(1, Ordering::Relaxed);
         let mut permit = WritePermit { slots, has_slot: false };
 
-        let take_one = |taken| (taken < self.per_file || !may_wait).then_some(taken + 1);
+        let take_one = |taken: u32| {
+            let has_free_slot = taken < self.per_file;
+            (has_free_slot || !may_wait).then_some(taken + 1)
+        };
         let take = || slots.taken.fetch_update(Ordering::Acquire, Ordering::Relaxed, take_one).or(Err(None));
         if take().is_err() {
             slots.released.wait_until(take).await;

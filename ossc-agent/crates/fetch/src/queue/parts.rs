@@ -99,7 +99,9 @@ impl Queue {
             let clipped = range.clip(layout.size());
             for block in layout.blocks_of(range).map(BlockIndex) {
                 let is_claimed = peers.is_none() && state.scheduler.claim_block(file, block);
-                state.counts.started[Priority::Demand as usize] += u64::from(is_claimed);
+                if is_claimed {
+                    state.counts.started[Priority::Demand as usize] += 1;
+                }
 
                 let try_hedge = || match peers {
                     Some(peers) => {

@@ -237,22 +237,22 @@ impl FileBlocks {
 
         let end = within.end.min(self.layout.block_count());
         let states = self.states.get_mut(within.start as usize..end as usize)?;
-        let skip = states.iter().position(|state| *state == BlockState::Missing)?;
-        let run = states[skip..]
+        let run_start = states.iter().position(|state| *state == BlockState::Missing)?;
+        let run_len = states[run_start..]
             .iter()
             .take(max as usize)
             .take_while(|state| **state == BlockState::Missing)
             .count();
 
-        states[skip..skip + run].fill(BlockState::Fetching);
-        self.missing -= count(run);
+        states[run_start..run_start + run_len].fill(BlockState::Fetching);
+        self.missing -= count(run_len);
 
         let block_count = self.layout.block_count();
         let first_missing = self.missing_in(0..block_count).next();
         self.first_missing = first_missing.map_or(block_count, |block| block.0);
 
-        let start = within.start + count(skip);
-        Some(start..start + count(run))
+        let start = within.start + count(run_start);
+        Some(start..start + count(run_len))
     }
 
     /// Hands out the rest of the file, from its first pending block on, to a single request. The result includes the
@@ -282,7 +282,9 @@ impl FileBlocks {
         let state = self.states.get_mut(block.0 as usize).filter(|state| **state == BlockState::Fetching)?;
         *state = source;
         self.pending -= 1;
-        self.has_stream &= self.pending > 0;
+        if self.pending == 0 {
+            self.has_stream = false;
+        }
 
         self.end_backoff();
         self.failed_blocks.remove(&block.0);
@@ -385,9 +387,9 @@ impl FileBlocks {
     }
 
     fn is_behind_header(&self, blocks: &Range<u32>) -> bool {
-        u64::from(blocks.end) > MAX_HEADER.div_ceil(self.layout.block_size().bytes())
-            && self.layout.size() > SINGLE_RANGE
-            && self.has_readahead
+        let header_blocks = MAX_HEADER.div_ceil(self.layout.block_size().bytes());
+        let is_large_file = self.layout.size() > SINGLE_RANGE;
+        u64::from(blocks.end) > header_blocks && is_large_file && self.has_readahead
     }
 
     /// Whether a reader has asked for the whole file, and blocks of it are missing.
@@ -397,8 +399,9 @@ impl FileBlocks {
 
     /// The last block that a stream has asked for, while its reader waits.
     pub(super) fn awaited_piece(&self) -> Option<Range<u32>> {
-        let last = self.read_up_to.checked_sub(1)?..self.read_up_to;
-        (self.is_stream() && self.pending(0..last.end) > 0).then_some(last)
+        let last_block = self.read_up_to.checked_sub(1)?;
+        let is_reader_waiting = self.is_stream() && self.pending(0..self.read_up_to) > 0;
+        is_reader_waiting.then_some(last_block..self.read_up_to)
     }
 
     fn is_stream(&self) -> bool {

@@ -122,7 +122,8 @@ impl Transfer<'_> {
     /// unanswered. If the controller has shed this connection, returns its extent to the queue and fails.
     pub(super) fn check_dial(&self, pending: u32, waited: Duration) -> Result<(), RequestError> {
         let connections = &self.shared.connections;
-        connections.on_unanswered_dials(pending, self.consecutive_stalls > 0 || waited >= SYN_RETRIED);
+        let is_repeated = self.consecutive_stalls > 0 || waited >= SYN_RETRIED;
+        connections.on_unanswered_dials(pending, is_repeated);
 
         let must_give_up =
             pending > 0 && self.connection.is_some_and(|number| self.shared.is_surplus(number));
@@ -138,7 +139,7 @@ impl Transfer<'_> {
         let shared = self.shared;
         let file = self.file;
         let block = self.block();
-        let Some(part_bytes) = self.parts_if_preempted(request) else { return Ok(()) };
+        let Some(part_bytes) = self.part_bytes_if_preempted(request) else { return Ok(()) };
 
         if self.position == self.layout.range_of(block).start() {
             self.give_back();
@@ -162,7 +163,7 @@ impl Transfer<'_> {
 
     /// Decides whether to preempt the request. Returns the size of the parts for the rest of its block, or `None` if
     /// the request continues.
-    fn parts_if_preempted(&self, request: &OriginRequest<'_>) -> Option<u64> {
+    fn part_bytes_if_preempted(&self, request: &OriginRequest<'_>) -> Option<u64> {
         let number = self.connection?;
         if !request.meter.is_far() || self.term.is_some() {
             return None;
@@ -177,13 +178,14 @@ impl Transfer<'_> {
 
         let own_speed = (self.position - request.start) as f64 / elapsed.as_secs_f64();
         let path = shared.connections.with(|controller| PathSnapshot::new(controller, own_speed));
-        let min_left = bytes_in(path.speed, MIN_TIME_LEFT.max(path.rtt.saturating_mul(MIN_RTTS_LEFT)));
+        let min_time_left = MIN_TIME_LEFT.max(path.rtt.saturating_mul(MIN_RTTS_LEFT));
+        let min_left = bytes_in(path.speed, min_time_left);
         if left < min_left.max(2 * path.part_bytes) || !shared.may_split() {
             return None;
         }
 
         let part_bytes = match path.congested_rate {
-            Some(rate) => self.parts_if_shed(number, rate, &path)?,
+            Some(rate) => self.part_bytes_if_shed(number, rate, &path)?,
             None if path.has_room && shared.queue.has_idle_connections() => path.part_bytes,
             None => return None,
         };
@@ -191,7 +193,7 @@ impl Transfer<'_> {
     }
 
     /// The size of the parts if connection `number` is shed from a link that is congested at `rate` bytes per second.
-    fn parts_if_shed(&self, number: u32, rate: f64, path: &PathSnapshot) -> Option<u64> {
+    fn part_bytes_if_shed(&self, number: u32, rate: f64, path: &PathSnapshot) -> Option<u64> {
         let shared = self.shared;
         let is_long_load =
             || shared.queue.missing_bytes() >= bytes_in(rate, path.rtt.saturating_mul(MIN_LOAD_LEFT));

@@ -47,7 +47,10 @@ impl<C: Connection + 'static> Worker<C> {
     /// A spare worker keeps its connection, so that it can serve a blocked reader at once. If connections are scarce
     /// (the network or the store accepts only a few), the requests of all threads take turns, with or without peers.
     pub(super) fn share_connection(&mut self) {
-        self.is_new_connection |= self.source.release_if_scarce(self.shared.peers.is_some());
+        let was_released = self.source.release_if_scarce(self.shared.peers.is_some());
+        if was_released {
+            self.is_new_connection = true;
+        }
         if self.is_new_connection || !self.is_active || self.shared.queue.has_no_peers() {
             return;
         }

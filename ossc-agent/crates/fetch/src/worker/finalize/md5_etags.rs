@@ -20,7 +20,10 @@ const SAMPLE_FILES: usize = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The files whose ETags were made in the same way as the ETag of `file`, including `file` itself.
-fn alike<'a>(shared: &'a FetchContext, file: &'a File) -> impl Iterator<Item = &'a Arc<File>> {
+fn files_with_similar_etag<'a>(
+    shared: &'a FetchContext,
+    file: &'a File,
+) -> impl Iterator<Item = &'a Arc<File>> {
     shared.model.files().iter().filter(|other| other.object().has_etag_like(file.object()))
 }
 
@@ -37,15 +40,17 @@ pub(super) fn is_undecided(shared: &FetchContext, file: &File) -> bool {
 /// Waits until other files show whether the ETag of `file` is an MD5, and returns the answer. If it is not an MD5, no
 /// ETag of this kind is compared again.
 pub(super) async fn decide(shared: &FetchContext, file: &File) -> bool {
-    let mut others: Vec<_> =
-        alike(shared, file).filter(|other| other.id() != file.id() && other.size() > 0).collect();
+    let mut others: Vec<_> = files_with_similar_etag(shared, file)
+        .filter(|other| other.id() != file.id() && other.size() > 0)
+        .collect();
     others.sort_by_key(|other| other.size());
     shared.checksums.undecided.with(|undecided| undecided.insert(file.id()));
 
     let mut planned = Vec::new();
     let is_md5 = loop {
         let states = shared.queue.file_states();
-        let sample = others.iter().filter(|other| can_tell(shared, other, &states)).take(SAMPLE_FILES);
+        let sample =
+            others.iter().filter(|other| can_serve_as_sample(shared, other, &states)).take(SAMPLE_FILES);
         let loading: Vec<_> = sample.filter(|other| !shared.checksums.has_mismatched(other.id())).collect();
 
         // Check this after sampling, because a file that just matched is not in the sample.
@@ -71,7 +76,7 @@ pub(super) async fn decide(shared: &FetchContext, file: &File) -> bool {
 }
 
 /// Whether a file is being loaded, and has an expected MD5 or may still receive one.
-fn can_tell(shared: &FetchContext, file: &File, states: &[FileState]) -> bool {
+fn can_serve_as_sample(shared: &FetchContext, file: &File, states: &[FileState]) -> bool {
     let may_have_md5 = match file.md5() {
         Some(md5) => md5.certainty() != Certainty::Guessed || !shared.checksums.has_mismatched(file.id()),
         None => !shared.checksums.is_answered(file),
@@ -86,7 +91,7 @@ fn can_tell(shared: &FetchContext, file: &File, states: &[FileState]) -> bool {
 fn ignore_all(shared: &FetchContext, file: &File) {
     // Only the result for the first file decides whether to warn, so that concurrent callers warn once.
     let mut should_warn = None;
-    for other in alike(shared, file) {
+    for other in files_with_similar_etag(shared, file) {
         let is_first_call = other.ignore_md5();
         should_warn.get_or_insert(is_first_call);
     }
