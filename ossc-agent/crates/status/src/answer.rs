@@ -211,21 +211,21 @@ async fn evict(state: &ServerState, path: &str, files: &[&Arc<File>]) -> Respons
     let is_evicted = |file: &Arc<File>| matches!(states.get(file.id().index()), Some(FileState::Evicted));
 
     let mut done = EvictResult::default();
-    let mut kept = Vec::new();
+    let mut not_evicted = Vec::new();
     for file in files.iter().filter(|file| file.size() > 0 && !is_evicted(file)) {
         match evict_file(evict, file.id()).await {
             Ok(freed_bytes) => {
                 done.files += 1;
                 done.freed_bytes += freed_bytes;
             }
-            Err(why) => kept.push(escape_control(&format!("{}: {why}", file.name()))),
+            Err(why) => not_evicted.push(escape_control(&format!("{}: {why}", file.name()))),
         }
     }
 
-    if kept.is_empty() {
+    if not_evicted.is_empty() {
         return json_response(&done);
     }
-    let text = format!("{} files were evicted. These were not:\n{}", done.files, kept.join("\n"));
+    let text = format!("{} files were evicted. These were not:\n{}", done.files, not_evicted.join("\n"));
     text_response(StatusCode::CONFLICT, &text)
 }
 
@@ -256,7 +256,7 @@ fn is_at_or_below(name: &str, path: &str) -> bool {
 }
 
 /// Whether the request names this machine by an IP address, or by a name that no foreign DNS server controls.
-fn is_own_host(headers: &HeaderMap, own: &[String]) -> bool {
+fn is_own_host(headers: &HeaderMap, own_names: &[String]) -> bool {
     // Require exactly one `Host` header.
     let mut hosts = headers.get_all(HOST).iter();
     let Some(host) = hosts.next() else { return false };
@@ -275,7 +275,7 @@ fn is_own_host(headers: &HeaderMap, own: &[String]) -> bool {
 
     name.parse::<IpAddr>().is_ok()
         || name.eq_ignore_ascii_case("localhost")
-        || own.iter().any(|own| name.eq_ignore_ascii_case(own))
+        || own_names.iter().any(|own_name| name.eq_ignore_ascii_case(own_name))
 }
 
 fn page_response() -> Response<String> {
@@ -338,10 +338,10 @@ const RESOLVER: &str = "/etc/resolv.conf";
 #[must_use]
 pub fn own_host_names() -> Vec<String> {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
-    names_of(&ossc_sys::procfs::host_name(), &read(HOSTS), &read(RESOLVER))
+    host_names_from(&ossc_sys::procfs::host_name(), &read(HOSTS), &read(RESOLVER))
 }
 
-fn names_of(host: &str, hosts: &str, resolver: &str) -> Vec<String> {
+fn host_names_from(host: &str, hosts: &str, resolver: &str) -> Vec<String> {
     if host.is_empty() {
         return Vec::new();
     }
@@ -430,12 +430,13 @@ mod tests {
     fn a_machine_has_the_names_of_its_own_configuration() {
         let hosts =
             "127.0.0.1 localhost\n10.0.0.7 node7.example.com node7 # me\n10.0.0.8 node8.example.com node8\n";
-        let names = names_of("node7", hosts, "# node7\nnameserver 10.0.0.2\nsearch a.internal. b.internal\n");
+        let names =
+            host_names_from("node7", hosts, "# node7\nnameserver 10.0.0.2\nsearch a.internal. b.internal\n");
         for name in ["node7", "node7.example.com", "node7.a.internal", "node7.b.internal"] {
             assert!(names.iter().any(|known| known == name), "{name}: {names:?}");
         }
         assert!(!names.iter().any(|name| name.contains("node8") || name.contains("localhost")), "{names:?}");
-        assert_eq!(names_of("node7.example.com", "", ""), ["node7.example.com", "node7"]);
-        assert!(names_of("", "10.0.0.7  x", "search a").is_empty());
+        assert_eq!(host_names_from("node7.example.com", "", ""), ["node7.example.com", "node7"]);
+        assert!(host_names_from("", "10.0.0.7  x", "search a").is_empty());
     }
 }

@@ -207,14 +207,14 @@ impl StatusCollector {
     }
 
     /// Adds the gate to the status. The agent calls this when it has started the gate.
-    pub fn set_gate(&self, mode: String, numbers: ossc_gate::GateMetrics, lock: LockState) {
+    pub fn set_gate(&self, mode: String, gate_metrics: ossc_gate::GateMetrics, lock: LockState) {
         self.gate.get_or_init(|| GateInfo { mode, lock });
-        self.set_readers(numbers);
+        self.set_readers(gate_metrics);
     }
 
     /// Sets the counters of the readers that wait.
-    pub fn set_readers(&self, numbers: ossc_gate::GateMetrics) {
-        self.readers.get_or_init(|| numbers);
+    pub fn set_readers(&self, gate_metrics: ossc_gate::GateMetrics) {
+        self.readers.get_or_init(|| gate_metrics);
     }
 
     pub(super) fn kind(&self) -> LoaderKind {
@@ -228,8 +228,8 @@ impl StatusCollector {
     }
 
     /// Sets the progress of reading complete files into the page cache.
-    pub fn set_warmup(&self, numbers: ossc_warm::ProgressHandle) {
-        self.warming.get_or_init(|| numbers);
+    pub fn set_warmup(&self, progress: ossc_warm::ProgressHandle) {
+        self.warming.get_or_init(|| progress);
     }
 
     /// Replaces the list of files that cannot be fetched.
@@ -244,7 +244,7 @@ impl StatusCollector {
     }
 
     /// Metrics of the gate.
-    pub(super) fn gate(&self) -> ossc_gate::GateMetrics {
+    pub(super) fn gate_metrics(&self) -> ossc_gate::GateMetrics {
         self.readers.get().cloned().unwrap_or_default()
     }
 
@@ -254,7 +254,7 @@ impl StatusCollector {
     }
 
     /// When the agent started, in seconds since 1970.
-    pub(super) fn started(&self) -> f64 {
+    pub(super) fn start_unix_seconds(&self) -> f64 {
         self.start_time.duration_since(SystemTime::UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64())
     }
 
@@ -309,6 +309,7 @@ impl StatusCollector {
         let requests = self.components.requests.totals();
         let readers = self.readers();
         let (refused, disk) = self.problems();
+        let foreign_files = if is_full && !unpacking { model.foreign_files() } else { Vec::new() };
 
         Snapshot {
             refused,
@@ -320,7 +321,7 @@ impl StatusCollector {
             state: if is_complete { LoadState::Complete } else { LoadState::Loading },
             unpacking,
             gate: self.gate.get().map(|gate| gate.mode.clone()),
-            gate_broken: self.gate().snapshot().broken,
+            gate_broken: self.gate_metrics().snapshot().broken,
             kernel_lock: self.kernel_lock(),
             bytes: ByteProgress {
                 total: progress.bytes_total,
@@ -335,7 +336,7 @@ impl StatusCollector {
             files_in_memory: files.iter().filter(|file| file.is_only_in_memory()).count() as u64,
             files_total: files.len() as u64,
             displaced: if is_full { displaced_files(files) } else { Vec::new() },
-            others: if is_full && !unpacking { model.foreign_files() } else { Vec::new() },
+            others: foreign_files,
             eviction: self.eviction_stats(),
             warming: self.warming.get().map(|handle| warmup_stats(&handle.progress())),
             eta_seconds: eta(missing, speed, is_complete),
@@ -435,9 +436,9 @@ impl StatusCollector {
     }
 
     fn readers(&self) -> Readers {
-        let counts = self.gate().snapshot();
+        let counts = self.gate_metrics().snapshot();
         let now = Instant::now();
-        let waiting = self.gate().waiting(MAX_LISTED);
+        let waiting = self.gate_metrics().waiting(MAX_LISTED);
         let positions = self.components.positions.all();
 
         let file_name =
@@ -475,7 +476,7 @@ impl StatusCollector {
 
     fn files(&self) -> Vec<FileStatus> {
         let LoadComponents { model, fetcher, .. } = &self.components;
-        let waiting = self.gate().waiting(MAX_LISTED);
+        let waiting = self.gate_metrics().waiting(MAX_LISTED);
 
         let file_status = |(file, state): (&Arc<File>, FileState)| {
             let layout = file.layout();
@@ -572,7 +573,8 @@ fn mark_awaited(letters: &mut [u8], awaited: Range<u32>) {
 
 /// Returns the total size of the downloaded blocks. `blocks` has one letter for each block, from [`block_symbol`].
 fn ready_bytes(layout: Layout, blocks: &[u8]) -> u64 {
-    let ready_letters = b"copd";
+    let ready_states = [BlockState::AtStart, BlockState::Origin, BlockState::Peer, BlockState::Copy];
+    let ready_letters = ready_states.map(block_symbol);
     let ready = (0..).map(BlockIndex).zip(blocks).filter(|(_, letter)| ready_letters.contains(letter));
     ready.map(|(block, _)| layout.range_of(block).len()).sum()
 }

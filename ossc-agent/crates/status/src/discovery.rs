@@ -59,18 +59,19 @@ pub(super) fn listen(kind: SocketKind, model_dir: &Path) -> io::Result<UnixListe
 
 /// Returns the sockets of the loads of all users.
 pub(super) fn all() -> Vec<Address> {
-    with_inode(|_| true)
+    addresses_by_inode(|_| true)
 }
 
 /// Returns the sockets of the loads that one process runs.
 pub(super) fn of_process(pid: u32) -> Vec<Address> {
-    let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-    let files: Vec<_> = descriptors.filter_map(|entry| entry.path().read_link().ok()).collect();
-    with_inode(|inode| files.contains(&format!("socket:[{inode}]").into()))
+    // A process that has exited, or that this user may not inspect, yields no sockets.
+    let Ok(descriptors) = fs::read_dir(format!("/proc/{pid}/fd")) else { return Vec::new() };
+    let files: Vec<_> = descriptors.flatten().filter_map(|entry| entry.path().read_link().ok()).collect();
+    addresses_by_inode(|inode| files.contains(&format!("socket:[{inode}]").into()))
 }
 
 /// Returns the sockets of loads whose inode number satisfies `is_wanted`.
-fn with_inode(is_wanted: impl Fn(&str) -> bool) -> Vec<Address> {
+fn addresses_by_inode(is_wanted: impl Fn(&str) -> bool) -> Vec<Address> {
     let table = fs::read(SOCKET_TABLE).unwrap_or_default();
     let table = String::from_utf8_lossy(&table);
 

@@ -23,7 +23,7 @@ const FIELDS: [(&str, &str, &str); 11] = [
 /// Adds the old names.
 pub(super) fn add(status: &mut Value) {
     for (path, current, old) in FIELDS {
-        copy(status, path, current, old);
+        copy_field(status, path, current, old);
     }
 }
 
@@ -32,18 +32,18 @@ pub(super) fn replace(status: &mut Value) {
     // Go through `FIELDS` in reverse. The paths use current names, so a renamed parent must be copied before its
     // fields.
     for (path, current, old) in FIELDS.into_iter().rev() {
-        copy(status, path, old, current);
+        copy_field(status, path, old, current);
     }
 }
 
 /// In each object at `path`, copies the field `from` to the field `to`, unless `to` exists already.
-fn copy(value: &mut Value, path: &str, from: &str, to: &str) {
+fn copy_field(value: &mut Value, path: &str, from: &str, to: &str) {
     let (name, rest) = path.split_once('/').unwrap_or((path, ""));
 
     match value {
         Value::Array(elements) if name == "*" => {
             for element in elements {
-                copy(element, rest, from, to);
+                copy_field(element, rest, from, to);
             }
         }
         Value::Object(fields) if name.is_empty() => {
@@ -55,7 +55,7 @@ fn copy(value: &mut Value, path: &str, from: &str, to: &str) {
         }
         Value::Object(fields) => {
             if let Some(field) = fields.get_mut(name) {
-                copy(field, rest, from, to);
+                copy_field(field, rest, from, to);
             }
         }
         _ => {}

@@ -24,7 +24,7 @@ pub(super) fn text(view: &StatusCollector) -> Result<String, fmt::Error> {
     let snapshot = view.snapshot(Detail::Summary);
 
     let mut registry = Registry::with_prefix("ossc");
-    register_load(&mut registry, &snapshot, view.started());
+    register_load(&mut registry, &snapshot, view.start_unix_seconds());
     register_evictions(&mut registry, &snapshot, view);
     if let Some(warming) = &snapshot.warming {
         register_warming(&mut registry, warming);
@@ -225,7 +225,7 @@ fn register_readers(registry: &mut Registry, snapshot: &Snapshot, view: &StatusC
     registry.register_with_unit("longest_hold", help, Unit::Seconds, longest);
 
     let help = "Time that readers were held";
-    registry.register_with_unit("reader_hold", help, Unit::Seconds, view.gate().hold_times());
+    registry.register_with_unit("reader_hold", help, Unit::Seconds, view.gate_metrics().hold_times());
 
     let help = "Reader calls that failed instead of returning bytes";
     registry.register("readers_denied", help, counter(readers.denied_total));

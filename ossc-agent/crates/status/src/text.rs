@@ -18,26 +18,26 @@ const MAX_REFUSED: usize = 10;
 /// Width of a progress bar in characters.
 const BAR_WIDTH: usize = 24;
 
-/// Formats the status as text. If `is_whole` is set, the text lists every file. Otherwise it lists only incomplete
-/// files, and only as many as fit on a screen.
+/// Formats the status as text. If `lists_all_files` is set, the text lists every file. Otherwise it lists only
+/// incomplete files, and only as many as fit on a screen.
 #[must_use]
-pub fn text(snapshot: &Snapshot, is_whole: bool) -> String {
-    format_status(snapshot, is_whole, max_files(is_whole))
+pub fn text(snapshot: &Snapshot, lists_all_files: bool) -> String {
+    format_status(snapshot, lists_all_files, max_files(lists_all_files))
 }
 
 /// Maximum number of files to list.
-fn max_files(is_whole: bool) -> usize {
-    if is_whole { usize::MAX } else { MAX_FILES }
+fn max_files(lists_all_files: bool) -> usize {
+    if lists_all_files { usize::MAX } else { MAX_FILES }
 }
 
-fn format_status(snapshot: &Snapshot, is_whole: bool, max_files: usize) -> String {
+fn format_status(snapshot: &Snapshot, lists_all_files: bool, max_files: usize) -> String {
     let mut text = String::new();
     // Writing to a String cannot fail.
-    write(&mut text, snapshot, is_whole, max_files).ok();
+    write(&mut text, snapshot, lists_all_files, max_files).ok();
     text
 }
 
-fn write(out: &mut String, snapshot: &Snapshot, is_whole: bool, max_files: usize) -> fmt::Result {
+fn write(out: &mut String, snapshot: &Snapshot, lists_all_files: bool, max_files: usize) -> fmt::Result {
     write_load(out, snapshot)?;
     write_evictions(out, &snapshot.eviction)?;
     if let Some(warming) = &snapshot.warming {
@@ -53,7 +53,7 @@ fn write(out: &mut String, snapshot: &Snapshot, is_whole: bool, max_files: usize
     write_prefetch(out, snapshot.prefetch)?;
 
     write_readers(out, snapshot)?;
-    write_files(out, snapshot, is_whole, max_files)
+    write_files(out, snapshot, lists_all_files, max_files)
 }
 
 fn write_load(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
@@ -277,13 +277,18 @@ fn write_readers(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
     Ok(())
 }
 
-/// Returns the files to list: all files if `is_whole` is set, and otherwise the incomplete files.
-fn listed_files(snapshot: &Snapshot, is_whole: bool) -> impl Iterator<Item = &FileStatus> {
-    snapshot.files.iter().filter(move |file| is_whole || file.state != LoadState::Complete)
+/// Returns the files to list: all files if `lists_all_files` is set, and otherwise the incomplete files.
+fn listed_files(snapshot: &Snapshot, lists_all_files: bool) -> impl Iterator<Item = &FileStatus> {
+    snapshot.files.iter().filter(move |file| lists_all_files || file.state != LoadState::Complete)
 }
 
-fn write_files(out: &mut String, snapshot: &Snapshot, is_whole: bool, max_files: usize) -> fmt::Result {
-    let files: Vec<_> = listed_files(snapshot, is_whole).collect();
+fn write_files(
+    out: &mut String,
+    snapshot: &Snapshot,
+    lists_all_files: bool,
+    max_files: usize,
+) -> fmt::Result {
+    let files: Vec<_> = listed_files(snapshot, lists_all_files).collect();
     if files.is_empty() {
         return Ok(());
     }
@@ -298,7 +303,7 @@ fn write_files(out: &mut String, snapshot: &Snapshot, is_whole: bool, max_files:
         write_file(out, file, width)?;
     }
 
-    let total = if is_whole {
+    let total = if lists_all_files {
         snapshot.files_total
     } else {
         snapshot.files_total.saturating_sub(snapshot.files_complete)
@@ -368,17 +373,17 @@ pub struct WindowSize {
 /// If the text is too long, the list of files is shortened first, and then the last lines are dropped. Long lines are
 /// truncated.
 #[must_use]
-pub fn text_for_window(snapshot: &Snapshot, is_whole: bool, size: WindowSize) -> String {
+pub fn text_for_window(snapshot: &Snapshot, lists_all_files: bool, size: WindowSize) -> String {
     // Leave one row for the cursor, which ends up on the line after the text.
     let rows = size.rows.saturating_sub(1).max(1);
-    let file_limit = max_files(is_whole);
-    let mut text = format_status(snapshot, is_whole, file_limit);
+    let file_limit = max_files(lists_all_files);
+    let mut text = format_status(snapshot, lists_all_files, file_limit);
 
     let excess = text.lines().count().saturating_sub(rows);
     if excess > 0 {
-        let listed = listed_files(snapshot, is_whole).count().min(file_limit);
+        let listed = listed_files(snapshot, lists_all_files).count().min(file_limit);
         // Drop one more file, to make room for the line that counts the hidden files.
-        text = format_status(snapshot, is_whole, listed.saturating_sub(excess + 1));
+        text = format_status(snapshot, lists_all_files, listed.saturating_sub(excess + 1));
     }
 
     let cut = |line: &str| line.chars().take(size.columns).chain(['\n']).collect::<String>();
@@ -552,8 +557,8 @@ pub(super) mod tests {
         snapshot.files = (0..30).map(|_| file.clone()).collect();
         (snapshot.files_total, snapshot.files_complete) = (30, 0);
         for (rows, columns) in [(24, 80), (40, 200), (1000, 80), (9, 30), (1, 1)] {
-            for is_whole in [false, true] {
-                let text = text_for_window(&snapshot, is_whole, WindowSize { rows, columns });
+            for lists_all_files in [false, true] {
+                let text = text_for_window(&snapshot, lists_all_files, WindowSize { rows, columns });
                 assert!(text.lines().count() < rows.max(2), "{rows}: {text}");
                 assert!(text.lines().all(|line| line.chars().count() <= columns), "{columns}: {text}");
             }
