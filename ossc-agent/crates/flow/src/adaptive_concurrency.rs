@@ -116,7 +116,8 @@ impl ConcurrencyLimit {
             state.min_latency = Some(state.min_latency.map_or(latency, |min| min.min(latency)));
         }
 
-        if throughput > state.best_throughput + state.best_throughput / 100 * MIN_GAIN_PERCENT {
+        let min_gain = state.best_throughput / 100 * MIN_GAIN_PERCENT;
+        if throughput > state.best_throughput + min_gain {
             let was_raised = limit > state.best_limit || state.best_throughput == 0;
             state.set_best(throughput);
 
@@ -135,7 +136,8 @@ impl ConcurrencyLimit {
         let is_queueing = state.min_latency.is_some_and(|min| latency > min * QUEUEING_FACTOR);
         if is_queueing {
             state.best_limit = limit;
-            return (limit * 7 / 8).max(self.initial.min(limit));
+            let min_limit = self.initial.min(limit);
+            return (limit * 7 / 8).max(min_limit);
         }
 
         if state.next_probe_at.is_none_or(|at| at <= now) {

@@ -461,7 +461,8 @@ impl ConnectionController {
             if self.congestion.is_overloaded(rounds) { OVERLOAD_PREEMPTION_RATIO } else { PREEMPTION_RATIO };
         self.preemptions = busy.div_ceil(ratio);
 
-        self.settle(limit.max(self.min_congested_limit).min(self.limit), Probe::More, now);
+        let reduced_limit = limit.max(self.min_congested_limit).min(self.limit);
+        self.settle(reduced_limit, Probe::More, now);
     }
 
     /// Whether a connection that is above the limit may abort its request at once.
@@ -488,9 +489,10 @@ impl ConnectionController {
         let is_limited = (count > 0 && is_repeated) || count > self.limit / UNANSWERED_RATIO;
         // Do not reduce the limit again during the pause. After a reduction, the shed connections keep their places
         // in the NAT or firewall until their requests end.
-        let is_known = self.no_growth_until.is_some_and(|until| now < until);
+        let is_paused = self.no_growth_until.is_some_and(|until| now < until);
 
-        if is_limited && !is_known && (self.initial..self.limit).contains(&busy) {
+        let is_between_initial_and_limit = (self.initial..self.limit).contains(&busy);
+        if is_limited && !is_paused && is_between_initial_and_limit {
             let limit = (busy - busy / UNANSWERED_RATIO).max(self.initial);
             self.back_off(limit, CONNECTION_LIMIT_HOLD, now);
         }
@@ -563,7 +565,8 @@ impl ConnectionController {
         let limit = self.limit;
         let gain = sample.gain_over(base, self.request_bytes, self.latency());
         let added_share = sample.connections / base.connections - 1.0;
-        let is_scaling = (gain >= MIN_GAIN || limit == self.max) && gain - 1.0 >= LINEAR_GAIN * added_share;
+        let is_nearly_linear = gain - 1.0 >= LINEAR_GAIN * added_share;
+        let is_scaling = (gain >= MIN_GAIN || limit == self.max) && is_nearly_linear;
 
         if is_scaling {
             self.is_link_full = false;
@@ -620,10 +623,12 @@ impl ConnectionController {
         self.remaining as f64 / sample.throughput(self.request_bytes, self.latency())
     }
 
-    /// Tries `step` times as many connections as now. If they bring no gain, `kept` times as many as now remain.
-    fn grow(&mut self, base: Sample, step: f64, kept: f64, now: Instant) {
+    /// Tries `growth` times as many connections as now. If they bring no gain, `fallback_factor` times as many as now
+    /// remain.
+    fn grow(&mut self, base: Sample, growth: f64, fallback_factor: f64, now: Instant) {
         if base.speed < MIN_SPEED && !self.is_lossy() {
-            self.settle((self.limit / 2).max(self.initial).min(self.limit), Probe::More, now);
+            let halved_limit = (self.limit / 2).max(self.initial).min(self.limit);
+            self.settle(halved_limit, Probe::More, now);
             return;
         }
 
@@ -634,18 +639,20 @@ impl ConnectionController {
             return;
         }
 
-        let step = if self.was_throttled { SMALL_STEP } else { step };
-        let kept = if self.was_throttled { 1.0 } else { kept };
+        let growth = if self.was_throttled { SMALL_STEP } else { growth };
+        let fallback_factor = if self.was_throttled { 1.0 } else { fallback_factor };
 
         let limit = f64::from(self.limit);
-        let phase = Phase::Growing { base, fallback: count(limit * kept), is_confirming: false };
-        self.enter(count(limit * step), phase);
+        let phase = Phase::Growing { base, fallback: count(limit * fallback_factor), is_confirming: false };
+        self.enter(count(limit * growth), phase);
     }
 
     /// Keeps `limit` until the `next` probe is due.
     fn settle(&mut self, limit: u32, next: Probe, now: Instant) {
         let interval = self.latency().saturating_mul(PROBE_INTERVAL_LATENCIES);
-        let until = Some(now + interval.clamp(PROBE_INTERVAL, 6 * PROBE_INTERVAL)).max(self.no_growth_until);
+        let next_probe_at = now + interval.clamp(PROBE_INTERVAL, 6 * PROBE_INTERVAL);
+        // `None` compares as less than any `Some`, so this is the later of the two times.
+        let until = Some(next_probe_at).max(self.no_growth_until);
         self.enter(limit, Phase::Steady { until, next });
     }
 

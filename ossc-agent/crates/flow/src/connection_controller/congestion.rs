@@ -308,7 +308,8 @@ impl CongestionDetector {
         }
 
         self.rounds = self.rounds.saturating_add(1);
-        self.history.drain(..self.history.len().saturating_sub(MEDIAN_ROUNDS - 1));
+        let outdated_rounds = self.history.len().saturating_sub(MEDIAN_ROUNDS - 1);
+        self.history.drain(..outdated_rounds);
         self.history.push(signals);
 
         let is_busy = signals.connections >= BUSY * f64::from(limit);
@@ -354,9 +355,10 @@ impl CongestionDetector {
         // lossy path.
         let standing = if self.has_heavy_loss(2) { STANDING_QUEUE_UNDER_HEAVY_LOSS } else { STANDING_QUEUE };
         let has_loss = signals.out_of_order >= LOSS;
-        self.is_full = signals.queued >= standing
-            && self.rounds >= self.ignores_queue_until
-            && (has_loss || has_long_queue(signals) || self.was_full);
+        let has_standing_queue = signals.queued >= standing;
+        let trusts_queue = self.rounds >= self.ignores_queue_until;
+        let has_further_evidence = has_loss || has_long_queue(signals) || self.was_full;
+        self.is_full = has_standing_queue && trusts_queue && has_further_evidence;
         if self.is_full {
             self.was_full = true;
             self.longest_queue = self.longest_queue.max(self.queue());
@@ -388,7 +390,8 @@ impl CongestionDetector {
 
     /// The rounds of the current limit, if there are at least three and slow start is over.
     fn steady_rounds(&self) -> Option<&[Signals]> {
-        let rounds = self.history.get(self.history.len().saturating_sub(self.streak.busy_rounds)..)?;
+        let first_busy_round = self.history.len().saturating_sub(self.streak.busy_rounds);
+        let rounds = self.history.get(first_busy_round..)?;
         let [.., _, before, last] = rounds else { return None };
 
         let is_slow_start_over = last.rate < before.rate * SLOW_START_GAIN;
@@ -411,7 +414,8 @@ impl CongestionDetector {
         self.capacity = median_rate(&self.history).max(best);
 
         let steady_rate = self.steady_rounds().map(median_rate);
-        let is_utilized = steady_rate.unwrap_or(0.0).max(last.rate) >= self.capacity * MIN_UTILIZATION;
+        let recent_rate = steady_rate.unwrap_or(0.0).max(last.rate);
+        let is_utilized = recent_rate >= self.capacity * MIN_UTILIZATION;
 
         let is_queue_empty = self.history.iter().all(|round| round.queued < EMPTY_QUEUE);
         let is_underused = !is_utilized && (steady_rate.is_some() || self.is_full);
@@ -458,31 +462,32 @@ impl CongestionDetector {
 
         // Start from the busy connections if they exceed the limit. Shed connections may still be busy, and a new
         // limit below their number would add no connection.
-        Some(Advice::Use(count(f64::from(limit).max(last.connections) * step)))
+        let current_connections = f64::from(limit).max(last.connections);
+        Some(Advice::Use(count(current_connections * step)))
     }
 
     /// Ends the trial of added connections. Returns the earlier limit if these connections gained too little.
     fn judge_trial(&mut self, rate: f64, limit: u32) -> Option<u32> {
-        let before = self.baseline?;
+        let baseline = self.baseline?;
         let was_on_trial = std::mem::take(&mut self.is_on_trial);
-        if !was_on_trial || before.limit >= limit {
+        if !was_on_trial || baseline.limit >= limit {
             return None;
         }
 
-        let actual_gain = rate / before.rate - 1.0;
-        let possible_gain = f64::from(limit) / f64::from(before.limit) - 1.0;
-        let gain = actual_gain / possible_gain;
-        if gain < GAIN_TO_CONTINUE {
+        let actual_gain = rate / baseline.rate - 1.0;
+        let possible_gain = f64::from(limit) / f64::from(baseline.limit) - 1.0;
+        let share_of_possible_gain = actual_gain / possible_gain;
+        if share_of_possible_gain < GAIN_TO_CONTINUE {
             self.has_plateau = true;
         }
-        if gain >= GAIN_TO_KEEP {
+        if share_of_possible_gain >= GAIN_TO_KEEP {
             return None;
         }
 
         self.on_limited();
         self.no_growth_until = self.rounds.saturating_add(HOLD_ROUNDS);
         self.ignores_queue_until = 0;
-        Some(before.limit)
+        Some(baseline.limit)
     }
 
     /// Advises to shed connections from a full link.
@@ -519,12 +524,12 @@ impl CongestionDetector {
 
     /// How many connections fill the link at the speed that each had in the baseline, or 0 if no baseline applies.
     fn floor_from_baseline(&self, link_rate: f64, is_overloaded: bool) -> u32 {
-        let Some(before) = self.baseline else { return 0 };
+        let Some(baseline) = self.baseline else { return 0 };
 
-        let is_current = self.rounds < before.until;
-        let left_room = link_rate >= before.rate * MIN_ROOM;
-        if is_current && left_room && (before.is_store_limited || !is_overloaded) {
-            count(link_rate / before.connection_rate * HEADROOM)
+        let is_current = self.rounds < baseline.until;
+        let left_room = link_rate >= baseline.rate * MIN_ROOM;
+        if is_current && left_room && (baseline.is_store_limited || !is_overloaded) {
+            count(link_rate / baseline.connection_rate * HEADROOM)
         } else {
             0
         }

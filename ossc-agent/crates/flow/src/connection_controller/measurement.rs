@@ -135,13 +135,18 @@ pub(super) struct Sample {
 impl Sample {
     /// Bytes per second of all connections, if their requests have this size and latency.
     pub(super) fn throughput(self, request_bytes: f64, latency: Duration) -> f64 {
-        self.connections / (1.0 / self.speed + latency.as_secs_f64() / request_bytes.max(1.0))
+        let transfer_seconds_per_byte = 1.0 / self.speed;
+        let waiting_seconds_per_byte = latency.as_secs_f64() / request_bytes.max(1.0);
+        self.connections / (transfer_seconds_per_byte + waiting_seconds_per_byte)
     }
 
     /// Ratio of this sample's throughput to the throughput of `other`, for requests of the same size. If both samples
     /// have measured a latency, each uses its own. Otherwise both use `latency`.
     pub(super) fn gain_over(self, other: Self, request_bytes: f64, latency: Duration) -> f64 {
-        let (own_latency, other_latency) = self.latency.zip(other.latency).unwrap_or((latency, latency));
+        let (own_latency, other_latency) = match (self.latency, other.latency) {
+            (Some(own_latency), Some(other_latency)) => (own_latency, other_latency),
+            _ => (latency, latency),
+        };
         self.throughput(request_bytes, own_latency) / other.throughput(request_bytes, other_latency)
     }
 }

@@ -78,7 +78,8 @@ impl Round {
 
 /// The median throughput of some rounds. For an even number of rounds, it is the lower of the two middle values.
 pub(super) fn median_rate(rounds: &[Signals]) -> f64 {
-    let mut values: Vec<f64> = rounds.iter().map(|round| round.rate).collect();
-    values.sort_by(f64::total_cmp);
-    values.get(values.len().saturating_sub(1) / 2).copied().unwrap_or(0.0)
+    let mut rates: Vec<f64> = rounds.iter().map(|round| round.rate).collect();
+    rates.sort_by(f64::total_cmp);
+    let lower_middle = rates.len().saturating_sub(1) / 2;
+    rates.get(lower_middle).copied().unwrap_or(0.0)
 }
