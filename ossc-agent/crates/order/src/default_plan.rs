@@ -39,7 +39,8 @@ pub fn default_plan(files: impl IntoIterator<Item = (FileId, u64)>) -> Plan {
     for (file, size) in small.into_iter().chain(large) {
         let header = ByteRange::new(0, HEADER_BYTES).clip(size);
         let tail_bytes = if size <= MAX_SMALL_FILE { size } else { TAIL_BYTES };
-        let tail = ByteRange::new(size.saturating_sub(tail_bytes).max(header.end()), size);
+        let tail_start = size.saturating_sub(tail_bytes).max(header.end());
+        let tail = ByteRange::new(tail_start, size);
 
         for range in [header, tail] {
             if !range.is_empty() {

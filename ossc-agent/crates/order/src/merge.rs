@@ -89,12 +89,12 @@ fn insert_missing(run: Vec<Block>, other: &[Block]) -> Vec<Block> {
 
     // The key `None` collects the blocks without a predecessor, which go to the front.
     let mut missing_after: HashMap<Option<Block>, Vec<Block>> = HashMap::new();
-    let mut neighbour = None;
+    let mut predecessor = None;
     for &block in other {
         if present.contains(&block) {
-            neighbour = Some(block);
+            predecessor = Some(block);
         } else {
-            missing_after.entry(neighbour).or_default().push(block);
+            missing_after.entry(predecessor).or_default().push(block);
         }
     }
 

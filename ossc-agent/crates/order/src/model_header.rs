@@ -172,18 +172,19 @@ impl<'a> Cursor<'a> {
     fn require(&self, items: u64, min_len: u64) -> Result<(), HeaderError> {
         let end = items.checked_mul(min_len).and_then(|len| len.checked_add(self.at));
         let end = end.ok_or(HeaderError::Unknown)?;
-        if end - self.at > self.bytes.len() as u64 { Err(HeaderError::NeedMore(end)) } else { Ok(()) }
+        let needed_bytes = end - self.at;
+        if needed_bytes > self.bytes.len() as u64 { Err(HeaderError::NeedMore(end)) } else { Ok(()) }
     }
 }
 
 /// Parses the length of the JSON (8 bytes) and the first byte of the JSON.
 fn safetensors(cursor: &mut Cursor<'_>) -> Result<u64, HeaderError> {
-    let len = cursor.u64()?;
-    let json = cursor.take(1)?;
-    if len > MAX_SAFETENSORS || json != b"{" {
+    let json_len = cursor.u64()?;
+    let first_json_byte = cursor.take(1)?;
+    if json_len > MAX_SAFETENSORS || first_json_byte != b"{" {
         return Err(HeaderError::Unknown);
     }
-    Ok(8 + len)
+    Ok(8 + json_len)
 }
 
 /// Parses a GGUF header, and returns its length including the padding.
@@ -314,9 +315,9 @@ fn skip_value(cursor: &mut Cursor<'_>, kind: u32, depth: u32) -> Result<(), Head
     match kind {
         STRING => cursor.string().map(drop),
         ARRAY if depth < MAX_DEPTH => {
-            let item = cursor.u32()?;
+            let item_kind = cursor.u32()?;
             let count = cursor.u64()?;
-            if let Some(len) = number_len(item) {
+            if let Some(len) = number_len(item_kind) {
                 let len = count.checked_mul(len).ok_or(HeaderError::Unknown)?;
                 return cursor.take(len).map(drop);
             }
@@ -324,7 +325,7 @@ fn skip_value(cursor: &mut Cursor<'_>, kind: u32, depth: u32) -> Result<(), Head
             // Each item takes at least 8 bytes: the length of a string, or the type and count of an array.
             cursor.require(count, 8)?;
             for _ in 0..count {
-                skip_value(cursor, item, depth + 1)?;
+                skip_value(cursor, item_kind, depth + 1)?;
             }
             Ok(())
         }

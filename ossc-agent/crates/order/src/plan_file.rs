@@ -290,6 +290,7 @@ fn named_files<'a>(
 
 /// Returns an object's key relative to the folder of `source`, which has the form `oss://bucket/folder/`.
 fn name_below<'a>(source: &str, key: &'a str) -> &'a str {
+    // In `scheme://bucket/folder/`, the folder follows the third slash.
     let folder = source.splitn(4, '/').nth(3).unwrap_or_default();
     key.strip_prefix(folder).unwrap_or(key)
 }

@@ -113,9 +113,9 @@ impl Readahead {
 
         let mut stream = matching?;
         stream.advance(&touch);
-        let ahead = stream.window(&self.layouts, &self.planned_blocks);
-        let is_held = !is_hit;
-        let is_due = stream.adapt(is_held, range.len(), &ahead, &is_ready);
+        let window = stream.window(&self.layouts, &self.planned_blocks);
+        let reader_had_to_wait = !is_hit;
+        let is_due = stream.adapt(reader_had_to_wait, range.len(), &window, &is_ready);
         self.streams.push(stream);
 
         is_due.then(|| self.interleaved_windows(is_ready))

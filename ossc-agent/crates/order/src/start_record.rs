@@ -94,7 +94,8 @@ impl StartRecord {
         let (max_steps, max_path_len) = Self::LIMITS;
         let is_valid_step = |(path, _): &StartStep| path.starts_with('/') && path.len() <= max_path_len;
         let are_valid = |steps: &[StartStep]| steps.len() <= max_steps && steps.iter().all(is_valid_step);
-        if record.format != FORMAT || !are_valid(&record.steps) || !are_valid(&record.earlier) {
+        let is_valid = record.format == FORMAT && are_valid(&record.steps) && are_valid(&record.earlier);
+        if !is_valid {
             return Err(PlanFileError::Invalid(
                 "its format is not ossc-start-1, or it has too many steps, or a relative or overlong path",
             ));
@@ -105,7 +106,8 @@ impl StartRecord {
 }
 
 fn name_of(words: &[String]) -> Option<String> {
-    command_name(&words.iter().map(Into::into).collect::<Vec<_>>())
+    let os_words: Vec<std::ffi::OsString> = words.iter().map(Into::into).collect();
+    command_name(&os_words)
 }
 
 /// Returns the second word if it looks like a subcommand, and otherwise an empty string. Only a short lowercase word
