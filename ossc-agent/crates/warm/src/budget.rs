@@ -55,9 +55,9 @@ impl MemoryBudget {
 
     /// Reserves memory for this many bytes. Returns false if too little is free at the moment.
     ///
-    /// `ahead` is the number of bytes that the readers will read before they reach these bytes, or `None` if there are
-    /// no readers.
-    pub(super) fn reserve(&mut self, bytes: u64, ahead: Option<u64>) -> bool {
+    /// `preceding_bytes` is the number of bytes that the readers will read before they reach these bytes, or `None`
+    /// if there are no readers.
+    pub(super) fn reserve(&mut self, bytes: u64, preceding_bytes: Option<u64>) -> bool {
         if self.usage.max_bytes.is_some_and(|max| self.reserved + bytes > max) {
             return false;
         }
@@ -72,8 +72,8 @@ impl MemoryBudget {
 
         // The bytes that were read ahead earlier count as reclaimable memory. They must stay cached, so they are added
         // to the new bytes for the comparison.
-        let has_room = match ahead {
-            Some(ahead) => ahead.saturating_add(bytes) <= self.free.reclaimable,
+        let has_room = match preceding_bytes {
+            Some(preceding_bytes) => preceding_bytes.saturating_add(bytes) <= self.free.reclaimable,
             None if self.usage.may_reclaim => self.reserved + bytes <= self.free.reclaimable,
             None => bytes <= self.free.unused,
         };

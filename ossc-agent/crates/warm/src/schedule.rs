@@ -27,7 +27,7 @@ pub(super) struct Schedule {
     /// Position in `order` of each piece, by its file and its index.
     positions: HashMap<(FileId, u64), usize>,
     /// Positions in `order` that are not taken yet.
-    free: BTreeSet<usize>,
+    remaining: BTreeSet<usize>,
     /// Positions of the readers in `order`. The readers are served round-robin.
     readers: Vec<usize>,
     next_reader: usize,
@@ -60,7 +60,7 @@ impl Schedule {
 
         Self {
             piece_size,
-            free: (0..order.len()).collect(),
+            remaining: (0..order.len()).collect(),
             order,
             positions,
             readers: Vec::new(),
@@ -83,7 +83,7 @@ impl Schedule {
     pub(super) fn next(&mut self) -> Option<Piece> {
         let (position, _) = self.next_position()?;
         self.next_reader = self.next_reader.wrapping_add(1);
-        self.free.remove(&position);
+        self.remaining.remove(&position);
         self.order.get(position).copied()
     }
 
@@ -98,18 +98,18 @@ impl Schedule {
     fn next_position(&self) -> Option<(usize, Option<u64>)> {
         let reader_count = self.readers.len();
         for nth in 0..reader_count {
-            let reader = self.readers[(self.next_reader + nth) % reader_count];
-            if let Some(&position) = self.free.range(reader..).next() {
+            let reader_position = self.readers[(self.next_reader + nth) % reader_count];
+            if let Some(&position) = self.remaining.range(reader_position..).next() {
                 // Assume that each of the other readers is equally far behind its own next piece.
-                let ahead = ((position - reader) * reader_count) as u64;
-                return Some((position, Some(ahead.min(self.len()))));
+                let pieces_ahead = ((position - reader_position) * reader_count) as u64;
+                return Some((position, Some(pieces_ahead.min(self.len()))));
             }
         }
 
         // No remaining piece is ahead of a reader, so assume that the readers need all other pieces first.
-        let position = *self.free.first()?;
-        let ahead = if reader_count > 0 { Some(self.len()) } else { None };
-        Some((position, ahead))
+        let position = *self.remaining.first()?;
+        let pieces_ahead = if reader_count > 0 { Some(self.len()) } else { None };
+        Some((position, pieces_ahead))
     }
 }
 

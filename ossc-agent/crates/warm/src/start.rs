@@ -46,14 +46,14 @@ const MAX_DRAIN_READS: usize = 256;
 ///
 /// Returns when the processes have exited, or have opened no new file for `END_AFTER`.
 ///
-/// `last` is the previous record of the same command. `report` is called once.
+/// `last_record` is the previous record of the same command. `report` is called once.
 pub fn observe(
     store: &PlanStore,
-    last: StartRecord,
+    last_record: StartRecord,
     program: u32,
     report: impl FnOnce(StartReport),
 ) -> Result<(), Error> {
-    let replay = Arc::new(Replay::new(last));
+    let replay = Arc::new(Replay::new(last_record));
     let recorder = Arc::clone(&replay);
     let watcher = ImportWatcher::start(Box::new(move |step| recorder.on_access(step)));
     replay.start(&watcher);
@@ -65,8 +65,8 @@ pub fn observe(
     loop {
         let polled_at = Instant::now();
         let is_running = procfs::is_alive(program);
-        let any_left = processes.poll(&replay, &watcher);
-        let all_have_exited = !any_left && !is_running;
+        let has_live_process = processes.poll(&replay, &watcher);
+        let all_have_exited = !has_live_process && !is_running;
         let is_over = all_have_exited || replay.quiet_time() >= END_AFTER;
         let next_poll = polled_at + poll_interval(polled_at.elapsed(), replay.quiet_time());
 
@@ -126,14 +126,14 @@ impl Processes {
     /// Records the code pages that the processes touched. Returns whether any process is left.
     fn poll(&mut self, replay: &Replay, watcher: &Arc<ImportWatcher>) -> bool {
         let mut new_libraries = Vec::new();
-        let mut any_left = false;
+        let mut has_live_process = false;
         for &pid in self.tree.poll() {
             // Skip processes of other users, which cannot be inspected. Also skip `ossc-agent run` itself, which is the
             // root of the tree until it executes the program.
             if executable(pid).is_none() || executable(pid) == executable(std::process::id()) {
                 continue;
             }
-            any_left = true;
+            has_live_process = true;
 
             let Ok(mappings) = procfs::touched_code(pid, StartRecord::GRAIN) else { continue };
             // Go through the mappings backwards, which gives the order of loading: later libraries are mapped at lower
@@ -152,7 +152,7 @@ impl Processes {
         if !new_libraries.is_empty() {
             watch_in_background(watcher, new_libraries);
         }
-        any_left
+        has_live_process
     }
 }
 

@@ -139,8 +139,8 @@ impl ImportWatcher {
     /// Records the first grains of a file as read.
     fn record_file(&self, path: &str) {
         // The dynamic loader reads only the header of a library, so a size of 1 records only the library's first grain.
-        let size =
-            if path.contains(".so") { 1 } else { fs::metadata(path).map_or(0, |metadata| metadata.len()) };
+        let is_library = path.contains(".so");
+        let size = if is_library { 1 } else { fs::metadata(path).map_or(0, |metadata| metadata.len()) };
 
         for grain in 0..MAX_GRAINS {
             if u64::from(grain) * StartRecord::GRAIN >= size {
@@ -176,9 +176,8 @@ impl ImportWatcher {
     /// Watches the folders in which a Python process searches for modules. Returns `None` if the process cannot be
     /// inspected.
     fn enter_search_path(&self, pid: u32, interpreter: &Path) -> Option<()> {
-        let command_line = read_proc_file(pid, "cmdline");
-        let environment = read_proc_file(pid, "environ");
-        let (Some(command_line), Some(environment)) = (command_line, environment) else { return None };
+        let command_line = read_proc_file(pid, "cmdline")?;
+        let environment = read_proc_file(pid, "environ")?;
         let variable =
             |prefix| environment.split('\0').find_map(|entry| entry.strip_prefix(prefix)).unwrap_or_default();
 

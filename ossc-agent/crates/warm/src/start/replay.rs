@@ -55,7 +55,7 @@ pub(super) struct Replay {
     /// Wakes the threads when there may be more to read.
     resumed: Condvar,
     /// Bytes that this process read from disks before the replay began.
-    read_before: u64,
+    disk_bytes_at_start: u64,
 }
 
 #[derive(Default)]
@@ -88,7 +88,13 @@ fn disk_bytes() -> u64 {
 impl Replay {
     pub(super) fn new(last: StartRecord) -> Self {
         let known = last.steps.iter().chain(&last.earlier).cloned().collect();
-        Self { last, known, state: Mutex::default(), resumed: Condvar::new(), read_before: disk_bytes() }
+        Self {
+            last,
+            known,
+            state: Mutex::default(),
+            resumed: Condvar::new(),
+            disk_bytes_at_start: disk_bytes(),
+        }
     }
 
     /// Starts the threads that read ahead.
@@ -198,7 +204,12 @@ impl Replay {
     /// Whether more than a tenth of the bytes that were read ahead came from a disk.
     fn is_cold(&self) -> bool {
         let bytes = lock(&self.state).bytes;
-        bytes > 0 && disk_bytes() - self.read_before > bytes / 10
+        if bytes == 0 {
+            return false;
+        }
+
+        let bytes_from_disk = disk_bytes() - self.disk_bytes_at_start;
+        bytes_from_disk > bytes / 10
     }
 
     /// Summarizes what was read ahead so far. `has_ended` is whether the program has exited.
@@ -218,7 +229,7 @@ impl Replay {
 
         let size = ByteSize(state.bytes);
         let count = files.len();
-        let disk = ByteSize(disk_bytes() - self.read_before);
+        let disk = ByteSize(disk_bytes() - self.disk_bytes_at_start);
         let used_bytes: u64 = files.values().map(|[_, used]| used).sum();
         let used = used_bytes * 100 / state.bytes.max(1);
         let summary =
@@ -244,15 +255,15 @@ impl Replay {
         // Keep the previous steps that the program did not access this time, unless it accessed at least nine tenths of
         // them.
         record.earlier = last_steps.iter().filter(|step| !state.seen.contains(*step)).cloned().collect();
-        let is_complete = record.earlier.len() * 10 <= last_steps.len();
-        if is_complete {
+        let accessed_nearly_all = record.earlier.len() * 10 <= last_steps.len();
+        if accessed_nearly_all {
             record.earlier.clear();
         }
 
         // A program that fails early or only prints its help adds few new steps, and must not replace the record.
         let new_steps = record.steps.iter().filter(|step| !self.known.contains(*step)).count();
         let adds_over_two_percent = new_steps * 50 > last_steps.len();
-        let is_better = adds_over_two_percent || (is_cold && is_complete);
+        let is_better = adds_over_two_percent || (is_cold && accessed_nearly_all);
         let observed = state.observed.len();
         if !is_better || observed < MIN_STEPS {
             return None;
