@@ -130,15 +130,15 @@ impl RequestMetrics {
     }
 
     /// Records the time from the start of a ranged request to its response headers.
-    pub fn on_first_byte(&self, after: Duration) {
-        self.time_to_first_byte.observe(after.as_secs_f64());
+    pub fn on_first_byte(&self, latency: Duration) {
+        self.time_to_first_byte.observe(latency.as_secs_f64());
     }
 
     /// Counts a completed request, and records its duration.
-    pub fn on_complete(&self, operation: &str, end: RequestOutcome<'_>, took: Duration) {
+    pub fn on_complete(&self, operation: &str, outcome: RequestOutcome<'_>, took: Duration) {
         self.totals.completed.inc();
 
-        let (status, code) = match end {
+        let (status, code) = match outcome {
             RequestOutcome::GivenUp => {
                 self.totals.given_up.inc();
                 ("given_up".to_owned(), String::new())
@@ -196,7 +196,9 @@ impl RequestMetrics {
 /// Whether a response with this HTTP status counts as a failed request.
 fn is_failure(operation: &str, status: u16) -> bool {
     // A HEAD asks a question, such as whether a prefix is an object, and a client error is a valid answer.
-    let is_answer = matches!(operation, "head" | "probe") && status < 500 && status != 429;
+    let is_question = matches!(operation, "head" | "probe");
+    let is_throttled = status == 429;
+    let is_answer = is_question && status < 500 && !is_throttled;
     status >= 400 && !is_answer
 }
 

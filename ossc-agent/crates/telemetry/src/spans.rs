@@ -89,8 +89,9 @@ impl TraceExporter {
 
         // The provider sends spans from its own thread, which inherits the privileges of the thread that creates it. So
         // build the provider on a thread without privileges.
-        let builder = privileges::spawn("ossc-spans", privileges::NONE, || build_provider(endpoint, client))?;
-        let Ok(provider) = builder.join() else {
+        let builder_thread =
+            privileges::spawn("ossc-spans", privileges::NONE, || build_provider(endpoint, client))?;
+        let Ok(provider) = builder_thread.join() else {
             return Err(io::Error::other("the thread that starts the exporter of spans panicked"));
         };
         let provider = provider?;
@@ -137,7 +138,8 @@ impl TraceExporter {
     /// Records a completed request. Of the requests that succeed at the first attempt, only a sample is exported. All
     /// other requests are exported.
     pub fn record_request(&self, request: &RequestSpan<'_>) {
-        if request.error.is_none() && request.attempt == 1 {
+        let succeeded_at_first_attempt = request.error.is_none() && request.attempt == 1;
+        if succeeded_at_first_attempt {
             let number = self.0.requests.fetch_add(1, Ordering::Relaxed);
             if !number.is_multiple_of(SAMPLE_ONE_IN) {
                 return;
