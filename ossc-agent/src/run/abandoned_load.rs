@@ -16,8 +16,9 @@ use ossc_modeldir::STATE_DIR;
 use ossc_sys::file::has_hole;
 use ossc_sys::file_tree::FileTree;
 
-/// Takes the incomplete files of an abandoned load out of the program's way. If this user cannot load the model, but
-/// the hub's client can, returns the reason.
+/// Keeps the program from finding the incomplete files of an abandoned load.
+///
+/// Returns the reason if this user cannot load the model, but the hub's client can.
 ///
 /// # Errors
 /// If the program would read holes.
@@ -28,7 +29,8 @@ pub(super) fn withdraw_abandoned_load(config: &Config) -> Result<Option<Error>, 
     }
 
     if !is_loaded_by_other_user(model_dir) {
-        // Only root's loads show incomplete files. A directory that has none may be read-only.
+        // Only root's loads make incomplete files visible. A failure to hide them counts only if a file has holes,
+        // because a complete directory may be read-only.
         if geteuid().is_root()
             && let Err(error) = hide_incomplete(model_dir)
             && has_holes(model_dir)
@@ -77,7 +79,10 @@ impl ShownFiles {
         Self { model_dir, paths, blobs }
     }
 
-    /// After a kill of the agent: whether its keeper has hidden incomplete files, or nothing holds their readers.
+    /// Whether the program has lost files after the agent was killed.
+    ///
+    /// That is the case if the keeper (the process that blocks readers while the agent is down) has hidden incomplete
+    /// files, or if no process blocks the readers of such files.
     pub(super) fn are_lost(&self) -> bool {
         let is_any_hidden = self.paths.iter().any(|path| !path.exists());
         is_any_hidden || (is_abandoned(&self.model_dir) && self.show_holes())

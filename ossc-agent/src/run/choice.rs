@@ -12,7 +12,7 @@ pub(super) enum Way {
     Library,
     /// The launcher becomes an agent, and the program waits in the kernel.
     Agent,
-    /// The same, with an agent that sudo starts.
+    /// sudo starts an agent, and the program waits in the kernel.
     Sudo,
     /// A helper downloads, and the hub's client waits at its lock files.
     Locks,
@@ -46,7 +46,7 @@ pub(crate) enum Privileges {
 pub(super) enum Demand {
     #[default]
     Nothing,
-    /// A feature that an agent has, and the library's downloader too, such as peers.
+    /// A feature that both an agent and the library's downloader provide, such as peers.
     AgentOrLibrary,
     /// A feature that an agent provides in its own way or alone, such as `--in-memory` or `--copy-dir`.
     Agent,

@@ -45,7 +45,8 @@ fn demand(config: &Config) -> Demand {
 }
 
 fn occupant(model_dir: &Path) -> Occupant {
-    // A keeper holds the first lock. An agent or a download holds both.
+    // A keeper, which blocks readers while the agent restarts, holds only the usage lock. An agent or a download also
+    // locks the model directory.
     let has_only_keeper = || UsageLock::is_held(model_dir) && !ossc_modeldir::is_locked(model_dir);
 
     if is_loaded_by_other_user(model_dir) {

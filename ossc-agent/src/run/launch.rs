@@ -45,7 +45,7 @@ pub(crate) struct Launcher<'a> {
     pub(crate) is_source_error: fn(u8) -> bool,
 }
 
-/// What a model may use.
+/// The means by which the launcher may make the program wait for one model.
 struct Means<'a> {
     privileges: Privileges,
     ld_preload: LdPreload,
@@ -203,7 +203,7 @@ impl Launcher<'_> {
         let hub_folder = config.hub_cache.as_ref().and_then(|cache| cache.folder.parent());
         let Ok(folder) = std::path::absolute(hub_folder.unwrap_or(config.folder())) else { return };
 
-        // Without the timer, only its line is missing.
+        // If the timer cannot start, the only loss is the log line that reports when the program is ready.
         self.helpers.start(Task::Time { folder: folder.into(), began_ns: self.began_ns }).ok();
     }
 }

@@ -104,7 +104,8 @@ impl Model {
         self.answer.as_ref()?.listing().cloned()
     }
 
-    /// The answer for a load in this process. A listing stays for the next way, and an error does not.
+    /// The source's answer, for a load in this process. A listing is kept for the next way, but an error is returned
+    /// only once.
     pub(super) fn answer_for_load(&mut self) -> Option<SourceAnswer> {
         self.listing().map(SourceAnswer::Listed).or_else(|| self.answer.take())
     }

@@ -54,7 +54,8 @@ pub(crate) fn watch(model_dir: &Path, program: u32, files: usize, earlier_kills:
         let event_bytes = nix::unistd::read(io::stdin(), &mut events).unwrap_or(0);
         awaited_bytes = awaited_bytes.saturating_sub(event_bytes);
 
-        // The kernel counts a kill before its victim exits, so the program's counter is read last.
+        // The kernel counts a kill before the victim exits. Reading the counters after this check therefore cannot miss
+        // the kill that ended the program.
         let is_over = awaited_bytes == 0 || !procfs::is_alive(program);
         let machine_kills = OomCounter::of_machine().kills();
         if counter.kills() > earlier_kills {

@@ -1,8 +1,8 @@
 //! Stands in for the library of the OSS Connector.
 //!
-//! The preloaded library is installed at the Connector's path. In a program with the Connector's variables it asks the
-//! `coordinator`, which starts the `run` of this module and waits for the messages of
-//! `ossc_preload::protocol::attached`.
+//! The preloaded library is installed at the Connector's path. In a program that has the Connector's environment
+//! variables, the library asks the `coordinator` for the model. The coordinator starts `ossc-agent run` with the
+//! settings of this module, and waits for the messages of `ossc_preload::protocol::attached`.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -66,7 +66,7 @@ pub(super) struct Settings {
 impl Settings {
     /// Reads the settings of this process for the process `program`, which runs `command`, and starts the log.
     pub(super) fn new(program: u32, command: Vec<OsString>, start_log: StartLog) -> Self {
-        // Only here, because other programs have a variable of that name, too.
+        // ossc reads this variable only in Connector mode, because other programs use the same name.
         let config_file =
             env::var_os("CONNECTOR_CONFIG_PATH").filter(|path| !path.is_empty()).map(PathBuf::from);
         let mut settings = Self { program, command, config_file, adopted: HashMap::new(), config: None };
@@ -99,8 +99,10 @@ impl Settings {
         self.config.as_ref()
     }
 
-    /// Takes over the variables with which a process of the same user was started, such as keys that an entrypoint has
-    /// renewed. Those that choose the directory and the files stay.
+    /// Takes over the environment variables with which a process of the same user was started.
+    ///
+    /// An entrypoint may have renewed the keys, for example. The variables that choose the directory and the files keep
+    /// their values.
     pub(super) fn adopt_variables_of(&mut self, pid: u32) {
         // This process has the variables of its program, including those that the program has set for itself.
         if pid == self.program && self.adopted.is_empty() {

@@ -1,11 +1,12 @@
 //! Serves the model to a tree of processes with the OSS Connector's variables.
 //!
-//! The library starts one coordinator for a tree, a `MODEL_DIR` and a choice of files. A process asks it before it uses
-//! the directory, also if it runs as another user. `request` reads the question, and `model` decides whether the
-//! directory is compared with its source first.
+//! A tree is a program with all its descendants. The preloaded library starts one coordinator for each combination of a
+//! tree, a `MODEL_DIR` and a choice of files. Each process asks the coordinator before it uses the directory, even if
+//! the process runs as another user. `request` reads the question, and `model` decides whether the directory is first
+//! compared with its source.
 //!
-//! The coordinator lives as long as the tree, and keeps the downloader alive, which may have the only copy of the
-//! model. `ossc_preload::protocol::tree` has the messages.
+//! The coordinator lives as long as the tree. It keeps the downloader alive, because the downloader may hold the only
+//! copy of the model. `ossc_preload::protocol::tree` defines the messages.
 
 mod comparison;
 mod launcher;
@@ -34,8 +35,9 @@ use ossc_sys::{procfs, standard_error, unix_socket};
 /// How often to poll the processes of the tree, in milliseconds.
 const POLL_INTERVAL_MS: u16 = 200;
 
-/// Detaches the coordinator from the program that has started this process, or does its work. The standard input is
-/// the listening socket.
+/// Runs the coordinator, whose standard input is the listening socket.
+///
+/// The process that the library has started only spawns a detached copy of itself. That copy does the work.
 pub(crate) fn coordinate(start_log: StartLog) -> io::Result<()> {
     let environment = Environment::from_process();
     let Caller::Library { program } = Caller::from_environment(&environment) else { return detach() };
@@ -120,7 +122,10 @@ impl Coordinator {
         sockets[0].any() == Some(true)
     }
 
-    /// Whether a process of the tree is alive. /proc does not show the variable of the first process, which has set it.
+    /// Whether a process of the tree is alive.
+    ///
+    /// The processes are found by the tree's environment variable. The first process has set that variable itself, so
+    /// /proc does not show it there. That process is found by its id, with which the tree's name begins.
     fn is_needed(&self) -> bool {
         if procfs::is_alive(self.program) {
             return true;
@@ -164,7 +169,7 @@ impl Coordinator {
 
         let answer = served.model.provide(&request, connection.as_fd())?;
         if !request.is_from_own_user() {
-            // A complete model has no socket, and is open to all users.
+            // This fails for a complete model, which has no socket. All users can read such a model anyway.
             ossc_modeldir::admit_group(&self.model_dir, request.sender.gid()).ok();
         }
 

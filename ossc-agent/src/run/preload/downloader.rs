@@ -192,7 +192,7 @@ fn log_end(result: Result<Download, Error>) -> Result<(), Error> {
 fn withdraw_after_program(config: &Config, program: u32, patience: Duration, commit: Option<&str>) {
     let destination = Destination::of(config);
     let began = Instant::now();
-    // The download has left its handlers behind, which would swallow these signals.
+    // The download's signal handlers are still installed, and would swallow these signals.
     start_state::restore_actions([Signal::SIGINT, Signal::SIGTERM]).ok();
 
     while began.elapsed() < patience && destination.has_load_to_withdraw(config) {

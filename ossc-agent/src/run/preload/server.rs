@@ -49,7 +49,7 @@ pub(super) struct Server {
     watched: Mutex<HashMap<WatchDescriptor, Arc<File>>>,
 }
 
-/// Equal for loads of the same files.
+/// A hash that is equal for loads of the same files.
 pub(super) type Identity = [u8; 32];
 
 /// Identifies a load by its sources, and the `version` of its listed objects.

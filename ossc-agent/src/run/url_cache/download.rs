@@ -26,7 +26,7 @@ use ossc_modeldir::recorded_objects;
 use ossc_origin::summarize_names;
 use ossc_sys::start_state;
 
-/// Replaces the progress bar.
+/// A function that shows the progress in place of the progress bar.
 type ShowProgress = Option<fn(&LoadProgress)>;
 
 /// Downloads the source's current version, unless the cache has it in any of its places.

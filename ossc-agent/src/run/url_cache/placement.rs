@@ -1,8 +1,9 @@
 //! Gives a version of a URL its model directory, and reserves that for the program.
 //!
-//! A complete copy in another place of the cache is used where it is. So is the copy of `download --cache`, which has
-//! more files than most programs choose, if the source is not asked or if its files cannot be linked. Any other
-//! version gets a directory of its own, which begins with hard links to the equal files of other versions.
+//! A complete copy in another place of the cache is used where it is. The copy that `download --cache` makes has more
+//! files than most programs choose. That copy is also used where it is, if the source is not asked or if the files
+//! cannot be linked. Any other version gets a directory of its own, which begins with hard links to the equal files of
+//! other versions.
 
 use std::collections::HashSet;
 use std::io;
@@ -65,8 +66,8 @@ pub(super) fn choose_dir(
         Err(error) => error,
     };
 
-    // The cache may be full, or the read-only one of an image. Any directory with all files serves then, but layers do
-    // not tell whether that of another choice has them.
+    // The cache may be full, or be the read-only cache of an image. Fall back to any directory that has all files.
+    // Compressed layers do not name their files, so for layers only a directory with a suitable choice of files counts.
     let others = if version.has_layers() { dirs::usable(cache) } else { dirs::everywhere(cache) };
     others.into_iter().find(reserve).ok_or(error)
 }

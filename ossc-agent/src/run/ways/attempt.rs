@@ -4,7 +4,7 @@ use crate::agent::Outcome;
 use crate::error::Error;
 use crate::run::program::Variables;
 
-/// How an attempt has ended. An `Err` beside it always ends `run`.
+/// How an attempt has ended. A way that returns `Err` instead always ends `run`.
 #[derive(Debug)]
 pub(in crate::run) enum Attempt {
     /// The program can start, with these additional environment variables.

@@ -124,8 +124,10 @@ impl LockDownloader<'_> {
         }
     }
 
-    /// Whether any program needs the download. The client of an engine in the background, or of a second server,
-    /// would have to begin its file again.
+    /// Whether any program needs the download.
+    ///
+    /// An engine in the background and a second server count, too. If the download stopped, their clients would have to
+    /// download the current file from its beginning.
     fn is_needed(&mut self) -> bool {
         let has_programs = self.locks.is_awaited() || program::is_alive(self.program);
         let has_joined_program = !has_programs && has_joined_program(&self.cache.model_dir());

@@ -1,7 +1,7 @@
 //! Compares the model directory with its source, and changes neither.
 //!
-//! A start would stop the running download, which may have the only copy of the model in its memory. So the coordinator
-//! asks here first.
+//! Starting a new load would stop the running downloader, which may hold the only copy of the model in its memory. The
+//! coordinator therefore first checks here whether the source has changed.
 
 use std::collections::{HashMap, HashSet};
 
@@ -21,12 +21,12 @@ pub(super) enum Difference {
     Additions,
     /// An update replaces or removes loaded files.
     Replacements {
-        /// One of them was edited, so the edit belongs to the old version.
+        /// Whether a user has edited one of these files. Such an edit belongs to the old version.
         has_edited_file: bool,
     },
 }
 
-/// Lists the source once. `loaded` has the objects of its URL that the directory has recorded.
+/// Lists the source once, and compares it with `loaded`, the objects that the directory has recorded for this URL.
 pub(super) fn compare(config: &Config, loaded: &[Object]) -> Difference {
     let Some(listing) = list(config) else { return Difference::Unknown };
 

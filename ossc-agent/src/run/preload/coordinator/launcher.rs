@@ -15,9 +15,9 @@ use ossc_sys::{procfs, unix_socket};
 
 /// How a launcher has exited.
 pub(super) enum Launched {
-    /// The model directory has all names. A downloader stays for as long as this socket is open.
+    /// Each file of the model exists, at least as a placeholder. The downloader runs while this socket is open.
     Ready { downloader: Option<OwnedFd> },
-    /// With this exit status.
+    /// The launcher has failed with this exit status.
     Failed(u8),
 }
 
@@ -48,7 +48,9 @@ pub(super) fn run(mut command: Command, connection: BorrowedFd<'_>) -> io::Resul
     Ok(Launched::Failed(status.unwrap_or(1).clamp(1, tree::MAX_STATUS)))
 }
 
-/// Stops the launcher, the downloader and the seeder, and waits until they exit. Their orphans are adopted later.
+/// Stops the launcher, the downloader and the seeder, and waits until they exit.
+///
+/// When a child exits, its own children become children of this process, so the loop searches again each time.
 pub(super) fn stop_children() {
     let is_child = |pid: &u32| procfs::parent_pid(*pid).is_ok_and(|parent| parent == std::process::id());
 

@@ -1,8 +1,9 @@
 //! Decides which version a process of the tree gets, and provides it.
 //!
-//! A version is kept while a process that has opened its weights lives, in any tree. Otherwise each start compares the
-//! directory with its source, and updates it. A look at a file decides nothing. `users` knows the processes of this
-//! tree, and a [`VersionLock`] shows those of all others.
+//! A tree is a program with all its descendants. The directory keeps its version while any process that has opened the
+//! weights is alive, in any tree. Otherwise each start of a program compares the directory with its source, and updates
+//! the directory. A "look", which only examines a file as `test -f` does, does not tie the process to a version.
+//! `users` tracks the processes of this tree, and a [`VersionLock`] reveals the processes of other trees.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
@@ -37,9 +38,9 @@ pub(super) enum Answer {
 /// What has to happen before a process continues.
 enum Action {
     Nothing,
-    /// A start that loads only this version.
+    /// Run the launcher, which may load only this version.
     Repeat(String),
-    /// A start that loads the source's version.
+    /// Run the launcher, which loads the source's current version.
     Update {
         keeps_edits: bool,
     },
@@ -48,31 +49,32 @@ enum Action {
 /// The model directory of a tree.
 pub(super) struct Model {
     model_dir: PathBuf,
-    /// Tells this model from others in the directory.
+    /// The model's URL, which distinguishes it from other models in the directory.
     url: String,
     settings: Settings,
-    /// The result of the last start that has succeeded.
+    /// The result of the launcher's last successful run.
     start: Option<Start>,
     users: Users,
-    /// Keeps the version for the processes that have opened a file, until one opens weights.
+    /// The lock that keeps the version from the moment a process opens a file until a process opens weights.
     starting_lock: Option<VersionLock>,
     /// The weights that the tree has read since its last restart.
     pass: Option<Pass>,
-    /// A comparison has failed. It is not repeated before an engine has run, because each one may take seconds.
+    /// Whether a comparison with the source has failed. A comparison may take seconds, so it is not repeated until a
+    /// process has opened weights.
     is_source_down: bool,
 }
 
 /// The weights that a server or a script has given to its workers, one after the other.
 struct Pass {
     version: String,
-    /// The file with which each worker has begun.
+    /// The names of the weight files with which the workers have begun.
     names: HashSet<String>,
 }
 
-/// What a start has provided.
+/// What a successful run of the launcher has provided.
 struct Start {
     version: String,
-    /// The [`Model::directory_version`], by which a start of any URL asks the downloader to stop.
+    /// The [`Model::directory_version`]. An update of any URL names this version to ask the downloader to stop.
     directory_version: String,
     /// The names and sizes of the files.
     files: HashMap<String, u64>,
@@ -165,7 +167,7 @@ impl Model {
         self.choose_for_new_start(request, is_served)
     }
 
-    /// The part of the rule for a tree in which no process keeps the version.
+    /// Continues [`Self::choose`] for a tree in which no process keeps the version.
     fn choose_for_new_start(&mut self, request: &Request, is_served: bool) -> Action {
         // A shell may list the folder before each worker.
         if request.access != Access::List {
@@ -193,7 +195,8 @@ impl Model {
         let may_have_users = self.has_started()
             || UsageLock::is_held(&self.model_dir)
             || VersionLock::is_in_use(&self.model_dir, &self.url);
-        // Nothing can be disturbed, so the start's own listing is the comparison.
+        // Without files or without users, an update disturbs nobody. The launcher lists the source anyway, so no
+        // separate comparison is needed.
         let Some(config) = self.settings.config().filter(|_| has_files && may_have_users) else {
             return Action::Update { keeps_edits: false };
         };
@@ -227,8 +230,10 @@ impl Model {
         }
     }
 
+    /// The version that the sender needs if it continues the work of earlier processes.
+    ///
     /// A server or a script may give each shard to a process of its own. A restart begins with a file that was read
-    /// before. A process that begins with other weights continues the work of the earlier ones, and needs their version.
+    /// before. A process that begins with other weights therefore continues the earlier work.
     fn version_of_unfinished_pass(&self, request: &Request) -> Option<String> {
         let pass = self.pass.as_ref().filter(|_| !self.users.is_empty())?;
         let size = *self.start.as_ref()?.files.get(&request.name)?;
@@ -237,7 +242,10 @@ impl Model {
         if is_continuation { Some(pass.version.clone()) } else { None }
     }
 
-    /// A listing by another user is a look, too: root's update would close the directory to the user of the engine.
+    /// Whether the request only examines the directory.
+    ///
+    /// Listing a directory that another user has loaded counts as a look, too. Otherwise root's listing would start an
+    /// update, which would close the directory to the engine's user.
     fn is_look(&self, request: &Request) -> bool {
         let is_from_other_user = || {
             let state = self.model_dir.join(STATE_DIR).metadata();
@@ -246,14 +254,14 @@ impl Model {
         request.access == Access::Look || request.access == Access::List && is_from_other_user()
     }
 
-    /// Whether a look finds all names of a model from this source, whoever has loaded it.
+    /// Whether each recorded file of this source exists in the directory, whoever has loaded it.
     fn shows_model(&self) -> bool {
         let objects = self.loaded_objects();
         let has_load = ossc_modeldir::is_locked(&self.model_dir);
         !objects.is_empty() && objects.iter().all(|object| has_name(&self.model_dir, &object.name, has_load))
     }
 
-    /// The objects of the source's URL that the directory has recorded. None if its state is closed to this user.
+    /// The objects that the directory has recorded for the source's URL. Empty if this user cannot read the records.
     fn loaded_objects(&self) -> Vec<Object> {
         let Some(config) = self.settings.config() else { return Vec::new() };
         recorded::objects(config, &self.model_dir, None).unwrap_or_default()
@@ -323,7 +331,8 @@ impl Model {
         let mut command = self.settings.launcher(options)?;
         command.env(OSSC_RUN_VERSION, serde_json::to_string(&chosen)?);
 
-        // With this lock of a standby, the waiting readers of the earlier start ask the next downloader.
+        // Take the lock of a standby downloader. While it is held, readers that were waiting for the previous
+        // downloader ask the next one.
         let hidden_files = File::open(self.model_dir.join(STATE_DIR).join(INCOMING_DIR)).ok();
         let _standby = hidden_files.filter(|folder| folder.lock_shared().is_ok());
         self.launch(command, connection)
@@ -353,7 +362,8 @@ impl Model {
         let downloader = match launcher::run(command, connection)? {
             Launched::Ready { downloader } => downloader,
             Launched::Failed(status) => {
-                // The downloader takes this process for a reader, but none has got an update that was stopped so early.
+                // The downloader does not roll the update back, because it mistakes this process for a reader. But the
+                // update was stopped before any process could read it, so it is rolled back here.
                 if !self.users.keeps_version() && reader_of_update(&self.model_dir).is_none() {
                     roll_back_update(&self.model_dir, "", NewFiles::Keep).ok();
                 }
@@ -371,15 +381,15 @@ impl Model {
 }
 
 impl Start {
-    /// Whether each file has its name, or a placeholder at which the process can wait.
+    /// Whether each file exists, or has a placeholder (a symbolic link) at which the sender can wait.
     fn serves(&self, request: &Request, model_dir: &Path) -> bool {
-        // The downloader of a failed update stays without its load.
+        // A downloader keeps running after its update has failed, so the directory's lock is checked, too.
         let has_downloader = self.downloader.as_ref().is_some_and(|socket| !is_closed(socket));
         let can_wait = has_downloader && ossc_modeldir::is_locked(model_dir) && !request.loses_library();
         self.files.keys().all(|name| has_name(model_dir, name, can_wait))
     }
 
-    /// False if the folder has been emptied. A start on the closed state of another user knows no files.
+    /// False if the folder has been emptied. True if the files are unknown, because another user's records are closed.
     fn has_any_file(&self, model_dir: &Path) -> bool {
         self.files.is_empty() || self.files.keys().any(|name| has_name(model_dir, name, true))
     }

@@ -17,7 +17,8 @@ use ossc_config::Preload;
 use ossc_preload::protocol::tree;
 use ossc_sys::unix_socket;
 
-/// How long the coordinator waits for a request, which is due at once. The library repeats one that is too late.
+/// How long the coordinator waits for a request. The library sends it right after connecting, and retries if it is
+/// late.
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest request of the library (`PATH_MAX`).
 const MAX_BYTES: usize = 4096;
@@ -33,7 +34,7 @@ pub(super) enum Access {
     Start,
     /// It opens a path.
     Open,
-    /// The library of release 0.6 does not tell.
+    /// The request comes from the library of release 0.6, which does not report the kind of access.
     Unknown,
 }
 
@@ -41,7 +42,7 @@ pub(super) enum Access {
 #[derive(Clone)]
 pub(super) struct Request {
     pub(super) access: Access,
-    /// Changes when the process executes another program.
+    /// A number that changes when the process executes another program.
     pub(super) program_id: u64,
     /// The path below the model directory.
     pub(super) name: String,

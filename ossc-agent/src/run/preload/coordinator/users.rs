@@ -1,8 +1,9 @@
 //! Tracks how the living processes of a tree use the model.
 //!
-//! A process that has opened weights keeps their version. A server reads its configuration before its workers open
-//! the weights, so a process that has opened another file keeps the version, too, but only until weights are opened.
-//! So a supervisor that has read the configuration does not keep it beyond the end of its engine.
+//! A process that has opened weights keeps their version, which means that the directory is not updated. A server reads
+//! its configuration before its workers open the weights. A process that has opened another file therefore keeps the
+//! version, too, but only until some process opens weights. This limit ensures that a supervisor that has read the
+//! configuration does not keep the version after its engine has exited.
 
 use std::collections::HashMap;
 
@@ -21,7 +22,7 @@ pub(super) enum Usage {
 }
 
 struct User {
-    /// Tells the process from a later one with the same id.
+    /// When the process started, which distinguishes it from a later process with the same id.
     start_time: u64,
     program_id: u64,
     usage: Usage,
@@ -42,7 +43,8 @@ impl Users {
             }
         }
 
-        // While the version is kept, nothing is compared with the source, so no later start can rely on this one.
+        // While the version is kept, the directory is not compared with the source. A process that starts or lists a
+        // folder during that time must therefore not count as compared (see `has_compared`).
         let awaits_reader = usage >= Usage::OpenedFile || !self.keeps_version();
 
         // The process may have exited, or be outside of this pid namespace.
@@ -54,7 +56,9 @@ impl Users {
         }
     }
 
-    /// Forgets what a process has done before it executed another program. A wrapper such as `env` passes its start on.
+    /// Forgets what a process did before it executed another program.
+    ///
+    /// [`Usage::Started`] is kept, because a wrapper such as `env` executes the program that it was started for.
     pub(super) fn notice_exec(&mut self, pid: u32, program_id: u64) {
         let has_executed = |user: &User| user.program_id != program_id && user.usage != Usage::Started;
         if self.0.get(&pid).is_some_and(has_executed) {

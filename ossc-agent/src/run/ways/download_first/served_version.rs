@@ -81,8 +81,10 @@ fn compare_records<'a>(served: &'a [Object], objects: &'a [Object], excluded: &[
     }
 }
 
-/// Compares without records. A load gives each file the modification time of its object, and restores that time after
-/// each write. Only a time after the file's creation proves nothing.
+/// Compares by modification times, for a user who cannot read the agent's records.
+///
+/// A load gives each file the modification time of its object, and restores that time after each write. A different
+/// time therefore proves another version, unless it is later than the file's creation and may come from a write.
 fn compare_times<'a>(model_dir: &Path, objects: &'a [Object]) -> Difference<'a> {
     let has_other_time = |object: &&Object| {
         let Ok(file) = fs::metadata(model_dir.join(&object.name)) else { return false };

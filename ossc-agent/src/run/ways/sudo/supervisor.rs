@@ -161,8 +161,9 @@ async fn next_shutdown(signals: &mut Signals) -> Signal {
     }
 }
 
-/// Continues sudo whenever it stops. It stops along with its child, and would then miss that the child continues or
-/// exits.
+/// Sends SIGCONT to sudo whenever it stops.
+///
+/// sudo stops along with its child. While it is stopped, it would not notice that the child continues or exits.
 async fn keep_running(sudo: Pid) {
     let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
     loop {
