@@ -85,10 +85,10 @@ impl ShownFiles {
     /// files, or if no process blocks the readers of such files.
     pub(super) fn are_lost(&self) -> bool {
         let is_any_hidden = self.paths.iter().any(|path| !path.exists());
-        is_any_hidden || (is_abandoned(&self.model_dir) && self.show_holes())
+        is_any_hidden || (is_abandoned(&self.model_dir) && self.has_visible_holes())
     }
 
-    fn show_holes(&self) -> bool {
+    fn has_visible_holes(&self) -> bool {
         let Some(blobs) = &self.blobs else { return has_holes(&self.model_dir) };
         let Ok(entries) = fs::read_dir(blobs) else { return false };
         entries.flatten().map(|entry| entry.path()).any(|path| path.is_symlink() && is_incomplete(&path))

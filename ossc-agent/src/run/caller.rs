@@ -73,14 +73,15 @@ pub(crate) fn hide_command(command: &[OsString]) {
 
     let mut arguments: Vec<_> = env::args_os().collect();
     arguments.truncate(arguments.len().saturating_sub(command.len()));
-    let (Ok(program), [name, options @ ..]) = (env::current_exe(), &arguments[..]) else { return };
+    let Ok(program) = env::current_exe() else { return };
+    let [name, options @ ..] = &arguments[..] else { return };
 
     let encode = |word: &OsString| percent_encode(word.as_bytes(), ESCAPED).to_string();
     let words: Vec<_> = command.iter().map(encode).collect();
 
-    let mut again = Command::new(program);
-    again.arg0(name).args(options).arg(PLACEHOLDER).env(OSSC_RUN_COMMAND, words.join("\n"));
-    drop(start_state::restore(&mut again).exec());
+    let mut relaunch = Command::new(program);
+    relaunch.arg0(name).args(options).arg(PLACEHOLDER).env(OSSC_RUN_COMMAND, words.join("\n"));
+    drop(start_state::restore(&mut relaunch).exec());
 
     // The failed call has restored the initial signal mask. With that mask, `run` still works.
     ossc_sys::signals::unblock().ok();

@@ -93,7 +93,10 @@ pub(super) struct PlanFacts {
 /// The ways to try, in order. If none of them works, the launcher chooses again without privileges.
 pub(super) fn choose(facts: &Facts, plan: Option<PlanFacts>) -> Vec<Way> {
     let fallback = facts.way_without_library();
-    let Some(plan) = plan.filter(|_| facts.needs_plan()) else { return vec![fallback] };
+    let Some(plan) = plan else { return vec![fallback] };
+    if !facts.needs_plan() {
+        return vec![fallback];
+    }
 
     // On the disk, an agent and the locks of a hub's client start the program as soon as the library would.
     let starts_sooner = fallback == Way::DownloadFirst

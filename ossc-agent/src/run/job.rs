@@ -140,7 +140,7 @@ impl Helpers {
             let is_secret = secrets.iter().any(|secret| secret.to_bytes() == name.as_bytes());
             // The program's command line may contain a token.
             let is_for_launcher =
-                [OSSC_RUN_COMMAND, OSSC_RUN_VERSION, OSSC_RUN_ROLE].iter().any(|it| name == it);
+                [OSSC_RUN_COMMAND, OSSC_RUN_VERSION, OSSC_RUN_ROLE].iter().any(|variable| name == variable);
             !is_secret && !is_for_launcher
         };
 

@@ -71,7 +71,7 @@ impl Launcher<'_> {
         warnings::warn_about_settings(self.flags, &model.config);
 
         for model_index in 1..model.config.run.model_count {
-            if let Next::Exit(outcome) = self.provide_further(model_index)? {
+            if let Next::Exit(outcome) = self.provide_additional_model(model_index)? {
                 return Ok(outcome);
             }
         }
@@ -112,7 +112,7 @@ impl Launcher<'_> {
     }
 
     /// Provides a model other than the first, such as a draft model.
-    fn provide_further(&self, model_index: usize) -> Result<Next, Error> {
+    fn provide_additional_model(&self, model_index: usize) -> Result<Next, Error> {
         let flags = Flags { model_index, ..self.flags.clone() };
         let mut model = Model::read(&flags, self.environment)?;
 

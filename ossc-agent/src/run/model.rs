@@ -78,7 +78,7 @@ impl Model {
             if let Some(SourceAnswer::Listed(listing)) = answer
                 && config.hub_cache.is_none()
             {
-                return Ok(describe(&Plan::for_version(config, listing)?));
+                return Ok(plan_facts(&Plan::for_version(config, listing)?));
             }
 
             let mut telemetry = Telemetry::default();
@@ -89,7 +89,7 @@ impl Model {
             match ossc_load::plan_from(answer.take(), config, purpose, telemetry.observers.clone()).await {
                 Ok(mut plan) => {
                     *answer = plan.answer.take();
-                    Ok(describe(&plan))
+                    Ok(plan_facts(&plan))
                 }
                 Err(error) => {
                     *answer = Some(SourceAnswer::Failed(error));
@@ -121,7 +121,7 @@ impl Model {
     }
 }
 
-fn describe(plan: &Plan<'_>) -> Option<PlanFacts> {
+fn plan_facts(plan: &Plan<'_>) -> Option<PlanFacts> {
     if !plan.uses_source() {
         return None;
     }

@@ -69,8 +69,8 @@ pub(super) fn is_alive(program: u32) -> bool {
 
     // The standard input becomes readable when the last process closes its other end.
     let input = io::stdin();
-    let is_input_open =
-        poll(&mut [PollFd::new(input.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO) == Ok(0);
+    let ready_count = poll(&mut [PollFd::new(input.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO);
+    let is_input_open = ready_count == Ok(0);
     let has_processes = is_input_open || has_process_with(&format!("{OSSC_RUN_PID}={program}\0"));
 
     if standard_error::is_last_writer() || (!has_processes && io::stderr().is_terminal()) {

@@ -112,7 +112,8 @@ impl Timer {
     fn run(mut self) {
         loop {
             std::thread::sleep(TICK);
-            if !procfs::is_alive(self.program) || self.activity.now.saturating_sub(self.waited) >= MAX_START {
+            let working_time = self.activity.now.saturating_sub(self.waited);
+            if !procfs::is_alive(self.program) || working_time >= MAX_START {
                 return;
             }
 
@@ -179,7 +180,8 @@ impl Timer {
 
     /// Logs a guess, once for each port.
     fn log_guess(&mut self, guess: Guess) {
-        if self.guessed_port.replace(guess.port) != Some(guess.port) {
+        let previous_port = self.guessed_port.replace(guess.port);
+        if previous_port != Some(guess.port) {
             self.log(guess.idle_since.unwrap_or(guess.listens_at), Evidence::Guess(guess.port));
         }
     }

@@ -149,7 +149,8 @@ pub(crate) fn load(settings: ModelSettings, sidecar: &Helpers) -> Result<(), Err
 
         let download = download_from(answer, &spec, Target::ModelDir, &mut observer, &mut monitor).await?;
         log_completion(&download);
-        Ok(observer.stop.finish().await.is_none() && download.is_complete)
+        let is_stopped = observer.stop.finish().await.is_some();
+        Ok(download.is_complete && !is_stopped)
     })?;
 
     if is_complete && config.peers.is_some() {
@@ -167,7 +168,9 @@ impl DownloadObserver for Observer {
     async fn planned(&mut self, plan: &mut Plan<'_>) -> Result<(), LoadError> {
         let spec = plan.spec();
         let model_dir = plan.destination.model_dir();
-        let missing = total_size(plan.listing.objects.iter().filter(|it| !model_dir.join(&it.name).exists()));
+        let missing_objects =
+            plan.listing.objects.iter().filter(|object| !model_dir.join(&object.name).exists());
+        let missing = total_size(missing_objects);
 
         check_disk(spec.copy_rule, model_dir, missing)
             .map_err(|reason| LoadError::NoCopy { model_dir: model_dir.to_owned(), reason })?;
@@ -190,7 +193,10 @@ impl DownloadObserver for Observer {
 /// Refuses to take disk space that `--disk-copy` withholds. The engine's `run` may keep the model only in memory.
 fn check_disk(rule: CopyRule, model_dir: &Path, missing: u64) -> Result<(), NoCopy> {
     let space = model_dir.ancestors().find_map(|path| File::open(path).and_then(FreeSpace::of).ok());
-    let room = space.and_then(|space| Some(space.bytes?.saturating_sub(space.total / 100 * RESERVE_PERCENT)));
+    let room = space.and_then(|space| {
+        let reserve = space.total / 100 * RESERVE_PERCENT;
+        Some(space.bytes?.saturating_sub(reserve))
+    });
 
     match rule {
         CopyRule::Never => Err(NoCopy::Declined),

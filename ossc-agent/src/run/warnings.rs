@@ -60,7 +60,8 @@ pub(super) fn warn_about_options(
     }
 
     for option in agent_options {
-        if *option != EXPIRE_TIME || lacks_library {
+        let is_followed_by_library = *option == EXPIRE_TIME && !lacks_library;
+        if !is_followed_by_library {
             let why = explain(None, &reasons.no_agent);
             tracing::warn!(event = "option_ignored", "{option} has no effect here: {why}");
         }

@@ -46,8 +46,8 @@ pub(crate) fn attach(program: u32, start_log: StartLog) -> io::Result<Infallible
 
 /// The arguments of a process.
 pub(super) fn read_command(pid: u32) -> io::Result<Vec<OsString>> {
-    let words = fs::read(format!("/proc/{pid}/cmdline"))?;
-    let words = words.strip_suffix(&[0]).unwrap_or(&words).split(|byte| *byte == 0);
+    let cmdline = fs::read(format!("/proc/{pid}/cmdline"))?;
+    let words = cmdline.strip_suffix(&[0]).unwrap_or(&cmdline).split(|byte| *byte == 0);
     Ok(words.map(|word| OsStr::from_bytes(word).to_owned()).collect())
 }
 
@@ -140,8 +140,8 @@ impl Settings {
     }
 
     fn resolve(&self, config: Option<PathBuf>) -> Result<Config, ossc_config::Error> {
-        let own: Vec<_> = env::vars_os().collect();
-        let own = own.iter().filter_map(|(name, value)| Some((name.to_str()?, value.to_str()?)));
+        let variables: Vec<_> = env::vars_os().collect();
+        let own = variables.iter().filter_map(|(name, value)| Some((name.to_str()?, value.to_str()?)));
         let adopted = self.adopted.iter().map(|(name, value)| (name.as_str(), value.as_str()));
         let environment = Environment::from_iter(own.chain(adopted)).without_foreign_source();
 

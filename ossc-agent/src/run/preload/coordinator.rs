@@ -103,7 +103,9 @@ impl Coordinator {
             }
 
             if has_request {
-                if self.answer(unix_socket::accept(listener)?)? == Next::Exit {
+                let connection = unix_socket::accept(listener)?;
+                let next = self.answer(connection)?;
+                if next == Next::Exit {
                     return Ok(());
                 }
             } else if !self.is_needed() {
@@ -119,7 +121,8 @@ impl Coordinator {
 
         // A signal only ends the wait early.
         poll(&mut sockets, POLL_INTERVAL_MS).ok();
-        sockets[0].any() == Some(true)
+        let listener_poll = &sockets[0];
+        listener_poll.any() == Some(true)
     }
 
     /// Whether a process of the tree is alive.
@@ -137,7 +140,8 @@ impl Coordinator {
         }
 
         let has_process = |Served { tree, .. }: &Served| {
-            tree.split('-').next().and_then(|root| root.parse().ok()).is_some_and(procfs::is_alive)
+            let root_pid: Option<u32> = tree.split('-').next().and_then(|root| root.parse().ok());
+            root_pid.is_some_and(procfs::is_alive)
                 || program::has_process_with(&format!("{}={tree}\0", tree::VARIABLE))
         };
         !self.members.is_empty() || self.served.as_ref().is_some_and(has_process)
@@ -173,14 +177,14 @@ impl Coordinator {
             ossc_modeldir::admit_group(&self.model_dir, request.sender.gid()).ok();
         }
 
-        let (byte, lock, next) = match answer {
+        let (reply, lock, next) = match answer {
             Answer::Ready(lock) => (request.ready(), lock, Next::Serve),
             Answer::Failed(status) if served.model.has_started() => (status, None, Next::Serve),
             Answer::Failed(status) => (status, None, Next::Exit),
         };
         let descriptors: Vec<_> = lock.iter().map(AsFd::as_fd).collect();
         // The process may have exited meanwhile.
-        unix_socket::send(connection.as_fd(), &[byte], &descriptors, false).ok();
+        unix_socket::send(connection.as_fd(), &[reply], &descriptors, false).ok();
 
         self.members.push(connection);
         Ok(next)

@@ -50,7 +50,7 @@ pub(crate) fn run(
     report_error: impl FnOnce(&Error) -> u8,
 ) {
     let earlier_commit = Destination::of(config).version();
-    let mut patience = Duration::ZERO;
+    let mut max_wait = Duration::ZERO;
 
     let result = block_on(async {
         let mut program = Program { helpers, stop: StopSignals::listen()?, standby_lock: None };
@@ -59,14 +59,14 @@ pub(crate) fn run(
         if !program.has_started() {
             return tell_launcher(config, result);
         }
-        patience = if program.stop.received.is_some() { STOP_GRACE } else { Duration::MAX };
+        max_wait = if program.stop.received.is_some() { STOP_GRACE } else { Duration::MAX };
         log_end(result)
     });
 
     if let Err(error) = result {
         Report::Failed(report_error(&error)).send();
     }
-    withdraw_after_program(config, helpers.program, patience, earlier_commit.as_deref());
+    withdraw_after_program(config, helpers.program, max_wait, earlier_commit.as_deref());
 }
 
 /// Downloads until the model is complete, or no process of the program needs it. Returns `None` if this process has
@@ -79,7 +79,7 @@ async fn download(
     let mut spec = LoadSpec::clone(config);
 
     loop {
-        let Ended { result, version, obstacle } = attempt(config, &spec, answer.take(), program).await;
+        let AttemptEnd { result, version, obstacle } = attempt(config, &spec, answer.take(), program).await;
         if program.stop.received.is_some() && !program.has_started() {
             Report::Interrupted.send();
             return None;
@@ -93,7 +93,9 @@ async fn download(
                 spec.in_memory = true;
             }
             Err(LoadError::ModelDir(Busy { .. })) => {
-                if !program.stand_by(config, &server::identity(config, &version)).await {
+                let identity = server::identity(config, &version);
+                let must_continue_load = program.stand_by(config, &identity).await;
+                if !must_continue_load {
                     Report::Declined(BUSY.to_owned()).send();
                     return None;
                 }
@@ -113,7 +115,7 @@ async fn download(
 }
 
 /// How one attempt at the download has ended.
-struct Ended {
+struct AttemptEnd {
     result: Result<Download, LoadError>,
     /// The version of the listed objects.
     version: String,
@@ -126,7 +128,7 @@ async fn attempt(
     spec: &LoadSpec,
     answer: Option<SourceAnswer>,
     program: &mut Program<'_>,
-) -> Ended {
+) -> AttemptEnd {
     let mut monitor = Monitor::start(config);
     let mut observer = Observer {
         config,
@@ -147,7 +149,7 @@ async fn attempt(
         server.record_opens();
         server.learner.save();
     }
-    Ended { result, version: observer.version, obstacle: observer.obstacle }
+    AttemptEnd { result, version: observer.version, obstacle: observer.obstacle }
 }
 
 /// Tells the launcher why its program has not started on the library. Returns an error that no other way can avoid.
@@ -187,15 +189,15 @@ fn log_end(result: Result<Download, Error>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Waits at most `patience` for `program` to exit, and then withdraws what an incomplete load has shown to it: an
+/// Waits at most `max_wait` for `program` to exit, and then withdraws what an incomplete load has shown to it: an
 /// update, or placeholders in a hub cache. `commit` is where the hub's branch was before the load.
-fn withdraw_after_program(config: &Config, program: u32, patience: Duration, commit: Option<&str>) {
+fn withdraw_after_program(config: &Config, program: u32, max_wait: Duration, commit: Option<&str>) {
     let destination = Destination::of(config);
     let began = Instant::now();
     // The download's signal handlers are still installed, and would swallow these signals.
     start_state::restore_actions([Signal::SIGINT, Signal::SIGTERM]).ok();
 
-    while began.elapsed() < patience && destination.has_load_to_withdraw(config) {
+    while began.elapsed() < max_wait && destination.has_load_to_withdraw(config) {
         if !program::is_alive(program) {
             return destination.withdraw_load(config, commit);
         }
@@ -237,8 +239,14 @@ impl Program<'_> {
 
     /// Whether the downloader of another program holds the same lock.
     fn has_standbys(&self) -> bool {
-        // A failed conversion releases the lock (flock(2)), so it is taken again.
-        self.standby_lock.as_ref().is_some_and(|lock| lock.try_lock().is_err() && lock.lock_shared().is_ok())
+        let Some(lock) = &self.standby_lock else { return false };
+        let is_only_holder = lock.try_lock().is_ok();
+        if is_only_holder {
+            return false;
+        }
+
+        // A failed conversion to an exclusive lock releases the shared lock (flock(2)), so it is taken again.
+        lock.lock_shared().is_ok()
     }
 
     /// Waits until the other load ends, and starts the program if that load serves the same files. Returns whether this
@@ -279,12 +287,12 @@ struct Observer<'a, 'p> {
     config: &'a Config,
     program: &'a mut Program<'p>,
     readers: GateMetrics,
-    /// See [`Ended::version`].
+    /// See [`AttemptEnd::version`].
     version: String,
     shared_order: Option<Vec<u8>>,
     serving: Option<(Arc<Server>, HeaderPrefetch)>,
     is_in_memory: bool,
-    /// See [`Ended::obstacle`].
+    /// See [`AttemptEnd::obstacle`].
     obstacle: Option<String>,
 }
 

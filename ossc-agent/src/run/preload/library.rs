@@ -96,16 +96,19 @@ fn is_static(command: &[OsString]) -> Option<bool> {
     let mut head = [0; 1024];
     File::open(path).ok()?.read_at(&mut head, 0).ok()?;
 
-    let count = head[ELF_COUNT_OFFSET].into();
-    let mut headers = head[ELF_HEADERS_OFFSET..].chunks(ELF_HEADER_BYTES).take(count);
-    Some(head.starts_with(b"\x7fELF") && !headers.any(|header| header.starts_with(&PT_INTERP)))
+    let header_count: usize = head[ELF_COUNT_OFFSET].into();
+    let mut headers = head[ELF_HEADERS_OFFSET..].chunks(ELF_HEADER_BYTES).take(header_count);
+    let has_dynamic_linker = headers.any(|header| header.starts_with(&PT_INTERP));
+    let is_elf = head.starts_with(b"\x7fELF");
+    Some(is_elf && !has_dynamic_linker)
 }
 
 /// Whether the directory is on a file system that several machines may mount.
 fn may_be_shared(model_dir: &Path) -> bool {
     let mut folders = model_dir.ancestors().chain([".".as_ref()]);
     let file_system = folders.find_map(|path| File::open(path).and_then(FileSystem::of).ok());
-    matches!(file_system, Some(FileSystem::Other(name)) if !["overlayfs", "zfs", "f2fs"].contains(&name))
+    let local_file_systems = ["overlayfs", "zfs", "f2fs"];
+    matches!(file_system, Some(FileSystem::Other(name)) if !local_file_systems.contains(&name))
 }
 
 /// Installs the library in the user's cache. Falls back to the temporary directory, because a container may have no
@@ -128,7 +131,8 @@ fn install_in(folder: &Path) -> io::Result<PathBuf> {
 
     // The owner of such a folder could replace the code, as after `sudo -E`.
     let trusted_users = [0, geteuid().as_raw()];
-    let is_foreign = |folder: &Path| folder.metadata().is_ok_and(|it| !trusted_users.contains(&it.uid()));
+    let is_foreign =
+        |folder: &Path| folder.metadata().is_ok_and(|metadata| !trusted_users.contains(&metadata.uid()));
     if folder.ancestors().take(4).any(is_foreign) {
         return Err(io::Error::other("it belongs to another user"));
     }
@@ -148,8 +152,9 @@ fn install_in_temp_dir() -> io::Result<PathBuf> {
     DirBuilder::new().mode(0o755).create(&folder).ok();
 
     let metadata = folder.symlink_metadata()?;
-    let is_private =
-        metadata.is_dir() && metadata.uid() == geteuid().as_raw() && metadata.mode() & 0o022 == 0;
+    let is_own = metadata.uid() == geteuid().as_raw();
+    let is_writable_by_others = metadata.mode() & 0o022 != 0;
+    let is_private = metadata.is_dir() && is_own && !is_writable_by_others;
     if is_private { install_in(&folder) } else { Err(io::ErrorKind::PermissionDenied.into()) }
 }
 

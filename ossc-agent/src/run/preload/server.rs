@@ -54,8 +54,11 @@ pub(super) type Identity = [u8; 32];
 
 /// Identifies a load by its sources, and the `version` of its listed objects.
 pub(super) fn identity(config: &Config, version: &str) -> Identity {
-    let sources: Vec<_> =
-        config.sources.iter().map(|it| (it.bucket_id(), it.endpoint.trim_end_matches('/'))).collect();
+    let sources: Vec<_> = config
+        .sources
+        .iter()
+        .map(|source| (source.bucket_id(), source.endpoint.trim_end_matches('/')))
+        .collect();
     blake3::hash(format!("{sources:?} {version}").as_bytes()).into()
 }
 
@@ -137,7 +140,8 @@ impl HeldReader {
 
     /// Fails the program's call, unless that has happened already.
     fn deny(&self) {
-        if !self.is_denied.swap(true, Ordering::Relaxed) {
+        let was_denied = self.is_denied.swap(true, Ordering::Relaxed);
+        if !was_denied {
             self.readers.on_denied();
             reply(&self.socket, FAILED);
         }
@@ -284,8 +288,10 @@ impl Server {
     /// Releases the readers of a file that was published, or is complete in memory.
     pub(super) fn release(&self, object: &Object) {
         let Some(file) = self.model.find(&object.name) else { return };
-        lock(&self.waiting)
-            .retain(|(id, reader)| *id != file.id() || !reply_with_bytes(&reader.socket, file, None));
+        lock(&self.waiting).retain(|(id, reader)| {
+            let is_answered = *id == file.id() && reply_with_bytes(&reader.socket, file, None);
+            !is_answered
+        });
 
         if !file.is_anonymous() {
             self.watch_first_open(file);

@@ -55,8 +55,10 @@ fn had_bytecode(package: &Path, prefix: Option<&str>, began: SystemTime) -> bool
 
     let mut bytecode =
         files.flatten().filter(|file| file.file_name().to_string_lossy().starts_with("__init__."));
-    bytecode
-        .any(|file| file.metadata().and_then(|metadata| metadata.modified()).is_ok_and(|time| time < began))
+    bytecode.any(|file| {
+        let modified = file.metadata().and_then(|metadata| metadata.modified());
+        modified.is_ok_and(|time| time < began)
+    })
 }
 
 /// The top-level package of a library that is an extension module (PEP 3149). Other libraries are also loaded without

@@ -29,7 +29,7 @@ use ossc_sys::file_tree::FileTree;
 use ossc_sys::procfs;
 
 /// The mode of each folder.
-const PRIVATE: u32 = 0o700;
+const PRIVATE_MODE: u32 = 0o700;
 /// The unit of `st_blocks` (stat(2)).
 pub(super) const BLOCK_BYTES: u64 = 512;
 /// The file that contains the URL. Its lock protects the directories, and its modification time is their last use.
@@ -55,9 +55,9 @@ impl<'a> LockedFolder<'a> {
     pub(super) fn lock(cache: &'a UrlCache, url: &str) -> io::Result<Self> {
         let folder = &cache.folder;
         create_public_dirs(folder.parent().unwrap_or(folder), |_| ())?;
-        DirBuilder::new().recursive(true).mode(PRIVATE).create(folder)?;
+        DirBuilder::new().recursive(true).mode(PRIVATE_MODE).create(folder)?;
         // Kubernetes opens the folders of a volume to its `fsGroup`. Only their owner can close them again.
-        fs::set_permissions(folder, Permissions::from_mode(PRIVATE)).ok();
+        fs::set_permissions(folder, Permissions::from_mode(PRIVATE_MODE)).ok();
 
         let mut lock = open_for_lock(&folder.join(URL_FILE))?;
         lock.lock()?;
@@ -69,10 +69,16 @@ impl<'a> LockedFolder<'a> {
 
     /// Creates an empty directory without a version. An unused directory that has its number moves to a higher one.
     pub(super) fn create(&self) -> io::Result<VersionDir> {
-        let dir = self.lowest(|dir| !dir.path.exists() || (!dir.is_in_use() && self.move_away(dir)));
+        let dir = self.lowest(|dir| {
+            if !dir.path.exists() {
+                return true;
+            }
+            // The number becomes free if its unused directory can be moved away.
+            !dir.is_in_use() && self.move_away(dir)
+        });
 
         ignore_missing(fs::remove_file(dir.version_file()))?;
-        DirBuilder::new().mode(PRIVATE).create(&dir.path)?;
+        DirBuilder::new().mode(PRIVATE_MODE).create(&dir.path)?;
         Ok(dir)
     }
 
@@ -136,7 +142,7 @@ pub(super) fn in_folder(folder: &Path) -> Vec<VersionDir> {
 
 /// The directories that this user's starts may change and remove, for all choices of files.
 pub(super) fn own(cache: &UrlCache) -> Vec<VersionDir> {
-    let is_own = |path: &&PathBuf| path.metadata().is_ok_and(|it| it.uid() == geteuid().as_raw());
+    let is_own = |path: &&PathBuf| path.metadata().is_ok_and(|metadata| metadata.uid() == geteuid().as_raw());
 
     let mut dirs = in_folder(&cache.folder);
     dirs.extend(cache.legacy_dirs.iter().filter(is_own).cloned().map(VersionDir::legacy));

@@ -102,15 +102,17 @@ fn may_succeed_with_fewer_files(error: &Error, whole: Option<&Version>) -> bool 
 
 /// Names the files and top-level folders that `part` lacks. Omits those that the user's patterns exclude from `whole`.
 fn describe_skipped(part: &Version, whole: Option<&Version>) -> String {
-    let unwanted: HashSet<_> = whole.iter().flat_map(|whole| &whole.excluded).map(|it| &it.name).collect();
-    let skipped: Vec<&Object> = part.excluded.iter().filter(|it| !unwanted.contains(&it.name)).collect();
+    let unwanted: HashSet<_> =
+        whole.iter().flat_map(|whole| &whole.excluded).map(|object| &object.name).collect();
+    let skipped: Vec<&Object> =
+        part.excluded.iter().filter(|object| !unwanted.contains(&object.name)).collect();
     if skipped.is_empty() {
         // The listing does not name the files in compressed layers.
         return "the files that engines do not read, if it has any".to_owned();
     }
 
     let top_level: BTreeSet<_> =
-        skipped.iter().filter_map(|it| it.name.split_inclusive('/').next()).collect();
+        skipped.iter().filter_map(|object| object.name.split_inclusive('/').next()).collect();
     let names: Vec<_> = top_level.into_iter().map(escape_control).collect();
     let size = ByteSize(total_size(skipped));
     format!("{} ({size})", summarize_names(&names, names.len()))
@@ -155,8 +157,9 @@ pub(crate) fn newest(config: &Config) -> Result<LoadSpec, Error> {
     let newest = dirs::everywhere(cache).into_iter().next().ok_or(Error::NotCached { url: config.url() })?;
 
     let objects = recorded_objects(&newest.path).unwrap_or_default();
-    let has_safetensors =
-        |prefix| objects.iter().any(|it| it.name.starts_with(prefix) && it.name.ends_with(".safetensors"));
+    let has_safetensors = |prefix| {
+        objects.iter().any(|object| object.name.starts_with(prefix) && object.name.ends_with(".safetensors"))
+    };
 
     let weights = if newest.has_prefix(&cache.all_files_prefix) {
         Weights::All

@@ -50,6 +50,7 @@ pub(crate) struct Entry {
 pub(crate) fn list(roots: &[PathBuf]) -> Vec<Entry> {
     // An entry that is listed twice would count as its own earlier version.
     let roots: BTreeSet<_> = roots.iter().flat_map(fs::canonicalize).collect();
+    // Places and entries that cannot be read are skipped.
     let folders = roots.iter().flat_map(fs::read_dir).flatten().flatten();
 
     let mut entries = Vec::new();
@@ -172,9 +173,10 @@ pub(crate) fn explain(error: &Error) -> String {
 
     let device = |path: &Path| path.ancestors().find_map(|above| Some(above.metadata().ok()?.dev()));
     let entries = list(&roots);
-    let unused = entries.iter().rev().filter(|it| !it.is_in_use && device(&it.model_dir) == device(path));
+    let unused =
+        entries.iter().rev().filter(|entry| !entry.is_in_use && device(&entry.model_dir) == device(path));
     let named: Vec<_> =
-        unused.take(MAX_NAMED).map(|it| format!("{} ({})", it.url, ByteSize(it.bytes))).collect();
+        unused.take(MAX_NAMED).map(|entry| format!("{} ({})", entry.url, ByteSize(entry.bytes))).collect();
     if named.is_empty() {
         return message;
     }

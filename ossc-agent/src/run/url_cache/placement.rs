@@ -82,8 +82,10 @@ fn reserve_if_complete(cache: &UrlCache, dir: &VersionDir, version: &Version) ->
             && dir.has_version(&version.name())
             && dir.objects().is_some_and(|files| compare_read_only(&dir.path, &files).is_some())
     } else {
-        let listed: HashSet<_> = version.objects.iter().chain(&version.excluded).map(|it| &it.name).collect();
-        recorded_objects(&dir.path).is_ok_and(|files| files.iter().all(|it| listed.contains(&it.name)))
+        let listed: HashSet<_> =
+            version.objects.iter().chain(&version.excluded).map(|object| &object.name).collect();
+        recorded_objects(&dir.path)
+            .is_ok_and(|files| files.iter().all(|object| listed.contains(&object.name)))
             && compare_read_only(&dir.path, &version.objects).is_some()
     };
 
@@ -101,8 +103,8 @@ fn reserve_own_dir(
     version: &Version,
     contents: Contents,
 ) -> Result<VersionDir, Error> {
-    let failed = |source: io::Error| Error::Cache { path: cache.folder.clone(), source };
-    let folder = LockedFolder::lock(cache, &config.url()).map_err(failed)?;
+    let cache_error = |source: io::Error| Error::Cache { path: cache.folder.clone(), source };
+    let folder = LockedFolder::lock(cache, &config.url()).map_err(cache_error)?;
     let name = version.name();
 
     // A directory whose load never laid out the files may lack links and space. It may have unpacked layers, though.
@@ -117,7 +119,7 @@ fn reserve_own_dir(
         }
         dir
     } else {
-        let dir = folder.create().map_err(failed)?;
+        let dir = folder.create().map_err(cache_error)?;
         if contents == Contents::EqualFiles {
             match fill(cache, &dir, version).inspect_err(|_| discard(&dir))? {
                 Filled::Except { bytes } => missing_bytes = bytes,
@@ -127,11 +129,11 @@ fn reserve_own_dir(
                 }
             }
         }
-        dir.set_version(&name).map_err(failed)?;
+        dir.set_version(&name).map_err(cache_error)?;
         dir
     };
 
-    dir.reserve_for_program().map_err(failed)?;
+    dir.reserve_for_program().map_err(cache_error)?;
     folder.prune();
     if needs_space_of_unused(cache, missing_bytes, version.objects.len()) {
         folder.remove_unused();
@@ -186,11 +188,12 @@ fn find_unlinked_files(
     version: &Version,
 ) -> Option<(VersionDir, Vec<Object>)> {
     let for_engines = cache.for_engines()?;
-    let listed: HashSet<_> = version.objects.iter().map(|it| (&it.name, it.etag.as_str())).collect();
+    let listed: HashSet<_> =
+        version.objects.iter().map(|object| (&object.name, object.etag.as_str())).collect();
 
     for copy in dirs::everywhere(cache).into_iter().filter(|copy| copy.has_prefix(&for_engines.dir_prefix)) {
         let Some(mut files) = copy.objects() else { continue };
-        if !files.iter().all(|it| listed.contains(&(&it.name, it.etag.as_str()))) {
+        if !files.iter().all(|object| listed.contains(&(&object.name, object.etag.as_str()))) {
             continue;
         }
 

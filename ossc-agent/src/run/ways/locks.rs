@@ -73,7 +73,8 @@ fn download_behind_locks(
         let stop = StopSignals::listen()?;
         let mut downloader =
             LockDownloader { cache, locks, program, stop, is_announced: has_other_download, wait_mark: None };
-        log_completion(&with_monitor(config, answer, &mut downloader).await?);
+        let download = with_monitor(config, answer, &mut downloader).await?;
+        log_completion(&download);
 
         // Such a client moves each blob into its snapshot, which leaves files to remove when it is done.
         if cache.has_no_symlinks && downloader.stop.received.is_none() {
@@ -112,7 +113,9 @@ impl LockDownloader<'_> {
     /// Links the objects that another repository of the cache has, and removes them from the download.
     fn link_shared_blobs(&mut self, objects: &mut Vec<Object>) {
         // Without Xet, the client keeps the files of repositories apart.
-        if Environment::from_process().get("HF_HUB_DISABLE_XET").and_then(parse_bool) == Some(true) {
+        let is_xet_disabled =
+            Environment::from_process().get("HF_HUB_DISABLE_XET").and_then(parse_bool) == Some(true);
+        if is_xet_disabled {
             return;
         }
 

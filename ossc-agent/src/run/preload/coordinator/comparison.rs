@@ -33,7 +33,8 @@ pub(super) fn compare(config: &Config, loaded: &[Object]) -> Difference {
     let listed: HashMap<_, _> = listing.objects.iter().map(|object| (&object.name, &object.etag)).collect();
     let excluded: HashSet<_> = listing.excluded.iter().map(|object| &object.name).collect();
     let is_replaced = |object: &&Object| {
-        !excluded.contains(&object.name) && listed.get(&object.name) != Some(&&object.etag)
+        let is_unchanged = listed.get(&object.name) == Some(&&object.etag);
+        !is_unchanged && !excluded.contains(&object.name)
     };
     let replaced: Vec<_> = loaded.iter().filter(is_replaced).cloned().collect();
     if !replaced.is_empty() {
@@ -41,7 +42,10 @@ pub(super) fn compare(config: &Config, loaded: &[Object]) -> Difference {
     }
 
     let loaded_names: HashSet<_> = loaded.iter().map(|object| &object.name).collect();
-    let is_added = |object: &Object| !object.name.ends_with('/') && !loaded_names.contains(&object.name);
+    let is_added = |object: &Object| {
+        let is_folder = object.name.ends_with('/');
+        !is_folder && !loaded_names.contains(&object.name)
+    };
     if listing.objects.iter().any(is_added) { Difference::Additions } else { Difference::None }
 }
 
@@ -63,7 +67,8 @@ fn list(config: &Config) -> Option<Listing> {
 fn has_edited_file(config: &Config, objects: Vec<Object>) -> bool {
     let model_dir = &config.files.model_dir;
     let not_intact = recorded::missing_files(model_dir, objects).unwrap_or_default();
-    not_intact
-        .iter()
-        .any(|object| model_dir.join(&object.name).symlink_metadata().is_ok_and(|file| file.is_file()))
+    not_intact.iter().any(|object| {
+        let path = model_dir.join(&object.name);
+        path.symlink_metadata().is_ok_and(|file| file.is_file())
+    })
 }

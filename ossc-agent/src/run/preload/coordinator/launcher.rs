@@ -23,14 +23,16 @@ pub(super) enum Launched {
 
 /// Runs the launcher until it exits, or stops it if the waiting process closes its `connection`.
 pub(super) fn run(mut command: Command, connection: BorrowedFd<'_>) -> io::Result<Launched> {
-    let (own, other) = unix_socket::pair()?;
-    let mut launcher = command.stdout(other).spawn()?;
+    let (own_end, launcher_end) = unix_socket::pair()?;
+    let mut launcher = command.stdout(launcher_end).spawn()?;
     // The command still has the launcher's end of the socket.
     drop(command);
 
-    let mut ends = [own.as_fd(), connection].map(|socket| PollFd::new(socket, PollFlags::empty()));
+    // Wait until either socket is closed by its other side. The call is repeated if a signal interrupts it.
+    let mut ends = [own_end.as_fd(), connection].map(|socket| PollFd::new(socket, PollFlags::empty()));
     while poll(&mut ends, PollTimeout::NONE).is_err() {}
-    if !is_closed(&own) {
+    let has_launcher_exited = is_closed(&own_end);
+    if !has_launcher_exited {
         // The launcher may have just reported a success, but its downloader ends here, too.
         stop_children();
         return Ok(Launched::Failed(1));
@@ -39,7 +41,8 @@ pub(super) fn run(mut command: Command, connection: BorrowedFd<'_>) -> io::Resul
     let status = launcher.wait().ok().and_then(|status| u8::try_from(status.code()?).ok());
     let mut message = [0];
     let mut downloader = None;
-    while let (1, mut descriptors) = unix_socket::receive(own.as_fd(), &mut message)? {
+    // Each message is one byte. A length of 0 means that no message is left.
+    while let (1, mut descriptors) = unix_socket::receive(own_end.as_fd(), &mut message)? {
         if message != [attached::NOT_YET] {
             return Ok(Launched::Ready { downloader });
         }

@@ -121,7 +121,10 @@ impl Model {
     pub(super) fn poll(&mut self) {
         self.forget_ended_users();
 
-        let Some(start) = self.start.as_mut().filter(|start| start.downloader.is_some()) else { return };
+        let Some(start) = self.start.as_mut() else { return };
+        if start.downloader.is_none() {
+            return;
+        }
         if VersionLock::is_replacement_requested(&self.model_dir, &start.directory_version)
             && !VersionLock::is_in_use(&self.model_dir, &self.url)
         {
@@ -144,7 +147,7 @@ impl Model {
         }
 
         let is_served = self.start.as_ref().is_some_and(|start| start.serves(request, &self.model_dir));
-        if self.is_look(request) && (is_served || self.shows_model()) {
+        if self.only_examines(request) && (is_served || self.are_all_files_present()) {
             return Action::Nothing;
         }
 
@@ -197,8 +200,10 @@ impl Model {
             || VersionLock::is_in_use(&self.model_dir, &self.url);
         // Without files or without users, an update disturbs nobody. The launcher lists the source anyway, so no
         // separate comparison is needed.
-        let Some(config) = self.settings.config().filter(|_| has_files && may_have_users) else {
-            return Action::Update { keeps_edits: false };
+        let could_disturb = has_files && may_have_users;
+        let config = match self.settings.config() {
+            Some(config) if could_disturb => config,
+            _ => return Action::Update { keeps_edits: false },
         };
 
         let difference = compare(config, &loaded);
@@ -221,7 +226,8 @@ impl Model {
         }
 
         let version = version_of(&loaded);
-        if is_served && self.start.as_ref().is_some_and(|start| start.version == version) {
+        let is_same_version = self.start.as_ref().is_some_and(|start| start.version == version);
+        if is_served && is_same_version {
             Action::Nothing
         } else if is_in_use {
             Action::Repeat(version)
@@ -235,7 +241,10 @@ impl Model {
     /// A server or a script may give each shard to a process of its own. A restart begins with a file that was read
     /// before. A process that begins with other weights therefore continues the earlier work.
     fn version_of_unfinished_pass(&self, request: &Request) -> Option<String> {
-        let pass = self.pass.as_ref().filter(|_| !self.users.is_empty())?;
+        let pass = self.pass.as_ref()?;
+        if self.users.is_empty() {
+            return None;
+        }
         let size = *self.start.as_ref()?.files.get(&request.name)?;
 
         let is_continuation = is_weights(&request.name, size) && !pass.names.contains(&request.name);
@@ -246,19 +255,24 @@ impl Model {
     ///
     /// Listing a directory that another user has loaded counts as a look, too. Otherwise root's listing would start an
     /// update, which would close the directory to the engine's user.
-    fn is_look(&self, request: &Request) -> bool {
-        let is_from_other_user = || {
+    fn only_examines(&self, request: &Request) -> bool {
+        let has_other_owner = || {
             let state = self.model_dir.join(STATE_DIR).metadata();
-            request.is_from_own_user() && state.is_ok_and(|state| state.uid() != request.sender.uid())
+            state.is_ok_and(|state| state.uid() != request.sender.uid())
         };
-        request.access == Access::Look || request.access == Access::List && is_from_other_user()
+        match request.access {
+            Access::Look => true,
+            Access::List => request.is_from_own_user() && has_other_owner(),
+            Access::Start | Access::Open | Access::Unknown => false,
+        }
     }
 
     /// Whether each recorded file of this source exists in the directory, whoever has loaded it.
-    fn shows_model(&self) -> bool {
+    fn are_all_files_present(&self) -> bool {
         let objects = self.loaded_objects();
         let has_load = ossc_modeldir::is_locked(&self.model_dir);
-        !objects.is_empty() && objects.iter().all(|object| has_name(&self.model_dir, &object.name, has_load))
+        !objects.is_empty()
+            && objects.iter().all(|object| is_present(&self.model_dir, &object.name, has_load))
     }
 
     /// The objects that the directory has recorded for the source's URL. Empty if this user cannot read the records.
@@ -334,7 +348,7 @@ impl Model {
         // Take the lock of a standby downloader. While it is held, readers that were waiting for the previous
         // downloader ask the next one.
         let hidden_files = File::open(self.model_dir.join(STATE_DIR).join(INCOMING_DIR)).ok();
-        let _standby = hidden_files.filter(|folder| folder.lock_shared().is_ok());
+        let _standby_lock = hidden_files.filter(|folder| folder.lock_shared().is_ok());
         self.launch(command, connection)
     }
 
@@ -352,7 +366,8 @@ impl Model {
         let command = self.settings.launcher(&options)?;
 
         // The launcher waits for as long as another tree's downloader has the directory.
-        let _request = VersionLock::request_replacement(&self.model_dir, &self.directory_version());
+        let _replacement_request =
+            VersionLock::request_replacement(&self.model_dir, &self.directory_version());
         self.launch(command, connection)
     }
 
@@ -373,7 +388,10 @@ impl Model {
 
         let objects = self.loaded_objects();
         let version = version_of(&objects);
-        let present = objects.into_iter().filter(|object| has_name(&self.model_dir, &object.name, true));
+        let accepts_placeholder = true;
+        let present = objects
+            .into_iter()
+            .filter(|object| is_present(&self.model_dir, &object.name, accepts_placeholder));
         let files = present.map(|object| (object.name, object.size)).collect();
         self.start = Some(Start { version, directory_version: self.directory_version(), files, downloader });
         Ok(None)
@@ -386,16 +404,18 @@ impl Start {
         // A downloader keeps running after its update has failed, so the directory's lock is checked, too.
         let has_downloader = self.downloader.as_ref().is_some_and(|socket| !is_closed(socket));
         let can_wait = has_downloader && ossc_modeldir::is_locked(model_dir) && !request.loses_library();
-        self.files.keys().all(|name| has_name(model_dir, name, can_wait))
+        self.files.keys().all(|name| is_present(model_dir, name, can_wait))
     }
 
     /// False if the folder has been emptied. True if the files are unknown, because another user's records are closed.
     fn has_any_file(&self, model_dir: &Path) -> bool {
-        self.files.is_empty() || self.files.keys().any(|name| has_name(model_dir, name, true))
+        let accepts_placeholder = true;
+        self.files.is_empty()
+            || self.files.keys().any(|name| is_present(model_dir, name, accepts_placeholder))
     }
 }
 
-fn has_name(model_dir: &Path, name: &str, accepts_placeholder: bool) -> bool {
+fn is_present(model_dir: &Path, name: &str, accepts_placeholder: bool) -> bool {
     model_dir.join(name).symlink_metadata().is_ok_and(|file| accepts_placeholder || !file.is_symlink())
 }
 

@@ -71,6 +71,7 @@ impl Request {
             _ => (Access::Unknown, &[][..]),
         };
 
+        // A request of release 0.6 contains neither a program id nor a path.
         let (program_id, path) = rest.split_first_chunk().unwrap_or((&[0; 8], &[]));
 
         let sender = getsockopt(&connection, PeerCredentials).ok()?;

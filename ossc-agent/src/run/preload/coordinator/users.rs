@@ -27,7 +27,7 @@ struct User {
     program_id: u64,
     usage: Usage,
     /// No process has opened weights since this one began its `usage`.
-    awaits_reader: bool,
+    awaits_weights: bool,
 }
 
 /// The processes that have done more than look at a file, by their ids.
@@ -39,20 +39,20 @@ impl Users {
     pub(super) fn add(&mut self, pid: u32, program_id: u64, usage: Usage) {
         if usage == Usage::OpenedWeights {
             for user in self.0.values_mut() {
-                user.awaits_reader = false;
+                user.awaits_weights = false;
             }
         }
 
         // While the version is kept, the directory is not compared with the source. A process that starts or lists a
         // folder during that time must therefore not count as compared (see `has_compared`).
-        let awaits_reader = usage >= Usage::OpenedFile || !self.keeps_version();
+        let awaits_weights = usage >= Usage::OpenedFile || !self.keeps_version();
 
         // The process may have exited, or be outside of this pid namespace.
         let Ok(start_time) = procfs::start_time(pid) else { return };
         let is_new_usage =
             self.0.get(&pid).is_none_or(|user| usage > user.usage || user.usage == Usage::Listed);
         if is_new_usage {
-            self.0.insert(pid, User { start_time, program_id, usage, awaits_reader });
+            self.0.insert(pid, User { start_time, program_id, usage, awaits_weights });
         }
     }
 
@@ -80,7 +80,7 @@ impl Users {
 
     /// Whether a process has opened a file such as the configuration, and no weights were opened since.
     pub(super) fn is_starting(&self) -> bool {
-        self.0.values().any(|user| user.usage == Usage::OpenedFile && user.awaits_reader)
+        self.0.values().any(|user| user.usage == Usage::OpenedFile && user.awaits_weights)
     }
 
     /// Whether a process depends on the version that the tree has.
@@ -91,14 +91,14 @@ impl Users {
     /// Whether a request of this process belongs to a start that has been compared with the source: its own, or that
     /// of a wrapper such as `timeout`.
     pub(super) fn has_compared(&self, pid: u32) -> bool {
-        if self.has_opened(pid) || self.0.get(&pid).is_some_and(|user| user.awaits_reader) {
+        if self.has_opened(pid) || self.0.get(&pid).is_some_and(|user| user.awaits_weights) {
             return true;
         }
 
         // Process 1 has the parent 0, which /proc lacks.
         let ancestors = std::iter::successors(Some(pid), |child| procfs::parent_pid(*child).ok());
         let mut users = ancestors.filter_map(|ancestor| self.0.get(&ancestor));
-        users.any(|user| user.usage == Usage::Started && user.awaits_reader)
+        users.any(|user| user.usage == Usage::Started && user.awaits_weights)
     }
 
     /// Whether no living process has listed the model or used it.

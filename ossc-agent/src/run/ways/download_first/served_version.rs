@@ -72,12 +72,16 @@ fn served_objects(config: &Config) -> Option<Vec<Object>> {
 }
 
 fn compare_records<'a>(served: &'a [Object], objects: &'a [Object], excluded: &[Object]) -> Difference<'a> {
-    let listed_tags: HashMap<_, _> = objects.iter().chain(excluded).map(|it| (&it.key, &it.etag)).collect();
-    let served_tags: HashMap<_, _> = served.iter().map(|it| (&it.name, &it.etag)).collect();
+    let listed_tags: HashMap<_, _> =
+        objects.iter().chain(excluded).map(|object| (&object.key, &object.etag)).collect();
+    let served_tags: HashMap<_, _> = served.iter().map(|object| (&object.name, &object.etag)).collect();
 
     Difference {
-        replaced: served.iter().filter(|it| listed_tags.get(&it.key) != Some(&&it.etag)).collect(),
-        added: files(objects).find(|it| served_tags.get(&it.name) != Some(&&it.etag)),
+        replaced: served
+            .iter()
+            .filter(|object| listed_tags.get(&object.key) != Some(&&object.etag))
+            .collect(),
+        added: files(objects).find(|object| served_tags.get(&object.name) != Some(&&object.etag)),
     }
 }
 

@@ -136,11 +136,11 @@ impl Supervisor<'_> {
 impl Agent {
     /// Waits for the agent's exit status. Stops the agent at once unless it `is_needed`, and otherwise after a signal.
     async fn wait(mut self, is_needed: bool, signals: &mut Signals) -> Option<ExitStatus> {
-        let mut own_status = None;
+        let mut signal_status = None;
         if is_needed {
             tokio::select! {
                 exited = &mut self.exit => return exited.ok()?.ok(),
-                signal = next_shutdown(signals) => own_status = Some(ExitStatus::from_raw(signal as i32)),
+                signal = next_shutdown(signals) => signal_status = Some(ExitStatus::from_raw(signal as i32)),
             }
         }
 
@@ -148,7 +148,7 @@ impl Agent {
         let status = self.exit.await.ok()?.ok()?;
 
         // The agent reports an interruption as SIGINT, whichever signal this process has received.
-        if status.success() { Some(status) } else { own_status.or(Some(status)) }
+        if status.success() { Some(status) } else { signal_status.or(Some(status)) }
     }
 }
 
