@@ -38,7 +38,7 @@ pub(super) struct LoadCommand<'a> {
     /// Bytes that the load has to fetch.
     missing: u64,
     /// Whether the program has yet to be started.
-    is_waiting: bool,
+    is_start_pending: bool,
     /// Process id of the program, if the agent was restarted while it ran.
     inherited: Option<u32>,
     child: Option<ChildProcess>,
@@ -56,7 +56,7 @@ struct ProgramExit {
 
 impl<'a> LoadCommand<'a> {
     pub(super) fn new(config: &'a Config, launcher: Option<u32>, waits_at_locks: bool, missing: u64) -> Self {
-        let (is_waiting, inherited) = match reexec::start_kind() {
+        let (is_start_pending, inherited) = match reexec::start_kind() {
             StartKind::Fresh => (!config.command.is_empty(), None),
             StartKind::Reexec => (false, None),
             StartKind::ReexecWithCommand(pid) => (true, Some(pid)),
@@ -67,7 +67,7 @@ impl<'a> LoadCommand<'a> {
             launcher,
             waits_at_locks,
             missing,
-            is_waiting,
+            is_start_pending,
             inherited,
             child: None,
             is_stopped: false,
@@ -80,10 +80,10 @@ impl<'a> LoadCommand<'a> {
     /// Before the program runs, `watch` is called with the id of the program's parent process. That parent also adopts
     /// the processes that the program leaves behind.
     pub(super) fn start_once(&mut self, watch: impl FnOnce(u32) + Send) -> Result<(), Error> {
-        if !self.is_waiting {
+        if !self.is_start_pending {
             return Ok(());
         }
-        self.is_waiting = false;
+        self.is_start_pending = false;
 
         self.child = self.start(watch).map_err(|source| {
             let program = self.config.command.first().map(|word| word.to_string_lossy().into_owned());
@@ -101,12 +101,13 @@ impl<'a> LoadCommand<'a> {
     }
 
     fn start(&self, watch: impl FnOnce(u32) + Send) -> io::Result<Option<ChildProcess>> {
-        if is_of_run(self.config) && self.inherited.is_none() {
+        if is_started_by_run(self.config) && self.inherited.is_none() {
             self.announce_start();
         }
 
         let own_pid = std::process::id();
-        let on_death = if is_of_run(self.config) { OnParentDeath::Kill } else { OnParentDeath::Continue };
+        let on_death =
+            if is_started_by_run(self.config) { OnParentDeath::Kill } else { OnParentDeath::Continue };
         match (self.launcher, self.inherited) {
             (Some(launcher), inherited) => {
                 watch(launcher);
@@ -150,7 +151,7 @@ impl<'a> LoadCommand<'a> {
             && !is_completing_model
         {
             Outcome::CommandExited(exit.status)
-        } else if self.is_waiting || self.has_ended() {
+        } else if self.is_start_pending || self.has_ended() {
             Outcome::CommandExited(ExitStatus::from_raw(caught.0 as i32))
         } else {
             Outcome::Stopped
@@ -222,10 +223,12 @@ impl<'a> LoadCommand<'a> {
         is_complete: bool,
         is_awaited: bool,
     ) -> Option<(ExitStatus, Option<Need>)> {
-        self.exit.as_ref()?;
+        if !self.has_ended() {
+            return None;
+        }
 
         let config = self.config;
-        let may_be_joined = (is_awaited || config.in_memory) && is_of_run(config);
+        let may_be_joined = (is_awaited || config.in_memory) && is_started_by_run(config);
         let known = Evidence {
             has_returned_paths: !is_complete && self.has_promised_model(),
             has_joined_program: may_be_joined && has_joined_program(&config.files.model_dir),
@@ -267,7 +270,7 @@ impl<'a> LoadCommand<'a> {
 }
 
 /// Whether `run` started this agent, in which case the user's shell treats the agent as if it were the program.
-fn is_of_run(config: &Config) -> bool {
+fn is_started_by_run(config: &Config) -> bool {
     config.wait_mode != WaitMode::Service
 }
 
@@ -285,7 +288,11 @@ fn status_from_launcher() -> ExitStatus {
 /// Call this only after the event loop received the exit status, because an earlier SIGINT would be mistaken for the
 /// cause of the program's exit.
 fn interrupt_when_launcher_asks() {
-    let interrupt = || io::copy(&mut io::stdin(), &mut io::sink()).map(|_| kill(Pid::this(), Signal::SIGINT));
+    let interrupt = || {
+        // The copy discards the input, and returns when the pipe is closed.
+        let closed = io::copy(&mut io::stdin(), &mut io::sink());
+        closed.map(|_| kill(Pid::this(), Signal::SIGINT))
+    };
     // An error is harmless: without the thread, the agent exits when the remaining programs do.
     std::thread::Builder::new().spawn(interrupt).ok();
 }
@@ -293,8 +300,9 @@ fn interrupt_when_launcher_asks() {
 /// Environment variables that the program does not inherit.
 fn agent_only_variables(config: &Config) -> Vec<&'static str> {
     // The agent has emptied the secret variables that it used, so an empty value identifies them.
-    let is_used =
-        |name: &&str| !is_of_run(config) && std::env::var_os(name).is_some_and(|value| value.is_empty());
+    let is_used = |name: &&str| {
+        !is_started_by_run(config) && std::env::var_os(name).is_some_and(|value| value.is_empty())
+    };
     let secrets =
         ossc_config::secret_variables().into_iter().filter_map(|name| name.to_str().ok()).filter(is_used);
     systemd::ENV_VARS.into_iter().chain(secrets).chain(RUN_VARIABLES).collect()

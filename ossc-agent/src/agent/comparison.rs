@@ -26,7 +26,7 @@ const MAX_READERS: usize = 64;
 pub(super) struct Comparison {
     /// Number of files that are not compared yet.
     left: AtomicUsize,
-    has_other_bytes: AtomicBool,
+    has_differing_file: AtomicBool,
     /// The files whose readers must get an error. The text is the error of the comparison, or `None` if the file
     /// differs and a restart will replace it.
     failed: Mutex<Vec<(FileId, Option<String>)>>,
@@ -70,7 +70,7 @@ impl Comparison {
 
     /// Whether all files are compared, and at least one file differs from its object.
     pub(super) fn needs_restart(&self) -> bool {
-        !self.is_running() && self.has_other_bytes.load(Relaxed)
+        !self.is_running() && self.has_differing_file.load(Relaxed)
     }
 
     fn compare_all(
@@ -91,7 +91,8 @@ impl Comparison {
         while !files.is_empty() {
             let waiting = gate.waiting(MAX_READERS);
             let is_awaited = |file: &Arc<File>| waiting.iter().any(|reader| reader.file == file.id());
-            let file = files.remove(files.iter().position(is_awaited).unwrap_or(0));
+            let next_index = files.iter().position(is_awaited).unwrap_or(0);
+            let file = files.remove(next_index);
 
             let id = file.id();
             let name = file.name();
@@ -109,7 +110,7 @@ impl Comparison {
                          restarts after comparing all files"
                     );
                     lock(&self.failed).push((id, None));
-                    self.has_other_bytes.store(true, Relaxed);
+                    self.has_differing_file.store(true, Relaxed);
                 }
                 Err(error) => {
                     let error = error_chain(&error);

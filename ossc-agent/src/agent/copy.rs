@@ -215,13 +215,14 @@ fn write_missing_blocks(state: &CopyState, model: &ModelFiles, copy: &ModelFiles
         missing.extend(blocks.map(|block| (target.id(), block)));
     }
 
-    let next = AtomicUsize::new(0);
+    // The writer threads share this index, so each missing block is taken by one thread.
+    let next_index = AtomicUsize::new(0);
     let write = || -> Result<u64, BoxError> {
         let mut buffer = AlignedBuffer::default();
         let mut written = 0;
         let mut unflushed = 0;
 
-        while let Some((id, block)) = missing.get(next.fetch_add(1, Relaxed)).copied() {
+        while let Some((id, block)) = missing.get(next_index.fetch_add(1, Relaxed)).copied() {
             if state.is_cancelled.load(Relaxed) {
                 break;
             }

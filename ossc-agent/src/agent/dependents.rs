@@ -86,7 +86,12 @@ impl Evidence {
 /// The returned descriptor holds a shared lock, which keeps that load running. It stays open across execve(2).
 pub(crate) fn join_load(model_dir: &Path) -> Option<File> {
     let directory = File::open(model_dir).ok()?;
-    if !UsageLock::is_held(model_dir) || !lock_shared_with_retry(&directory) {
+    if !UsageLock::is_held(model_dir) {
+        return None;
+    }
+
+    let is_locked = lock_shared_with_retry(&directory);
+    if !is_locked {
         return None;
     }
 
@@ -162,7 +167,8 @@ impl RemainingPrograms {
             known.expects_reader && readers.is_empty() && self.since.elapsed() < FIRST_READ_TIMEOUT;
         let need = Evidence { has_programs: !programs.is_empty(), expects_reader, ..known }.need()?;
 
-        let line = Some((need, if need == Need::Programs { programs.clone() } else { String::new() }));
+        let named_programs = if need == Need::Programs { programs.clone() } else { String::new() };
+        let line = Some((need, named_programs));
         if is_awaited && self.logged != line {
             log_wait(need, programs);
             self.logged = line;
@@ -219,11 +225,11 @@ fn living_programs(readers: &[u32]) -> String {
     reap_orphans(None);
 
     let own_pid = std::process::id();
-    let is_left = |pid: &u32| {
+    let is_remaining = |pid: &u32| {
         let is_child = || procfs::parent_pid(*pid).is_ok_and(|parent| parent == own_pid) && !is_keeper(*pid);
         readers.contains(pid) || is_child()
     };
-    let left = procfs::process_ids().unwrap_or_default().into_iter().filter(is_left);
+    let left = procfs::process_ids().unwrap_or_default().into_iter().filter(is_remaining);
 
     // Readers outside of the agent's pid namespace are reported as pid 0, so their exit cannot be detected.
     let outside = readers.iter().find(|pid| **pid == 0);

@@ -117,21 +117,23 @@ fn detect_bottleneck(
     let millis = ossc_base::millis(now.at - last.at).max(1);
     let speed = |bytes: u64| bytes.saturating_mul(1000) / millis;
 
-    let fetched = speed(now.fetched.saturating_sub(last.fetched));
-    *peak_network_rate = fetched.max(*peak_network_rate);
-    let written = speed(now.written.saturating_sub(last.written));
+    let network_rate = speed(now.fetched.saturating_sub(last.fetched));
+    *peak_network_rate = network_rate.max(*peak_network_rate);
+    let disk_rate = speed(now.written.saturating_sub(last.written));
 
-    let is_busy = now.busy_ms.saturating_sub(last.busy_ms).saturating_mul(100) / millis >= MIN_BUSY_PERCENT;
+    let busy_percent = now.busy_ms.saturating_sub(last.busy_ms).saturating_mul(100) / millis;
+    let is_busy = busy_percent >= MIN_BUSY_PERCENT;
     // The network sets the rate until the page cache reaches its limit of dirty pages, so the peak rate is the
     // network's. A rate that is a quarter below that peak is then caused by the disk.
-    let is_slow = fetched < *peak_network_rate - *peak_network_rate / 4 && written > 0;
-    let left_seconds = left.checked_div(written).unwrap_or(0);
+    let slow_rate = *peak_network_rate - *peak_network_rate / 4;
+    let is_slow = network_rate < slow_rate && disk_rate > 0;
+    let left_seconds = left.checked_div(disk_rate).unwrap_or(0);
 
     if !is_busy || !is_slow || left_seconds < MIN_SECONDS_LEFT {
         return None;
     }
     Some(DiskBottleneck {
-        bytes_per_second: written,
+        bytes_per_second: disk_rate,
         left_seconds,
         in_memory_seconds: total.checked_div(*peak_network_rate).unwrap_or(0),
     })

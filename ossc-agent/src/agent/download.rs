@@ -33,7 +33,8 @@ pub(crate) fn download(
         ossc_load::Destination::of(spec).close(spec, None);
 
         let download = download?;
-        Ok((stop.received.map_or(Outcome::Complete, Outcome::Interrupted), download))
+        let outcome = stop.received.map_or(Outcome::Complete, Outcome::Interrupted);
+        Ok((outcome, download))
     })
 }
 

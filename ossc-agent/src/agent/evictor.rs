@@ -205,15 +205,17 @@ impl Evictor {
             && let Some(task) = self.queue.pop_front()
         {
             let file = Arc::clone(&task.file);
-            let skipped = match file.is_in_use() {
-                // The file was unpacked from an image layer, so no request could fetch its bytes again.
-                _ if task.is_data_removed() && file.object().is_unpacked() => {
-                    Some(Ok(EvictOutcome::NotEvictable))
+            let is_in_use = file.is_in_use();
+            // If the file was unpacked from an image layer, no request could fetch its bytes again.
+            let would_lose_data = task.is_data_removed() && file.object().is_unpacked();
+            let skipped = if would_lose_data || !file.is_complete() {
+                Some(Ok(EvictOutcome::NotEvictable))
+            } else {
+                match is_in_use {
+                    Ok(false) => None,
+                    Ok(true) => Some(Ok(EvictOutcome::InUse)),
+                    Err(error) => Some(Err(error.into())),
                 }
-                _ if !file.is_complete() => Some(Ok(EvictOutcome::NotEvictable)),
-                Ok(false) => None,
-                Ok(true) => Some(Ok(EvictOutcome::InUse)),
-                Err(error) => Some(Err(error.into())),
             };
             if let Some(outcome) = skipped {
                 self.report(task, outcome);

@@ -114,9 +114,9 @@ impl FirstLine<'_> {
             Some(_) => matches!(self, Self::Locks { .. } | Self::DownloadFirst { .. }),
             None => matches!(self, Self::Gate { .. } | Self::Library { .. }),
         };
-        let suggests_memory = has_memory_option
-            && !spec.in_memory
-            && !matches!(MemoryFacts::of(spec, bytes).choose(), Ok(Medium::Disk { suggests_memory: false }));
+        let rules_out_memory =
+            || matches!(MemoryFacts::of(spec, bytes).choose(), Ok(Medium::Disk { suggests_memory: false }));
+        let suggests_memory = has_memory_option && !spec.in_memory && !rules_out_memory();
         let advice = if suggests_memory {
             "; --in-memory is faster if the disk is slower than the network, and the program can spare the memory"
         } else {

@@ -32,7 +32,7 @@ pub(crate) struct HeaderPrefetch {
     sender: UnboundedSender<HeaderReady>,
     receiver: UnboundedReceiver<HeaderReady>,
     /// The parts of headers that lie beyond the first bytes of their files.
-    rests: Plan,
+    remaining_parts: Plan,
 }
 
 impl HeaderPrefetch {
@@ -46,7 +46,7 @@ impl HeaderPrefetch {
     ) -> Self {
         let learned = learner.fetch_order(learner.plan(), opens_wait);
         let (sender, receiver) = unbounded_channel();
-        let prefetch = Self { sender, receiver, rests: Plan::new() };
+        let prefetch = Self { sender, receiver, remaining_parts: Plan::new() };
 
         let default: Plan =
             ossc_order::default_plan(model.files().iter().map(|file| (file.id(), file.size())));
@@ -55,12 +55,12 @@ impl HeaderPrefetch {
         let top_folder = model.files().first().and_then(|file| file.name().split_inclusive('/').next());
         let common_folder =
             top_folder.filter(|top| model.files().iter().all(|file| file.name().starts_with(top)));
-        let named = model.files().iter().map(|file| {
+        let named_files = model.files().iter().map(|file| {
             let name = file.name().as_str();
             let relative_name = common_folder.and_then(|folder| name.strip_prefix(folder)).unwrap_or(name);
             (file.id(), relative_name, file.size())
         });
-        let weights = ossc_order::weights_before_copies(named);
+        let weights = ossc_order::weights_before_copies(named_files);
 
         for (file, range) in ossc_order::initial_plan(&default, &learned).into_iter().chain(weights) {
             fetcher.plan(file, range);
@@ -100,8 +100,8 @@ impl HeaderPrefetch {
         let Some(rest) = rest_after(ready.end) else { return };
 
         tracing::debug!(event = "header_planned", file = %name, %rest, "prefetching the rest of the file header");
-        self.rests.push((ready.file, rest));
-        fetcher.plan_readahead(&self.rests);
+        self.remaining_parts.push((ready.file, rest));
+        fetcher.plan_readahead(&self.remaining_parts);
         self.plan_and_notify(fetcher, ready.file, rest);
     }
 

@@ -60,8 +60,8 @@ impl TmpfsModelDir {
             }
         };
 
-        let place = fd_path(&directory);
-        let model_dir = fs::read_link(&place).map_err(failed("find"))?;
+        let fd_link = fd_path(&directory);
+        let model_dir = fs::read_link(&fd_link).map_err(failed("find"))?;
         let failed = |action| {
             let path = model_dir.clone();
             move |source| Error::InMemory { action, path, source }
@@ -94,13 +94,14 @@ impl TmpfsModelDir {
                 "the model directory is already on a tmpfs; using it unchanged"
             );
         } else {
-            if fs::read_dir(&place).map_err(failed("list"))?.next().is_some() {
+            let has_entries = fs::read_dir(&fd_link).map_err(failed("list"))?.next().is_some();
+            if has_entries {
                 return Err(Error::DirectoryNotEmpty { path: model_dir });
             }
 
             let size = tmpfs_size(0);
             let nodes = ossc_sys::numa::Nodes::for_model(numa_nodes);
-            let options = tmpfs::mount(&place, size, nodes.as_ref()).map_err(failed("mount a tmpfs at"))?;
+            let options = tmpfs::mount(&fd_link, size, nodes.as_ref()).map_err(failed("mount a tmpfs at"))?;
             tracing::info!(
                 event = "tmpfs_mounted",
                 model_dir = %model_dir.display(),
@@ -225,7 +226,8 @@ fn tmpfs_size_for(meminfo: &str, used: u64, cgroup_limit: Option<u64>) -> u64 {
     let free = field("MemAvailable:").saturating_sub(field("MemTotal:") / RESERVE_DIVISOR);
     // The kernel charges the cgroup of the agent for all bytes that the agent writes.
     let max = cgroup_limit.map_or(u64::MAX, |limit| limit - limit / RESERVE_DIVISOR);
-    used.saturating_add(free).min(max).max(used).max(MIN_SIZE)
+    let allowed = used.saturating_add(free).min(max);
+    allowed.max(used).max(MIN_SIZE)
 }
 
 #[cfg(test)]

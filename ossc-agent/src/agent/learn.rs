@@ -139,7 +139,8 @@ impl AccessLearner {
     /// afterwards. Blocks on the disk.
     pub(super) fn add_peer_order(&self, text: &[u8], opens_wait: bool) -> bool {
         let plan_store = lock(&self.plan_store);
-        if !add_shared(&plan_store, &self.model, text, "peer", unix_time_ms()) {
+        let is_added = add_shared(&plan_store, &self.model, text, "peer", unix_time_ms());
+        if !is_added {
             return false;
         }
 
@@ -208,7 +209,8 @@ impl AccessLearner {
             );
             return;
         }
-        if recorded.runs(&self.command, &run.version).contains(&&run) {
+        let is_already_saved = recorded.runs(&self.command, &run.version).contains(&&run);
+        if is_already_saved {
             return;
         }
 
@@ -273,7 +275,7 @@ fn load_learned_plan(plan_store: &PlanStore, model: &Model, command: &str, layou
 /// The command that these runs belong to. It may differ from the command of this load.
 fn command_of<'a>(recorded: &'a RecordedRuns, runs: &[&Run]) -> Option<&'a str> {
     let first_run = *runs.first()?;
-    let (name, _) = recorded.commands.iter().find(|(_, all)| all.contains(first_run))?;
+    let (name, _) = recorded.commands.iter().find(|(_, command_runs)| command_runs.contains(first_run))?;
     Some(name.as_str())
 }
 

@@ -140,17 +140,19 @@ pub(super) async fn run(
         }
     };
 
+    // Only `fall_back_to_client` leaves the remaining files to the hub's client.
+    let has_fallback = false;
     match exit {
         Exit::Ended(outcome) => {
             ServiceNotifier::stopping();
             // Start to detach the probes now. That takes the kernel some time, which then overlaps with the shutdown.
             agent.parts.probes.detach();
             let is_model_unneeded = agent.is_model_unneeded && outcome != Outcome::Complete;
-            agent.shut_down(false).await.result?;
+            agent.shut_down(has_fallback).await.result?;
             Ok(LoadEnd::Finished { outcome, is_model_unneeded })
         }
         Exit::Failed(error) => {
-            agent.shut_down(false).await.result?;
+            agent.shut_down(has_fallback).await.result?;
             Err(error)
         }
         Exit::Fallback(cause) => Ok(agent.fall_back_to_client(&cause).await),
@@ -210,7 +212,8 @@ impl<'a> AgentLoop<'a> {
         let learner = &parts.learner;
         if config.agent.observe {
             let protection = parts.protection.as_ref();
-            parts.probes.watch(model, learner, protection.is_some() && !opens_wait(protection));
+            let shows_holes = protection.is_some() && !opens_wait(protection);
+            parts.probes.watch(model, learner, shows_holes);
         } else {
             tracing::info!(event = "probes_disabled", "eBPF probes disabled by the configuration");
         }
@@ -296,8 +299,10 @@ impl<'a> AgentLoop<'a> {
             self.is_model_unneeded = matches!(need, None | Some(Need::FirstReader));
             // The remaining processes may be an engine's workers that are about to exit. Wait a moment for them, so
             // that the memory of the model can be freed.
-            let is_freeing = self.config.in_memory && !self.is_model_unneeded && self.command.may_be_ending();
-            if need.is_none() || (!is_awaited && !is_freeing) {
+            let waits_for_workers =
+                self.config.in_memory && !self.is_model_unneeded && self.command.may_be_ending();
+            let must_continue = need.is_some() && (is_awaited || waits_for_workers);
+            if !must_continue {
                 return Some(Exit::Ended(Outcome::CommandExited(status)));
             }
         }
@@ -318,9 +323,10 @@ impl<'a> AgentLoop<'a> {
     /// agent that may restart itself keeps them, because it repeats the setup.
     fn drop_setup_capabilities(&mut self) {
         let may_restart = self.parts.comparison.is_running() || self.parts.comparison.needs_restart();
-        if may_restart || !std::mem::take(&mut self.has_setup_capabilities) {
+        if may_restart || !self.has_setup_capabilities {
             return;
         }
+        self.has_setup_capabilities = false;
 
         if self.config.agent.on_change == OnChange::Fail {
             privileges::retain_capabilities(privileges::AGENT);

@@ -148,17 +148,19 @@ fn check_file(entry: &Entry, model_dir: &Path) -> FileReport {
         }
         Err(error) => report.add_finding(Status::Different, error.to_string(), ADVICE_REFETCH),
         Ok(hashes) => {
-            let pairs = (0..).map(BlockIndex).zip(hashes.iter().zip(&entry.blocks));
-            let wrong = pairs.filter(|(_, (actual, expected))| actual != expected);
-            for (block, _) in wrong {
+            let hash_pairs = hashes.iter().zip(&entry.blocks);
+            for (block, (actual, expected)) in (0..).map(BlockIndex).zip(hash_pairs) {
+                if actual == expected {
+                    continue;
+                }
                 let what = format!("bytes {} differ from the manifest", layout.range_of(block));
                 report.add_finding(Status::Different, what, ADVICE_REFETCH);
             }
             if hashes.len() != entry.blocks.len() {
                 // The manifest is at fault here: it must list one hash for each block of the file.
-                let found = entry.blocks.len();
-                let expected = hashes.len();
-                let what = format!("the manifest has {found} hashes for its {expected} blocks");
+                let hash_count = entry.blocks.len();
+                let block_count = hashes.len();
+                let what = format!("the manifest has {hash_count} hashes for its {block_count} blocks");
                 report.add_finding(Status::Different, what, "create the manifest again");
             }
 

@@ -44,7 +44,8 @@ pub fn hide_incomplete(model_dir: &Path) -> Result<HideOutcome, Error> {
     kernel_lock::exempt(model_dir);
     // A keeper whose agent has exited passes its descriptors to this process. Closing them here does no harm, because
     // the keeper remains responsible for the readers.
-    if !matches!(ossc_keeper::take_over(model_dir, &mut None)?, Takeover::NoKeeper) {
+    let has_keeper = !matches!(ossc_keeper::take_over(model_dir, &mut None)?, Takeover::NoKeeper);
+    if has_keeper {
         return Ok(HideOutcome::Guarded);
     }
     match ossc_modeldir::hide_incomplete(model_dir, ossc_modeldir::LOCK_TIMEOUT) {
@@ -61,7 +62,8 @@ pub fn hide_incomplete(model_dir: &Path) -> Result<HideOutcome, Error> {
 
     // A damaged record counts as an incomplete model.
     let objects = ossc_modeldir::recorded_objects(model_dir).unwrap_or_default();
-    if !objects.is_empty() && missing_files(model_dir, objects)?.is_empty() {
+    let is_complete = !objects.is_empty() && missing_files(model_dir, objects)?.is_empty();
+    if is_complete {
         model_link::create(model_dir);
     } else {
         // A link may be left from before the reboot, because `systemctl soft-reboot` keeps /run.

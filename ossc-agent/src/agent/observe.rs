@@ -82,9 +82,9 @@ pub(super) fn start(config: &Config) -> ProbeSession {
 
     // Use a new thread, because the threads of the runtime lack the required capabilities.
     let (sender, attaching) = oneshot::channel();
-    let (observed, files) = mpsc::channel();
+    let (observed_sender, observed_receiver) = mpsc::channel();
     let attach = move || {
-        let probes = attach(&probe_config, &files);
+        let probes = attach(&probe_config, &observed_receiver);
         privileges::retain_capabilities(privileges::NONE);
         // If the load is over, the send fails and drops the probes, which detaches them.
         sender.send(probes).ok();
@@ -100,12 +100,17 @@ pub(super) fn start(config: &Config) -> ProbeSession {
     }
 
     let cgroups = cgroup_paths.into_iter().map(|path| NamedCgroup { path, inode: None }).collect();
-    ProbeSession { attaching: Some(attaching), observed: Some(observed), cgroups, ..ProbeSession::new(None) }
+    ProbeSession {
+        attaching: Some(attaching),
+        observed: Some(observed_sender),
+        cgroups,
+        ..ProbeSession::new(None)
+    }
 }
 
 /// Attaches the probes, waits for the files, and watches them. Returns `None` if the probes cannot be attached, or if
 /// the load ended.
-fn attach(config: &ossc_bpf::Config, files: &mpsc::Receiver<Observed>) -> Option<Probes> {
+fn attach(config: &ossc_bpf::Config, observed_receiver: &mpsc::Receiver<Observed>) -> Option<Probes> {
     let observed = Arc::new(OnceLock::<Observed>::new());
     let mut hole_searches = HoleSearchLog::default();
     let sink_observed = Arc::clone(&observed);
@@ -124,7 +129,7 @@ fn attach(config: &ossc_bpf::Config, files: &mpsc::Receiver<Observed>) -> Option
     };
 
     let started = Probes::start(config, sink);
-    let received = files.recv().ok()?;
+    let received = observed_receiver.recv().ok()?;
     let Observed { model, shows_holes, .. } = observed.get_or_init(|| received);
     let probes = match started {
         Ok(probes) => probes,
@@ -242,7 +247,8 @@ impl ProbeSession {
             self.touched_blocks = touched;
             self.last_new_touch = now;
         }
-        self.probes.is_some() && (touched == all || now.duration_since(self.last_new_touch) >= IDLE_TIMEOUT)
+        let is_idle = now.duration_since(self.last_new_touch) >= IDLE_TIMEOUT;
+        self.probes.is_some() && (touched == all || is_idle)
     }
 
     /// Detaches the probes on another thread, because this waits for the kernel.

@@ -51,18 +51,19 @@ const LISTEN_VARIABLES: [&str; 4] = ["LISTEN_PID", "LISTEN_FDS", "LISTEN_FDNAMES
 
 /// Executes the program again, with the secrets that were wiped from the environment. Returns only if that fails.
 pub(super) fn execute(config: &Config, command: Option<u32>) -> Error {
-    let command = command.unwrap_or(0).to_string();
+    // For `start_kind`, the process id 0 means that no PROGRAM is running.
+    let command_pid = command.unwrap_or(0).to_string();
     let secrets = config.agent.secret_variables.0.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-    let mut set: Vec<_> = secrets.collect();
-    set.push((OSSC_RESTARTED, &command));
+    let mut variables: Vec<_> = secrets.collect();
+    variables.push((OSSC_RESTARTED, &command_pid));
 
     // Pass the chosen version on, so that the restarted agent uses the directory that `run` chose for the program's
     // URL.
     let version = config.run.chosen_version.as_ref().and_then(|version| serde_json::to_string(version).ok());
     if let Some(version) = &version {
-        set.push((OSSC_RUN_VERSION, version));
+        variables.push((OSSC_RUN_VERSION, version));
     }
 
-    let source = ossc_sys::process::reexec(set, &LISTEN_VARIABLES);
+    let source = ossc_sys::process::reexec(variables, &LISTEN_VARIABLES);
     ossc_sys::Error::context("restart the agent")(source).into()
 }

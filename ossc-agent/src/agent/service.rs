@@ -135,14 +135,15 @@ pub(super) fn store_fds(
 ) -> FdStore {
     let duplicate =
         || Ok((group_name(model_dir)?, group.try_clone_to_owned()?, record.try_clone_to_owned()?));
-    let failed = |error: &io::Error| {
+    let log_failure = |error: &io::Error| {
         tracing::warn!(
             event = "fd_store_failed",
             %error,
             "cannot store descriptors in the service manager; readers are unprotected if agent and keeper both die"
         );
     };
-    let fd_store = FdStore { group: duplicate().inspect_err(failed).ok(), is_group_held: Cell::new(false) };
+    let fd_store =
+        FdStore { group: duplicate().inspect_err(log_failure).ok(), is_group_held: Cell::new(false) };
 
     fd_store.hold_group();
     for file in model.files() {

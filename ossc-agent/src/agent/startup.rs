@@ -91,10 +91,14 @@ pub(super) async fn prepare(
     };
 
     let report = load.model.report();
-    let source = load.source.clone().filter(|_| report.new.files + report.resumed.files > 0);
-    let show = || {
+    let has_files_to_fetch = report.new.files + report.resumed.files > 0;
+    let source = if has_files_to_fetch { load.source.clone() } else { None };
+    let make_visible = || {
         // From here on, a signal must not kill the process before the process has failed or handed over its readers.
-        let signals = early_signals.map_or_else(Signals::listen, Ok);
+        let signals = match early_signals {
+            Some(signals) => Ok(signals),
+            None => Signals::listen(),
+        };
         let signals = signals.map_err(ossc_sys::Error::context("receive signals"))?;
         let learner = Arc::new(AccessLearner::start(config, &load.model, &load.fetcher, order.as_deref()));
 
@@ -124,7 +128,7 @@ pub(super) async fn prepare(
         })
     };
 
-    match show() {
+    match make_visible() {
         Ok(parts) => Ok((load, parts)),
         Err(error) => {
             load.undo(is_takeover)?;
@@ -145,16 +149,17 @@ async fn start(
     let excluded = plan.listing.excluded.clone();
     let start =
         async { ossc_load::start(plan, gated, monitor).await.map(|ControlFlow::Continue(load)| load) };
-    let mut both = Box::pin(async {
+    let mut load_and_order = Box::pin(async {
         tokio::join!(trace.step("lay out", start), shared_order::download(&client, &excluded))
     });
 
-    match unless_stopped(signals, &mut both).await {
+    match unless_stopped(signals, &mut load_and_order).await {
         Ok((load, order)) => Ok((load?, order)),
         Err(stopped) => {
             // Wait for the thread that creates the files, because it holds their lock until it is done. Then undo its
             // work.
-            if let Ok((Ok(load), _)) = tokio::time::timeout(ossc_modeldir::LOCK_TIMEOUT, both).await {
+            if let Ok((Ok(load), _)) = tokio::time::timeout(ossc_modeldir::LOCK_TIMEOUT, load_and_order).await
+            {
                 let is_takeover = false;
                 load.undo(is_takeover)?;
             }

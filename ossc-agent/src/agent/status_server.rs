@@ -65,8 +65,8 @@ impl UnpackingServer {
         let view =
             Arc::new(StatusCollector::new(info(config, model, self.kind), components, 0, self.started));
 
-        let cancel =
-            (self.kind == LoaderKind::Agent && config.command.is_empty()).then(|| self.cancel.clone());
+        let can_be_cancelled = self.kind == LoaderKind::Agent && config.command.is_empty();
+        let cancel = can_be_cancelled.then(|| self.cancel.clone());
         self.server = start(ServerState { view, cancel, evict: None, hosts: hosts(config) }, model, port);
     }
 
@@ -95,8 +95,11 @@ pub(super) fn components(load: &Load) -> LoadComponents {
 
 /// The host names that clients of the port may use.
 pub(super) fn hosts(config: &Config) -> Vec<String> {
-    let own_names = config.status_address.map(|_| own_host_names());
-    config.status_hosts.iter().cloned().chain(own_names.into_iter().flatten()).collect()
+    let mut hosts: Vec<String> = config.status_hosts.clone();
+    if config.status_address.is_some() {
+        hosts.extend(own_host_names());
+    }
+    hosts
 }
 
 /// Starts the server. A failure is only logged, and the load continues.

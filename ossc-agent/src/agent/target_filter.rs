@@ -84,8 +84,10 @@ fn canonicalize_existing_part(path: &Path) -> Option<PathBuf> {
 /// cgroup v2 tree.
 fn cgroup_name(directory: &Path, mounts: &str) -> Option<PathBuf> {
     let directory = canonicalize_existing_part(directory)?;
-    cgroup_mounts(mounts)
-        .find_map(|mount| Some(Path::new(mount.root).join(directory.strip_prefix(mount.mount_point).ok()?)))
+    cgroup_mounts(mounts).find_map(|mount| {
+        let below_mount = directory.strip_prefix(mount.mount_point).ok()?;
+        Some(Path::new(mount.root).join(below_mount))
+    })
 }
 
 /// Matches the target processes of a load, or all processes.

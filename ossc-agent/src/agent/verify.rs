@@ -162,8 +162,8 @@ pub fn verify(spec: &LoadSpec, deep: bool, on_read: impl Fn(&Object)) -> Result<
         files.push(file);
     }
 
-    for one in &scrubbed {
-        check_content(&mut files[one.index], one, &scrubbed, model_dir);
+    for scrubbed_file in &scrubbed {
+        check_content(&mut files[scrubbed_file.index], scrubbed_file, &scrubbed, model_dir);
     }
 
     if let Some(hub) = &hub {
@@ -321,14 +321,18 @@ impl Scrubbed<'_> {
     ///
     /// An ETag is not always an MD5. If the load did not treat this ETag as an MD5, it counts as one only if another
     /// file's MD5 equals an ETag of the same kind.
-    fn must_have(&self, expected: &Digest, all: &[Self]) -> bool {
+    fn is_mismatch_conclusive(&self, expected: &Digest, all: &[Self]) -> bool {
         let is_md5 = |digest: &Digest| digest.algorithm() == Algorithm::Md5;
         let proves_md5 = |other: &Self| {
             other.current.has_etag_like(&self.current)
                 && other.digests().is_some_and(|(expected, found)| is_md5(expected) && expected == found)
         };
-        expected.certainty() != Certainty::Guessed
-            && (!is_md5(expected) || !self.found.ignores_md5() || all.iter().any(proves_md5))
+        if expected.certainty() == Certainty::Guessed {
+            return false;
+        }
+
+        let is_doubtful_md5 = is_md5(expected) && self.found.ignores_md5();
+        !is_doubtful_md5 || all.iter().any(proves_md5)
     }
 }
 
@@ -339,17 +343,18 @@ fn expected_digest<'a>(found: &InspectedFile, current: &'a Object) -> Option<&'a
 }
 
 /// Reports changed blocks, and a checksum that differs from the object's. Marks a file that is wrong.
-fn check_content(file: &mut FileReport, one: &Scrubbed<'_>, all: &[Scrubbed<'_>], model_dir: &Path) {
-    let changed = one.scrub.corrupt.iter().map(|block| match &block.read_error {
+fn check_content(file: &mut FileReport, scrubbed: &Scrubbed<'_>, all: &[Scrubbed<'_>], model_dir: &Path) {
+    let changed = scrubbed.scrub.corrupt.iter().map(|block| match &block.read_error {
         None => format!("bytes {} changed since they were loaded", block.range),
         Some(why) => format!("cannot read bytes {} from the disk: {why}", block.range),
     });
-    let mismatch = one.digests().and_then(|(expected, found)| {
-        compare(file, expected, found).filter(|_| one.must_have(expected, all))
+    let mismatch = scrubbed.digests().and_then(|(expected, found)| {
+        let difference = compare(file, expected, found)?;
+        if scrubbed.is_mismatch_conclusive(expected, all) { Some(difference) } else { None }
     });
 
     let problems: Vec<String> = changed.chain(mismatch).collect();
-    let is_marked = !problems.is_empty() && one.found.mark_wrong(model_dir).is_ok();
+    let is_marked = !problems.is_empty() && scrubbed.found.mark_wrong(model_dir).is_ok();
     for what in problems {
         file.add_finding(Status::Different, what, if is_marked { ADVICE_MARKED } else { ADVICE_REFETCH });
     }

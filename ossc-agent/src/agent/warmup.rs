@@ -39,7 +39,7 @@ impl Warmup {
         learner: &AccessLearner,
         view: &StatusCollector,
     ) -> Self {
-        let none = Self { warmer: None, has_warned: false };
+        let inactive = Self { warmer: None, has_warned: false };
 
         let complete = model.files().iter().filter(|file| file.is_complete());
         let mut sources: Vec<_> = complete
@@ -61,7 +61,7 @@ impl Warmup {
         }));
 
         if !config.agent.warm_page_cache || sources.iter().all(|source| source.size == 0) {
-            return none;
+            return inactive;
         }
 
         let default = ossc_order::default_plan(sources.iter().map(|source| (source.id, source.size)));
@@ -77,7 +77,7 @@ impl Warmup {
             }
             Err(error) => {
                 tracing::warn!(event = "warmup_failed", %error, "cannot start reading complete files ahead");
-                none
+                inactive
             }
         }
     }

@@ -47,7 +47,7 @@ impl AgentLoop<'_> {
     pub(super) fn is_finished(&self) -> bool {
         self.is_copied()
             && self.is_complete()
-            && self.complete_at.is_some_and(|complete| complete.elapsed() >= self.peers_linger())
+            && self.complete_at.is_some_and(|completed_at| completed_at.elapsed() >= self.peers_linger())
     }
 
     /// How long the agent serves other nodes after its load.

@@ -41,7 +41,7 @@ impl<'a> AgentLoop<'a> {
         self.load.model.cancel_sync();
         self.checkpointer.wait().await;
         self.save_progress();
-        report_order(self.save_access_order()).await;
+        wait_for_order_save(self.save_access_order()).await;
 
         if let Some(peers) = &self.load.peers {
             peers.shutdown();
@@ -74,7 +74,7 @@ impl<'a> AgentLoop<'a> {
                 Err(error)
             }
         };
-        report_order(order).await;
+        wait_for_order_save(order).await;
 
         if incomplete > 0 {
             tracing::info!(
@@ -204,14 +204,14 @@ impl<'a> AgentLoop<'a> {
     /// The agent must roll such an update back itself. A keeper cannot do that, because it does not see the readers of
     /// complete files.
     fn is_unread_update(&self) -> bool {
-        self.load.model.has_previous_version()
-            && self.parts.protection.iter().all(|protection| protection.gate().snapshot().held == 0)
-            && self
-                .load
-                .placement
-                .destination
-                .living_reader(&self.parts.learner.positions().readers())
-                .is_none()
+        let has_no_held_readers =
+            || self.parts.protection.iter().all(|protection| protection.gate().snapshot().held == 0);
+        let has_living_reader = || {
+            let readers = self.parts.learner.positions().readers();
+            self.load.placement.destination.living_reader(&readers).is_some()
+        };
+
+        self.load.model.has_previous_version() && has_no_held_readers() && !has_living_reader()
     }
 
     /// Hands the readers over to the keeper. Returns false if the agent became the last holder while it waited for the
@@ -227,8 +227,9 @@ impl<'a> AgentLoop<'a> {
 
         let AgentSettings { restart_deadline, takeover_deadline, .. } = self.config.agent;
         // Replacing a container takes longer than restarting a process, so allow the longer deadline.
-        let is_later = shutdown == Shutdown::Container;
-        let deadline = if is_later { restart_deadline.max(takeover_deadline) } else { restart_deadline };
+        let is_container_replaced = shutdown == Shutdown::Container;
+        let deadline =
+            if is_container_replaced { restart_deadline.max(takeover_deadline) } else { restart_deadline };
         if let Some(protection) = self.parts.protection.take() {
             protection.hand_over_readers(&self.load.model, deadline);
         }
@@ -280,8 +281,8 @@ impl<'a> AgentLoop<'a> {
         let model = &self.load.model;
         // Hide again, because some files may have been evicted since `fail_readers`.
         model.hide_incomplete()?;
-        let is_completed = |file: &&Arc<File>| file.is_complete() && !file.path().exists();
-        let completed: Vec<_> = model.files().iter().filter(is_completed).collect();
+        let is_complete_but_hidden = |file: &&Arc<File>| file.is_complete() && !file.path().exists();
+        let completed: Vec<_> = model.files().iter().filter(is_complete_but_hidden).collect();
 
         if let Some(protection) = protection {
             protection.shut_down(model);
@@ -314,7 +315,7 @@ impl<'a> AgentLoop<'a> {
 }
 
 /// Waits until the access order is saved.
-async fn report_order(saving: tokio::task::JoinHandle<()>) {
+async fn wait_for_order_save(saving: tokio::task::JoinHandle<()>) {
     if let Err(error) = saving.await {
         tracing::error!(
             event = "order_save_failed",

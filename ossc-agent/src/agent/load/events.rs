@@ -70,8 +70,8 @@ impl AgentLoop<'_> {
             protection.maintain(all_complete);
         }
 
-        let (touched, all) = self.parts.learner.touched_blocks();
-        if self.is_complete() && self.parts.probes.is_finished(touched, all, Instant::now()) {
+        let (touched_blocks, total_blocks) = self.parts.learner.touched_blocks();
+        if self.is_complete() && self.parts.probes.is_finished(touched_blocks, total_blocks, Instant::now()) {
             self.parts.probes.detach();
             self.save_access_order();
         }

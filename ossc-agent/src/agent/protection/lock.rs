@@ -150,7 +150,11 @@ impl FileLock {
             ),
         }
 
-        self.status.set(Some(error.map_or(Ok(()), Err)));
+        let result = match error {
+            Some(error) => Err(error),
+            None => Ok(()),
+        };
+        self.status.set(Some(result));
         lock.ok()
     }
 
@@ -173,7 +177,8 @@ impl FileLock {
 
         let mut state = lock(&self.state);
         let is_readable = state.readable.contains(&file.inode());
-        let is_recorded = state.opened.iter().any(|(other, by)| Arc::ptr_eq(other, file) && *by == name);
+        let is_recorded =
+            state.opened.iter().any(|(opened, program)| Arc::ptr_eq(opened, file) && *program == name);
         if is_readable && !is_recorded {
             state.opened.push((Arc::clone(file), name));
         }

@@ -48,9 +48,9 @@ impl ReadOnlyPrograms {
     /// the file.
     pub(super) fn name_of_reader(&self, pid: u32, file: &Path) -> Option<String> {
         let words = command_line(pid);
-        let reads =
+        let only_reads =
             file.extension().is_some_and(|extension| extension == VLLM_FILES) && is_vllm_server(&words);
-        if !reads {
+        if !only_reads {
             return None;
         }
 
@@ -62,7 +62,8 @@ impl ReadOnlyPrograms {
     /// Records that a program mapped a file.
     pub(super) fn on_mapped(&self, name: &str) {
         let mut mapping = lock(&self.mapping);
-        if !mapping.insert(name.to_owned()) {
+        let is_new = mapping.insert(name.to_owned());
+        if !is_new {
             return;
         }
         let names: String = mapping.iter().flat_map(|name| [name, "\n"]).collect();
