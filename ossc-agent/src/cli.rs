@@ -143,7 +143,7 @@ fn suggest_subcommand(error: clap::Error) -> clap::Error {
     let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidArg) else { return error };
     let only_subcommands = clap::Command::new("ossc-agent").subcommands(command().get_subcommands().cloned());
     match only_subcommands.try_get_matches_from(["ossc-agent", typed]) {
-        Err(better) if better.get(ContextKind::SuggestedSubcommand).is_some() => better,
+        Err(new_error) if new_error.get(ContextKind::SuggestedSubcommand).is_some() => new_error,
         _ => error,
     }
 }
@@ -171,7 +171,8 @@ pub fn run() -> Exit {
     let mut full_arguments = signatures::restore(arguments.clone());
     // Quotes are not stripped for `run`: its program's arguments must stay unchanged, and no `--` marks where they
     // begin.
-    if arguments.get(1).is_none_or(|first| first != "run") {
+    let is_run = arguments.get(1).is_some_and(|first| first == "run");
+    if !is_run {
         full_arguments = ossc_config::unquote_values(full_arguments);
     }
     let matches = help::abridged(command()).try_get_matches_from(full_arguments);
@@ -180,9 +181,9 @@ pub fn run() -> Exit {
         Err(error) => return run::suggest_for(&suggest_subcommand(error), &arguments, &command()),
     };
 
-    let has_keys =
+    let handles_secrets =
         matches!(cli.task, Some(CliCommand::Download(_) | CliCommand::Doctor(_) | CliCommand::Verify(_)));
-    if has_keys && let Err(source) = privileges::set_nondumpable() {
+    if handles_secrets && let Err(source) = privileges::set_nondumpable() {
         return exit::of_system("exclude memory from core dumps", source, false);
     }
     if let Some(task) = cli.task {

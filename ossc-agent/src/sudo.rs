@@ -129,7 +129,8 @@ fn spawn(task: Task) -> Result<Elevated, Failure> {
 /// In `ossc-agent elevate`: connects to the process that started sudo. Returns `None` for the call that only logs in.
 pub(crate) fn connect() -> io::Result<Option<(Task, UnixStream)>> {
     let mut line = String::new();
-    if io::stdin().lock().take(MAX_LINE_BYTES).read_line(&mut line)? == 0 {
+    let bytes_read = io::stdin().lock().take(MAX_LINE_BYTES).read_line(&mut line)?;
+    if bytes_read == 0 {
         return Ok(None);
     }
 

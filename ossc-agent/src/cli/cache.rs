@@ -59,11 +59,12 @@ impl Cache {
             Self::Dir => print_result(roots[0].display()),
             Self::Ls { json: false } => print_table(&entries),
             Self::Ls { json: true } => {
-                print_all(format!("{:#}\n", Value::from_iter(entries.iter().map(as_json)))).ok();
+                let list = Value::from_iter(entries.iter().map(as_json));
+                print_all(format!("{list:#}\n")).ok();
             }
             Self::Rm { models, dry_run } => {
-                if let Some(unknown) = models.iter().find(|name| !entries.iter().any(|it| it.has_name(name)))
-                {
+                let is_cached = |name: &str| entries.iter().any(|entry| entry.has_name(name));
+                if let Some(unknown) = models.iter().find(|name| !is_cached(name)) {
                     let text = format!(
                         "the cache has no model {unknown}; hint: `ossc-agent cache ls` lists its models"
                     );
@@ -74,9 +75,10 @@ impl Cache {
             }
             Self::Prune { dry_run } => {
                 entries.sort_by_key(|entry| Reverse(entry.last_listed));
-                let mut seen = HashSet::new();
+                // The newest entries come first, so the first complete entry of each series is the one to keep.
+                let mut seen_series = HashSet::new();
                 entries.retain(|entry| {
-                    let is_newest_complete = entry.is_complete && seen.insert(entry.series.clone());
+                    let is_newest_complete = entry.is_complete && seen_series.insert(entry.series.clone());
                     !is_newest_complete && !entry.is_in_use
                 });
                 return remove(&entries, dry_run);
@@ -89,7 +91,8 @@ impl Cache {
 /// The newest model directory of a URL, for `status`.
 pub(super) fn model_dir_of(url: &str) -> Option<PathBuf> {
     let roots = UrlCache::roots(&Environment::from_process()).ok()?;
-    Some(entries::list(&roots).into_iter().find(|entry| entry.has_name(url))?.model_dir)
+    let newest = entries::list(&roots).into_iter().find(|entry| entry.has_name(url))?;
+    Some(newest.model_dir)
 }
 
 fn roots() -> Result<Vec<PathBuf>, Exit> {

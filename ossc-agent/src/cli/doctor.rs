@@ -44,8 +44,8 @@ impl Doctor {
                 Ok(Some(peers)) => check_peers(&peers).await,
                 peers => {
                     let config = peers.and_then(|_| ossc_config::resolve(&self.flags, &environment));
-                    let known = config.as_ref().map_err(|error| error as &dyn std::error::Error);
-                    run_checks(known, Duration::from_secs(self.measure.into())).await
+                    let config_or_error = config.as_ref().map_err(|error| error as &dyn std::error::Error);
+                    run_checks(config_or_error, Duration::from_secs(self.measure.into())).await
                 }
             };
 

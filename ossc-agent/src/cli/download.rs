@@ -129,7 +129,7 @@ impl Download {
         let flags = Flags {
             from: std::iter::once(self.source).chain(given.from).collect(),
             model_dir: dir,
-            credentials: self.no_sign_request.then(|| "anonymous".to_owned()).or(given.credentials),
+            credentials: if self.no_sign_request { Some("anonymous".to_owned()) } else { given.credentials },
             subcommand: Subcommand::Download,
             in_cache: self.cache,
             all_files: self.has_all_files || self.tries_all_files,

@@ -39,7 +39,7 @@ Exit status:
 /// in one task, and a load would wait forever for that task.
 #[expect(clippy::exit, reason = "a panic hook cannot return an error; the stored state survives any exit")]
 pub(super) fn exit_at_thread_limit() {
-    let default = std::panic::take_hook();
+    let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         if panic.payload_as_str().is_some_and(|text| text.starts_with("OS can't spawn worker thread")) {
             print_error(
@@ -47,7 +47,7 @@ pub(super) fn exit_at_thread_limit() {
             );
             std::process::exit(Exit::INTERNAL.0.into());
         }
-        default(panic);
+        default_hook(panic);
     }));
 }
 

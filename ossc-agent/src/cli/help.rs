@@ -83,10 +83,10 @@ const REFERENCE: &str = "All options: `man ossc-agent`, or docs/reference/cli.md
 
 /// Whether the command takes the options of a load.
 pub(super) fn loads(command: &Command) -> bool {
-    has(command, "from")
+    has_argument(command, "from")
 }
 
-fn has(command: &Command, id: &str) -> bool {
+fn has_argument(command: &Command, id: &str) -> bool {
     command.get_arguments().any(|arg| arg.get_id() == id)
 }
 
@@ -104,9 +104,9 @@ pub(super) fn grouped(command: Command) -> Command {
     });
 
     // `mut_arg` moves an option to the end, which puts the headings in order.
-    for (place, (id, heading)) in main.chain(others).enumerate() {
-        if has(&command, id) {
-            command = command.mut_arg(id, |arg| arg.help_heading(heading).display_order(100 + place));
+    for (position, (id, heading)) in main.chain(others).enumerate() {
+        if has_argument(&command, id) {
+            command = command.mut_arg(id, |arg| arg.help_heading(heading).display_order(100 + position));
         }
     }
     command
@@ -150,9 +150,9 @@ fn abridged_options(command: Command) -> Command {
     }
 
     // The first source of `download` is a positional argument, and `--from` names further sources.
-    let is_download = has(&command, "source");
+    let is_download = has_argument(&command, "source");
     // `run` shows `--on-disk`, and so also its opposite.
-    let is_run = has(&command, "on_disk");
+    let is_run = has_argument(&command, "on_disk");
 
     command.mut_args(|arg| match arg.get_id().as_str() {
         "from" if is_download => arg.hide_short_help(true),

@@ -50,19 +50,19 @@ impl Hide {
             Ok(state_dir) => state_dir,
             Err(error) => return exit::report(&agent::Error::from(error), false),
         };
-        let failed = |path: &Path, error| {
+        let report_unreadable = |path: &Path, error| {
             print_error(format_args!("cannot read {}: {error}", path.display()));
             Exit::INTERNAL
         };
         match agent::recorded_model_dirs(&state_dir) {
             Ok(records) => {
-                let hide = |record: &PathBuf| match fs::read_link(record) {
+                let hide_recorded = |record: &PathBuf| match fs::read_link(record) {
                     Ok(model_dir) => hide(&model_dir),
-                    Err(error) => failed(record, error),
+                    Err(error) => report_unreadable(record, error),
                 };
-                records.iter().map(hide).fold(Exit::SUCCESS, last_failure)
+                records.iter().map(hide_recorded).fold(Exit::SUCCESS, last_failure)
             }
-            Err(error) => failed(&state_dir, error),
+            Err(error) => report_unreadable(&state_dir, error),
         }
     }
 }

@@ -52,7 +52,8 @@ pub(super) fn start(log: &Log) -> Result<Option<Arc<LogFile>>, agent::Error> {
 /// This brief log shows only how the program starts, the progress, and problems. Each line is prefixed with the name of
 /// this program. If the user has changed any log setting, the usual log is used instead.
 pub(super) fn start_brief(log: &Log, is_level_given: bool) -> Result<Option<Arc<LogFile>>, agent::Error> {
-    if is_level_given || *log != (Log { level: LogLevel::Info, format: LogFormat::Human, path: None }) {
+    let default_log = Log { level: LogLevel::Info, format: LogFormat::Human, path: None };
+    if is_level_given || *log != default_log {
         return start(log);
     }
 
@@ -220,24 +221,25 @@ const PARTS_OF_AGENT: [(&str, &str); 6] = [
 /// marks in values are escaped, so that no value looks like this field.
 fn with_common_target(mut line: String) -> String {
     const CRATE: &str = r#""target":"ossc_"#;
-    let name = line.rfind(CRATE).map(|start| start + CRATE.len());
-    if let Some(name) = name
-        && !line[name..].starts_with("agent::")
+    let crate_name_at = line.rfind(CRATE).map(|start| start + CRATE.len());
+    if let Some(start) = crate_name_at
+        && !line[start..].starts_with("agent::")
     {
         // These modules keep the names that they had in earlier releases.
         for (part, released) in
             [("modeldir", "store"), ("http::exchange", "origin::http"), ("http", "origin")]
         {
-            if line[name..].starts_with(part) {
-                line.replace_range(name..name + part.len(), released);
+            if line[start..].starts_with(part) {
+                line.replace_range(start..start + part.len(), released);
             }
         }
-        line.insert_str(name, "agent::");
+        line.insert_str(start, "agent::");
     }
 
     for (module, released) in PARTS_OF_AGENT {
-        line =
-            line.replacen(&format!("{CRATE}agent::{module}"), &format!("{CRATE}agent::agent::{released}"), 1);
+        let actual_target = format!("{CRATE}agent::{module}");
+        let released_target = format!("{CRATE}agent::agent::{released}");
+        line = line.replacen(&actual_target, &released_target, 1);
     }
     line
 }

@@ -127,7 +127,9 @@ impl Order {
         let store = PlanStore::new(&ossc_config::state_dir(&flags, env)?);
         match self.task {
             OrderCommand::Show { model, json } => {
-                let text = text(&load(&store, model.as_deref())?, model.is_some(), json);
+                let known = load(&store, model.as_deref())?;
+                let with_order = model.is_some();
+                let text = text(&known, with_order, json);
                 write(Path::new(STANDARD), text.as_bytes())
             }
             OrderCommand::Export { model, file } => {
@@ -160,7 +162,8 @@ fn forget(store: &PlanStore, model: String, command: Option<String>) -> Result<(
     let id = select(store, &model)?;
     let Some(command) = command else { return Ok(store.remove(&id)?) };
     let mut orders = store.load(&id)?.ok_or(Error::Unknown(model))?;
-    if orders.commands.remove(&command).is_none() {
+    let removed = orders.commands.remove(&command);
+    if removed.is_none() {
         return Err(Error::Unknown(command));
     }
     if orders.commands.is_empty() { Ok(store.remove(&id)?) } else { Ok(store.save(&orders)?) }
@@ -206,8 +209,9 @@ fn select(store: &PlanStore, text: &str) -> Result<ModelId, Error> {
 /// Runs a subcommand on the records of which files the programs of `run` read at startup (`--starts`).
 fn perform_on_starts(task: OrderCommand) -> Result<(), Error> {
     let store = crate::run::readahead::start_records().ok_or(Error::NoHome)?;
-    let command =
-        |id: &ModelId| store.load_start(id).ok().flatten().map_or("(damaged)".into(), |it| it.command);
+    let command = |id: &ModelId| {
+        store.load_start(id).ok().flatten().map_or("(damaged)".into(), |record| record.command)
+    };
 
     // Selects records by their id or by the end of their command, or all records if no text is given.
     let select = |text: Option<&String>| -> Result<Vec<ModelId>, Error> {
@@ -310,7 +314,8 @@ fn model_table(out: &mut String, orders: &RecordedRuns, with_order: bool) -> std
         ByteSize(size)
     )?;
 
-    let width = orders.commands.keys().map(|name| name.chars().count()).max().unwrap_or(0).max(7);
+    let width =
+        orders.commands.keys().map(|name| name.chars().count()).max().unwrap_or(0).max("COMMAND".len());
     writeln!(out, "  {:width$}  RUNS  LAST              TOUCHED", "COMMAND")?;
     for (name, runs) in &orders.commands {
         let Some(last) = runs.first() else { continue };

@@ -27,14 +27,15 @@ fn describe(root: &clap::Command, command: &clap::Command, name: &str, text: &mu
     let mut shown = command.clone();
     if name != root.get_name() && super::help::loads(command) {
         let same = |a: &clap::Arg, b: &clap::Arg| a.get_id() == b.get_id() && a.get_help() == b.get_help();
-        let is_above =
-            |arg: &clap::Arg| !arg.is_positional() && root.get_arguments().any(|above| same(above, arg));
+        let is_root_option = |arg: &clap::Arg| {
+            !arg.is_positional() && root.get_arguments().any(|root_arg| same(root_arg, arg))
+        };
         let shared = command
             .get_arguments()
-            .filter(|arg| is_above(arg) && !arg.is_hide_set() && arg.get_id() != "help");
+            .filter(|arg| is_root_option(arg) && !arg.is_hide_set() && arg.get_id() != "help");
         let shared: Vec<_> = shared.filter_map(clap::Arg::get_long).map(|long| format!("--{long}")).collect();
         shown = shown
-            .mut_args(|arg| if is_above(&arg) { arg.hide(true) } else { arg })
+            .mut_args(|arg| if is_root_option(&arg) { arg.hide(true) } else { arg })
             .after_long_help(format!("Options that are described under ossc-agent: {}", shared.join(", ")));
     }
     if name != root.get_name() {
@@ -62,7 +63,9 @@ fn without_repetitions(command: clap::Command) -> clap::Command {
             Some("log-level") => arg.hide_possible_values(true),
             _ => arg,
         })
-        .mut_subcommands(|below| if below.get_name() == "help" { below.hide(true) } else { below })
+        .mut_subcommands(
+            |subcommand| if subcommand.get_name() == "help" { subcommand.hide(true) } else { subcommand },
+        )
 }
 
 #[cfg(test)]

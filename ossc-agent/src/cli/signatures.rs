@@ -11,7 +11,7 @@ use ossc_base::env_vars;
 use ossc_sys::start_state;
 
 /// The argument without its query, if the query contains a shared access signature (SAS).
-fn hidden(word: &str) -> Option<OsString> {
+fn without_signature(word: &str) -> Option<OsString> {
     let (url, query) = word.split_once('?')?;
     if query.contains("sig=") { Some(format!("{url}?***").into()) } else { None }
 }
@@ -21,7 +21,7 @@ pub(super) fn hide() {
     let mut arguments = Vec::new();
     let mut signed = Vec::new();
     for word in std::env::args_os() {
-        match word.to_str().and_then(hidden) {
+        match word.to_str().and_then(without_signature) {
             Some(redacted) => {
                 signed.push(word.to_string_lossy().into_owned());
                 arguments.push(redacted);
@@ -46,12 +46,13 @@ pub(super) fn hide() {
 
 /// The arguments with the URLs that [`hide`] removed.
 pub(super) fn restore(mut arguments: Vec<OsString>) -> Vec<OsString> {
-    let signed: Vec<String> =
-        serde_json::from_str(&std::env::var(env_vars::internal::OSSC_SIGNED_URLS).unwrap_or_default())
-            .unwrap_or_default();
+    let signed_json = std::env::var(env_vars::internal::OSSC_SIGNED_URLS).unwrap_or_default();
+    let signed: Vec<String> = serde_json::from_str(&signed_json).unwrap_or_default();
+
     for word in signed {
-        if let Some(place) = arguments.iter_mut().find(|shown| Some(&**shown) == hidden(&word).as_ref()) {
-            *place = word.into();
+        let Some(redacted) = without_signature(&word) else { continue };
+        if let Some(argument) = arguments.iter_mut().find(|argument| **argument == redacted) {
+            *argument = word.into();
         }
     }
     arguments

@@ -123,7 +123,7 @@ impl Status {
 
     /// Shows one load, once or until it ends.
     async fn show(&self, model_dir: &Path, client: &Client) -> Exit {
-        let mut was_there = false;
+        let mut has_answered = false;
         let mut has_broken_off = false;
         let first = client.status().await.ok();
         let kind = first.as_ref().map(|snapshot| snapshot.agent.kind);
@@ -133,26 +133,28 @@ impl Status {
         loop {
             match self.describe(client).await {
                 Ok(text) => {
-                    let is_first = !was_there && !has_broken_off;
+                    let is_first = !has_answered && !has_broken_off;
                     if let Some(exit) = self.print(&text, is_first) {
                         return exit;
                     }
-                    was_there = true;
+                    has_answered = true;
                 }
                 // The load ended before it answered; the next query shows how.
-                Err(ossc_status::Error::NoResponse { .. }) if was_there => {
-                    was_there = false;
+                Err(ossc_status::Error::NoResponse { .. }) if has_answered => {
+                    has_answered = false;
                     has_broken_off = true;
                 }
-                Err(_) if (was_there || has_broken_off) && kind == Some(LoaderKind::Download) => {
-                    return if is_unfinished(model_dir) || (was_unpacking && !agent::is_loaded(model_dir)) {
+                Err(_) if (has_answered || has_broken_off) && kind == Some(LoaderKind::Download) => {
+                    let is_incomplete =
+                        is_unfinished(model_dir) || (was_unpacking && !agent::is_loaded(model_dir));
+                    return if is_incomplete {
                         exit::with_message(INCOMPLETE, Exit::NOT_YET)
                     } else {
                         exit::with_message("the download has ended", Exit::SUCCESS)
                     };
                 }
                 // An agent removes its socket only if it exits cleanly, so a missing socket means a clean exit.
-                Err(ossc_status::Error::NoAgent { .. }) if was_there || has_broken_off => {
+                Err(ossc_status::Error::NoAgent { .. }) if has_answered || has_broken_off => {
                     return exit::with_message("the agent has exited", Exit::SUCCESS);
                 }
                 Err(error) => return report_unanswered(&error),
@@ -193,7 +195,7 @@ impl Status {
     }
 
     /// Whether each status replaces the last one on a terminal.
-    fn is_screen(&self) -> bool {
+    fn redraws_screen(&self) -> bool {
         self.watch && !self.json && io::stdout().is_terminal()
     }
 
@@ -203,21 +205,22 @@ impl Status {
         }
         let snapshot = client.status().await?;
         Ok(match window_size() {
-            Some(size) if self.is_screen() => ossc_status::text_for_window(&snapshot, self.all, size),
+            Some(size) if self.redraws_screen() => ossc_status::text_for_window(&snapshot, self.all, size),
             _ => ossc_status::text(&snapshot, self.all),
         })
     }
 
     /// Prints one status. Returns the exit status of the command, or `None` if another status will follow.
     fn print(&self, text: &str, is_first: bool) -> Option<Exit> {
-        let begin = match (self.is_screen(), is_first) {
+        let escape_codes = match (self.redraws_screen(), is_first) {
             (false, _) => "",
             (true, true) => CLEAR,
             (true, false) => REDRAW,
         };
 
-        match io::stdout().write_all(format!("{begin}{text}").as_bytes()).and_then(|()| io::stdout().flush())
-        {
+        let output = format!("{escape_codes}{text}");
+        let written = io::stdout().write_all(output.as_bytes()).and_then(|()| io::stdout().flush());
+        match written {
             Ok(()) if self.watch => None,
             Ok(()) => Some(Exit::SUCCESS),
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Some(Exit::SUCCESS),
@@ -238,7 +241,7 @@ fn window_size() -> Option<WindowSize> {
 /// Checks whether a load is in this state, once or until it is.
 async fn check_ready(which: &AgentSelector, ready: ReadyCondition, wait: bool) -> Exit {
     use ossc_status::Error::{AgentDied, NoAgent, NoResponse};
-    let mut seen = None;
+    let mut seen_kind = None;
     let mut last_message: Option<Instant> = None;
     let mut model_dir = which.model_dir().await;
 
@@ -248,9 +251,9 @@ async fn check_ready(which: &AgentSelector, ready: ReadyCondition, wait: bool) -
             Err((why, exit)) => return exit::with_message(why, *exit),
             Ok(dir) => match Client::for_any_load(dir).status().await {
                 Ok(snapshot) => {
-                    seen = Some(snapshot.agent.kind);
+                    seen_kind = Some(snapshot.agent.kind);
                     let Some(why) = unready_reason(&snapshot, ready) else { return Exit::SUCCESS };
-                    if wait && is_rest_refused(&snapshot) {
+                    if wait && are_all_missing_files_refused(&snapshot) {
                         return exit::with_message(why, Exit::MISSING);
                     }
                     why
@@ -258,16 +261,16 @@ async fn check_ready(which: &AgentSelector, ready: ReadyCondition, wait: bool) -
                 // No process answers, but the model is complete. A download exits when its load ends, and an agent with
                 // --exit-when-complete may exit between two queries.
                 Err(NoAgent { .. })
-                    if wait && (seen.is_some() || which.url().is_some()) && agent::is_loaded(dir) =>
+                    if wait && (seen_kind.is_some() || which.url().is_some()) && agent::is_loaded(dir) =>
                 {
                     return Exit::SUCCESS;
                 }
                 // A download has vanished. Unlike an agent, it is not restarted, but a standby downloader of `run` may
                 // take over. So check once more after a pause.
-                Err(NoAgent { .. }) if seen.take_if(|kind| *kind == LoaderKind::Download).is_some() => {
+                Err(NoAgent { .. }) if seen_kind.take_if(|kind| *kind == LoaderKind::Download).is_some() => {
                     tokio::time::sleep(POLL_INTERVAL).await;
                     if UsageLock::is_held(dir) || agent::is_loaded(dir) {
-                        seen = Some(LoaderKind::Download);
+                        seen_kind = Some(LoaderKind::Download);
                         continue;
                     }
                     return exit::with_message(INCOMPLETE, Exit::NOT_YET);
@@ -287,7 +290,7 @@ async fn check_ready(which: &AgentSelector, ready: ReadyCondition, wait: bool) -
             last_message = Some(Instant::now());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-        if seen.is_none() {
+        if seen_kind.is_none() {
             model_dir = which.model_dir().await;
         }
     }
@@ -352,7 +355,7 @@ fn unready_reason(snapshot: &Snapshot, ready: ReadyCondition) -> Option<String> 
 }
 
 /// Whether every missing file is one that cannot be fetched.
-fn is_rest_refused(snapshot: &Snapshot) -> bool {
+fn are_all_missing_files_refused(snapshot: &Snapshot) -> bool {
     let missing = snapshot.files_total - snapshot.files_complete - snapshot.files_evicted;
     missing > 0 && snapshot.refused.len() as u64 == missing
 }
@@ -371,7 +374,8 @@ impl AgentSelector {
     /// The URL that the user gave in place of a directory, and whether it is a hub's URL.
     fn url(&self) -> Option<(&str, bool)> {
         let url = self.model_dir.as_ref()?.to_str().filter(|text| text.contains("://"))?;
-        Some((url, ossc_origin::parse_url(url)?.0.hub.is_some()))
+        let is_hub_url = ossc_origin::parse_url(url)?.0.hub.is_some();
+        Some((url, is_hub_url))
     }
 
     /// Resolves the model directory. A URL stands for the directory into which this user loads it, or else for its
@@ -462,7 +466,9 @@ impl FileSelector {
                 }
             }
 
-            let sums = done.into_iter().reduce(|sums, one| (sums.0 + one.0, sums.1 + one.1));
+            let sums = done.into_iter().reduce(|(total_files, total_bytes), (files, bytes)| {
+                (total_files + files, total_bytes + bytes)
+            });
             let text = sums.map(|(files, bytes)| summary(files, ByteSize(bytes))).unwrap_or_default();
             match io::stdout().write_all(text.as_bytes()) {
                 Ok(()) => Ok(exit),
@@ -481,8 +487,8 @@ fn name_in_model_dir(model_dir: &Path, path: &Path) -> Option<String> {
         Err(_) if path.is_absolute() => return None,
         Err(_) => path.to_owned(),
     };
-    let climbs = name.components().any(|part| part == Component::ParentDir);
-    if climbs { None } else { name.into_os_string().into_string().ok() }
+    let has_parent_component = name.components().any(|part| part == Component::ParentDir);
+    if has_parent_component { None } else { name.into_os_string().into_string().ok() }
 }
 
 /// Runs a command with the client of the selected load.

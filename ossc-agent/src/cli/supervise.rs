@@ -19,8 +19,13 @@ impl Supervise {
         // Execute a subcommand directly, as in `docker run IMAGE download ...`. It needs no restarts, and any user may
         // run it.
         if self.arguments.first().is_some_and(|first| command.find_subcommand(first).is_some()) {
-            let start = std::env::current_exe().map(|path| Command::new(path).args(&self.arguments).exec());
-            return exit::of_system("start the subcommand", start.unwrap_or_else(|error| error), false);
+            // `exec` returns only if it fails.
+            let error = match std::env::current_exe() {
+                Ok(path) => Command::new(path).args(&self.arguments).exec(),
+                Err(error) => error,
+            };
+            let log_on_stderr = false;
+            return exit::of_system("start the subcommand", error, log_on_stderr);
         }
 
         // clap removes a leading `--`. Restore it if the first argument has no dash: that argument must be a PROGRAM,

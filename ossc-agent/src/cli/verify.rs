@@ -112,7 +112,7 @@ pub(super) fn print_report(report: &Report, json: bool) -> Exit {
 
 /// One line for each file, followed by its problems and what to do about them.
 fn as_table(report: &Report) -> String {
-    let width = report.files.iter().map(|file| file.name.len()).max().unwrap_or(0).max(4);
+    let width = report.files.iter().map(|file| file.name.len()).max().unwrap_or(0).max("FILE".len());
     let mut text = String::new();
     let mut line = |line: String| text += &(one_line(line) + "\n");
 
@@ -140,14 +140,14 @@ fn as_table(report: &Report) -> String {
         ));
     }
 
-    let bad = report.files.iter().filter(|file| file.status != Status::Ok).count();
+    let faulty_count = report.files.iter().filter(|file| file.status != Status::Ok).count();
     let is_unverified =
         |file: &&FileReport| file.status == Status::Ok && file.size > 0 && !file.checksum_agrees;
     let note = ossc_load::unverified_note(report.files.iter().filter(is_unverified).count());
     let how = if report.deep { "every byte was read again" } else { "by size, version and record" };
     line(format!(
         "{} of {} files in {} match {} ({how}){note}",
-        report.files.len() - bad,
+        report.files.len() - faulty_count,
         report.files.len(),
         report.model_dir.display(),
         report.oss_path

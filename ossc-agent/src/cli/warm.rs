@@ -98,16 +98,16 @@ fn warm(sources: Vec<WarmupFile>, may_reclaim: bool) -> io::Result<WarmupProgres
     let memory = MemoryUse { may_reclaim, max_bytes: None };
     let warmer = Warmer::start(sources, &plan, Box::new(Vec::new), memory, IoPriority::Normal)?;
 
-    let mut short_since = None;
+    let mut lacks_memory_since = None;
     loop {
         let progress = warmer.progress();
         if progress.left() == 0 {
             return Ok(progress);
         }
         if !progress.lacks_memory {
-            short_since = None;
+            lacks_memory_since = None;
         } else {
-            let since = *short_since.get_or_insert_with(Instant::now);
+            let since = *lacks_memory_since.get_or_insert_with(Instant::now);
             if since.elapsed() >= MEMORY_TIMEOUT {
                 return Ok(progress);
             }

@@ -96,8 +96,8 @@ impl Mistake {
             return None;
         }
 
-        let is_in_folder = program.split_once('/').is_none_or(|(folder, _)| Path::new(folder).exists());
-        if !is_in_folder && ossc_config::is_repository(program) {
+        let is_local_path = program.split_once('/').is_none_or(|(folder, _)| Path::new(folder).exists());
+        if !is_local_path && ossc_config::is_repository(program) {
             Some(Self::Model { url: format!("hf://{program}") })
         } else if program.contains("://") && !program.contains(' ') {
             Some(Self::Model { url: program.to_owned() })
@@ -131,7 +131,8 @@ pub(super) fn suggest_for_missing_program(error: &Error, arguments: &[OsString])
             "to start this file"
         }
         Mistake::Model { url } => {
-            if words.len() == at + 1 {
+            let is_last_word = words.len() == at + 1;
+            if is_last_word {
                 words.push("PROGRAM".into());
             }
             words.splice(at..=at, ["--from".into(), url.into()]);

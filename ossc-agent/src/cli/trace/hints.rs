@@ -53,15 +53,15 @@ fn line_for_container(command: &[OsString]) -> Option<String> {
         Path::new(word).file_name().is_some_and(|name| CONTAINER_CLIENTS.iter().any(|client| name == *client))
     };
 
-    let client = command.iter().position(is_client)?;
-    let options = match &command[client + 1..] {
-        [run, ..] if run == "run" => client + 2,
-        [container, run, ..] if container == "container" && run == "run" => client + 3,
+    let client_index = command.iter().position(is_client)?;
+    let options_index = match &command[client_index + 1..] {
+        [run, ..] if run == "run" => client_index + 2,
+        [container, run, ..] if container == "container" && run == "run" => client_index + 3,
         _ => return None,
     };
 
     let mut words = command.to_vec();
-    words.insert(options, format!("--cgroup-parent={SLICE}").into());
+    words.insert(options_index, format!("--cgroup-parent={SLICE}").into());
     Some(format!(
         "sudo systemctl start {SLICE} && ossc-agent trace --cgroup /sys/fs/cgroup/{SLICE} --follow -- {}",
         shell_words(&words)
