@@ -190,6 +190,7 @@ fn apply_default_endpoint(source: &mut AgentSpec, from: &str, endpoint: &str) {
     let kinds: &[&Kind] = if is_oss_endpoint { &[&OSS] } else { &[&OSS, &S3] };
     for kind in kinds {
         match from.find(&format!("{}://", kind.scheme)) {
+            // The first URL is of this kind, so the general setting applies to it.
             Some(0) => {
                 source.config.insert("endpoint".to_owned(), endpoint.into());
             }

@@ -296,6 +296,7 @@ impl NodeStatus {
         let own = Announcement { label: self.keys.label(&record.url), cluster, address };
         self.announced.borrow_mut().insert(id.to_owned(), own.clone());
 
+        // Called for its side effect: it refreshes the node's metadata and the number of nodes, which `join` needs.
         self.labels().await;
         let seeds = self.join(&own).await;
 
