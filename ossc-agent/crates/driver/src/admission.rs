@@ -66,12 +66,13 @@ impl Admission {
         let pinned = pinned.filter(|record| record.content.origin == source.origin);
         let id = GrantId::new(&source, inline.keys().as_deref());
 
-        let ask = async {
+        let ask_store = async {
             // List in a separate task, so that a refusal revokes the keys even if it arrives after this call has
             // stopped waiting.
             let listing = tokio::task::spawn_local(self.list(Rc::clone(&connected), id.clone()));
-            let (content, objects) =
-                listing.await.map_err(|error| Error::io("list", &url)(error.into()))??;
+            let listed = listing.await.map_err(|error| Error::io("list", &url)(error.into()))?;
+            let (content, objects) = listed?;
+
             match &pinned {
                 Some(record) if record.content.version == content.version => Ok(content),
                 Some(_) => Err(ossc_load::Error::VolumeChanged { url: url.clone() }.into()),
@@ -81,7 +82,7 @@ impl Admission {
         let find_copy = |basis| {
             Ok(match basis {
                 Basis::Pinned => pinned.as_ref().map(|record| record.content.clone()),
-                Basis::Outage => self.present(inline, &source, pinned.as_ref()),
+                Basis::Outage => self.cached_version(inline, &source, pinned.as_ref()),
                 Basis::Current | Basis::Offline | Basis::Immutable | Basis::IncompleteSource => None,
             })
         };
@@ -89,7 +90,7 @@ impl Admission {
         let rules = Rules { accepts_outage: true, ..Rules::default() };
         let silence = connected.silence();
         let Choice { version: content, basis, cause } =
-            version::choose(&connected.config, rules, ask, silence, find_copy).await?;
+            version::choose(&connected.config, rules, ask_store, silence, find_copy).await?;
         if let Some(error) = cause
             && basis == Basis::Outage
         {
@@ -111,7 +112,8 @@ impl Admission {
     pub(super) async fn refresh(&'static self, inline: Inline) {
         let Ok(connected) = inline.connect(self.settings).map(Rc::new) else { return };
         let id = GrantId::new(&connected.content(&[]), inline.keys().as_deref());
-        if self.grants.versions(&id, Some(REFRESH_INTERVAL)).is_some() {
+        let was_checked_recently = self.grants.versions(&id, Some(REFRESH_INTERVAL)).is_some();
+        if was_checked_recently {
             return;
         }
 
@@ -141,7 +143,7 @@ impl Admission {
         let listed = connected.list().await;
         match &listed {
             Ok(_) => self.grants.accept(&id, None),
-            Err(error) => self.on_failure(&id, error),
+            Err(error) => self.revoke_unless_outage(&id, error),
         }
         listed
     }
@@ -159,13 +161,15 @@ impl Admission {
     ) -> Result<(), Error> {
         let read_at = self.grants.files_read_at(id, &content.version);
         if read_at.is_none() {
-            connected.check_files(objects).await.inspect_err(|error| self.on_failure(id, error))?;
+            connected.check_files(objects).await.inspect_err(|error| self.revoke_unless_outage(id, error))?;
         }
-        self.grants.accept(id, Some((content.version.clone(), read_at.unwrap_or_else(SystemTime::now))));
+
+        let read_at = read_at.unwrap_or_else(SystemTime::now);
+        self.grants.accept(id, Some((content.version.clone(), read_at)));
         Ok(())
     }
 
-    fn on_failure(&self, id: &GrantId, error: &Error) {
+    fn revoke_unless_outage(&self, id: &GrantId, error: &Error) {
         if !error.is_outage() {
             self.grants.revoke(id);
         }
@@ -173,10 +177,10 @@ impl Admission {
 
     /// Returns a complete version on this node that a volume may mount during an outage. The store must have accepted
     /// the volume's keys recently, unless the source is public.
-    fn present(&self, inline: &Inline, source: &Content, pinned: Option<&Record>) -> Option<Content> {
+    fn cached_version(&self, inline: &Inline, source: &Content, pinned: Option<&Record>) -> Option<Content> {
         let grace = self.settings.key_grace();
         let grant_of_keys = inline.keys().map(|keys| (GrantId::new(source, Some(&keys)), Some(grace)));
-        let complete = |version: &String| {
+        let find_complete = |version: &String| {
             let fits = |record: &Record| {
                 record.content.origin == source.origin
                     && record.content.version == *version
@@ -187,10 +191,14 @@ impl Admission {
         };
 
         // Try the grant of the volume's keys first, and then the anonymous grant, which never expires.
-        grant_of_keys.into_iter().chain([(GrantId::new(source, None), None)]).find_map(|(id, max_age)| {
+        let anonymous_grant = (GrantId::new(source, None), None);
+        grant_of_keys.into_iter().chain([anonymous_grant]).find_map(|(id, max_age)| {
             let versions = self.grants.versions(&id, max_age)?;
-            let allowed_versions = pinned.map_or(versions, |record| vec![record.content.version.clone()]);
-            allowed_versions.iter().find_map(complete)
+            let allowed_versions = match pinned {
+                Some(record) => vec![record.content.version.clone()],
+                None => versions,
+            };
+            allowed_versions.iter().find_map(find_complete)
         })
     }
 }

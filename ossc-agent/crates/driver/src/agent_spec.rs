@@ -65,7 +65,9 @@ pub(super) struct Origin(pub(super) String);
 
 impl PartialEq for Origin {
     fn eq(&self, other: &Self) -> bool {
-        self.0.replace(r#"/"]"#, r#""]"#) == other.0.replace(r#"/"]"#, r#""]"#)
+        // The prefix is the last string of each JSON array, so its trailing slash stands directly before `"]`.
+        let without_trailing_slashes = |json: &str| json.replace(r#"/"]"#, r#""]"#);
+        without_trailing_slashes(&self.0) == without_trailing_slashes(&other.0)
     }
 }
 
@@ -81,7 +83,9 @@ impl Content {
     }
 
     pub(super) fn commit_id(&self) -> Option<&str> {
-        self.commit.as_ref()?.0.split_once('@')?.1.split('/').next()
+        let (url, _endpoint) = self.commit.as_ref()?;
+        let (_repository, commit_and_path) = url.split_once('@')?;
+        commit_and_path.split('/').next()
     }
 
     /// Whether `include` or `exclude` patterns have selected the files.
@@ -112,11 +116,11 @@ impl AgentSpec {
 
     /// Returns the agent's whole environment.
     pub(super) fn environment(&self) -> Variables {
-        let own = std::env::vars_os()
+        let driver_variables = std::env::vars_os()
             .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
         let is_passed =
-            |name: &str| self.has_identity || NETWORK_VARIABLES.contains(&&*name.to_ascii_uppercase());
-        own.filter(|(name, _)| is_passed(name)).chain(self.env.clone()).collect()
+            |name: &str| self.has_identity || NETWORK_VARIABLES.contains(&name.to_ascii_uppercase().as_str());
+        driver_variables.filter(|(name, _)| is_passed(name)).chain(self.env.clone()).collect()
     }
 
     /// Checks the settings in the same way as the agent will, and creates a client. Sends no request.
@@ -177,9 +181,10 @@ pub(super) fn check_settings(settings: &Settings) -> Result<(), Error> {
     }
 
     if !settings.ca_bundle.trim().is_empty() {
-        let config =
-            [("from", SAMPLE_SOURCES[1].into()), ("caFile", settings.config.get("caFile").cloned().into())];
-        let config = config.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
+        let mut config: Map<String, Value> = Map::new();
+        config.insert("from".to_owned(), SAMPLE_SOURCES[1].into());
+        config.insert("caFile".to_owned(), settings.config.get("caFile").cloned().into());
+
         let source = AgentSpec { config, env: Variables::new(), has_identity: false };
         source.connect().map_err(invalid("volumes.caBundle"))?;
     }
@@ -215,8 +220,9 @@ impl Connected {
 
         let patterns = self.config.sources.iter().take(1).flat_map(|source| source.include.clone());
         if !objects.iter().any(Object::is_layer) {
-            content.unmatched =
-                patterns.filter(|it| !matches_any(it, objects.iter().map(|object| &*object.name))).collect();
+            content.unmatched = patterns
+                .filter(|pattern| !matches_any(pattern, objects.iter().map(|object| &*object.name)))
+                .collect();
         }
 
         objects.sort_by_key(|object| object.size);
@@ -254,8 +260,10 @@ impl Connected {
                 let client = self.client.clone();
                 requests.spawn_local(async move { client.check_readable(&object).await });
             }
-            let Some(result) = requests.join_next().await else { return Ok(()) };
-            result.map_err(|error| Error::io("check the keys for", self.config.url())(error.into()))??;
+            let Some(joined) = requests.join_next().await else { return Ok(()) };
+            let checked =
+                joined.map_err(|error| Error::io("check the keys for", self.config.url())(error.into()))?;
+            checked?;
         }
     }
 }

@@ -210,12 +210,11 @@ fn source(secret: &Variables, may_use_identity: bool, settings: &Settings) -> Re
         let selects_credentials = IDENTITY_KEYS.contains(&key.as_str());
         !selects_files && (has_identity || !selects_credentials)
     });
-    env.extend(
-        settings
-            .credentials()
-            .into_iter()
-            .filter(|(name, _)| has_identity || name == env_vars::OSSC_ORIGIN_PROXY),
-    );
+    for (name, value) in settings.credentials() {
+        if has_identity || name == env_vars::OSSC_ORIGIN_PROXY {
+            env.insert(name, value);
+        }
+    }
 
     let has_store_key = secret.keys().any(|name| is_key(name));
     if !secret.is_empty() && !has_store_key {
@@ -239,9 +238,8 @@ fn source(secret: &Variables, may_use_identity: bool, settings: &Settings) -> Re
     if !has_identity {
         // Also write the general setting. After a rollback, an agent of an earlier release continues the download, and
         // that agent does not know the settings per store.
-        source
-            .config
-            .insert("credentials".to_owned(), if secret.is_empty() { "anonymous" } else { "env" }.into());
+        let credentials = if secret.is_empty() { "anonymous" } else { "env" };
+        source.config.insert("credentials".to_owned(), credentials.into());
 
         // Set the credentials for every kind of store, because the default `auto` would find the node's own role.
         for kind in KINDS {
@@ -262,7 +260,8 @@ impl Inline {
         let AgentSpec { env, has_identity, .. } = &self.source;
         let role = self.role.as_ref().map(|role| (role, role));
         let keys: Vec<_> = env.iter().filter(|(name, _)| is_key(name)).chain(role).collect();
-        (*has_identity || !keys.is_empty()).then(|| serde_json::json!([has_identity, keys]).to_string())
+        let has_credentials = *has_identity || !keys.is_empty();
+        has_credentials.then(|| serde_json::json!([has_identity, keys]).to_string())
     }
 
     /// Checks the settings, and checks that the pod may read from their servers. Sends no request.
@@ -274,13 +273,13 @@ impl Inline {
         let allowed = defaults.chain(settings.endpoints.clone()).chain([settings.endpoint.clone()]);
         let allowed: Vec<_> = allowed.filter_map(|endpoint| origin_of(&endpoint)).collect();
 
-        match connected
-            .client
-            .servers()
-            .into_iter()
-            // Skip local directories, which were already checked against the allowed root directories.
-            .find(|server| !server.starts_with("file:") && !is_public(server) && !allowed.contains(server))
-        {
+        let forbidden_server = connected.client.servers().into_iter().find(|server| {
+            // Local directories were already checked against the allowed root directories.
+            let is_local = server.starts_with("file:");
+            let is_permitted = is_local || is_public(server) || allowed.contains(server);
+            !is_permitted
+        });
+        match forbidden_server {
             Some(server) => Err(Error::Forbidden(format!(
                 "pods may not read from {server}; hint: an administrator can add it to volumes.endpoints in the \
                  chart's values"
@@ -294,16 +293,19 @@ impl Inline {
 /// customers, and are not trusted.
 fn is_public(server: &str) -> bool {
     let host = server.split_once("://").map_or(server, |(_, host)| host);
-    match host.strip_suffix(".cn").unwrap_or(host).split('.').collect::<Vec<_>>()[..] {
-        [service, "aliyuncs", "com"] => service.starts_with("oss-") && !host.ends_with(".cn"),
+    let is_in_china = host.ends_with(".cn");
+    let labels: Vec<&str> = host.strip_suffix(".cn").unwrap_or(host).split('.').collect();
+
+    match labels[..] {
+        [service, "aliyuncs", "com"] => service.starts_with("oss-") && !is_in_china,
         [service, "amazonaws", "com"]
         | [service, _, "amazonaws", "com"]
         | [service, "dualstack", _, "amazonaws", "com"] => {
             ["s3", "s3-fips", "s3-accelerate"].contains(&service)
         }
         [_, "blob", "core", "windows" | "usgovcloudapi", "net"]
-        | [_, _, "blob", "storage", "azure", "net"] => !host.ends_with(".cn"),
-        [_, "blob", "core", "chinacloudapi"] => host.ends_with(".cn"),
+        | [_, _, "blob", "storage", "azure", "net"] => !is_in_china,
+        [_, "blob", "core", "chinacloudapi"] => is_in_china,
         _ => PUBLIC_SERVERS.contains(&server),
     }
 }

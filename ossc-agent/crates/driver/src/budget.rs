@@ -30,19 +30,20 @@ pub(super) struct Space {
 
 impl Space {
     pub(super) fn on_disk(folder: &Path, settings: &Settings) -> Result<Self, Error> {
-        let sizes = |path: &Path| {
+        let total_and_available = |path: &Path| {
             let stat = nix::sys::statvfs::statvfs(path)?;
             Ok([stat.blocks(), stat.blocks_available()]
                 .map(|blocks| blocks.saturating_mul(stat.fragment_size())))
         };
-        let [total, available] = sizes(folder).map_err(Error::io("examine", folder))?;
+        let [total, available] = total_and_available(folder).map_err(Error::io("examine", folder))?;
         let space = Self::new(total, available, settings.disk_budget, DISK_RESERVE);
 
         // The kubelet watches the disk of its pods and the disk of the images. This container's root is an overlay on
         // the image disk. The disks are compared by size, because an overlay reports the size of its disk but has its
         // own device number, and so does a btrfs subvolume.
         let watched = [&settings.kubelet_dir.join("pods"), Path::new("/")];
-        let is_watched = watched.into_iter().any(|path| sizes(path).is_ok_and(|[size, _]| size == total));
+        let is_watched =
+            watched.into_iter().any(|path| total_and_available(path).is_ok_and(|[size, _]| size == total));
         if !is_watched {
             return Ok(space);
         }
@@ -57,8 +58,8 @@ impl Space {
         Ok(Self::new(field("MemTotal:"), field("MemAvailable:"), budget, MEMORY_RESERVE))
     }
 
-    fn new(total: u64, available: u64, budget: Budget, reserve: u64) -> Self {
-        Self { total, available, budget: budget.of(total), reserve: total / 100 * reserve, floor: 0 }
+    fn new(total: u64, available: u64, budget: Budget, reserve_percent: u64) -> Self {
+        Self { total, available, budget: budget.of(total), reserve: total / 100 * reserve_percent, floor: 0 }
     }
 
     fn with_floor(self, floor: u64) -> Self {
@@ -92,10 +93,10 @@ impl Space {
     /// and leave the reserve free.
     pub(super) fn evictions(self, kept: u64, unused: &[u64], needed: u64) -> usize {
         let is_enough = |count: &usize| {
-            let (gone, left) = unused.split_at(*count);
-            let is_within_budget = sum(&[kept, sum(left), needed]) <= self.budget;
+            let (evicted, remaining) = unused.split_at(*count);
+            let is_within_budget = sum(&[kept, sum(remaining), needed]) <= self.budget;
             let leaves_reserve =
-                self.available.saturating_add(sum(gone)) >= needed.saturating_add(self.reserve);
+                self.available.saturating_add(sum(evicted)) >= needed.saturating_add(self.reserve);
             is_within_budget && leaves_reserve
         };
         let min_evictions = unused.len().saturating_sub(MAX_UNUSED);

@@ -74,7 +74,9 @@ enum Phase {
 }
 
 /// Keeps a copy in use until the lease is dropped.
-pub(super) struct Lease(Rc<Entry>);
+pub(super) struct Lease {
+    entry: Rc<Entry>,
+}
 
 /// All copies of the driver on this node.
 pub(super) struct Cache {
@@ -121,10 +123,13 @@ impl Cache {
 
     /// Adds a directory that an agent filled earlier, unless that directory is already a copy.
     pub(super) fn adopt(&self, record: Record, source: &AgentSpec) -> Result<(), Error> {
-        if self.records().all(|other| other.dir != record.dir) {
-            self.add(&short_hash(&[&record.dir.to_string_lossy()]), record)?.copy.set_source(source)?;
+        if self.records().any(|other| other.dir == record.dir) {
+            return Ok(());
         }
-        Ok(())
+
+        let id = short_hash(&[&record.dir.to_string_lossy()]);
+        let entry = self.add(&id, record)?;
+        entry.copy.set_source(source)
     }
 
     /// Returns a lease on the copy of this version, and makes sure that its agent runs.
@@ -153,12 +158,12 @@ impl Cache {
 
             let lease = self.choose(&wanted).await?;
             // Ignore a failed write, because a full disk must not keep pods from mounting a cached model.
-            lease.0.copy.update(|record| record.namespaces.extend(charged)).ok();
+            lease.entry.copy.update(|record| record.namespaces.extend(charged)).ok();
             if let Some(model) = &wanted.model {
-                self.assign(&lease.0, model)?;
+                self.assign(&lease.entry, model)?;
             }
             let is_renewal = wanted.model.is_some();
-            self.offer(&lease.0, wanted.source, is_renewal).await?;
+            self.ensure_agent(&lease.entry, wanted.source, is_renewal).await?;
             Ok(lease)
         });
 
@@ -196,10 +201,10 @@ impl Cache {
             return Ok(false);
         }
 
-        let has_old = |entry: &Rc<Entry>| {
+        let uses_old_settings = |entry: &Rc<Entry>| {
             entry.copy.id == copy.id && entry.agent().is_some_and(|agent| agent.source() == old)
         };
-        let Some(entry) = self.entries().into_iter().find(has_old) else {
+        let Some(entry) = self.entries().into_iter().find(uses_old_settings) else {
             return Ok(false);
         };
 
@@ -230,7 +235,9 @@ impl Cache {
             // write only leaves that charge in place.
             copy.update(|record| drop(record.namespaces.remove(target))).ok();
             let Record { content, volumes, namespaces, .. } = copy.record();
-            if volumes.contains(target) || namespaces.values().any(|other| other == namespace) {
+            let counts_for_namespace =
+                volumes.contains(target) || namespaces.values().any(|other| other == namespace);
+            if counts_for_namespace {
                 if content.is_same(&wanted.content) {
                     return Ok(());
                 }
@@ -263,8 +270,8 @@ impl Cache {
         self.make_room(wanted, older.as_deref()).await?;
 
         let Some(lease) = lease else { return self.create(wanted) };
-        lease.0.stop_agent().await;
-        lease.0.copy.update(|record| {
+        lease.entry.stop_agent().await;
+        lease.entry.copy.update(|record| {
             record.url.clone_from(&wanted.url);
             record.content = wanted.content.clone();
             record.percent = 0;
@@ -276,12 +283,13 @@ impl Cache {
     fn find_replaceable(&self, wanted: &Wanted) -> Option<Rc<Entry>> {
         let is_replaceable = |entry: &Rc<Entry>| {
             let record = entry.copy.record();
-            let is_own = wanted.model.as_ref().is_some_and(|model| record.models.iter().eq([&model.name]));
-            let is_older = record.content.origin == wanted.content.origin
+            let is_only_for_this_model =
+                wanted.model.as_ref().is_some_and(|model| record.models.iter().eq([&model.name]));
+            let has_same_source = record.content.origin == wanted.content.origin
                 && record.content.selection == wanted.content.selection;
             self.is_in_place(wanted, &record)
                 && entry.is_idle()
-                && (is_own || (is_older && !self.is_wanted(entry)))
+                && (is_only_for_this_model || (has_same_source && !self.is_wanted(entry)))
         };
         self.entries().into_iter().filter(is_replaceable).max_by_key(|entry| entry.copy.last_use())
     }
@@ -324,14 +332,14 @@ impl Cache {
     ///
     /// A running agent is replaced if it fails. If `is_renewal` is set, `source` has the current credentials of the
     /// same model, and the agent is also replaced if it needs them.
-    async fn offer(&self, entry: &Entry, source: AgentSpec, is_renewal: bool) -> Result<(), Error> {
+    async fn ensure_agent(&self, entry: &Entry, source: AgentSpec, is_renewal: bool) -> Result<(), Error> {
         if let Some(agent) = entry.agent() {
             let is_failing = agent.is_failing().await;
-            let is_new = source != *agent.source();
+            let has_new_settings = source != *agent.source();
             let needs_keys = source.config != agent.source().config || entry.copy.record().percent < 100;
 
-            let should_retry = is_failing && (is_new || agent.uptime() >= MIN_UPTIME);
-            let should_renew = is_renewal && is_new && needs_keys;
+            let should_retry = is_failing && (has_new_settings || agent.uptime() >= MIN_UPTIME);
+            let should_renew = is_renewal && has_new_settings && needs_keys;
             if !should_retry && !should_renew {
                 return if is_renewal { entry.copy.set_source(&source) } else { Ok(()) };
             }
@@ -351,15 +359,12 @@ impl Cache {
         let own = entry.copy.record();
         let others =
             self.records().filter(|other| other.dir != own.dir && other.content.origin == own.content.origin);
-        let others = others.flat_map(Record::directories).collect();
+        let other_directories = others.flat_map(Record::directories).collect();
 
-        entry.agent.replace(Some(Rc::new(AgentProcess::start(
-            Rc::clone(&entry.copy),
-            source,
-            self.node,
-            self.settings.psk_file.clone(),
-            others,
-        ))));
+        let psk_file = self.settings.psk_file.clone();
+        let agent =
+            AgentProcess::start(Rc::clone(&entry.copy), source, self.node, psk_file, other_directories);
+        entry.agent.replace(Some(Rc::new(agent)));
     }
 
     /// Starts the agents of used copies, stops the agents that have lingered long enough, and evicts copies. Returns
@@ -380,7 +385,8 @@ impl Cache {
                 lingering += 1;
             }
 
-            if !is_used && (lingering > MAX_LINGERING || entry.copy.idle_time() >= LINGER) {
+            let should_stop = !is_used && (lingering > MAX_LINGERING || entry.copy.idle_time() >= LINGER);
+            if should_stop {
                 entry.stop_agent().await;
             } else if entry.agent().is_none()
                 && !entry.is_idle()
@@ -440,12 +446,12 @@ impl Cache {
     /// Reads the node's mount tables, and records which volumes use each copy. A copy that is found idle stays idle
     /// while the caller holds the lock `changes`.
     pub(super) fn count_users(&self) -> Result<(), Error> {
-        let volumes = Usage::from_volume_mounts()?;
-        let mut node = None;
+        let volume_mounts = Usage::from_volume_mounts()?;
+        let mut node_mounts = None;
         for entry in self.entries() {
             let record = entry.copy.record();
-            let Users { mut pods, volumes: mut targets } = volumes.users(&record.dir)?;
-            let is_pinned = |target: &PathBuf| has_pod(target) && !volumes.is_mount_point(target);
+            let Users { mut pods, volumes: mut targets } = volume_mounts.users(&record.dir)?;
+            let is_pinned = |target: &PathBuf| has_pod(target) && !volume_mounts.is_mount_point(target);
             targets.extend(record.volumes.into_iter().filter(is_pinned));
 
             let mut namespaces = record.namespaces;
@@ -462,11 +468,12 @@ impl Cache {
             if pods == 0 && record.is_of_chart {
                 // Containers may mount a model of the chart by a host path, which only their own mount tables show.
                 // Read the mount tables of all processes at most once.
-                let usage = match node.take() {
+                let usage = match node_mounts.take() {
                     Some(usage) => usage,
                     None => Usage::from_node_mounts()?,
                 };
-                pods = node.insert(usage).users(&record.dir)?.pods;
+                pods = usage.users(&record.dir)?.pods;
+                node_mounts = Some(usage);
             }
             entry.users.set(UserCount { pods, had_lease: entry.leases.get() > 0 });
         }
@@ -516,8 +523,8 @@ impl Cache {
         let disks =
             folders.into_iter().map(|folder| (folder.display().to_string(), Place::Disk(folder.to_owned())));
         let usage = |(name, place)| {
-            let Occupancy { space, kept, unused_sizes: sizes, .. } = self.occupancy(&place).ok()?;
-            Some(PlaceUsage { name, used: kept, unused: sum(&sizes), budget: space.budget })
+            let Occupancy { space, kept, unused_sizes, .. } = self.occupancy(&place).ok()?;
+            Some(PlaceUsage { name, used: kept, unused: sum(&unused_sizes), budget: space.budget })
         };
         disks.chain([("memory".to_owned(), Place::Memory)]).filter_map(usage).collect()
     }
@@ -578,21 +585,21 @@ impl Cache {
         let place_of =
             |record: Record| if record.in_memory { Place::Memory } else { Place::Disk(record.folder) };
         for place in self.records().map(place_of).collect::<BTreeSet<_>>() {
-            let Occupancy { space, kept, unused: entries, unused_sizes: sizes } = self.occupancy(&place)?;
+            let Occupancy { space, kept, unused, unused_sizes } = self.occupancy(&place)?;
             // Spare a copy that was used recently, because the pod that replaces its last pod may be just starting. But
             // if the kubelet is about to evict pods, evict the copies first.
-            let to_evict = entries
+            let to_evict = unused
                 .iter()
-                .take(space.evictions(kept, &sizes, 0))
+                .take(space.evictions(kept, &unused_sizes, 0))
                 .filter(|entry| space.is_under_pressure() || entry.copy.idle_time() >= LINGER);
             self.evict(to_evict).await?;
         }
 
-        let is_dropped = |entry: &&Rc<Entry>| {
+        let is_unwanted_in_memory = |entry: &&Rc<Entry>| {
             let record = entry.copy.record();
             record.in_memory && record.is_of_chart && entry.is_idle() && !self.is_wanted(entry)
         };
-        self.evict(self.entries().iter().filter(is_dropped)).await
+        self.evict(self.entries().iter().filter(is_unwanted_in_memory)).await
     }
 
     /// Frees the copies in memory that no pod uses. If such a model also has a copy on disk, the copy on disk stays.
@@ -614,12 +621,12 @@ impl Cache {
             Place::Memory => Space::in_memory(self.settings.memory_budget)?,
         };
 
-        let here = self
+        let copies_with_sizes = self
             .entries()
             .into_iter()
             .filter_map(|entry| place.bytes_of(&entry.copy.record()).map(|bytes| (entry, bytes)));
         let (mut unused, used): (Vec<_>, Vec<_>) =
-            here.partition(|(entry, _)| entry.is_idle() && !self.is_wanted(entry));
+            copies_with_sizes.partition(|(entry, _)| entry.is_idle() && !self.is_wanted(entry));
         unused.sort_by_cached_key(|(entry, _)| entry.copy.last_use());
 
         let kept = sum(&used.iter().map(|(_, bytes)| *bytes).collect::<Vec<_>>());
@@ -681,32 +688,35 @@ impl Lease {
     fn new(entry: &Rc<Entry>) -> Self {
         entry.leases.update(|leases| leases + 1);
         entry.copy.set_last_use(SystemTime::now());
-        Self(Rc::clone(entry))
+        Self { entry: Rc::clone(entry) }
     }
 
     /// Sets whether this volume is waiting for the copy. If so, the copy stays in use after the lease is dropped, until
     /// the kubelet calls again.
     pub(super) fn set_awaited(&self, target: &Path, is_awaited: bool) {
-        self.0.waiting.set(target, is_awaited);
+        self.entry.waiting.set(target, is_awaited);
     }
 
     pub(super) fn record(&self) -> Record {
-        self.0.copy.record()
+        self.entry.copy.record()
     }
 
     /// Returns the status of the download, or `None` until the agent has made the files visible.
     pub(super) async fn status(&self) -> Result<Option<Snapshot>, Error> {
-        Self::status_of(&self.0).await
+        Self::status_of(&self.entry).await
     }
 
     async fn status_of(entry: &Entry) -> Result<Option<Snapshot>, Error> {
         let Some(agent) = entry.agent() else { return Ok(None) };
         let Some(status) = agent.status().await? else { return Ok(None) };
 
-        let share =
+        let ready_percent =
             (u128::from(status.bytes.ready) * 100).checked_div(status.bytes.total.into()).unwrap_or(0);
-        let percent =
-            if status.state == LoadState::Complete { 100 } else { u64::try_from(share).unwrap_or(0).min(99) };
+        let percent = if status.state == LoadState::Complete {
+            100
+        } else {
+            u64::try_from(ready_percent).unwrap_or(0).min(99)
+        };
 
         // Ignore a failed write, because a full disk must not keep pods from mounting a cached model.
         entry.copy.update(|record| record.percent = percent).ok();
@@ -716,7 +726,7 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        self.0.leases.update(|leases| leases - 1);
+        self.entry.leases.update(|leases| leases - 1);
     }
 }
 

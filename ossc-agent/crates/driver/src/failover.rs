@@ -60,7 +60,9 @@ impl Failover {
         for (copy, refused) in self.cache.failing_loads().await {
             for target in copy.record().volumes {
                 let mut candidates = self.candidates.borrow_mut();
-                let is_due = |it: &&mut Candidate| it.source != refused && it.next_check <= Instant::now();
+                let is_due = |candidate: &&mut Candidate| {
+                    candidate.source != refused && candidate.next_check <= Instant::now()
+                };
                 let Some(candidate) = candidates.get_mut(&target).filter(is_due) else { continue };
                 candidate.next_check = Instant::now() + CHECK_INTERVAL;
 
@@ -92,8 +94,10 @@ impl Failover {
                 model = copy.name(),
                 "the load continues with other keys"
             );
-            for candidate in self.candidates.borrow_mut().values_mut().filter(|it| it.source == source) {
-                candidate.next_check = Instant::now() + USE_INTERVAL;
+            for candidate in self.candidates.borrow_mut().values_mut() {
+                if candidate.source == source {
+                    candidate.next_check = Instant::now() + USE_INTERVAL;
+                }
             }
         }
         Ok(())

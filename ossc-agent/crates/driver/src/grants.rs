@@ -75,7 +75,7 @@ impl Grants {
     pub(super) fn files_read_at(&self, id: &GrantId, version: &str) -> Option<SystemTime> {
         let grants = self.by_id.borrow();
         let (_, time) = grants.get(id)?.versions.iter().find(|(known, _)| known == version)?;
-        Some(*time).filter(|time| is_recent(*time, FILES_MAX_AGE))
+        is_recent(*time, FILES_MAX_AGE).then_some(*time)
     }
 
     /// Records that the store accepts these keys. If the keys could also read each file, `read` is the current version
@@ -85,9 +85,9 @@ impl Grants {
         let accepted = SystemTime::now();
 
         let mut versions = grants.remove(id).map_or_else(Vec::new, |grant| grant.versions);
-        if let Some(read) = read {
-            versions.retain(|(version, _)| *version != read.0);
-            versions.insert(0, read);
+        if let Some((version, read_at)) = read {
+            versions.retain(|(known, _)| *known != version);
+            versions.insert(0, (version, read_at));
             versions.truncate(MAX_VERSIONS);
         }
 

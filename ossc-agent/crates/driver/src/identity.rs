@@ -45,14 +45,14 @@ impl Identity {
             )
         })?;
 
-        let find = || {
+        let read_identity = || {
             let Federation { audience, provider } = settings.federations.get(cloud)?.clone();
-            let fact = |name| request.kubelet_attribute(name).map(str::to_owned);
-            let tokens: Value = serde_json::from_str(&fact("serviceAccount.tokens")?).ok()?;
+            let attribute = |name| request.kubelet_attribute(name).map(str::to_owned);
+            let tokens: Value = serde_json::from_str(&attribute("serviceAccount.tokens")?).ok()?;
             let token = tokens[audience]["token"].as_str()?.to_owned();
             Some(Self {
-                namespace: fact("pod.namespace")?,
-                name: fact("serviceAccount.name")?,
+                namespace: attribute("pod.namespace")?,
+                name: attribute("serviceAccount.name")?,
                 kind,
                 cloud,
                 provider,
@@ -60,7 +60,7 @@ impl Identity {
             })
         };
 
-        find().ok_or_else(|| {
+        read_identity().ok_or_else(|| {
             Error::Forbidden(format!(
                 "the driver receives no pod token for this store; hint: an administrator can set \
                  volumes.podIdentity.{cloud} in the chart's values"
@@ -84,19 +84,20 @@ impl Identity {
                 ))
             })
         };
-        let path = |role: &str| {
+        let path_for = |role: &str| {
             let hash = blake3::hash(format!("{cloud}/{namespace}/{name}/{role}").as_bytes());
             format!("{}/{hash}", folder.display())
         };
 
-        let file = path("");
-        store(folder, file.as_ref(), &self.token).map_err(Error::io("write", &file))?;
+        // All roles of the account share one token file, so its name includes no role.
+        let token_file = path_for("");
+        store(folder, token_file.as_ref(), &self.token).map_err(Error::io("write", &token_file))?;
         source.set_for(self.kind, "credentials", "oidc");
 
         let variables = match *cloud {
             "aws" => vec![
                 ("AWS_ROLE_ARN", annotation("eks.amazonaws.com/role-arn")?),
-                ("AWS_WEB_IDENTITY_TOKEN_FILE", file),
+                ("AWS_WEB_IDENTITY_TOKEN_FILE", token_file),
             ],
             "alibaba" => {
                 let (account, _) = provider.rsplit_once(':').unwrap_or_default();
@@ -104,7 +105,7 @@ impl Identity {
                 vec![
                     ("ALIBABA_CLOUD_ROLE_ARN", format!("{account}:role/{role}")),
                     ("ALIBABA_CLOUD_OIDC_PROVIDER_ARN", provider.clone()),
-                    ("ALIBABA_CLOUD_OIDC_TOKEN_FILE", file),
+                    ("ALIBABA_CLOUD_OIDC_TOKEN_FILE", token_file),
                 ]
             }
             "azure" => vec![
@@ -113,12 +114,12 @@ impl Identity {
                     "AZURE_TENANT_ID",
                     annotation("azure.workload.identity/tenant-id").unwrap_or(provider.clone()),
                 ),
-                ("AZURE_FEDERATED_TOKEN_FILE", file),
+                ("AZURE_FEDERATED_TOKEN_FILE", token_file),
             ],
             // The remaining cloud is Google.
             _ => {
-                let key = google_external_account(provider, annotations, &file);
-                let key_file = path(&key.to_string());
+                let key = google_external_account(provider, annotations, &token_file);
+                let key_file = path_for(&key.to_string());
                 write_json(key_file.as_ref(), &key)?;
                 source.set_for(self.kind, "credentials", "file");
                 vec![("AWS_SHARED_CREDENTIALS_FILE", key_file)]
@@ -167,7 +168,8 @@ fn cloud_of(url: &str) -> Option<(&'static Kind, &'static str)> {
 fn store(folder: &Path, file: &Path, token: &str) -> std::io::Result<()> {
     fs::create_dir_all(folder)?;
     for entry in fs::read_dir(folder)?.flatten() {
-        if entry.metadata()?.modified()?.elapsed().is_ok_and(|age| age > MAX_FILE_AGE) {
+        let modified = entry.metadata()?.modified()?;
+        if modified.elapsed().is_ok_and(|age| age > MAX_FILE_AGE) {
             fs::remove_file(entry.path())?;
         }
     }

@@ -85,7 +85,8 @@ pub async fn run(mut settings: Settings) -> Result<(), Error> {
         tokio::task::spawn_local(serve_readiness(node, readiness));
     }
 
-    let _lock = lock(settings, || is_ready.send_modify(|is_ready| *is_ready = true)).await?;
+    let report_ready_while_waiting = || is_ready.send_modify(|is_ready| *is_ready = true);
+    let _lock = lock(settings, report_ready_while_waiting).await?;
     is_ready.send_replace(false);
     save_settings(settings);
 
@@ -133,7 +134,11 @@ fn check_or_restore(settings: &mut Settings) -> Result<bool, Error> {
     let Err(error) = agent_spec::check_settings(settings) else { return Ok(true) };
 
     let is_alone = File::open(settings.run_dir()).is_ok_and(|folder| folder.try_lock().is_ok());
-    let (true, Ok(saved)) = (is_alone, Settings::read(&settings.saved_file())) else { return Err(error) };
+    if !is_alone {
+        return Err(error);
+    }
+    let Ok(saved) = Settings::read(&settings.saved_file()) else { return Err(error) };
+
     tracing::error!(
         event = "earlier_settings_used",
         error = error_chain(&error),
@@ -162,9 +167,14 @@ fn save_settings(settings: &Settings) {
 fn create_folders(settings: &Settings) -> Result<(), Error> {
     for folder in [settings.run_dir(), settings.state_dir()] {
         // The parent folders must be public, because pods with a host path traverse them.
-        let above = folder.parent().map_or(Ok(()), |above| ossc_sys::file::create_public_dirs(above, |_| ()));
-        let created = above.and_then(|()| DirBuilder::new().recursive(true).mode(0o700).create(&folder));
-        created.map_err(Error::io("create", &folder))?;
+        if let Some(parent) = folder.parent() {
+            ossc_sys::file::create_public_dirs(parent, |_| ()).map_err(Error::io("create", &folder))?;
+        }
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&folder)
+            .map_err(Error::io("create", &folder))?;
     }
     Ok(())
 }

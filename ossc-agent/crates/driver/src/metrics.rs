@@ -45,7 +45,7 @@ pub(super) async fn serve(
 
     let node = node.name().to_owned();
     let collect = async move || {
-        let mut texts = vec![(node.clone(), text(cache, &mounts))];
+        let mut texts = vec![(node.clone(), driver_metrics(cache, &mounts))];
         for copy in cache.copies() {
             if let Ok(text) = ossc_status::Client::new(&copy.record().dir).metrics().await {
                 texts.push((format!("{node}/{}", copy.name()), String::from_utf8_lossy(&text).into_owned()));
@@ -56,7 +56,7 @@ pub(super) async fn serve(
     match ossc_csi::metrics::serve(listener, collect).await {}
 }
 
-fn text(cache: &Cache, mounts: &Mounts) -> String {
+fn driver_metrics(cache: &Cache, mounts: &Mounts) -> String {
     let mut registry = Registry::with_prefix("ossc_driver");
 
     // Create each counter with the value 0, because an alert on an increase needs a sample before the increase.
@@ -66,7 +66,10 @@ fn text(cache: &Cache, mounts: &Mounts) -> String {
     registry.register("mounts", "Calls from the kubelet to publish a new volume", mounts.0.clone());
     registry.register("evicted_copies", "Unused copies that were deleted", cache.evictions().clone());
 
-    let [used, unused, budget] = [(); 3].map(|()| Family::<[(&str, String); 1], Gauge>::default());
+    let gauge_by_place = Family::<[(&str, String); 1], Gauge>::default;
+    let used = gauge_by_place();
+    let unused = gauge_by_place();
+    let budget = gauge_by_place();
     for place in cache.places() {
         for (family, bytes) in [(&used, place.used), (&unused, place.unused), (&budget, place.budget)] {
             family.get_or_create(&[("place", place.name.clone())]).set(bytes.try_into().unwrap_or(i64::MAX));

@@ -141,10 +141,10 @@ impl ModelCopy {
     /// its id.
     pub(super) fn name(&self) -> String {
         let Record { mut models, url, .. } = self.record();
-        let last = url.rsplit('/').find(|part| !part.is_empty()).unwrap_or_default();
+        let last_part = url.rsplit('/').find(|part| !part.is_empty()).unwrap_or_default();
         models
             .pop_first()
-            .unwrap_or_else(|| format!("{}-{:.6}", ossc_base::text::escape_control(last), self.id))
+            .unwrap_or_else(|| format!("{}-{:.6}", ossc_base::text::escape_control(last_part), self.id))
     }
 
     /// Changes the record, and stores it if it differs. Does not count as a use of the copy.
@@ -201,9 +201,10 @@ impl ModelCopy {
     pub(super) fn link(&self, path: &Path) -> Result<(), Error> {
         let record = self.record();
         let files = record.files();
-        let (Some(_), Ok(target)) = (record.subfolder(), files.strip_prefix(&record.folder)) else {
+        if record.subfolder().is_none() {
             return Ok(());
-        };
+        }
+        let Ok(target) = files.strip_prefix(&record.folder) else { return Ok(()) };
 
         for link in [path.to_owned(), in_run_dir(path)] {
             // A container runtime creates an empty directory in place of a missing host path. Remove such a directory.
@@ -213,10 +214,10 @@ impl ModelCopy {
                 break;
             }
 
-            let parent = link.parent().map_or(Ok(()), |parent| create_public_dirs(parent, |_| ()));
-            parent
-                .and_then(|()| replace(&link, |new| symlink(target, new)))
-                .map_err(Error::io("link", &link))?;
+            if let Some(parent) = link.parent() {
+                create_public_dirs(parent, |_| ()).map_err(Error::io("link", &link))?;
+            }
+            replace(&link, |new| symlink(target, new)).map_err(Error::io("link", &link))?;
         }
         Ok(())
     }
@@ -229,9 +230,12 @@ impl ModelCopy {
         }
 
         let folders = [record.folder.clone(), in_run_dir(&record.folder)];
-        let entries = folders.iter().flat_map(fs::read_dir).flatten().flatten().map(|entry| entry.path());
-        let own = Path::new(COPIES).join(&self.id);
-        let links = entries.filter(|link| fs::read_link(link).is_ok_and(|target| target.starts_with(&own)));
+        // Folders and entries that cannot be read are skipped.
+        let listings = folders.iter().filter_map(|folder| fs::read_dir(folder).ok());
+        let entries = listings.flatten().filter_map(Result::ok).map(|entry| entry.path());
+        let own_directory = Path::new(COPIES).join(&self.id);
+        let links =
+            entries.filter(|link| fs::read_link(link).is_ok_and(|target| target.starts_with(&own_directory)));
         let state_files =
             [self.config_file(), self.error_file(), self.source_file.clone(), self.record_file.clone()];
         for path in links.chain(state_files) {

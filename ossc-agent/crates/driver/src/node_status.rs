@@ -139,8 +139,8 @@ impl Keys {
     /// `Qwen.Qwen3-8B`. A name that is too long is cut at its beginning.
     fn label(&self, url: &str) -> String {
         let path = url.split_once("://").map_or(url, |(_, path)| path);
-        let valid = |c: char| if c.is_ascii_alphanumeric() || "-_".contains(c) { c } else { '.' };
-        let name: String = path.trim_end_matches('/').chars().map(valid).collect();
+        let replace_invalid = |c: char| if c.is_ascii_alphanumeric() || "-_".contains(c) { c } else { '.' };
+        let name: String = path.trim_end_matches('/').chars().map(replace_invalid).collect();
         let name = name.get(name.len().saturating_sub(MAX_NAME)..).unwrap_or_default();
         let name = name.trim_matches(|c: char| !c.is_ascii_alphanumeric());
         format!("{}{}", self.label_prefix, if name.is_empty() { "model" } else { name })
@@ -217,16 +217,16 @@ impl NodeStatus {
     /// The labels of the node; None until the API server has answered once.
     pub(super) async fn labels(&self) -> Option<Labels> {
         let mut known = self.known.lock().await;
-        if self.counted.get().is_none_or(|time| time.elapsed() >= SIZE_MAX_AGE)
+        let is_size_stale = self.counted.get().is_none_or(|time| time.elapsed() >= SIZE_MAX_AGE);
+        if is_size_stale
             && let Ok(Some(nodes)) = self.api.daemon_set_size(&self.daemon_set, "?resourceVersion=0").await
         {
             self.pacing.borrow_mut().set_nodes(nodes);
             self.counted.set(Some(Instant::now()));
         }
 
-        if known.as_ref().is_none_or(|(_, time)| time.elapsed() >= LABELS_MAX_AGE)
-            && let Some(node) = self.check(self.api.node(&self.name).await)
-        {
+        let are_labels_stale = known.as_ref().is_none_or(|(_, time)| time.elapsed() >= LABELS_MAX_AGE);
+        if are_labels_stale && let Some(node) = self.ok_or_log(self.api.node(&self.name).await) {
             *known = Some((node, Instant::now()));
         }
         known.as_ref().map(|(node, _)| node.labels.clone())
@@ -239,7 +239,7 @@ impl NodeStatus {
         let mut pause = TAINT_RETRY_INTERVAL;
         while pause <= MAX_TAINT_PAUSE {
             let is_removed =
-                self.check(self.api.remove_taints(&self.name, &self.keys.taints).await).is_some();
+                self.ok_or_log(self.api.remove_taints(&self.name, &self.keys.taints).await).is_some();
             if is_removed {
                 tokio::time::sleep(pause).await;
                 pause *= 2;
@@ -289,8 +289,8 @@ impl NodeStatus {
         self.withdraw(id);
         let is_free =
             |port: &u16| self.announced.borrow().values().all(|other| other.address.port() != *port);
-        let address =
-            SocketAddr::new(self.address, (FIRST_PORT..u16::MAX).find(is_free).unwrap_or(FIRST_PORT));
+        let port = (FIRST_PORT..u16::MAX).find(is_free).unwrap_or(FIRST_PORT);
+        let address = SocketAddr::new(self.address, port);
 
         let cluster = short_hash(&[&record.content.origin.0, &record.content.version]);
         let own = Announcement { label: self.keys.label(&record.url), cluster, address };
@@ -315,17 +315,17 @@ impl NodeStatus {
     /// nodes.
     async fn seeds(&self, own: &Announcement) -> (Vec<SocketAddr>, bool) {
         let mut seeds = Vec::new();
-        let mut others = 0;
-        for node in self.check(self.api.nodes_with(&own.label).await).unwrap_or_default() {
+        let mut other_nodes = 0;
+        for node in self.ok_or_log(self.api.nodes_with(&own.label).await).unwrap_or_default() {
             let list = node.metadata.annotations.get(&self.keys.peers).map_or("", String::as_str);
             let mut peers = serde_json::from_str::<Vec<(String, SocketAddr)>>(list).unwrap_or_default();
             peers.retain(|(cluster, _)| *cluster == own.cluster);
             if !peers.is_empty() && node.metadata.name != self.name {
-                others += 1;
+                other_nodes += 1;
             }
             seeds.extend(peers.into_iter().map(|(_, address)| address));
         }
-        (seeds, others >= MIN_SEEDS)
+        (seeds, other_nodes >= MIN_SEEDS)
     }
 
     /// Returns the seeds of a new agent. The agent is announced at once, unless the cluster is large and enough other
@@ -333,17 +333,20 @@ impl NodeStatus {
     async fn join(&self, own: &Announcement) -> Vec<SocketAddr> {
         let delay = self.pacing.borrow().announcement_delay();
         // In a large cluster, look for seeds twice before announcing: at once, and after the delay.
-        for pause in delay.into_iter().flat_map(|delay| [Duration::ZERO, delay]) {
-            tokio::time::sleep(pause).await;
-            let (seeds, are_enough) = self.seeds(own).await;
-            if are_enough {
-                return seeds;
+        if let Some(delay) = delay {
+            for pause in [Duration::ZERO, delay] {
+                tokio::time::sleep(pause).await;
+                let (seeds, are_enough) = self.seeds(own).await;
+                if are_enough {
+                    return seeds;
+                }
             }
         }
 
         let is_forced = true;
         self.synchronize(is_forced).await;
-        self.seeds(own).await.0
+        let (seeds, _are_enough) = self.seeds(own).await;
+        seeds
     }
 
     /// Patches the Node object if it differs from the last report and the announcements.
@@ -372,14 +375,14 @@ impl NodeStatus {
         let has_changes = is_urgent || patch["annotations"] != json!({});
         if is_allowed
             && has_changes
-            && let Some(node) = self.check(self.api.patch_node(&self.name, patch).await)
+            && let Some(node) = self.ok_or_log(self.api.patch_node(&self.name, patch).await)
         {
             *known = Some((node, Instant::now()));
         }
     }
 
     /// Converts the result of an API request to an `Option`. Of several failures in a row, only the first is logged.
-    fn check<T>(&self, result: Result<T, ApiError>) -> Option<T> {
+    fn ok_or_log<T>(&self, result: Result<T, ApiError>) -> Option<T> {
         let was_failing = self.is_failing.replace(result.is_err());
         if !was_failing && let Err(error) = &result {
             tracing::warn!(event = "api_request_failed", %error, "the node's labels may be out of date, and new loads find no peers");

@@ -22,7 +22,7 @@ use ossc_base::error_chain;
 /// limits the requests of all nodes together.
 const FIRST_PAUSE: Duration = Duration::from_secs(2);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
-const LONGEST_PAUSE_OF_CLAIM: Duration = Duration::from_secs(4);
+const LONGEST_PAUSE_FOR_CLAIM: Duration = Duration::from_secs(4);
 
 /// The last failure of a model.
 #[derive(Clone)]
@@ -93,12 +93,12 @@ impl Preloader {
 
     /// Returns the copy that a claim of this model mounts.
     pub(super) async fn acquire(&self, name: &str) -> Result<Lease, Error> {
-        self.acquire_after(name, LONGEST_PAUSE_OF_CLAIM).await
+        self.acquire_with_backoff(name, LONGEST_PAUSE_FOR_CLAIM).await
     }
 
     /// Returns the copy of a model. During the pause after a failure, returns that failure instead of trying again.
     /// `longest_pause` limits the pause.
-    async fn acquire_after(&self, name: &str, longest_pause: Duration) -> Result<Lease, Error> {
+    async fn acquire_with_backoff(&self, name: &str, longest_pause: Duration) -> Result<Lease, Error> {
         let model = self.settings.model(name)?;
         let source = AgentSpec::for_model(model, self.settings);
         let earlier =
@@ -144,8 +144,8 @@ impl Preloader {
 
         let chosen =
             self.with_state(model, |state| state.chosen.clone()).filter(|(earlier, _)| earlier == source);
-        let present = self.present(model, &connected);
-        let listed = match (chosen, &present) {
+        let cached = self.cached_version(model, &connected);
+        let listed = match (chosen, &cached) {
             (Some((_, content)), _) => Ok(content),
             (None, Some(content)) if connected.config.offline => Ok(content.clone()),
             (None, Some(_)) => connected.list_in_time().await.map(|(content, _)| content),
@@ -156,7 +156,7 @@ impl Preloader {
             Ok(content) => acquire(&content).await,
             Err(error) => Err(error),
         };
-        let lease = match (newest, present) {
+        let lease = match (newest, cached) {
             (Err(error), Some(content)) if error.is_outage() || matches!(error, Error::NoRoom { .. }) => {
                 tracing::warn!(
                     event = "present_version_used",
@@ -174,7 +174,7 @@ impl Preloader {
     }
 
     /// The node's cached version of the model, if it comes from the same source.
-    fn present(&self, model: &Model, connected: &Connected) -> Option<Content> {
+    fn cached_version(&self, model: &Model, connected: &Connected) -> Option<Content> {
         let Content { origin, selection, .. } = connected.content(&[]);
         let mut contents = self
             .cache
@@ -192,7 +192,7 @@ impl Preloader {
 
         if !is_current || self.cache.is_failing(&model.name).await {
             self.with_state(&model, |state| state.chosen = None);
-            if self.acquire_after(&model.name, LONGEST_PAUSE).await.is_ok() {
+            if self.acquire_with_backoff(&model.name, LONGEST_PAUSE).await.is_ok() {
                 // After replacing a failed agent, stay busy for a while, so that another failure does not cause another
                 // listing at once.
                 tokio::time::sleep(if is_current { LONGEST_PAUSE } else { Duration::ZERO }).await;
@@ -217,12 +217,12 @@ fn adopt(model: &Model, settings: &Settings, cache: &Cache) -> Result<(), Error>
 
     let source = AgentSpec::for_model(model, settings);
     let connected = source.connect()?;
-    let recorded = [Some(&dir), disk_dir.as_ref()]
-        .into_iter()
-        .flatten()
-        .flat_map(|dir| ossc_modeldir::recorded_objects(dir));
-    let content =
-        connected.content(&recorded.into_iter().find(|objects| !objects.is_empty()).unwrap_or_default());
+    let directories = [Some(&dir), disk_dir.as_ref()].into_iter().flatten();
+    let objects = directories
+        .flat_map(|dir| ossc_modeldir::recorded_objects(dir))
+        .find(|objects| !objects.is_empty())
+        .unwrap_or_default();
+    let content = connected.content(&objects);
 
     let record = Record {
         url: connected.config.urls(),

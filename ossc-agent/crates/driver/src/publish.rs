@@ -64,12 +64,12 @@ pub(super) struct Publisher {
     /// The answer to the readiness probe.
     is_ready: watch::Sender<bool>,
     /// The volumes that the kubelet has requested from this process, by their target paths.
-    volumes: RefCell<HashMap<PathBuf, Known>>,
+    volumes: RefCell<HashMap<PathBuf, VolumeState>>,
 }
 
 /// State that is kept between the calls for a volume.
 #[derive(Default)]
-struct Known {
+struct VolumeState {
     /// When the credentials of the mounted volume were last checked.
     refreshed: Option<Instant>,
     /// The cause of the last failure that was returned to the kubelet.
@@ -91,7 +91,7 @@ impl NodeService for Publisher {
         let has_new_keys = source.is_some_and(|source| self.failover.offer(target, source));
 
         if Usage::from_volume_mounts()?.is_mount_point(target) {
-            let is_due = |known: &mut Known| {
+            let begin_refresh_if_due = |known: &mut VolumeState| {
                 let is_due =
                     has_new_keys || known.refreshed.is_none_or(|time| time.elapsed() >= REFRESH_INTERVAL);
                 if is_due {
@@ -100,16 +100,19 @@ impl NodeService for Publisher {
                 is_due
             };
             if let Ok(Volume::Inline(inline)) = volume
-                && self.with_volume(target, is_due)
+                && self.with_volume(target, begin_refresh_if_due)
             {
                 tokio::task::spawn_local(self.admission.refresh(*inline));
             }
             return Ok(());
         }
 
-        let Err(error) = async { self.mount_with_retries(&volume?, &request).await }.await else {
-            return Ok(());
+        let mounted = match volume {
+            Ok(volume) => self.mount_with_retries(&volume, &request).await,
+            Err(error) => Err(error),
         };
+        let Err(error) = mounted else { return Ok(()) };
+
         self.mounts.count(if matches!(error, Error::Waiting(_)) { "waiting" } else { "failed" });
         tracing::warn!(event = "volume_failed", path = %target.display(), error = error_chain(&error), "cannot mount a volume");
         Err(error.into())
@@ -169,7 +172,7 @@ impl Publisher {
         })
     }
 
-    fn with_volume<T>(&self, target: &Path, access: impl FnOnce(&mut Known) -> T) -> T {
+    fn with_volume<T>(&self, target: &Path, access: impl FnOnce(&mut VolumeState) -> T) -> T {
         let mut volumes = self.volumes.borrow_mut();
         volumes.retain(|other, _| other == target || is_pod_on_node(other));
         access(volumes.entry(target.to_owned()).or_default())
@@ -189,7 +192,7 @@ impl Publisher {
                 Err(_) => return Err(last_error.unwrap_or(Error::Waiting(state.take()))),
             };
 
-            let limit =
+            let time_limit =
                 if request.secrets.is_empty() || error.is_outage() { CALL_TIMEOUT } else { SECRET_TIMEOUT };
             if matches!(error, Error::Volume(_) | Error::Forbidden(_)) {
                 return Err(error);
@@ -197,7 +200,7 @@ impl Publisher {
 
             let previous_cause = self.with_volume(target, |known| known.cause.replace(error.cause()));
             let is_new_cause = previous_cause != Some(error.cause());
-            let is_out_of_time = began.elapsed() + pause >= limit;
+            let is_out_of_time = began.elapsed() + pause >= time_limit;
             if is_new_cause || is_out_of_time {
                 return Err(error);
             }
@@ -227,16 +230,17 @@ impl Publisher {
         await_files(&lease, target, ready, state).await?;
 
         let layout = if let Volume::Inline(inline) = volume { inline.layout.as_ref() } else { None };
-        let fill = layout.map(|layout| || layout.write(target, content.commit_id()));
-        let attach = |protection| attach(&lease.record(), target, protection, fill);
+        let write_layout = layout.map(|layout| || layout.write(target, content.commit_id()));
+        let attach_with = |protection| attach(&lease.record(), target, protection, write_layout);
 
         // If `readonly` is set, the kubelet itself mounts the volume read-only into the containers, so a plain flag is
         // enough.
-        let mut mounted = attach(if request.readonly { Protection::Flag } else { Protection::Locked });
+        let protection = if request.readonly { Protection::Flag } else { Protection::Locked };
+        let mut mounted = attach_with(protection);
         let is_unsupported = mounted.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Unsupported);
         if is_unsupported && !request.readonly {
             await_files(&lease, target, Ready::Complete, state).await?;
-            mounted = attach(Protection::Overlay);
+            mounted = attach_with(Protection::Overlay);
         }
         mounted.map_err(Error::io("mount the model at", target))?;
 

@@ -152,10 +152,14 @@ impl Settings {
     /// Reads the chart's current credentials. They are not cached, because the kubelet replaces the files when their
     /// secret changes.
     pub(super) fn credentials(&self) -> Variables {
-        let read = |entry: fs::DirEntry| {
-            Some((entry.file_name().into_string().ok()?, fs::read_to_string(entry.path()).ok()?))
+        let read_variable = |entry: fs::DirEntry| {
+            let name = entry.file_name().into_string().ok()?;
+            let value = fs::read_to_string(entry.path()).ok()?;
+            Some((name, value))
         };
-        fs::read_dir(&self.credentials_dir).into_iter().flatten().flatten().filter_map(read).collect()
+
+        let Ok(entries) = fs::read_dir(&self.credentials_dir) else { return Variables::new() };
+        entries.filter_map(Result::ok).filter_map(read_variable).collect()
     }
 
     /// Folder with the record of each copy.
@@ -219,8 +223,10 @@ impl TryFrom<String> for Budget {
             None if text.contains('.') && !text.contains(char::is_alphabetic) => None,
             None => {
                 // Parse the size without its decimal point, and then divide by 10 for each digit after the point.
-                text.trim().trim_end_matches('i').replacen('.', "", 1).parse().ok().map(|ByteSize(bytes)| {
-                    let decimals = text.chars().skip_while(|it| *it != '.').filter(char::is_ascii_digit);
+                let without_point = text.trim().trim_end_matches('i').replacen('.', "", 1);
+                without_point.parse().ok().map(|ByteSize(bytes)| {
+                    let decimals =
+                        text.chars().skip_while(|character| *character != '.').filter(char::is_ascii_digit);
                     Self::Bytes(decimals.fold(bytes, |bytes, _| bytes / 10))
                 })
             }

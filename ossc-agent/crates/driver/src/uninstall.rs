@@ -28,7 +28,7 @@ const REPORT_DELAY: Duration = Duration::from_secs(8);
 /// The kubelet could not remove such a pod once the driver is gone.
 pub async fn await_unused(settings: &Settings) -> Result<(), Error> {
     let is_in_use = |node: &Node, models: &str| node.is_ready() && reports_pods(models);
-    let nodes = await_none(settings, UNUSED_TIMEOUT + REPORT_DELAY, is_in_use).await?;
+    let nodes = await_no_pending_node(settings, UNUSED_TIMEOUT + REPORT_DELAY, is_in_use).await?;
 
     let texts = nodes.iter().filter(|(node, models)| is_in_use(node, models));
     let texts: Vec<_> = texts.map(|(node, models)| format!("{}: {models}", node.metadata.name)).collect();
@@ -38,7 +38,7 @@ pub async fn await_unused(settings: &Settings) -> Result<(), Error> {
 /// Waits until all running nodes have removed the driver's annotation, which shows that they have deleted their models.
 /// Returns a sentence about the result.
 pub async fn await_clean_up(settings: &Settings) -> Result<String, Error> {
-    let nodes = await_none(settings, CLEAN_UP_TIMEOUT, |node, _| node.is_ready()).await?;
+    let nodes = await_no_pending_node(settings, CLEAN_UP_TIMEOUT, |node, _| node.is_ready()).await?;
     let names: Vec<_> = nodes.iter().map(|(node, _)| node.metadata.name.as_str()).collect();
     if names.is_empty() {
         return Ok("The models are deleted from all nodes.".to_owned());
@@ -52,7 +52,7 @@ pub async fn await_clean_up(settings: &Settings) -> Result<String, Error> {
 
 /// Polls until `is_pending` is false for every node with the driver's annotation, or until the timeout. Returns each
 /// annotated node with its annotation.
-async fn await_none(
+async fn await_no_pending_node(
     settings: &Settings,
     timeout: Duration,
     is_pending: impl Fn(&Node, &str) -> bool,
@@ -60,12 +60,12 @@ async fn await_none(
     let api = Api::in_cluster()?;
     let keys = Keys::of(settings);
     let deadline = Instant::now() + timeout;
-    let annotated =
+    let with_annotation =
         |node: Node| node.metadata.annotations.get(&keys.models).cloned().map(|models| (node, models));
 
     loop {
         let nodes =
-            api.nodes().await.map(|nodes| nodes.into_iter().filter_map(&annotated).collect::<Vec<_>>());
+            api.nodes().await.map(|nodes| nodes.into_iter().filter_map(&with_annotation).collect::<Vec<_>>());
         let is_done =
             nodes.as_ref().is_ok_and(|nodes| !nodes.iter().any(|(node, models)| is_pending(node, models)));
         if is_done || Instant::now() >= deadline {
@@ -135,10 +135,12 @@ pub async fn clean_up(settings: &Settings) -> Result<(), Error> {
 /// Errors are ignored, because removing a folder is meant to fail if another agent still has files in it.
 fn remove_shared_files(settings: &Settings) {
     let state_dir = Path::new(STATE_DIR);
-    for record in fs::read_dir(state_dir.join("model-dirs")).into_iter().flatten().flatten() {
+    let entries = fs::read_dir(state_dir.join("model-dirs")).into_iter().flatten();
+    for record in entries.filter_map(Result::ok) {
         let record = record.path();
-        let is_own = |dir: &Path| settings.folders().any(|folder| dir.starts_with(folder)) && !dir.exists();
-        if fs::read_link(&record).is_ok_and(|dir| is_own(&dir)) {
+        let is_deleted_own_dir =
+            |dir: &Path| settings.folders().any(|folder| dir.starts_with(folder)) && !dir.exists();
+        if fs::read_link(&record).is_ok_and(|dir| is_deleted_own_dir(&dir)) {
             fs::remove_file(record).ok();
         }
     }
@@ -154,11 +156,13 @@ fn remove_shared_files(settings: &Settings) {
         fs::remove_file(ossc_keeper::SERVICE_SOCKET).ok();
     }
 
-    let copies: Vec<_> = settings.folders().map(|folder| folder.join(COPIES)).collect();
-    let links: Vec<_> = copies.iter().map(|copies| in_run_dir(copies)).chain([settings.run_dir()]).collect();
-    let links =
-        links.iter().flat_map(|link| link.ancestors().take_while(|above| *above != Path::new(RUN_DIR)));
-    for folder in copies.iter().map(|copies| copies.as_path()).chain(links) {
+    let copy_folders: Vec<_> = settings.folders().map(|folder| folder.join(COPIES)).collect();
+    let run_folders: Vec<_> =
+        copy_folders.iter().map(|folder| in_run_dir(folder)).chain([settings.run_dir()]).collect();
+    let run_folders_and_parents = run_folders
+        .iter()
+        .flat_map(|folder| folder.ancestors().take_while(|parent| *parent != Path::new(RUN_DIR)));
+    for folder in copy_folders.iter().map(|folder| folder.as_path()).chain(run_folders_and_parents) {
         fs::remove_dir(folder).ok();
     }
 }

@@ -71,39 +71,44 @@ impl Usage {
     /// Finds the users of `directory`. `id` is the mount that contains the directory, and the path is escaped as in a
     /// mount table.
     fn find(&self, id: u32, directory: &str) -> Users {
-        let Some(above) = parse_mounts(&self.own).find(|mount| mount.id == id) else {
+        let Some(containing) = parse_mounts(&self.own).find(|mount| mount.id == id) else {
             return Users::default();
         };
-        let Ok(below) = Path::new(directory).strip_prefix(above.mount_point) else { return Users::default() };
-        let root = Path::new(above.root).join(below);
+        let Ok(path_in_mount) = Path::new(directory).strip_prefix(containing.mount_point) else {
+            return Users::default();
+        };
+        let root = Path::new(containing.root).join(path_in_mount);
 
         // The tmpfs of a model in memory propagates to other namespaces. That mount is the copy itself, and no user of
         // the copy. Only its last path component is compared, because a symbolic link may give it another path there.
         let is_itself = |mount: &Mount<'_>| {
-            below.as_os_str().is_empty() && Path::new(mount.mount_point).ends_with(tail(directory))
+            path_in_mount.as_os_str().is_empty()
+                && Path::new(mount.mount_point).ends_with(last_component(directory))
         };
-        let uses = |mount: &Mount<'_>| {
-            let is_bind_mount =
-                mount.device == above.device && Path::new(mount.root).starts_with(&root) && !is_itself(mount);
+        let uses_copy = |mount: &Mount<'_>| {
+            let is_bind_mount = mount.device == containing.device
+                && Path::new(mount.root).starts_with(&root)
+                && !is_itself(mount);
             is_bind_mount
                 || (mount.file_system == "overlay" && Path::new(mount.source).starts_with(directory))
         };
 
-        let paths: Vec<_> = parse_mounts(&self.own).filter(uses).map(|mount| mount.mount_point).collect();
+        let paths: Vec<_> =
+            parse_mounts(&self.own).filter(uses_copy).map(|mount| mount.mount_point).collect();
         let pods: BTreeSet<_> = paths.iter().map(|path| pod_of(path)).collect();
         let targets =
             paths.iter().map(|path| path.trim_end_matches("/..data")).filter(|path| path.ends_with("/mount"));
-        let containers =
-            || self.others.iter().filter(|table| parse_mounts(table).any(|mount| uses(&mount))).count();
+        let count_containers =
+            || self.others.iter().filter(|table| parse_mounts(table).any(|mount| uses_copy(&mount))).count();
 
         Users {
-            pods: if pods.is_empty() { containers() } else { pods.len() },
+            pods: if pods.is_empty() { count_containers() } else { pods.len() },
             volumes: targets.map(|path| path.replace("\\040", " ").into()).collect(),
         }
     }
 }
 
-fn tail(directory: &str) -> &str {
+fn last_component(directory: &str) -> &str {
     directory.rsplit('/').next().unwrap_or(directory)
 }
 
