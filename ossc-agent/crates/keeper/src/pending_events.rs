@@ -145,6 +145,7 @@ impl PendingEvents {
 
             let range = match event.range {
                 None => ByteRange::new(0, u64::MAX),
+                // A count of 0 means everything from the offset to the end of the file.
                 Some(span) if span.count == 0 => ByteRange::new(span.offset, u64::MAX),
                 Some(span) => ByteRange::at(span.offset, span.count),
             };

@@ -529,6 +529,7 @@ impl KeeperProcess {
         let listed = self.record.try_clone().and_then(PendingEvents::open).map(|record| record.peek());
         let highest = match listed {
             Ok(listed) => listed.iter().map(|(number, ..)| *number).fold(UNLISTED_NUMBERS, RawFd::max),
+            // The list cannot be read, so answer every number that a process can have.
             Err(_) => RawFd::MAX,
         };
 
@@ -754,6 +755,7 @@ impl KeeperProcess {
             return false;
         }
 
+        // Connect like a starting agent, only to find out whether another keeper answers.
         let model_dir = &self.model_dir.path;
         match take_over(model_dir, &mut None) {
             Ok(Takeover::Refused | Takeover::Inherited(_)) => return true,
