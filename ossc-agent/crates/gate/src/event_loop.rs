@@ -373,6 +373,7 @@ impl GateThread {
                 if event.is_open { self.on_open(event, file) } else { self.on_read(event, file) }
             }
             Some(FileState::Released) => self.held.answer(&event, Ok(())),
+            // The agent's own threads may also access a failed or unknown file.
             _ if is_own_thread(event.pid) => self.held.answer(&event, Ok(())),
             Some(FileState::Failed(errno)) => self.held.answer(&event, Err(*errno)),
             None => {
@@ -467,6 +468,7 @@ impl GateThread {
     }
 
     fn hold(&mut self, mut event: PermissionEvent, file: Arc<dyn GatedFile>, range: ByteRange) {
+        // The event may name a thread. Held readers are listed and interrupted by their process.
         event.pid = self.processes.process_of(event.pid);
 
         let is_first = match self.files.get_mut(&file.inode()) {

@@ -74,13 +74,14 @@ const MAP_LEN: u64 = 64 << 10;
 
 /// Returns the best mode for files in `dir`, given the privileges of this process.
 ///
-/// Pre-content mode needs to see the system calls of readers, in order to tell mmap(2) from a read.
+/// In pre-content mode, mmap(2) must wait for the whole file, and a read only for its own bytes. Their events look
+/// alike, so the agent must be allowed to look up each reader's system call in /proc.
 pub fn probe(dir: &Path) -> Result<Mode, Error> {
     let mode = probe_kernel(dir)?;
     let why_readers_are_hidden = HiddenReaders::find();
     match why_readers_are_hidden {
-        // A pid namespace hides only the programs outside of it. `opener` makes those programs wait in open(2), so all
-        // other programs can still use the best mode.
+        // The agent cannot see the programs outside of its pid namespace. The module `opener` makes those programs wait
+        // in open(2), so the programs inside the namespace can still use the best mode.
         None | Some(HiddenReaders::PidNamespace) => Ok(mode),
         // The kernel offers nothing better than `Mode::Open`, so there is no loss to warn about.
         Some(_) if mode == Mode::Open => Ok(mode),
@@ -218,7 +219,7 @@ fn allow_and_collect(group: &Group, mapped: &EventFd) -> io::Result<Vec<Option<E
     }
 }
 
-/// Tests for a kernel bug that lets readers bypass the gate, using an unnamed file in `dir`.
+/// Tests for a kernel bug that lets readers open a marked file without being blocked. Uses an unnamed file in `dir`.
 ///
 /// The bug needs a blocked reader, and an unrelated fanotify group with a mark on the same mount or file system. When
 /// that group removes its mark, the kernel keeps the dead mark in its list for as long as the reader is blocked.
