@@ -17,7 +17,7 @@ use std::time::Duration;
 use super::connection::Connection;
 use super::error::Error;
 use super::files::{IncompleteFiles, Withdrawal, withdraw};
-use super::protocol::{self, Message, SOCKET};
+use super::protocol::{self, BLOCKING, Message, NON_BLOCKING, SOCKET};
 use super::reachability::Reachability;
 use super::service;
 use super::shutdown::{Shutdown, is_container_ending};
@@ -25,10 +25,6 @@ use ossc_base::lock;
 use ossc_modeldir::Inode;
 use ossc_sys::fanotify::Group;
 use ossc_sys::unix_socket;
-
-/// Arguments for `Keeper::flush_backlog`: whether to block while the socket's buffer is full.
-const BLOCKING: bool = true;
-const NON_BLOCKING: bool = false;
 
 /// The command line argument that sets [`super::Config::awaits_service`].
 const AWAIT_SERVICE: &str = "--await-service";
@@ -121,16 +117,17 @@ impl Keeper {
     /// Starts another keeper. If the old keeper has resigned, it holds the readers until the new keeper has
     /// acknowledged them.
     pub fn replace(&mut self, files: &[BorrowedFd<'_>]) -> Result<(), Error> {
-        let former = std::mem::replace(&mut self.connection, start_keeper(&self.settings)?);
+        let new_connection = start_keeper(&self.settings)?;
+        let old_connection = std::mem::replace(&mut self.connection, new_connection);
         if let Err(error) = self.send_state(files) {
-            self.connection = former;
+            self.connection = old_connection;
             return Err(error);
         }
         lock(&self.backlog).clear();
 
         // Unlike close(2), shutdown(2) also affects the duplicates of the socket. It fails if the old keeper has
         // already closed its end, and then there is nothing left to do.
-        unix_socket::shut_down(former.socket.as_fd()).ok();
+        unix_socket::shut_down(old_connection.socket.as_fd()).ok();
         Ok(())
     }
 
@@ -185,7 +182,7 @@ impl Keeper {
     /// The readers stay held until another agent takes over or `deadline` has passed. A keeper of an earlier version
     /// does not know this message, and keeps the deadline that it was started with.
     pub fn announce_exit(&self, deadline: Duration) {
-        if let Err(error) = self.send_last(Message::Leave(deadline)) {
+        if let Err(error) = self.send_after_backlog(Message::Leave(deadline)) {
             log_unreachable(&error);
         }
     }
@@ -227,9 +224,9 @@ impl Keeper {
 
         // A bind mount of such a file can outlast this agent, and then nothing would block its readers. So the file is
         // made unreadable before it is released.
-        let is_withdrawn =
+        let withdraw_if_unused =
             |(_, fd): &mut (Inode, OwnedFd)| withdraw(fd, group, &reachability) != Withdrawal::Pending;
-        let withdrawn_inodes = self.stale_files.extract_if(.., is_withdrawn).map(|(inode, _)| inode);
+        let withdrawn_inodes = self.stale_files.extract_if(.., withdraw_if_unused).map(|(inode, _)| inode);
         lock(&self.backlog).extend(withdrawn_inodes);
 
         // Files that cannot be sent now stay in the backlog for a later flush.
@@ -247,13 +244,17 @@ impl Keeper {
             tracing::debug!(event = "keeper_socket_remove_failed", %error, "cannot remove the keeper's socket");
         }
 
-        let last = is_container_ending() && !self.outlives(Shutdown::Container);
-        if self.send_last(Message::Goodbye { last }).is_err() {
+        let must_keeper_exit = is_container_ending() && !self.outlives(Shutdown::Container);
+        if self.send_after_backlog(Message::Goodbye { last: must_keeper_exit }).is_err() {
             self.truncate_open_files(files);
             return;
         }
 
-        if last && !unix_socket::wait_closed(self.socket(), KEEPER_EXIT_TIMEOUT) {
+        if !must_keeper_exit {
+            return;
+        }
+        let has_exited = unix_socket::wait_closed(self.socket(), KEEPER_EXIT_TIMEOUT);
+        if !has_exited {
             tracing::warn!(
                 event = "keeper_exit_timed_out",
                 "the keeper did not exit in time; hint: see its log"
@@ -261,7 +262,7 @@ impl Keeper {
         }
     }
 
-    fn send_last(&self, message: Message) -> io::Result<()> {
+    fn send_after_backlog(&self, message: Message) -> io::Result<()> {
         self.flush_backlog(BLOCKING)?;
         self.connection.send(message, &[])
     }

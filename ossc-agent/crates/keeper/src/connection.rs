@@ -10,7 +10,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use super::protocol::{self, Message, RESPONSE_TIMEOUT, Received};
+use super::protocol::{self, BLOCKING, Message, RESPONSE_TIMEOUT, Received};
 use ossc_sys::{privileges, unix_socket};
 
 /// The path of this program. It stays valid even if another version has replaced the program's file.
@@ -41,9 +41,9 @@ impl Connection {
 
     /// Starts a keeper as a child process.
     pub(super) fn spawn(arguments: &[OsString]) -> io::Result<Self> {
-        let (socket, theirs) = unix_socket::pair()?;
+        let (socket, keeper_end) = unix_socket::pair()?;
         let mut connection = Self::new(socket)?;
-        connection.child = Some(spawn_keeper(arguments, theirs)?);
+        connection.child = Some(spawn_keeper(arguments, keeper_end)?);
         Ok(connection)
     }
 
@@ -77,7 +77,7 @@ impl Connection {
     }
 
     pub(super) fn send(&self, message: Message, fds: &[BorrowedFd<'_>]) -> io::Result<()> {
-        protocol::send(self.socket.as_fd(), message, fds, true)
+        protocol::send(self.socket.as_fd(), message, fds, BLOCKING)
     }
 }
 

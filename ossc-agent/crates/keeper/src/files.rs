@@ -42,7 +42,7 @@ impl IncompleteFiles {
     pub(super) fn add(&mut self, fd: OwnedFd) {
         match inode_of(&fd) {
             Ok(inode) => {
-                if self.0.iter().all(|(known, _)| *known != inode) {
+                if !self.contains(inode) {
                     self.0.push((inode, fd));
                 }
             }
@@ -53,6 +53,10 @@ impl IncompleteFiles {
                 "the keeper cannot examine a file, and ignores it; if the agent dies, readers may see holes"
             ),
         }
+    }
+
+    fn contains(&self, inode: Inode) -> bool {
+        self.0.iter().any(|(known, _)| *known == inode)
     }
 
     pub(super) fn release(&mut self, inode: Inode) {
@@ -92,7 +96,7 @@ impl IncompleteFiles {
     pub(super) fn deny_readers(&self, group: &Group) {
         // Let readers of files that are not in the list continue. Such a file is complete, but its event may have been
         // queued before its mark was removed.
-        let is_complete = |inode| self.0.iter().all(|(known, _)| *known != inode);
+        let is_complete = |inode| !self.contains(inode);
         answer_events(group, |event| inode_of(&event.fd).is_ok_and(is_complete));
     }
 
@@ -108,7 +112,8 @@ impl IncompleteFiles {
         }
 
         for (inode, truncation) in truncations {
-            if truncation.join().is_ok_and(|is_truncated| is_truncated) {
+            let is_truncated = matches!(truncation.join(), Ok(true));
+            if is_truncated {
                 self.release(inode);
             }
         }

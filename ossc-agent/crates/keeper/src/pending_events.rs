@@ -119,9 +119,10 @@ impl PendingEvents {
         }
 
         // The state is written last, so that a slot in use has all its fields, even if the agent is killed here.
-        for (word, value) in (slot + 1..).zip([inode.dev, inode.ino, range.start(), range.end()]) {
-            self.memory.store(word, value);
-        }
+        self.memory.store(slot + 1, inode.dev);
+        self.memory.store(slot + 2, inode.ino);
+        self.memory.store(slot + 3, range.start());
+        self.memory.store(slot + 4, range.end());
         self.memory.store(slot, state | (u64::from(pid) << 32));
     }
 
@@ -169,8 +170,8 @@ impl PendingEvents {
 
     /// The events that are stored in slots.
     fn held(&self) -> Vec<ListedEvent> {
-        let highest = usize::try_from(self.memory.load(HIGHEST_AT)).unwrap_or(0).min(MAX_OPEN_FILES);
-        (0..highest).filter_map(|number| self.read_slot(number)).collect()
+        let slot_count = usize::try_from(self.memory.load(HIGHEST_AT)).unwrap_or(0).min(MAX_OPEN_FILES);
+        (0..slot_count).filter_map(|number| self.read_slot(number)).collect()
     }
 
     /// Reads the slot of a descriptor number. Returns `None` if it is not in use.
@@ -201,7 +202,9 @@ impl AsFd for PendingEvents {
 pub(super) fn clear(fd: BorrowedFd<'_>) -> io::Result<()> {
     let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
     let bytes = |words: usize| i64::try_from(words * WORD_BYTES).map_err(|_| Errno::EFBIG);
-    Ok(fallocate(fd, flags, bytes(BATCH_AT)?, bytes(WORDS - BATCH_AT)?)?)
+    let offset = bytes(BATCH_AT)?;
+    let length = bytes(WORDS - BATCH_AT)?;
+    Ok(fallocate(fd, flags, offset, length)?)
 }
 
 /// Returns the index of the first word in the slot of a descriptor number, and that number as a word.

@@ -44,6 +44,10 @@ const MAX_VERSION: u64 = 0xff;
 /// Length of a message in bytes: the magic number, the kind of the message, and two arguments.
 const LENGTH: usize = 4 * size_of::<u64>();
 
+/// Values for the argument `wait` of [`send`]: whether to block while the socket's buffer is full.
+pub(super) const BLOCKING: bool = true;
+pub(super) const NON_BLOCKING: bool = false;
+
 /// One message, without its descriptors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Message {
@@ -84,7 +88,7 @@ pub(super) enum Message {
 
 impl Message {
     pub(super) fn encode(self) -> [u8; LENGTH] {
-        let (kind, a, b) = match self {
+        let (kind, first, second) = match self {
             Self::Start(deadline) => (1, deadline.as_secs(), 0),
             Self::Hold => (2, 0, 0),
             Self::Release(inode) => (3, inode.dev, inode.ino),
@@ -101,31 +105,32 @@ impl Message {
         };
 
         let mut bytes = [0; LENGTH];
-        for (place, number) in bytes.as_chunks_mut().0.iter_mut().zip([MAGIC, kind, a, b]) {
-            *place = u64::to_ne_bytes(number);
+        let (words, _) = bytes.as_chunks_mut();
+        for (word, number) in words.iter_mut().zip([MAGIC, kind, first, second]) {
+            *word = u64::to_ne_bytes(number);
         }
         bytes
     }
 
     pub(super) fn decode(bytes: &[u8; LENGTH]) -> Option<Self> {
         let (words, _) = bytes.as_chunks();
-        let [magic, kind, a, b] = std::array::from_fn(|index| u64::from_ne_bytes(words[index]));
+        let [magic, kind, first, second] = std::array::from_fn(|index| u64::from_ne_bytes(words[index]));
         if magic != MAGIC {
             return None;
         }
 
         Some(match kind {
-            1 => Self::Start(deadline(a)),
+            1 => Self::Start(deadline(first)),
             2 => Self::Hold,
-            3 => Self::Release(Inode { dev: a, ino: b }),
-            4 => Self::Sync { proves_access: a != 0 },
-            5 => Self::Goodbye { last: a != 0 },
-            6 => Self::Adopt(deadline(a)),
-            7 => Self::Ready { is_outer: a != 0 },
+            3 => Self::Release(Inode { dev: first, ino: second }),
+            4 => Self::Sync { proves_access: first != 0 },
+            5 => Self::Goodbye { last: first != 0 },
+            6 => Self::Adopt(deadline(first)),
+            7 => Self::Ready { is_outer: first != 0 },
             8 => Self::Record,
             9 => Self::Files,
             10 => Self::Group,
-            11 => Self::Leave(deadline(a)),
+            11 => Self::Leave(deadline(first)),
             13 => Self::ModelDir,
             14 => Self::Successor,
             _ => return None,
@@ -167,7 +172,7 @@ pub(super) fn send_all(
     descriptors: &[BorrowedFd<'_>],
 ) -> io::Result<()> {
     for chunk in descriptors.chunks(unix_socket::MAX_DESCRIPTORS) {
-        send(socket, message, chunk, true)?;
+        send(socket, message, chunk, BLOCKING)?;
     }
     Ok(())
 }
@@ -202,7 +207,7 @@ fn version(first: Option<&[u8; size_of::<u64>()]>) -> Option<u64> {
 
 /// Sends the keeper's answer to its agent. A failure is only logged.
 pub(super) fn answer(socket: BorrowedFd<'_>, message: Message, fds: &[BorrowedFd<'_>]) {
-    if let Err(error) = send(socket, message, fds, true) {
+    if let Err(error) = send(socket, message, fds, BLOCKING) {
         tracing::warn!(
             event = "keeper_answer_failed",
             %error,

@@ -75,7 +75,8 @@ impl Reachability {
             _ => return Ok(Some(Way::Linked)),
         }
 
-        match self.mount_tables.get_or_init(|| self.sees_readers().then(mount_tables)) {
+        let tables = self.mount_tables.get_or_init(|| self.sees_readers().then(mount_tables));
+        match tables {
             Some(tables) if is_mounted(&path, tables) => Ok(Some(Way::Mounted)),
             Some(_) => Ok(None),
             None => Ok(Some(Way::Unknown)),
@@ -122,10 +123,10 @@ fn mount_tables() -> BTreeSet<String> {
 /// object's name. So only these components are compared. If the same object of another model directory is mounted, this
 /// file matches too, and is needlessly fetched again.
 fn is_mounted(path: &Path, tables: &BTreeSet<String>) -> bool {
-    let parts: Vec<_> = path.iter().rev().take(3).collect();
+    let last_components: Vec<_> = path.iter().rev().take(3).collect();
     let mut roots =
         tables.iter().flat_map(|table| procfs::parse_mounts(table)).map(|mount| Path::new(mount.root));
-    roots.any(|root| root.iter().rev().take(3).eq(parts.iter().copied()))
+    roots.any(|root| root.iter().rev().take(3).eq(last_components.iter().copied()))
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ use self::model_dir::ModelDir;
 use super::connection::Connection;
 use super::files::IncompleteFiles;
 use super::pending_events::{self, PendingEvents};
-use super::protocol::{self, Message, RESPONSE_TIMEOUT, Received, SOCKET, answer};
+use super::protocol::{self, BLOCKING, Message, RESPONSE_TIMEOUT, Received, SOCKET, answer};
 use super::reachability::{Reachability, Way};
 use super::service;
 use super::shutdown::{KEEPER_NAME, OWN_NAME, Shutdown};
@@ -310,8 +310,8 @@ impl KeeperProcess {
         let is_denying = matches!(self.phase, Phase::Denying { .. }) && self.successor.is_none();
         let group = if is_denying { Some(self.group.as_fd()) } else { None };
 
-        match wait::readable([agent, listener, successor, terminate, group, self.discarded.group()], timeout)
-        {
+        let descriptors = [agent, listener, successor, terminate, group, self.discarded.group()];
+        match wait::readable(descriptors, timeout) {
             // The two groups are polled only to wake the loop. The loop reads their events whether or not they were
             // readable.
             Ok([agent, listener, successor, terminate, _, _]) => {
@@ -417,8 +417,8 @@ impl KeeperProcess {
     }
 
     /// Starts to deny readers after a clean stop of the agent, which has hidden the incomplete files.
-    fn on_goodbye(&mut self, last: bool) {
-        if last && self.shutdown.is_none() {
+    fn on_goodbye(&mut self, must_exit: bool) {
+        if must_exit && self.shutdown.is_none() {
             self.shutdown = Some(Shutdown::Container);
         }
         self.has_resigned = false;
@@ -575,7 +575,8 @@ impl KeeperProcess {
             // may exist forever. A keeper that the agent itself started stays only for a mount that it can see, because
             // a supervisor keeps restarting the agent as long as that keeper is alive.
             let discard = |file: &OwnedFd, way| {
-                if way == Way::Mounted || (is_outer && way != Way::Linked) {
+                let should_stay = way == Way::Mounted || (is_outer && way != Way::Linked);
+                if should_stay {
                     self.discarded.add(file, &self.model_dir.path);
                 }
             };
@@ -613,10 +614,10 @@ impl KeeperProcess {
             }
         };
 
-        let is_free =
+        let accepts_successor =
             matches!(self.phase, Phase::Waiting { .. } | Phase::Denying { .. }) && self.successor.is_none();
         let is_authorized = self.authorize(socket.as_fd());
-        if !is_authorized || !is_free {
+        if !is_authorized || !accepts_successor {
             return;
         }
 
@@ -632,7 +633,8 @@ impl KeeperProcess {
 
     /// Checks the user and the write access of the process that connected. Logs the reason if it is refused.
     fn authorize(&self, socket: BorrowedFd<'_>) -> bool {
-        let has_proof = SOCKET.authorizer(&self.model_dir.path).is_ok_and(|check| check(socket));
+        let has_proof =
+            SOCKET.authorizer(&self.model_dir.path).is_ok_and(|has_write_access| has_write_access(socket));
 
         match unauthorized_uid(socket) {
             Ok(None) if self.demands_proof && !has_proof => {
@@ -667,9 +669,9 @@ impl KeeperProcess {
     /// Sends a successor the list of held readers, the incomplete files and the group.
     fn send_inherited(&self, socket: BorrowedFd<'_>) -> io::Result<()> {
         unix_socket::set_timeout(socket, RESPONSE_TIMEOUT)?;
-        protocol::send(socket, Message::Record, &[self.record.as_fd()], true)?;
+        protocol::send(socket, Message::Record, &[self.record.as_fd()], BLOCKING)?;
         protocol::send_all(socket, Message::Files, &self.files.descriptors())?;
-        protocol::send(socket, Message::Group, &[self.group.as_fd()], true)
+        protocol::send(socket, Message::Group, &[self.group.as_fd()], BLOCKING)
     }
 
     fn read_successor(&mut self) {
@@ -757,7 +759,8 @@ impl KeeperProcess {
 
         // Connect like a starting agent, only to find out whether another keeper answers.
         let model_dir = &self.model_dir.path;
-        match take_over(model_dir, &mut None) {
+        let mut no_restored_fds = None;
+        match take_over(model_dir, &mut no_restored_fds) {
             Ok(Takeover::Refused | Takeover::Inherited(_)) => return true,
             // The agent was killed before it passed the readers to the other keeper. Listen again, so that the next
             // agent finds this keeper.
@@ -786,7 +789,8 @@ impl KeeperProcess {
         self.next_hand_over = now + POLL_INTERVAL;
 
         let Ok(socket) = service::connect() else { return false };
-        let Some(next) = service::request_keeper(socket, &self.model_dir.path, Some(&self.model_dir.name))
+        let Some(next_keeper) =
+            service::request_keeper(socket, &self.model_dir.path, Some(&self.model_dir.name))
         else {
             return false;
         };
@@ -800,7 +804,7 @@ impl KeeperProcess {
 
         let incomplete = self.files.len();
         let model_dir = &self.model_dir;
-        match self.send_readers(next, Duration::from_secs(deadline_s)) {
+        match self.send_readers(next_keeper, Duration::from_secs(deadline_s)) {
             Ok(()) => {
                 let message = "a keeper of the next keeper service holds the readers";
                 tracing::info!(event = "keeper_handed_over", incomplete, %model_dir, deadline_s, "{message}");

@@ -30,7 +30,7 @@ use nix::sys::stat::Mode;
 use nix::unistd::Pid;
 
 use super::connection::{Connection, spawn_keeper};
-use super::protocol::{self, Message, Received, VERSION};
+use super::protocol::{self, BLOCKING, Message, Received, VERSION};
 use super::shutdown::{OWN_NAME, STOPPING_NAME, is_container_ending};
 use super::supervisor::{end_keepers, reap};
 use ossc_modeldir::unauthorized_uid;
@@ -86,16 +86,20 @@ pub fn run_service(socket: &Path, linger: Duration, arguments: &[OsString]) -> i
         }
         succession.offer_or_reclaim_name(&mut listener)?;
 
-        let [is_connected, is_signalled] =
+        let [has_connection, is_signalled] =
             wait::readable([Some(listener.fd.as_fd()), Some(signals.as_fd())], timeout)?;
 
-        if is_connected && let Err(error) = accept(&listener.fd, arguments, &mut keepers) {
-            tracing::error!(event = "keeper_start_failed", %error, "cannot start a keeper for an agent");
-            thread::sleep(RETRY_DELAY);
+        if has_connection {
+            let accepted = accept(&listener.fd, arguments, &mut keepers);
+            if let Err(error) = accepted {
+                tracing::error!(event = "keeper_start_failed", %error, "cannot start a keeper for an agent");
+                thread::sleep(RETRY_DELAY);
+            }
         }
 
         if is_signalled && let Some(signal) = signals.read_signal()? {
-            if signal.ssi_signo != Signal::SIGCHLD as u32 {
+            let is_stop_request = signal.ssi_signo != Signal::SIGCHLD as u32;
+            if is_stop_request {
                 succession.stop_requested_at.get_or_insert_with(Instant::now);
             }
             reap_keepers(&mut keepers)?;
@@ -256,7 +260,7 @@ fn introduce(socket: &OwnedFd, model_dir: &Path, name: Option<&Path>) -> io::Res
     }
     fds.push(directory.as_fd());
 
-    protocol::send(socket.as_fd(), Message::ModelDir, &fds, true)?;
+    protocol::send(socket.as_fd(), Message::ModelDir, &fds, BLOCKING)?;
     protocol::receive(socket.as_fd())
 }
 
@@ -302,9 +306,12 @@ impl<'p> ServiceSocket<'p> {
 
     /// Whether another service owns the name and has survived its startup.
     fn has_successor(&self) -> bool {
-        let age = || fs::metadata(self.path).ok()?.modified().ok()?.elapsed().ok();
+        let socket_age = || {
+            let modified = fs::metadata(self.path).ok()?.modified().ok()?;
+            modified.elapsed().ok()
+        };
         let other_service_listens = !self.has_name() && is_bound(self.path);
-        other_service_listens && age().is_some_and(|age| age >= MIN_SUCCESSOR_AGE)
+        other_service_listens && socket_age().is_some_and(|age| age >= MIN_SUCCESSOR_AGE)
     }
 
     /// Signals to any other running service that it should take the name.
@@ -324,11 +331,13 @@ impl<'p> ServiceSocket<'p> {
         let is_vacant = !self.has_name() && !is_offered && !is_bound(self.path);
         let was_vacant = std::mem::replace(&mut self.was_vacant, is_vacant);
 
-        let is_due = (was_vacant && is_vacant) || (is_offered && !self.has_name());
-        if is_due {
+        let is_still_vacant = was_vacant && is_vacant;
+        let is_offered_by_other = is_offered && !self.has_name();
+        let should_reclaim = is_still_vacant || is_offered_by_other;
+        if should_reclaim {
             *self = Self::listen(self.path)?;
         }
-        Ok(is_due)
+        Ok(should_reclaim)
     }
 
     fn has_name(&self) -> bool {

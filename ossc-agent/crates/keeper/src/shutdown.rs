@@ -51,7 +51,8 @@ impl Shutdown {
 /// Whether the container will stop: because this process is its first process, or because this process's parent is
 /// stopping.
 pub(super) fn is_container_ending() -> bool {
-    let parent = procfs::name_of(getppid().as_raw().unsigned_abs());
+    let parent_name = procfs::name_of(getppid().as_raw().unsigned_abs());
     let stops_container = |name: &str| name == STOPPING_NAME || CONTAINER_PARENTS.contains(&name);
-    getpid().as_raw() == 1 || parent.is_ok_and(|name| stops_container(&name))
+    let is_first_process = getpid().as_raw() == 1;
+    is_first_process || parent_name.is_ok_and(|name| stops_container(&name))
 }

@@ -124,7 +124,12 @@ impl Supervisor {
         let restart_at = Instant::now() + RESTART_DELAY;
         let was_killed = status.code().is_none();
 
-        while !self.is_stopping && (was_killed || !live_keepers()?.is_empty()) {
+        while !self.is_stopping {
+            let is_restart_needed = was_killed || !live_keepers()?.is_empty();
+            if !is_restart_needed {
+                break;
+            }
+
             let is_delay_over = self.next_signal(Some(restart_at))?.is_none();
             if is_delay_over {
                 return Ok(true);

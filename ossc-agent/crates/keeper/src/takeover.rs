@@ -124,7 +124,8 @@ fn reserve_number(record: &PendingEvents, number: RawFd) -> Option<OwnedFd> {
 pub fn take_over(model_dir: &Path, restored: &mut Option<RestoredFds>) -> Result<Takeover, Error> {
     let io_error = |what| Error::io(what, model_dir);
 
-    let ConnectOutcome::Connected(socket) = SOCKET.connect(model_dir).map_err(io_error("connect to"))? else {
+    let outcome = SOCKET.connect(model_dir).map_err(io_error("connect to"))?;
+    let ConnectOutcome::Connected(socket) = outcome else {
         return match restored.take() {
             Some(restored) => restored.take_over(None, model_dir),
             None => Ok(Takeover::NoKeeper),

@@ -76,7 +76,8 @@ impl DiscardedFiles {
         let Some(group) = &self.0 else { return };
 
         while group.has_marks().unwrap_or(false) {
-            if wait::readable([self.group(), terminate.map(AsFd::as_fd)], Some(POLL_INTERVAL)).is_err() {
+            let polled = wait::readable([self.group(), terminate.map(AsFd::as_fd)], Some(POLL_INTERVAL));
+            if polled.is_err() {
                 std::thread::sleep(POLL_INTERVAL);
             }
             self.deny_readers();
@@ -99,7 +100,8 @@ fn remove_hidden(file: &OwnedFd, model_dir: &Path) -> io::Result<()> {
 
     let path = path_of(file);
     let name = path.file_name().ok_or(io::ErrorKind::NotFound)?;
-    if fstatat(&folder, name, AtFlags::AT_SYMLINK_NOFOLLOW)?.st_ino != fstat(file)?.st_ino {
+    let inode_at_name = fstatat(&folder, name, AtFlags::AT_SYMLINK_NOFOLLOW)?.st_ino;
+    if inode_at_name != fstat(file)?.st_ino {
         return Err(io::ErrorKind::NotFound.into());
     }
 
