@@ -93,13 +93,13 @@ pub fn probe_fds(dir: &Path) -> Result<(File, File), Error> {
     let silent = scratch_file(dir)?;
     let group = new_group()?;
 
-    let open = || -> io::Result<_> {
+    let open_both = || -> io::Result<_> {
         Silencer::new()?.silence(silent.as_fd())?;
         group.mark(Mark::Access, silent.as_fd())?;
         let gated = File::open(procfs::fd_path(&silent))?;
         Ok((gated, silent))
     };
-    open().map_err(|source| Error::Scratch { dir: dir.to_owned(), source })
+    open_both().map_err(|source| Error::Scratch { dir: dir.to_owned(), source })
 }
 
 /// Whether an open(2) of an incomplete file may continue at once. `pid` is the process of the thread that waits.
@@ -150,14 +150,21 @@ pub(super) fn has_pending_termination(pid: u32) -> bool {
         return false;
     }
 
-    let can_receive = |tid| procfs::signal_masks(tid).is_ok_and(|masks| pending & !masks.blocked != 0);
+    let can_receive = |tid| {
+        let Ok(masks) = procfs::signal_masks(tid) else { return false };
+        let unblocked = pending & !masks.blocked;
+        unblocked != 0
+    };
     procfs::thread_ids(pid).unwrap_or_default().into_iter().any(can_receive)
 }
 
 /// The termination signals that are pending and handled.
 fn pending_handled_signals(masks: SignalMasks) -> u64 {
     // In a signal mask, the signal with the number N is bit N - 1.
-    let termination = TERMINATION_SIGNALS.iter().fold(0, |mask, signal| mask | 1 << (*signal as u32 - 1));
+    let mut termination: u64 = 0;
+    for signal in TERMINATION_SIGNALS {
+        termination |= 1 << (signal as u32 - 1);
+    }
     termination & masks.pending & masks.handled
 }
 

@@ -26,9 +26,11 @@ pub(super) enum Verdict {
 /// and similar calls send an event with a count of 0, which means everything from the offset to the end of the file.
 pub(super) fn required_range(mode: Mode, span: Option<EventRange>, layout: Layout) -> ByteRange {
     let whole = ByteRange::new(0, layout.size());
-    let (Mode::PreContent { ranges: RangeAccuracy::Exact }, Some(span)) = (mode, span) else {
+    let has_exact_ranges = matches!(mode, Mode::PreContent { ranges: RangeAccuracy::Exact });
+    if !has_exact_ranges {
         return whole;
-    };
+    }
+    let Some(span) = span else { return whole };
 
     let end = match span.count {
         0 => layout.size(),

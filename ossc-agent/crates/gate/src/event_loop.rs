@@ -361,7 +361,8 @@ impl GateThread {
             }
         };
 
-        if matches!(self.files.get(&inode), None | Some(FileState::Released)) {
+        let is_unknown_or_released = matches!(self.files.get(&inode), None | Some(FileState::Released));
+        if is_unknown_or_released {
             // `AddFile` is always sent before a file is marked or marked again. But the message may have arrived after
             // the last `drain_messages`, so look for it now.
             self.drain_messages();
@@ -473,7 +474,8 @@ impl GateThread {
 
         let is_first = match self.files.get_mut(&file.inode()) {
             Some(FileState::Gated { logged, .. }) => {
-                let was_logged = std::mem::replace(logged, true);
+                let was_logged = *logged;
+                *logged = true;
                 !was_logged
             }
             _ => false,

@@ -37,7 +37,7 @@ struct HeldReader {
     event: PermissionEvent,
     file: Arc<dyn GatedFile>,
     /// If it is unknown which file the reader accesses: the other possible files, in which `range` must be loaded too.
-    others: Vec<Arc<dyn GatedFile>>,
+    other_files: Vec<Arc<dyn GatedFile>>,
     /// The bytes that the reader waits for.
     range: ByteRange,
     since: Instant,
@@ -54,7 +54,7 @@ struct HeldReader {
 impl HeldReader {
     /// All files that the reader still waits for.
     fn files(&self) -> impl Iterator<Item = &Arc<dyn GatedFile>> {
-        self.others.iter().chain([&self.file])
+        self.other_files.iter().chain([&self.file])
     }
 }
 
@@ -121,12 +121,12 @@ impl HeldReaders {
         self.start_wait(event, file, files, range, is_first);
     }
 
-    /// Makes a reader wait for `range` in `file`, and then in each of `others`.
+    /// Makes a reader wait for `range` in `file`, and then in each of `other_files`.
     fn start_wait(
         &mut self,
         event: PermissionEvent,
         file: Arc<dyn GatedFile>,
-        others: Vec<Arc<dyn GatedFile>>,
+        other_files: Vec<Arc<dyn GatedFile>>,
         range: ByteRange,
         is_first: bool,
     ) {
@@ -137,7 +137,7 @@ impl HeldReaders {
         self.start_fetch(HeldReader {
             event,
             file,
-            others,
+            other_files,
             range,
             since,
             metrics_id,
@@ -170,8 +170,9 @@ impl HeldReaders {
         }
         let Some(mut reader) = self.readers.remove(&ticket) else { return };
 
-        let was_awaiting = std::mem::take(&mut reader.awaits_completion);
-        let needs_verified_file = reader.event.is_open && !was_awaiting;
+        let needs_verified_file = reader.event.is_open && !reader.awaits_completion;
+        reader.awaits_completion = false;
+
         if needs_verified_file && outcome.is_ok() && reader.file.covers(reader.range) {
             self.await_completion(ticket, reader);
         } else if outcome.is_err() || reader.file.covers(reader.range) {
@@ -210,7 +211,7 @@ impl HeldReaders {
 
     /// Answers a reader, or moves it on to the next file if it waits for several.
     fn advance_or_answer(&mut self, mut reader: HeldReader, outcome: Result<(), Errno>) {
-        match reader.others.pop() {
+        match reader.other_files.pop() {
             Some(next) if outcome.is_ok() => {
                 reader.file = next;
                 reader.refetched = false;
@@ -249,8 +250,8 @@ impl HeldReaders {
         self.deny_matching(Errno::EIO, |reader| reader.event.pid == pid);
     }
 
-    fn deny_matching(&mut self, errno: Errno, selects: impl Fn(&HeldReader) -> bool) {
-        let readers: Vec<_> = self.readers.extract_if(|_, reader| selects(reader)).collect();
+    fn deny_matching(&mut self, errno: Errno, is_match: impl Fn(&HeldReader) -> bool) {
+        let readers: Vec<_> = self.readers.extract_if(|_, reader| is_match(reader)).collect();
         for (_, reader) in readers {
             self.answer_reader(reader, Err(errno));
         }

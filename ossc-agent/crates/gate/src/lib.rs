@@ -91,12 +91,13 @@ impl Gate {
         let shared = Arc::new(GateContext { group, reports_threads, record, mailbox, metrics });
 
         // The observer exits when the gate's thread drops the sender.
-        let (accesses, observed) = mpsc::channel();
-        let observe = move || observed.into_iter().for_each(observer);
+        let (access_sender, access_receiver) = mpsc::channel();
+        let observe = move || access_receiver.into_iter().for_each(observer);
         let observer_thread =
             privileges::spawn("ossc-observer", privileges::NONE, observe).map_err(Error::Start)?;
 
-        let event_loop = GateThread::new(Arc::clone(&shared), mode, capacity, fetcher, accesses, messages);
+        let event_loop =
+            GateThread::new(Arc::clone(&shared), mode, capacity, fetcher, access_sender, messages);
         let gate_thread =
             privileges::spawn("ossc-gate", privileges::caller_inspection(), || event_loop.run())
                 .map_err(Error::Start)?;
@@ -174,11 +175,11 @@ impl Gate {
     /// Answers all held readers, with EIO where bytes are missing. Later reads of missing bytes fail with EIO, too.
     /// Returns when all held readers are answered.
     pub fn stop(&self) {
-        let (answered, wait) = mpsc::channel();
-        self.shared.mailbox.send(Message::Stop(answered));
+        let (sender, answered) = mpsc::channel();
+        self.shared.mailbox.send(Message::Stop(sender));
         // The thread sends nothing, so `recv` always fails. It returns when the thread drops the sender, which the
         // thread does when it has answered the readers or when it exits.
-        wait.recv().ok();
+        answered.recv().ok();
     }
 
     /// From now on a reader stays held when its fetch fails. Call it before the fetcher ends, if another agent will
@@ -192,10 +193,10 @@ impl Gate {
     /// Returns when the thread can send no more answers, so that shutting down the rest of the agent cannot fail a
     /// reader.
     pub fn detach(&self) {
-        let (detached, wait) = mpsc::channel();
-        self.shared.mailbox.send(Message::Detach(detached));
+        let (sender, detached) = mpsc::channel();
+        self.shared.mailbox.send(Message::Detach(sender));
         // The thread sends nothing, so `recv` always fails. It returns when the thread exits and drops the sender.
-        wait.recv().ok();
+        detached.recv().ok();
     }
 
     /// Fails the calls of each held process that has a handler for a pending termination signal, so that the handler

@@ -180,21 +180,24 @@ fn collect_mmap_events(file: &File, group: Group) -> io::Result<Vec<Option<Event
     let mapped = EventFd::from_flags(EfdFlags::EFD_CLOEXEC)?;
 
     thread::scope(|scope| {
-        let helper = scope.spawn(|| {
+        let mapping_thread = scope.spawn(|| {
             let outcome = map_and_unmap(reader.as_fd(), ByteRange::new(MAP_OFFSET, MAP_OFFSET + MAP_LEN));
             mapped.write(1)?;
             outcome
         });
-        let spans = allow_and_collect(&group, &mapped);
+        let collected_spans = allow_and_collect(&group, &mapped);
 
-        // Closing the group releases the helper, even if an error left its event unanswered. close(2) waits about 18 ms
-        // for a grace period of the kernel, so it runs on a detached thread. If that thread cannot be spawned, its
-        // closure is dropped here, which closes the group too.
+        // Closing the group releases the mapping thread, even if an error left its event unanswered. close(2) waits
+        // about 18 ms for a grace period of the kernel, so it runs on a detached thread. If that thread cannot be
+        // spawned, its closure is dropped here, which closes the group too.
         let close_group = move || drop(group);
         thread::Builder::new().spawn(close_group).ok();
 
-        helper.join().map_err(|_| io::Error::other("the mapping thread panicked"))??;
-        spans
+        // An error of the mapping takes precedence over an error from collecting its events.
+        let mapping_result =
+            mapping_thread.join().map_err(|_| io::Error::other("the mapping thread panicked"))?;
+        mapping_result?;
+        collected_spans
     })
 }
 
@@ -203,7 +206,7 @@ fn allow_and_collect(group: &Group, mapped: &EventFd) -> io::Result<Vec<Option<E
     let mut buffer = EventBuffer::new();
     let mut spans = Vec::new();
     loop {
-        let [_, done] = wait::readable([Some(group.as_fd()), Some(mapped.as_fd())], None)?;
+        let [_, is_mapped] = wait::readable([Some(group.as_fd()), Some(mapped.as_fd())], None)?;
         match group.read(Mark::PreAccess, 1, &mut buffer) {
             Ok(batch) => {
                 for event in batch {
@@ -212,7 +215,7 @@ fn allow_and_collect(group: &Group, mapped: &EventFd) -> io::Result<Vec<Option<E
                     spans.push(event.range);
                 }
             }
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock && done => return Ok(spans),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock && is_mapped => return Ok(spans),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => return Err(error),
         }
@@ -228,10 +231,10 @@ fn allow_and_collect(group: &Group, mapped: &EventFd) -> io::Result<Vec<Option<E
 pub fn drops_events_on_unmark(dir: &Path) -> Result<bool, Error> {
     let scratch = scratch_file(dir)?;
     let group = new_group()?;
-    let other = Group::for_notifications().map_err(Error::Group)?;
+    let unrelated_group = Group::for_notifications().map_err(Error::Group)?;
 
     let result = thread::scope(|scope| {
-        let result = passes_after_removal(scope, &scratch, &group, &other);
+        let result = passes_after_removal(scope, &scratch, &group, &unrelated_group);
         // Closing the group releases the reader threads, even after an error, so that the scope can end.
         drop(group);
         result
@@ -239,39 +242,39 @@ pub fn drops_events_on_unmark(dir: &Path) -> Result<bool, Error> {
     result.map_err(|source| Error::Scratch { dir: dir.to_owned(), source })
 }
 
-/// Blocks one reader of `file` and removes the mark of `other`. Returns whether a second reader can then open the file
-/// without an event to `group`.
+/// Blocks one reader of `file` and removes the mark of `unrelated_group`. Returns whether a second reader can then open
+/// the file without an event to `group`.
 fn passes_after_removal<'scope>(
     scope: &'scope Scope<'scope, '_>,
     file: &File,
     group: &Group,
-    other: &Group,
+    unrelated_group: &Group,
 ) -> io::Result<bool> {
     let path = fd_path(file);
-    let spawn_reader = |path| scope.spawn(move || File::open(path).map(drop));
     group.mark(Mark::Open, file.as_fd())?;
-    other.watch_mount(file.as_fd())?;
+    unrelated_group.watch_mount(file.as_fd())?;
 
     // The first reader stays held, because its event is read but not answered.
-    spawn_reader(path.clone());
+    let first_path = path.clone();
+    scope.spawn(move || File::open(first_path).map(drop));
     wait::readable([Some(group.as_fd())], None)?;
     let mut buffer = EventBuffer::new();
-    let held: Vec<_> = group.read(Mark::Open, 1, &mut buffer)?.collect();
+    let first_reader_events: Vec<_> = group.read(Mark::Open, 1, &mut buffer)?.collect();
 
-    other.unwatch_mount(file.as_fd())?;
+    unrelated_group.unwatch_mount(file.as_fd())?;
 
     // The second reader either sends an event, or returns from open(2) and signals `passed`.
     let passed = EventFd::from_flags(EfdFlags::EFD_CLOEXEC)?;
-    let signal = passed.as_fd().try_clone_to_owned()?;
+    let passed_writer = passed.as_fd().try_clone_to_owned()?;
     scope.spawn(move || {
         let opened = File::open(path);
-        nix::unistd::write(signal, &1_u64.to_ne_bytes())?;
+        nix::unistd::write(passed_writer, &1_u64.to_ne_bytes())?;
         opened.map(drop)
     });
-    let [is_held, _] = wait::readable([Some(group.as_fd()), Some(passed.as_fd())], None)?;
+    let [is_second_held, _] = wait::readable([Some(group.as_fd()), Some(passed.as_fd())], None)?;
 
-    drop(held);
-    Ok(!is_held)
+    drop(first_reader_events);
+    Ok(!is_second_held)
 }
 
 #[cfg(test)]
