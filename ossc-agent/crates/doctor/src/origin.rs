@@ -264,6 +264,7 @@ async fn read_first_bytes(client: &Client, object: &Object) -> Result<(), Error>
     let mut connection = client.connection(None);
     let range = ByteRange::new(0, object.size.min(SAMPLE_BYTES));
     let mut body = connection.get(object, range).await?;
+    // Receive the whole body, and discard it.
     while body.next(usize::MAX).await?.is_some() {}
     Ok(())
 }

@@ -58,6 +58,7 @@ fn copy_name(unit: &str) -> String {
 /// Returns the unit's settings, changed to run the doctor instead of the agent. Returns `None` if the unit starts no
 /// program.
 fn copy_of(settings: &str, arguments: &str, output: &str) -> Option<String> {
+    // Join continued lines. The last `ExecStart=` counts, and an empty one resets the command.
     let settings = settings.replace("\\\n", " ");
     let mut commands = settings.lines().filter_map(|line| line.strip_prefix("ExecStart="));
     let command = commands.next_back().filter(|command| !command.is_empty())?;
