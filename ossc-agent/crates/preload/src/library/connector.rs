@@ -125,6 +125,7 @@ extern "C" fn begin() {
 /// Makes this process a member of its tree, and joins the load at once if an argument names the model directory.
 fn enter_tree(model_dir: &[u8]) {
     let arguments = CPath::read(b"/proc/self/cmdline");
+    // Split at `=` too, so that the value of an argument such as `--model=PATH` is a word.
     let mut words = arguments.iter().flat_map(|text| text.bytes().split(|byte| matches!(byte, 0 | b'=')));
     let program = words.next().and_then(|path| path.rsplit(|byte| *byte == b'/').next()).unwrap_or_default();
     if EXCLUDED_PROGRAMS.contains(&program) {
@@ -384,6 +385,7 @@ fn start_coordinator(address: &CPath) -> Result<bool, Failure> {
     // The program's SIGCHLD handler may reap the agent first, which leaves the status at 0.
     let mut status = 0;
     waitpid(agent, &mut status, 0);
+    // This is `WEXITSTATUS`. It is 0 if a signal killed the agent, which is then reported as status 1.
     let exit_status = (status >> 8) & 0xff;
     if status == 0 { Ok(true) } else { Err(Failure::Status(exit_status.max(1))) }
 }

@@ -73,6 +73,7 @@ unsafe extern "C" {
 /// Returns the address of the next definition of a function (RTLD_NEXT), or 0. `name` must end with a zero byte.
 unsafe fn find(name: &str) -> usize {
     let function = dlsym(sys::RTLD_NEXT, name.as_ptr());
+    // Clear the error of a failed lookup, so that the program's own dlerror(3) does not report it.
     dlerror();
     function
 }
@@ -342,6 +343,7 @@ impl Call {
 
         let open_hidden = |hidden: &CPath| {
             let lazy = open_lazily(self.folder(path), hidden)?;
+            // The program owns the descriptor from here on, so it must not be closed.
             Some(ManuallyDrop::new(lazy).0 as isize)
         };
         self.retry(path, open_hidden, |mut call| {
