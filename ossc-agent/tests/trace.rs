@@ -72,11 +72,11 @@ struct Trace(Vec<Value>);
 
 impl Trace {
     /// Traces a Python script, in which `a` and `b` are the paths of the model's files.
-    fn of_script(model: &Model, script: &str) -> Self {
+    fn for_script(model: &Model, script: &str) -> Self {
         Self::with(model, &[], script)
     }
 
-    /// As [`Self::of_script`], with these options of `ossc-agent trace`.
+    /// As [`Self::for_script`], with these options of `ossc-agent trace`.
     fn with(model: &Model, options: &[&str], script: &str) -> Self {
         let script = format!("import mmap, os, sys, threading\na, b = sys.argv[1:3]\n{script}");
         let output = agent()
@@ -136,7 +136,7 @@ fn assert_goes_through(accesses: &[Access]) {
 fn a_sequential_read_is_the_whole_file_in_order() {
     for place in places() {
         let model = Model::on(&place);
-        let trace = Trace::of_script(&model, "f = open(a, 'rb', 0)\nwhile f.read(1 << 20): pass");
+        let trace = Trace::for_script(&model, "f = open(a, 'rb', 0)\nwhile f.read(1 << 20): pass");
         assert_goes_through(&trace.accesses("read"));
         assert!(trace.accesses("open").iter().all(|access| access.file == 0));
         let summary = trace.file(0);
@@ -153,7 +153,7 @@ fn a_sequential_read_is_the_whole_file_in_order() {
 fn strided_reads_of_four_threads_are_told_apart() {
     for place in places() {
         let model = Model::on(&place);
-        let trace = Trace::of_script(
+        let trace = Trace::for_script(
             &model,
             "
 f = os.open(a, os.O_RDONLY)
@@ -227,7 +227,7 @@ f = open(b if child else a, 'rb', 0)
 while f.read(1 << 20): pass
 if child: os.waitpid(child, 0)
 ";
-    let trace = Trace::of_script(&model, script);
+    let trace = Trace::for_script(&model, script);
     let (of_a, of_b): (Vec<_>, Vec<_>) = trace.accesses("read").into_iter().partition(|read| read.file == 0);
     assert_goes_through(&of_a);
     assert_goes_through(&of_b);

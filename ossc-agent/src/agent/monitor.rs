@@ -61,7 +61,7 @@ impl<'a> Monitor<'a> {
     }
 
     /// The reports of an agent before it has created its files. The agent itself owns the audit log and the trace.
-    pub(super) fn of_agent(config: &'a Config, port: Option<&TcpListener>) -> Self {
+    pub(super) fn for_agent(config: &'a Config, port: Option<&TcpListener>) -> Self {
         Self::new(config, LoaderKind::Agent, port.and_then(|port| port.try_clone().ok()))
     }
 

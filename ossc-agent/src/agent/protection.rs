@@ -84,7 +84,7 @@ impl ReaderProtection {
         inherited: Option<Inherited>,
     ) -> Result<Self, Error> {
         let mode = ossc_gate::probe(model.model_dir())?;
-        let capacity = Capacity::of_process()?;
+        let capacity = Capacity::for_process()?;
         let is_takeover = inherited.is_some();
 
         // If the agent runs in a container, its readers have mounted the directory, and a restarted reader keeps that

@@ -66,7 +66,7 @@ pub(super) async fn prepare(
     let is_takeover = inherited.is_some();
     let is_one_shot = config.agent.exit_when_complete && config.command.is_empty();
     let agent = Agent { destination, is_takeover, is_service: service::is_service(config), is_one_shot };
-    let mut monitor = Monitor::of_agent(config, status_listener.as_ref());
+    let mut monitor = Monitor::for_agent(config, status_listener.as_ref());
 
     let (mut load, order, probes) = loop {
         let plan = ossc_load::plan_from(answer.take(), config, Purpose::Agent(agent), observers.clone());

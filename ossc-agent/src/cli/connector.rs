@@ -45,7 +45,11 @@ impl Connector {
         // The text completes the message "cannot ...".
         let log_on_stderr = false;
         let cannot_load = |source| {
-            exit::of_system("start the load that the Connector's variables describe", source, log_on_stderr)
+            exit::from_system_error(
+                "start the load that the Connector's variables describe",
+                source,
+                log_on_stderr,
+            )
         };
         match self {
             Self::Install { path } => install(&path),

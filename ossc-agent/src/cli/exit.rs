@@ -81,7 +81,7 @@ impl Exit {
     }
 
     /// The status of a program that this process ran.
-    pub(super) fn of_program(status: u8) -> Self {
+    pub(super) fn from_program(status: u8) -> Self {
         Self(status)
     }
 
@@ -129,11 +129,11 @@ pub(super) fn report(error: &Error, log_on_stderr: bool) -> Exit {
     if !log_on_stderr {
         print_error(&message);
     }
-    of_error(error)
+    from_error(error)
 }
 
 /// The status for this kind of error.
-pub(super) fn of_error(error: &Error) -> Exit {
+pub(super) fn from_error(error: &Error) -> Exit {
     Exit(match error {
         Error::Load(error) => load_error_status(error),
         Error::Config(_) => 2,
@@ -161,8 +161,8 @@ fn load_error_status(error: &ossc_load::Error) -> u8 {
         Error::Origin(_) | Error::VersionChanged { .. } | Error::VolumeChanged { .. } => 3,
         Error::ModelDir(_)
         | Error::AbandonedLoad { .. }
-        | Error::LoadOfOtherUser { .. }
-        | Error::OfOtherUser { .. }
+        | Error::OtherUserIsLoading { .. }
+        | Error::OwnedByOtherUser { .. }
         | Error::Overtaken { .. }
         | Error::ServedVersionOutdated { .. }
         | Error::NothingRecorded { .. }
@@ -179,12 +179,12 @@ fn load_error_status(error: &ossc_load::Error) -> u8 {
 }
 
 /// Reports that the operating system refused something. `action` completes the sentence "cannot ...".
-pub(super) fn of_system(action: &'static str, source: io::Error, log_on_stderr: bool) -> Exit {
+pub(super) fn from_system_error(action: &'static str, source: io::Error, log_on_stderr: bool) -> Exit {
     report(&ossc_sys::Error::context(action)(source).into(), log_on_stderr)
 }
 
 /// Reports why a trace failed, on standard error, which is also the trace's log.
-pub(super) fn of_trace(error: &ossc_trace::Error) -> Exit {
+pub(super) fn from_trace_error(error: &ossc_trace::Error) -> Exit {
     print_error(error_chain(error));
     Exit(match error.class() {
         ossc_trace::Class::Program => 127,
@@ -215,7 +215,7 @@ pub(super) fn report_status_error(error: &ossc_status::Error) -> Exit {
 
 /// Prints a message of clap. Help and version go to standard output with exit status 0, and usage errors go to standard
 /// error with exit status 2.
-pub(super) fn of_clap(error: &clap::Error) -> Exit {
+pub(super) fn from_clap_error(error: &clap::Error) -> Exit {
     let status = if error.use_stderr() { 2 } else { 0 };
     match error.print() {
         Ok(()) => Exit(status),

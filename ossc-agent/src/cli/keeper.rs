@@ -70,7 +70,7 @@ impl Keeper {
         };
         match result {
             Ok(()) => Exit::SUCCESS,
-            Err(source) => exit::of_system("keep readers held", source, true),
+            Err(source) => exit::from_system_error("keep readers held", source, true),
         }
     }
 }

@@ -85,7 +85,7 @@ impl Run {
         }
 
         if let Err(source) = privileges::set_nondumpable() {
-            return exit::of_system("keep memory out of core files", source, false);
+            return exit::from_system_error("keep memory out of core files", source, false);
         }
 
         let program = match caller {
@@ -234,7 +234,7 @@ fn run_elevated_agent(flags: &Flags, environment: &Environment, launcher: u32) -
         // Do not report that the directory is busy. The launcher either joins the other load, or reports this error
         // itself.
         Err(error @ Error::Load(LoadError::ModelDir(ossc_modeldir::Error::Busy { .. }))) if !has_started => {
-            exit::of_error(&error)
+            exit::from_error(&error)
         }
         result => report_outcome(result, log_on_stderr),
     }
@@ -251,6 +251,8 @@ pub(super) fn elevate() -> Exit {
 
     match served {
         Ok(()) => Exit::SUCCESS,
-        Err(source) => exit::of_system("take over the task of the process that started sudo", source, false),
+        Err(source) => {
+            exit::from_system_error("take over the task of the process that started sudo", source, false)
+        }
     }
 }

@@ -25,7 +25,7 @@ impl Supervise {
                 Err(error) => error,
             };
             let log_on_stderr = false;
-            return exit::of_system("start the subcommand", error, log_on_stderr);
+            return exit::from_system_error("start the subcommand", error, log_on_stderr);
         }
 
         // clap removes a leading `--`. Restore it if the first argument has no dash: that argument must be a PROGRAM,
@@ -35,8 +35,8 @@ impl Supervise {
         }
 
         match ossc_keeper::supervise(&self.arguments) {
-            Ok(status) => Exit::of_program(status),
-            Err(source) => exit::of_system("supervise the agent", source, false),
+            Ok(status) => Exit::from_program(status),
+            Err(source) => exit::from_system_error("supervise the agent", source, false),
         }
     }
 }

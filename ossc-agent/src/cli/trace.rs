@@ -92,7 +92,7 @@ impl Trace {
         start_logging();
         if self.start {
             return match trace_start(&self.command) {
-                Ok(status) => Exit::of_program(shell_status(status)),
+                Ok(status) => Exit::from_program(shell_status(status)),
                 Err(source) => {
                     let name = self.command.into_iter().next().unwrap_or_default();
                     let program = name.to_string_lossy().into_owned();
@@ -137,9 +137,9 @@ impl Trace {
         match outcome {
             Ok(outcome) => {
                 hints::after_trace(&config, outcome);
-                outcome.status.map_or(Exit::SUCCESS, Exit::of_program)
+                outcome.status.map_or(Exit::SUCCESS, Exit::from_program)
             }
-            Err(error) => exit::of_trace(&error),
+            Err(error) => exit::from_trace_error(&error),
         }
     }
 }

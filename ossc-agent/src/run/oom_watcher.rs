@@ -36,7 +36,7 @@ pub(super) fn start(model: &ModelFiles, helpers: &Helpers) -> io::Result<()> {
     let model_dir = model.model_dir();
     let task =
         Task::WatchMemory { model_dir: model_dir.into(), files, earlier_kills: OomCounter::find().kills() };
-    setback::record_memory_in_use(model_dir, OomCounter::of_machine().kills());
+    setback::record_memory_in_use(model_dir, OomCounter::for_machine().kills());
     helpers
         .start_with_input(task, inotify.as_fd())
         .inspect_err(|_| setback::record_memory_released(model_dir))
@@ -57,7 +57,7 @@ pub(crate) fn watch(model_dir: &Path, program: u32, files: usize, earlier_kills:
         // The kernel counts a kill before the victim exits. Reading the counters after this check therefore cannot miss
         // the kill that ended the program.
         let is_over = awaited_bytes == 0 || !procfs::is_alive(program);
-        let machine_kills = OomCounter::of_machine().kills();
+        let machine_kills = OomCounter::for_machine().kills();
         if counter.kills() > earlier_kills {
             setback::record_kill(model_dir);
             return report();

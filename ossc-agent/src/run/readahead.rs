@@ -16,7 +16,7 @@ const MAX_SCRIPT_BYTES: u64 = 256 << 10;
 
 /// The store of this user's start records. `None` for a user without a home directory.
 pub(crate) fn start_records() -> Option<PlanStore> {
-    PlanStore::of_starts(&Environment::from_process().state_home()?)
+    PlanStore::for_start_records(&Environment::from_process().state_home()?)
 }
 
 /// Reads ahead for the process `pid`, which runs `command`, and records its start. Does nothing without a store.
@@ -61,7 +61,7 @@ fn script_record(words: &[String]) -> Option<StartRecord> {
         // After `-c`, the operand is the text itself.
         let path = Path::new(&operands[0]);
         let text = if path.is_file() { read_script(path) } else { None };
-        return Some(StartRecord::of_script(text.as_ref().unwrap_or(&operands[0]), operands));
+        return Some(StartRecord::for_script(text.as_ref().unwrap_or(&operands[0]), operands));
     }
 
     // A script in a folder `bin` is an installed program, whose path does not change.
@@ -72,7 +72,7 @@ fn script_record(words: &[String]) -> Option<StartRecord> {
 
     let text = read_script(&path)?;
     let mut interpreter = text.lines().next()?.strip_prefix("#!")?.split_whitespace();
-    if interpreter.any(is_shell) { Some(StartRecord::of_script(&text, words)) } else { None }
+    if interpreter.any(is_shell) { Some(StartRecord::for_script(&text, words)) } else { None }
 }
 
 fn find_in_path(name: &Path) -> Option<PathBuf> {

@@ -35,7 +35,7 @@ impl Capacity {
     /// Returns the capacity that this process can afford. Call it once the model's files are open.
     ///
     /// It raises the limit of open files, and subtracts the open descriptors and the reserve from that limit.
-    pub fn of_process() -> Result<Self, Error> {
+    pub fn for_process() -> Result<Self, Error> {
         let limit = process::raise_nofile_limit().map_err(Error::Start)?;
         let open = process::count_open_fds().map_err(Error::Start)?;
         from_limits(limit, open).ok_or(Error::TooFewDescriptors { limit, open })

@@ -39,7 +39,7 @@ pub fn find(spec: &LoadSpec, dir: Option<&Path>, missing: &[u64], is_measured: b
     let fits_in_memory = || memory::free_memory().is_some_and(|free| free.reclaimable > total);
     if is_on_disk && fits_in_memory() {
         let dirty_limit = if is_measured { None } else { memory::dirty_limit() };
-        found = of_disk(missing, dirty_limit);
+        found = disk_bottlenecks(missing, dirty_limit);
     }
 
     // Count only physical interfaces. Bridges, tunnels and the links of containers have no `device` entry.
@@ -62,7 +62,7 @@ pub fn find(spec: &LoadSpec, dir: Option<&Path>, missing: &[u64], is_measured: b
     found
 }
 
-fn of_disk(missing: &[u64], dirty_limit: Option<u64>) -> Vec<Bottleneck> {
+fn disk_bottlenecks(missing: &[u64], dirty_limit: Option<u64>) -> Vec<Bottleneck> {
     let total: u64 = missing.iter().sum();
     let mut found = Vec::new();
 
@@ -103,7 +103,7 @@ mod tests {
             (&[1, 42 * GIB], Some(200 * GIB), &["one"]),
             (&[600 * GIB], Some(200 * GIB), &["beyond", "one"]),
         ] {
-            let found = of_disk(files, dirty_limit);
+            let found = disk_bottlenecks(files, dirty_limit);
             assert_eq!(
                 Vec::from_iter(found.iter().filter_map(|it| it.0.split(' ').next())),
                 expected,

@@ -77,10 +77,10 @@ pub enum Error {
         "another user is loading into {}, and this user cannot access its state until that load is \
          complete; hint: start again then, or use another directory", model_dir.display()
     )]
-    LoadOfOtherUser { model_dir: PathBuf },
+    OtherUserIsLoading { model_dir: PathBuf },
     /// The state directory belongs to another user.
     #[error("cannot update {}: {cause}, or use another directory", model_dir.display())]
-    OfOtherUser { model_dir: PathBuf, cause: &'static str },
+    OwnedByOtherUser { model_dir: PathBuf, cause: &'static str },
     /// Starting offline requires the files of an earlier load.
     #[error(
         "cannot start offline: {} has no complete copy of this model from an earlier load; \

@@ -102,7 +102,7 @@ pub struct MemoryFacts {
 impl MemoryFacts {
     /// Collects the facts for a load of these objects into the model directory of `spec`.
     #[must_use]
-    pub fn of_objects(spec: &LoadSpec, objects: &[Object]) -> Self {
+    pub fn for_objects(spec: &LoadSpec, objects: &[Object]) -> Self {
         // Leave out the layers of OCI images, because they are always unpacked into the model directory.
         let objects: Vec<_> =
             objects.iter().filter(|object| !object.is_layer() && !object.is_unpacked()).cloned().collect();

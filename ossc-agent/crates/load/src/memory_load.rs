@@ -80,7 +80,7 @@ impl Plan<'_> {
         let cold_bytes =
             ossc_base::total_size(self.listing.all_objects().filter(|object| cold.contains(&object.name)));
         let whole = ossc_base::total_size(self.listing.all_objects());
-        let facts = MemoryFacts::of_objects(self.spec(), &self.listing.objects);
+        let facts = MemoryFacts::for_objects(self.spec(), &self.listing.objects);
         Some(facts.with_cold_bytes(cold_bytes, whole).with_replaced_bytes(replaced_bytes))
     }
 

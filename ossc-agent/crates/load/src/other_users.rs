@@ -118,7 +118,7 @@ pub fn explain(error: Error, model_dir: &Path) -> Error {
             Error::AbandonedLoad { model_dir: model_dir.to_owned() }
         }
         Error::ModelDir(DirError::Io { .. }) if is_loaded_by_other_user(model_dir) => {
-            Error::LoadOfOtherUser { model_dir: model_dir.to_owned() }
+            Error::OtherUserIsLoading { model_dir: model_dir.to_owned() }
         }
         Error::ModelDir(DirError::UntrustedStateDir { path, .. })
             if !geteuid().is_root() && owner_of(&path).is_some_and(|owner| owner != geteuid()) =>
@@ -133,7 +133,7 @@ pub fn explain(error: Error, model_dir: &Path) -> Error {
                 "another user loaded it; hint: ask that user to update it or to share it with your group \
                  (chgrp -R, chmod -R g+rwX, chmod g+s)"
             };
-            Error::OfOtherUser { model_dir: model_dir.to_owned(), cause }
+            Error::OwnedByOtherUser { model_dir: model_dir.to_owned(), cause }
         }
         error => error,
     }

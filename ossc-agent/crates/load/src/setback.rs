@@ -70,7 +70,7 @@ fn shows_kill(text: &str) -> bool {
     let Ok(recorded_kills) = recorded_kills.parse::<u64>() else { return false };
 
     let is_same_boot = boot_id().is_ok_and(|id| id == boot);
-    is_same_boot && OomCounter::of_machine().kills() > recorded_kills
+    is_same_boot && OomCounter::for_machine().kills() > recorded_kills
 }
 
 /// Records that the model is in memory, and that none of the machine's first `machine_kills` OOM kills hit its program.

@@ -164,7 +164,7 @@ async fn unpack<'a>(plan: Plan<'a>, monitor: &mut dyn UnpackMonitor) -> Result<P
 fn choose_medium(plan: &Plan<'_>) -> Result<Medium> {
     let Planner { spec, purpose, .. } = plan.planner;
     if gating_of(purpose) == Gating::Ungated && medium::is_on_tmpfs(plan.destination.model_dir()) {
-        MemoryFacts::of_objects(spec, &plan.listing.objects).check_tmpfs()?;
+        MemoryFacts::for_objects(spec, &plan.listing.objects).check_tmpfs()?;
     }
 
     if let WaitMode::Preload(_) = spec.wait_mode {

@@ -88,7 +88,7 @@ impl ModelDir {
     ) -> Result<Self> {
         let path = std::path::absolute(path).context("resolve", path)?;
         let model = match root {
-            Some(root) => Self::of_root(root, path.clone())?,
+            Some(root) => Self::from_root(root, path.clone())?,
             None => {
                 let undo = |directory: &Path| {
                     let directory = directory.to_owned();
@@ -108,10 +108,10 @@ impl ModelDir {
     pub(super) fn open_existing(path: &Path) -> Result<Self> {
         let path = std::path::absolute(path).context("resolve", path)?;
         let root = file::open_with_flags(&path, OFlag::O_DIRECTORY).context("open", &path)?;
-        Self::of_root(root, path)
+        Self::from_root(root, path)
     }
 
-    fn of_root(root: File, path: PathBuf) -> Result<Self> {
+    fn from_root(root: File, path: PathBuf) -> Result<Self> {
         let file_system = FileSystem::of(&root).context("examine", &path)?;
         let mut model = Self {
             root: Arc::new(root),

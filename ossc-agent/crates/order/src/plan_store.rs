@@ -79,7 +79,7 @@ impl PlanStore {
     ///
     /// Returns `None` if that path is in a directory of another user, for example after `sudo -E`.
     #[must_use]
-    pub fn of_starts(state_home: &Path) -> Option<Self> {
+    pub fn for_start_records(state_home: &Path) -> Option<Self> {
         let directory = state_home.join("ossc/starts");
 
         // The directory may not exist yet, so check its nearest existing ancestor.

@@ -55,7 +55,7 @@ impl StartRecord {
     /// The record is named after the programs that the script calls. The script's path and text would not do, because
     /// schedulers give each job's script a new path, and jobs differ in their arguments. The name is a hash, because a
     /// line may contain a secret.
-    pub fn of_script(text: &str, words: &[String]) -> Self {
+    pub fn for_script(text: &str, words: &[String]) -> Self {
         let text = text.replace("\\\n", " ");
         let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
 
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn a_script_is_named_by_its_programs() {
-        let name = |text| StartRecord::of_script(text, &[]).command;
+        let name = |text| StartRecord::for_script(text, &[]).command;
         let first = name("#SBATCH -J one; a\nKEY=secret\ncd /jobs/1 && timeout 9 python3 train.py \\\n 1\n");
         assert_eq!(first, name("KEY=other\n\ncd /jobs/2\npython3 /jobs/2/train.py 2"));
         assert_ne!(first, name("cd /jobs/1 && python3 serve.py"));

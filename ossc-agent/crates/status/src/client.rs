@@ -113,8 +113,8 @@ impl Client {
 
     /// Creates a client for the load of the process `pid`. Returns `None` if that process runs no load.
     #[must_use]
-    pub fn of_process(pid: u32) -> Option<Self> {
-        let address = discovery::of_process(pid).pop()?;
+    pub fn for_process(pid: u32) -> Option<Self> {
+        let address = discovery::for_process(pid).pop()?;
         Some(Self { model_dir: PathBuf::new(), target: Target::Process(address) })
     }
 

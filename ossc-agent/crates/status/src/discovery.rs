@@ -63,7 +63,7 @@ pub(super) fn all() -> Vec<Address> {
 }
 
 /// Returns the sockets of the loads that one process runs.
-pub(super) fn of_process(pid: u32) -> Vec<Address> {
+pub(super) fn for_process(pid: u32) -> Vec<Address> {
     // A process that has exited, or that this user may not inspect, yields no sockets.
     let Ok(descriptors) = fs::read_dir(format!("/proc/{pid}/fd")) else { return Vec::new() };
     let files: Vec<_> = descriptors.flatten().filter_map(|entry| entry.path().read_link().ok()).collect();

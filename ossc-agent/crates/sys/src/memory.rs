@@ -142,13 +142,13 @@ impl OomCounter {
         let mut files = cgroups.iter().map(|cgroup| cgroup.dir.join(cgroup.files.events));
         match files.find(|file| file.exists()) {
             Some(file) => Self(file),
-            None => Self::of_machine(),
+            None => Self::for_machine(),
         }
     }
 
     /// The counter of the whole machine, which a container can read too, and which outlives any cgroup.
     #[must_use]
-    pub fn of_machine() -> Self {
+    pub fn for_machine() -> Self {
         Self("/proc/vmstat".into())
     }
 

@@ -31,7 +31,7 @@ pub(super) async fn follow(
         if clients.is_empty() {
             let (pids, folders) = lock(recorder).possible_loads();
             clients.extend(paths.iter().chain(&folders).map(|folder| Client::for_any_load(folder)));
-            clients.extend(pids.into_iter().filter_map(Client::of_process));
+            clients.extend(pids.into_iter().filter_map(Client::for_process));
         }
 
         // Keep only the first client that answers. If none does, search again in the next round.

@@ -20,12 +20,12 @@ pub(in crate::cli) fn suggest_for(
 ) -> Exit {
     let typed = error.get(ContextKind::InvalidArg).or_else(|| error.get(ContextKind::InvalidSubcommand));
     let (Some(ContextValue::String(typed)), [_, first, rest @ ..]) = (typed, arguments) else {
-        return exit::of_clap(error);
+        return exit::from_clap_error(error);
     };
 
     let has_subcommand = command.find_subcommand(first).is_some();
     if typed.starts_with('-') || has_subcommand || error.get(ContextKind::SuggestedSubcommand).is_some() {
-        return exit::of_clap(error);
+        return exit::from_clap_error(error);
     }
 
     // Clap finds no similar name for a word as short as `rnu`.

@@ -33,7 +33,7 @@ pub enum Preload {
 impl Preload {
     /// What the library can do for a process with these arguments.
     #[must_use]
-    pub fn of_command(command: &[OsString]) -> Self {
+    pub fn from_command(command: &[OsString]) -> Self {
         let words = command_line::words(command);
         let is_run = true;
         Self::of(&words, Start::find(&words, is_run, &Environment::default()).as_ref())
@@ -112,7 +112,7 @@ mod tests {
             ("ray start --head", "WholeFiles"),
             ("sglang serve /m --nnodes 2", "Headers"),
         ] {
-            let found = Preload::of_command(&Vec::from_iter(line.split(' ').map(OsString::from)));
+            let found = Preload::from_command(&Vec::from_iter(line.split(' ').map(OsString::from)));
             assert!(format!("{found:?}").contains(expected), "{line}: {found:?}");
         }
     }

@@ -152,10 +152,10 @@ impl Hasher {
             (0..size.div_ceil(CRC32_SEGMENT)).map(|index| index * CRC32_SEGMENT).collect()
         };
         let all = 0..starts.len();
-        Self::of_segments(Arc::new(Segments { expected: expected.clone(), starts, size }), all)
+        Self::for_segments(Arc::new(Segments { expected: expected.clone(), starts, size }), all)
     }
 
-    fn of_segments(segments: Arc<Segments>, todo: Range<usize>) -> Self {
+    fn for_segments(segments: Arc<Segments>, todo: Range<usize>) -> Self {
         Self { position: segments.start(todo.start), segments, todo, state: None, values: Vec::new() }
     }
 
@@ -173,11 +173,11 @@ impl Hasher {
         for next in 1..all.end {
             if segments.start(next) - segments.start(first) >= min_bytes.max(1) && segments.start(next) < size
             {
-                hashers.push(Self::of_segments(Arc::clone(&segments), first..next));
+                hashers.push(Self::for_segments(Arc::clone(&segments), first..next));
                 first = next;
             }
         }
-        hashers.push(Self::of_segments(segments, first..all.end));
+        hashers.push(Self::for_segments(segments, first..all.end));
         hashers
     }
 

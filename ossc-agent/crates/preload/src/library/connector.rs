@@ -255,7 +255,7 @@ fn absolute(at: i32, path: &[u8]) -> Option<CPath> {
         return CPath::join(&[path]);
     }
 
-    let link = if at == AT_FDCWD { CPath::join(&[b"/proc/self/cwd"]) } else { CPath::of_fd(at) };
+    let link = if at == AT_FDCWD { CPath::join(&[b"/proc/self/cwd"]) } else { CPath::from_fd(at) };
     let folder = link?.read_link(AT_FDCWD)?;
     let relative = path.strip_prefix(b"./").unwrap_or(path);
     CPath::join(&[folder.bytes(), b"/", relative])

@@ -299,7 +299,7 @@ impl Call {
         }
 
         if let Some(Bytes::InMemory { file, is_whole: true }) = wait(at, &hidden, WHOLE)
-            && let Some(link) = CPath::of_fd(file.0)
+            && let Some(link) = CPath::from_fd(file.0)
         {
             self.words[path.index()] = link.bytes().as_ptr() as isize;
             return in_memory(self);
@@ -650,7 +650,7 @@ unsafe fn read_from_memory<T>(fd: i32, instead: impl FnOnce(&CPath) -> Option<T>
 /// open(2).
 #[inline(never)]
 fn with_link<T>(fd: i32, work: impl FnOnce(&CPath) -> Option<T>) -> Option<T> {
-    work(&CPath::of_fd(fd)?)
+    work(&CPath::from_fd(fd)?)
 }
 
 /// Replaces the metadata of a sparse hidden file with the metadata of its file in memory. open(2) would return the file

@@ -73,7 +73,7 @@ pub(crate) fn descriptor_named_by(path: &[u8]) -> Option<i32> {
 /// If the file is complete, `fd` becomes readable, too.
 #[inline(never)]
 pub(crate) fn readable(fd: i32, range: [isize; 2]) -> Option<Fd> {
-    let link = CPath::of_fd(fd)?;
+    let link = CPath::from_fd(fd)?;
     let before = link.read_link(AT_FDCWD)?;
     let bytes = if is_hidden(&before) { wait(AT_FDCWD, &before, range) } else { cold_file::wait(fd, range) };
     let after = link.read_link(AT_FDCWD)?;

@@ -19,7 +19,7 @@ pub(crate) fn resolve(path: &[u8]) -> Option<CPath> {
 }
 
 fn resolve_descriptor(fd: i32) -> Option<CPath> {
-    let target = CPath::of_fd(fd)?.read_link(AT_FDCWD)?;
+    let target = CPath::from_fd(fd)?.read_link(AT_FDCWD)?;
     let name = target.bytes().strip_prefix(ANONYMOUS_PREFIX.as_bytes())?.strip_suffix(b" (deleted)")?;
 
     let folder = CPath::join(&[connector::served_model_dir()?, b"/"])?;

@@ -44,7 +44,7 @@ pub(crate) fn real_path(path: &[u8], links: u32) -> Option<CPath> {
 /// Resolves `folder`, which is empty or ends with a slash, and appends `name`.
 pub(crate) fn real_path_in(folder: &[u8], name: &[u8]) -> Option<CPath> {
     let opened = Fd::open(sys::AT_FDCWD, &CPath::join(&[folder, b"."])?, O_PATH)?;
-    let resolved = CPath::of_fd(opened.0)?.read_link(sys::AT_FDCWD)?;
+    let resolved = CPath::from_fd(opened.0)?.read_link(sys::AT_FDCWD)?;
 
     // Only the root directory ends with a slash.
     let folder = resolved.bytes().strip_suffix(b"/").unwrap_or(resolved.bytes());
@@ -95,8 +95,12 @@ pub(crate) fn wait(at: i32, hidden: &CPath, range: [isize; 2]) -> Option<Bytes> 
 
     // Reach the socket through a descriptor, because an address is limited to 108 bytes (unix(7)).
     let folder = Fd::open(at, &CPath::join(&[folder])?, O_RDONLY)?;
-    let address =
-        CPath::join(&[&AF_UNIX.to_ne_bytes(), CPath::of_fd(folder.0)?.bytes(), b"/../", SOCKET.as_bytes()])?;
+    let address = CPath::join(&[
+        &AF_UNIX.to_ne_bytes(),
+        CPath::from_fd(folder.0)?.bytes(),
+        b"/../",
+        SOCKET.as_bytes(),
+    ])?;
     let request = CPath::join(&[&offset.to_ne_bytes(), &length.to_ne_bytes(), name, &[REQUEST_END]])?;
 
     // Block all signals outside of ppoll(2), so that none can arrive just before the wait.

@@ -232,7 +232,7 @@ impl CPath {
     }
 
     /// The link of a descriptor in /proc.
-    pub(crate) fn of_fd(fd: i32) -> Option<Self> {
+    pub(crate) fn from_fd(fd: i32) -> Option<Self> {
         Self::format(format_args!("/proc/self/fd/{fd}"))
     }
 

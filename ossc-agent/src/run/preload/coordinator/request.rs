@@ -102,7 +102,7 @@ impl Request {
 
     /// The answer with which the process continues. Only the owner of a hidden file can open it early.
     pub(super) fn ready(&self) -> u8 {
-        let is_lazy = self.is_from_own_user() && Preload::of_command(&self.command) == Preload::Headers;
+        let is_lazy = self.is_from_own_user() && Preload::from_command(&self.command) == Preload::Headers;
         if is_lazy { tree::READY_FOR_LAZY_OPEN } else { tree::READY }
     }
 }
