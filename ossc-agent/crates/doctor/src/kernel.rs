@@ -33,27 +33,27 @@ const BTF: &str = "/sys/kernel/btf/vmlinux";
 /// Returns the checks of the kernel. `dir` is a directory on the same file system as the model directory, or `None` if
 /// the model directory is not known.
 pub(super) fn checks(dir: Option<&Path>) -> Vec<Check> {
-    let mut checks = vec![release(), privileges()];
+    let mut checks = vec![check_release(), check_privileges()];
     if let Some(dir) = dir {
-        checks.push(gate(dir));
-        if let Some(check) = mark_removal(dir) {
+        checks.push(check_gate(dir));
+        if let Some(check) = check_mark_removal(dir) {
             checks.push(check);
         }
     }
 
-    checks.push(lockdown());
-    checks.push(btf());
+    checks.push(check_lockdown());
+    checks.push(check_btf());
     if let Some(dir) = dir {
-        checks.push(kernel_lock(dir));
+        checks.push(check_kernel_lock(dir));
     }
-    checks.extend(probes());
+    checks.extend(check_probes());
 
-    checks.push(cgroups());
-    checks.push(open_files());
+    checks.push(check_cgroups());
+    checks.push(check_open_files());
     checks
 }
 
-fn release() -> Check {
+fn check_release() -> Check {
     match uname() {
         Ok(name) => Check::ok(
             "kernel",
@@ -63,7 +63,7 @@ fn release() -> Check {
     }
 }
 
-fn privileges() -> Check {
+fn check_privileges() -> Check {
     if !privileges::has(Capability::CAP_SYS_ADMIN) {
         let advice = "run as root, or grant it to the service (AmbientCapabilities=) or the container";
         return Check::fail("privileges", "missing: CAP_SYS_ADMIN (fanotify permission events)", advice);
@@ -81,7 +81,7 @@ fn privileges() -> Check {
 
 /// Checks whether readers stay blocked when another fanotify user, such as a virus scanner, stops. Returns `None` if
 /// the test cannot run. The check `gate` then reports the reason.
-fn mark_removal(dir: &Path) -> Option<Check> {
+fn check_mark_removal(dir: &Path) -> Option<Check> {
     let name = "other fanotify marks";
     let has_kernel_bug = ossc_gate::drops_events_on_unmark(dir).ok()?;
     if !has_kernel_bug {
@@ -96,7 +96,7 @@ fn mark_removal(dir: &Path) -> Option<Check> {
     ))
 }
 
-fn gate(dir: &Path) -> Check {
+fn check_gate(dir: &Path) -> Check {
     let hidden = HiddenReaders::find();
     match ossc_gate::probe_kernel(dir) {
         Ok(Mode::PreContent { .. }) if let Some(hidden) = hidden => {
@@ -127,7 +127,7 @@ fn gate(dir: &Path) -> Check {
     }
 }
 
-fn lockdown() -> Check {
+fn check_lockdown() -> Check {
     match Lockdown::read() {
         Lockdown::Confidentiality => Check::warn(
             "lockdown",
@@ -139,7 +139,7 @@ fn lockdown() -> Check {
     }
 }
 
-fn btf() -> Check {
+fn check_btf() -> Check {
     if Path::new(BTF).is_file() {
         Check::ok("BTF", BTF)
     } else {
@@ -152,7 +152,7 @@ fn btf() -> Check {
 }
 
 /// Tests the kernel lock by attaching a lock that covers no files, and removing it again.
-fn kernel_lock(dir: &Path) -> Check {
+fn check_kernel_lock(dir: &Path) -> Check {
     let advice = "readers get zeros instead of errors if agent and keeper are killed at the same moment; see \
         docs/reference/readers.md";
     let Ok(group) = ossc_gate::new_group() else {
@@ -168,9 +168,10 @@ fn kernel_lock(dir: &Path) -> Check {
     }
 }
 
-fn probes() -> Vec<Check> {
+fn check_probes() -> Vec<Check> {
     let config = ossc_bpf::Config::new(Targets::AllProcesses);
-    let summary = match Probes::start(&config, drop) {
+    let ignore_event = drop;
+    let summary = match Probes::start(&config, ignore_event) {
         Ok(probes) => probes.summary(),
         Err(error) => {
             let advice = "loads work without eBPF, but no order of reads is learned";
@@ -193,7 +194,7 @@ fn missing_feature(missing: MissingFeature) -> Check {
     Check::warn(missing.feature, missing.reason, advice)
 }
 
-fn cgroups() -> Check {
+fn check_cgroups() -> Check {
     let table = procfs::own_mount_table().unwrap_or_default();
     match procfs::parse_mounts(&table).find(|mount| mount.file_system == "cgroup2") {
         Some(mount) => Check::ok("cgroup v2", mount.mount_point),
@@ -201,7 +202,7 @@ fn cgroups() -> Check {
     }
 }
 
-fn open_files() -> Check {
+fn check_open_files() -> Check {
     match getrlimit(Resource::RLIMIT_NOFILE) {
         Ok((_, hard)) if hard >= GOOD_OPEN_FILES => Check::ok("open files", format!("up to {hard}")),
         Ok((_, hard)) => Check::warn(

@@ -92,7 +92,8 @@ fn check_storage(
     }
 
     let sizes: Vec<_> = objects.unwrap_or_default().iter().map(|object| object.size).collect();
-    for (seen, advice) in ossc_load::bottlenecks::find(config, Some(dir), &sizes, network_speed.is_some()) {
+    let is_speed_measured = network_speed.is_some();
+    for (seen, advice) in ossc_load::bottlenecks::find(config, Some(dir), &sizes, is_speed_measured) {
         checks.push(Check::warn("bottleneck", seen, advice));
     }
     checks
@@ -105,9 +106,15 @@ async fn check_origin(config: &Config, measure_time: Duration) -> OriginReport {
 
     for source in others {
         let OriginReport { checks, objects, .. } = check_source(config, source, Duration::ZERO).await;
-        let named = |check: Check| Check { seen: format!("{}: {}", source.url(), check.seen), ..check };
-        report.checks.extend(checks.into_iter().map(named));
-        report.objects = report.objects.zip(objects).map(|(all, more)| [all, more].concat());
+        let prefix_with_url =
+            |check: Check| Check { seen: format!("{}: {}", source.url(), check.seen), ..check };
+        report.checks.extend(checks.into_iter().map(prefix_with_url));
+
+        // The model's objects are known only if every source was listed.
+        report.objects = match (report.objects.take(), objects) {
+            (Some(earlier), Some(further)) => Some([earlier, further].concat()),
+            _ => None,
+        };
     }
 
     if !others.is_empty() && report.objects.is_some() {

@@ -15,25 +15,25 @@ const GOOD_DIRTY_BYTES: u64 = 1 << 30;
 /// Returns the checks of the memory. If the model's objects could not be listed, the checks report the limits without
 /// comparing them to the model.
 pub(super) fn checks(objects: Option<&[Object]>) -> Vec<Check> {
-    let model = objects.map(total_size);
+    let model_bytes = objects.map(total_size);
 
     let mut checks = Vec::new();
     if let Some(available) = memory::available_bytes() {
-        checks.push(available_memory(available, model));
+        checks.push(available_memory(available, model_bytes));
     }
     if let Some(limit) = memory::dirty_limit() {
-        checks.push(dirty_limit(limit, model));
+        checks.push(dirty_limit(limit, model_bytes));
     }
-    checks.push(cgroup_limit(memory::cgroup_limit(), model));
+    checks.push(cgroup_limit(memory::cgroup_limit(), model_bytes));
     checks
 }
 
-fn available_memory(available: u64, model: Option<u64>) -> Check {
+fn available_memory(available: u64, model_bytes: Option<u64>) -> Check {
     let seen = format!("{} available", ByteSize(available));
-    let Some(model) = model else { return Check::ok("memory", seen) };
+    let Some(model_bytes) = model_bytes else { return Check::ok("memory", seen) };
 
-    let seen = format!("{seen} for a model of {}", ByteSize(model));
-    if available >= model {
+    let seen = format!("{seen} for a model of {}", ByteSize(model_bytes));
+    if available >= model_bytes {
         return Check::ok("memory", seen);
     }
     let advice = "use a larger instance: what does not fit into the page cache is read from the disk again, at the \
@@ -41,9 +41,9 @@ fn available_memory(available: u64, model: Option<u64>) -> Check {
     Check::warn("memory", seen, advice)
 }
 
-fn dirty_limit(limit: u64, model: Option<u64>) -> Check {
+fn dirty_limit(limit: u64, model_bytes: Option<u64>) -> Check {
     let seen = format!("up to {} may wait to be written to disk", ByteSize(limit));
-    let is_model_larger = model.is_some_and(|model| model > limit);
+    let is_model_larger = model_bytes.is_some_and(|bytes| bytes > limit);
     if is_model_larger && limit < GOOD_DIRTY_BYTES {
         return Check::warn(
             "dirty limit",
@@ -54,11 +54,16 @@ fn dirty_limit(limit: u64, model: Option<u64>) -> Check {
     Check::ok("dirty limit", seen)
 }
 
-fn cgroup_limit(limit: Option<(PathBuf, u64)>, model: Option<u64>) -> Check {
-    match (limit, model) {
-        (Some((file, limit)), Some(model)) if limit < model => Check::warn(
+fn cgroup_limit(limit: Option<(PathBuf, u64)>, model_bytes: Option<u64>) -> Check {
+    match (limit, model_bytes) {
+        (Some((file, limit)), Some(model_bytes)) if limit < model_bytes => Check::warn(
             "memory of the cgroup",
-            format!("{} allows {}, but the model has {}", file.display(), ByteSize(limit), ByteSize(model)),
+            format!(
+                "{} allows {}, but the model has {}",
+                file.display(),
+                ByteSize(limit),
+                ByteSize(model_bytes)
+            ),
             "raise MemoryMax= and MemoryHigh= (or the limit of the pod): the page cache is charged to the process that fills it, \
              which is the agent",
         ),

@@ -53,20 +53,20 @@ pub(super) async fn checks(
     measure_time: Duration,
 ) -> OriginReport {
     let mut checks = Vec::new();
-    let listed = async {
+    let connect_and_list = async {
         if source.path().is_none() {
             check_server(config, source, client, &mut checks).await?;
         }
         list(config, source, client).await
     };
-    let (Listing { objects, archived, .. }, check) = match listed.await {
+    let (Listing { objects, archived, .. }, list_check) = match connect_and_list.await {
         Ok(listed) => listed,
-        Err(failed) => {
-            checks.push(failed);
+        Err(failed_check) => {
+            checks.push(failed_check);
             return OriginReport { checks, ..OriginReport::default() };
         }
     };
-    checks.push(check);
+    checks.push(list_check);
 
     if let Some(check) = region(source, client.region()) {
         checks.push(check);
@@ -75,7 +75,8 @@ pub(super) async fn checks(
         checks.push(check_archived_read(client, first, archived.len()).await);
     }
 
-    let sample = objects.iter().max_by_key(|object| object.size).filter(|object| object.size > 0).cloned();
+    let largest = objects.iter().max_by_key(|object| object.size);
+    let sample = largest.filter(|object| object.size > 0).cloned();
     let mut speed = None;
     if let Some(sample) = sample {
         let read = check_read(client, source, &sample).await;
@@ -83,8 +84,8 @@ pub(super) async fn checks(
         checks.push(read);
 
         if may_read && !measure_time.is_zero() {
-            let (rates, total_rate) = measure_sources(config, client, &sample, &objects, measure_time);
-            checks.extend(rates);
+            let (rate_checks, total_rate) = measure_sources(config, client, &sample, &objects, measure_time);
+            checks.extend(rate_checks);
             if total_rate > 0 {
                 speed = Some(total_rate);
             }
@@ -104,7 +105,7 @@ async fn check_server(
     let addresses = match client.resolve_endpoint().await {
         Ok(addresses) => addresses,
         Err(error) => {
-            let advice = match working_addressing(source, &error).await {
+            let advice = match addressing_advice(source, &error).await {
                 Some(advice) => advice,
                 None if *source.kind == OSS => {
                     "check the endpoint and DNS; inside a VPC of Alibaba Cloud, use the -internal endpoint"
@@ -136,21 +137,21 @@ fn endpoint(name: &str, addresses: &[SocketAddr], took: Duration) -> Check {
     Check::ok("endpoint", seen)
 }
 
-fn clock(ahead_seconds: Option<i64>, kind: &Kind) -> Check {
-    let Some(ahead) = ahead_seconds else {
+fn clock(store_ahead_seconds: Option<i64>, kind: &Kind) -> Check {
+    let Some(store_ahead) = store_ahead_seconds else {
         let advice = "check whether a proxy changes the responses";
         return Check::warn("clock", "the endpoint's response contains no time", advice);
     };
 
     let store = kind.noun;
-    let seen = match ahead {
+    let seen = match store_ahead {
         0 => format!("in sync with {store}"),
-        1.. => format!("{ahead} s behind {store}"),
-        _ => format!("{} s ahead of {store}", ahead.unsigned_abs()),
+        1.. => format!("{store_ahead} s behind {store}"),
+        _ => format!("{} s ahead of {store}", store_ahead.unsigned_abs()),
     };
 
     let advice = "set the clock (chrony or systemd-timesyncd)";
-    match ahead.saturating_abs() {
+    match store_ahead.saturating_abs() {
         // Clock skew is no failure for a hub, because requests to a hub are not signed.
         skew if skew > REFUSED_SKEW_SECONDS && kind.hub.is_none() => Check::fail("clock", seen, advice),
         skew if skew > WARN_SKEW_SECONDS => Check::warn("clock", seen, advice),
@@ -196,7 +197,7 @@ async fn list(
         }
         Err(error) => {
             let is_listing = true;
-            let advice = match working_addressing(source, &error).await {
+            let advice = match addressing_advice(source, &error).await {
                 Some(advice) => advice,
                 None => advice(&error, source, is_listing),
             };
@@ -207,19 +208,19 @@ async fn list(
 
 /// Tries the other addressing styles of S3. Returns advice to use a style if the store lists the objects with that
 /// style.
-async fn working_addressing(config: &ossc_origin::Config, error: &Error) -> Option<String> {
+async fn addressing_advice(config: &ossc_origin::Config, error: &Error) -> Option<String> {
     let is_about_keys = error.service().is_some_and(|service| service.is_about_keys());
     let is_cname = config.addressing == Some(AddressingStyle::Cname);
     if *config.kind != S3 || is_cname || is_about_keys {
         return None;
     }
 
-    for (way, style) in [("path", AddressingStyle::Path), ("host", AddressingStyle::VirtualHost)] {
+    for (flag_value, style) in [("path", AddressingStyle::Path), ("host", AddressingStyle::VirtualHost)] {
         let other = ossc_origin::Config { addressing: Some(style), ..config.clone() };
         if let Ok(client) = Client::new(other)
             && client.list_with_archived().await.is_ok()
         {
-            return Some(format!("set --addressing {way}: with it, the store lists the objects"));
+            return Some(format!("set --addressing {flag_value}: with it, the store lists the objects"));
         }
     }
     None
@@ -296,12 +297,12 @@ fn measure_sources(
     let connections = threads.saturating_mul(connections_per_thread);
 
     let mut checks = Vec::new();
-    let mut sum = 0;
+    let mut total_rate = 0;
     for source in sources {
         let name = source.map_or("throughput".to_owned(), |source| format!("throughput {source}"));
         match measure_source(client, sample, source, threads, connections_per_thread, time) {
             Ok(rate) => {
-                sum += rate;
+                total_rate += rate;
                 let seen = format!("{}/s with {connections} connections", ByteSize(rate));
                 checks.push(Check::ok(name, seen));
             }
@@ -311,12 +312,12 @@ fn measure_sources(
         }
     }
 
-    let model = total_size(objects);
-    if let Some(seconds) = model.checked_div(sum) {
-        let seen = format!("{} in about {seconds} s at {}/s", ByteSize(model), ByteSize(sum));
+    let model_bytes = total_size(objects);
+    if let Some(seconds) = model_bytes.checked_div(total_rate) {
+        let seen = format!("{} in about {seconds} s at {}/s", ByteSize(model_bytes), ByteSize(total_rate));
         checks.push(Check::ok("time to load", seen));
     }
-    (checks, sum)
+    (checks, total_rate)
 }
 
 /// Measures the bytes per second that arrive through `source`, with as many threads and connections as a real download
@@ -338,9 +339,8 @@ fn measure_source(
     let outcomes: Vec<ReadOutcome> = thread::scope(|scope| {
         let spawn = |index: u32| {
             let first = index * connections_per_thread;
-            scope.spawn(move || {
-                read_by_thread(client, sample, source, first..first + connections_per_thread, until)
-            })
+            let connections = first..first + connections_per_thread;
+            scope.spawn(move || read_on_this_thread(client, sample, source, connections, until))
         };
         let handles: Vec<_> = (0..threads).map(spawn).collect();
         handles.into_iter().filter_map(|handle| handle.join().ok()).flatten().collect()
@@ -354,7 +354,7 @@ fn measure_source(
 }
 
 /// Reads on the current thread over the connections with these numbers. Returns the result of each connection.
-fn read_by_thread(
+fn read_on_this_thread(
     client: &Client,
     sample: &Object,
     source: Option<&Nic>,
@@ -402,7 +402,7 @@ async fn read_until(
     let read = async {
         let mut block = index;
         loop {
-            let start = block % block_count * REQUEST_BYTES;
+            let start = (block % block_count) * REQUEST_BYTES;
             let range = ByteRange::new(start, (start + REQUEST_BYTES).min(object.size));
             let mut body = connection.get(object, range).await?;
             while let Some(piece) = body.next(usize::MAX).await? {

@@ -45,12 +45,12 @@ fn processes_with_groups() -> Vec<String> {
 
 /// Whether the group receives descriptors of all files in a directory, mount or file system.
 fn reports_descriptors(group: &FanotifyGroup) -> bool {
-    let is_wide = |mark: &FanotifyMark| {
+    let covers_many_files = |mark: &FanotifyMark| {
         matches!(mark.object, MarkedObject::Mount | MarkedObject::FileSystem)
             || mark.mask & FAN_EVENT_ON_CHILD != 0
     };
     let receives_descriptors = group.flags & FID_FLAGS == 0;
-    receives_descriptors && group.marks.iter().any(is_wide)
+    receives_descriptors && group.marks.iter().any(covers_many_files)
 }
 
 const OTHER_USERS: &str = "other users";
@@ -75,7 +75,7 @@ fn other_users() -> Option<Check> {
     let candidates = child_pid.into_iter().chain(procfs::process_ids().unwrap_or_default());
 
     let inspect_first = move || candidates.filter_map(inspect).next();
-    let found = match privileges::spawn("ossc-doctor", privileges::caller_inspection(), inspect_first) {
+    let check = match privileges::spawn("ossc-doctor", privileges::caller_inspection(), inspect_first) {
         Ok(thread) => thread.join().unwrap_or_default(),
         Err(_) => None,
     };
@@ -86,7 +86,7 @@ fn other_users() -> Option<Check> {
     }
 
     let not_tried = || Check::ok(OTHER_USERS, "not tried, because no process of another user was found");
-    Some(found.unwrap_or_else(not_tried))
+    Some(check.unwrap_or_else(not_tried))
 }
 
 /// Starts cat(1) as the user `nobody`, and waits until it has echoed a byte. The wait is needed because a process shows
@@ -150,16 +150,19 @@ fn leftover_locks() -> Check {
     });
     let kept: Vec<_> = kept.collect();
 
-    match (&kept[..], leftovers.removed.len()) {
-        ([], 0) => Check::ok(LEFTOVER_LOCKS, "no killed agent has left a kernel lock"),
-        ([], removed) => Check::ok(
-            LEFTOVER_LOCKS,
-            format!("kernel locks removed, because their files are gone: {removed}"),
-        ),
-        _ => Check::warn(
+    if !kept.is_empty() {
+        return Check::warn(
             LEFTOVER_LOCKS,
             format!("kernel locks of killed agents refuse incomplete files: {}", kept.join(", ")),
             "start these agents again, or stop the readers and run `ossc-agent hide` as root on the node",
+        );
+    }
+
+    match leftovers.removed.len() {
+        0 => Check::ok(LEFTOVER_LOCKS, "no killed agent has left a kernel lock"),
+        removed => Check::ok(
+            LEFTOVER_LOCKS,
+            format!("kernel locks removed, because their files are gone: {removed}"),
         ),
     }
 }

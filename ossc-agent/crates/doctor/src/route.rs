@@ -18,7 +18,7 @@ pub(super) fn check(source: &Nic, endpoint: &[SocketAddr]) -> Check {
     let name = format!("source {source}");
     match source {
         Nic::Address(address) => {
-            let target = endpoint.iter().find(|to| source.can_connect_to(to.ip()));
+            let target = endpoint.iter().find(|candidate| source.can_connect_to(candidate.ip()));
             route(name, *address, target.map(SocketAddr::ip))
         }
         Nic::Interface(nic) => match fs::read_to_string(format!("/sys/class/net/{nic}/operstate")) {
@@ -64,8 +64,10 @@ fn outgoing_interface(source: IpAddr, target: IpAddr) -> io::Result<String> {
     let target = target.to_string();
     let output = Command::new("ip").args(["route", "get", &target, "from", &source]).output()?;
 
+    let printed = if output.status.success() { &output.stdout } else { &output.stderr };
+    let text = String::from_utf8_lossy(printed);
+
     // The interface is the word after `dev`.
-    let text = String::from_utf8_lossy(if output.status.success() { &output.stdout } else { &output.stderr });
     let mut words = text.split_whitespace().skip_while(|word| *word != "dev");
     words.nth(1).map(str::to_owned).ok_or_else(|| io::Error::other(text.trim().to_owned()))
 }

@@ -80,11 +80,11 @@ fn file_system(opened: &File) -> Check {
 /// the state directory records which files those are.
 fn missing_bytes(model_dir: &Path, objects: &[Object]) -> u64 {
     let recorded = ossc_modeldir::recorded_objects(model_dir).unwrap_or_default();
-    let is_there = |object: &&Object| {
+    let is_fetched = |object: &&Object| {
         recorded.iter().any(|known| known.key == object.key && known.etag == object.etag)
             && model_dir.join(&object.name).is_file()
     };
-    total_size(objects.iter().filter(|object| !is_there(object)))
+    total_size(objects.iter().filter(|object| !is_fetched(object)))
 }
 
 fn free_space(space: FreeSpace, missing: u64) -> Check {
@@ -96,7 +96,8 @@ fn free_space(space: FreeSpace, missing: u64) -> Check {
         let advice = format!("free {more} or more, or choose another file system");
         return Check::fail("free space", seen, advice);
     }
-    if free - missing < missing / RESERVE_SHARE {
+    let free_after_load = free - missing;
+    if free_after_load < missing / RESERVE_SHARE {
         return Check::warn("free space", seen, "free some space: a nearly full file system is slow");
     }
     Check::ok("free space", seen)
@@ -144,18 +145,19 @@ pub(super) fn disk_speed(dir: &Path, model: u64, network: u64, time: Duration) -
 fn recommend(measurements: Measurements) -> Check {
     let Measurements { model, network, disk, dirty_limit, memory } = measurements;
     let seconds = |bytes: u64, speed: u64| bytes / speed.max(1);
-    let in_memory = seconds(model, network);
+    let seconds_in_memory = seconds(model, network);
     // The page cache absorbs the first `dirty_limit` bytes, so only the rest waits for the disk.
-    let on_disk = in_memory.max(seconds(model.saturating_sub(dirty_limit), disk));
+    let seconds_to_write = seconds(model.saturating_sub(dirty_limit), disk);
+    let seconds_on_disk = seconds_in_memory.max(seconds_to_write);
 
-    let disk = format!("about {on_disk} s on this disk, which writes {}/s", ByteSize(disk));
+    let disk_estimate = format!("about {seconds_on_disk} s on this disk, which writes {}/s", ByteSize(disk));
     if memory < model {
-        return Check::ok("place", format!("{disk}; memory is too small for the model"));
+        return Check::ok("place", format!("{disk_estimate}; memory is too small for the model"));
     }
 
-    let seen = format!("{disk}; {in_memory} s in memory");
+    let seen = format!("{disk_estimate}; {seconds_in_memory} s in memory");
     // Recommend memory only if the disk is clearly slower: by more than a fifth, plus a second.
-    let is_disk_clearly_slower = on_disk > in_memory + in_memory / 5 + 1;
+    let is_disk_clearly_slower = seconds_on_disk > seconds_in_memory + seconds_in_memory / 5 + 1;
     if is_disk_clearly_slower {
         return Check::warn("place", seen, "use --in-memory to keep the model in memory");
     }

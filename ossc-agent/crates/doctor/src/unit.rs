@@ -17,16 +17,16 @@ const RUNTIME_UNITS: &str = "/run/systemd/system";
 /// # Errors
 /// There is no such unit, or systemd cannot start its copy.
 pub fn run_as(unit: &str, arguments: &str) -> io::Result<(String, bool)> {
-    let found = Command::new("systemctl").args(["cat", "--", unit]).output()?;
-    if !found.status.success() {
-        return Err(io::Error::other(String::from_utf8_lossy(&found.stderr).trim().to_owned()));
+    let unit_text = Command::new("systemctl").args(["cat", "--", unit]).output()?;
+    if !unit_text.status.success() {
+        return Err(io::Error::other(String::from_utf8_lossy(&unit_text.stderr).trim().to_owned()));
     }
 
     let name = copy_name(unit);
     let unit_file = PathBuf::from(RUNTIME_UNITS).join(&name);
-    let output = PathBuf::from("/run").join(&name);
-    let settings = String::from_utf8_lossy(&found.stdout);
-    let copy = copy_of(&settings, arguments, &output.display().to_string())
+    let report_file = PathBuf::from("/run").join(&name);
+    let settings = String::from_utf8_lossy(&unit_text.stdout);
+    let copy = copy_of(&settings, arguments, &report_file.display().to_string())
         .ok_or_else(|| io::Error::other(format!("{unit} has no ExecStart=")))?;
 
     fs::create_dir_all(RUNTIME_UNITS)?;
@@ -36,8 +36,8 @@ pub fn run_as(unit: &str, arguments: &str) -> io::Result<(String, bool)> {
     // Clean up before checking whether the copy has started. If it did not run, the output file is missing, and those
     // errors are ignored.
     fs::remove_file(&unit_file)?;
-    let report = fs::read_to_string(&output).unwrap_or_default();
-    fs::remove_file(&output).ok();
+    let report = fs::read_to_string(&report_file).unwrap_or_default();
+    fs::remove_file(&report_file).ok();
 
     let started = started?;
     if report.is_empty() {
