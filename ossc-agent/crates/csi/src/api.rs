@@ -22,7 +22,7 @@ const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// bytes.
 const METADATA: &str = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1";
 const METADATA_LIST: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
-const WHOLE: &str = "application/json";
+const WHOLE_OBJECT: &str = "application/json";
 /// Number of nodes in one page of a list. kubectl asks for the same number (`--chunk-size`).
 const PAGE_SIZE: usize = 500;
 /// Pauses in seconds before each retry of a page, if the server is too busy. They are short because a new download
@@ -116,21 +116,23 @@ impl Api {
     }
 
     async fn metadata(&self, target: &str) -> Result<Metadata, ApiError> {
-        Ok(self.send::<Node>(Method::GET, target, METADATA, None).await?.metadata)
+        let object: Node = self.send(Method::GET, target, METADATA, None).await?;
+        Ok(object.metadata)
     }
 
     /// Changes the metadata of a node by a merge patch (RFC 7386), and returns the result.
     pub async fn patch_node(&self, name: &str, metadata: Value) -> Result<Metadata, ApiError> {
         let target = format!("/api/v1/nodes/{name}");
         let patch = serde_json::json!({"metadata": metadata});
-        Ok(self.send::<Node>(Method::PATCH, &target, METADATA, Some(patch)).await?.metadata)
+        let node: Node = self.send(Method::PATCH, &target, METADATA, Some(patch)).await?;
+        Ok(node.metadata)
     }
 
     /// Removes the taints with these keys from a node. Fails if somebody else changes the node between the read and the
     /// patch.
     pub async fn remove_taints(&self, name: &str, keys: &[String]) -> Result<(), ApiError> {
         let target = format!("/api/v1/nodes/{name}");
-        let node: Value = self.send(Method::GET, &target, WHOLE, None).await?;
+        let node: Value = self.send(Method::GET, &target, WHOLE_OBJECT, None).await?;
         let taints = node["spec"]["taints"].as_array().into_iter().flatten();
         let (removed, kept): (Vec<_>, Vec<_>) =
             taints.partition(|taint| keys.iter().any(|key| taint["key"] == *key));
@@ -153,7 +155,7 @@ impl Api {
 
     /// All nodes, with their status.
     pub async fn nodes(&self) -> Result<Vec<Node>, ApiError> {
-        list("", async |target| self.send(Method::GET, &target, WHOLE, None).await).await
+        list("", async |target| self.send(Method::GET, &target, WHOLE_OBJECT, None).await).await
     }
 
     /// Returns the number of nodes on which a DaemonSet should run, or `None` if the DaemonSet is gone or being
@@ -166,7 +168,7 @@ impl Api {
         query: &str,
     ) -> Result<Option<u32>, ApiError> {
         let target = format!("/apis/apps/v1/namespaces/{namespace}/daemonsets/{name}{query}");
-        let Node { metadata, status } = match self.send(Method::GET, &target, WHOLE, None).await {
+        let Node { metadata, status } = match self.send(Method::GET, &target, WHOLE_OBJECT, None).await {
             Err(ApiError { status: Some(404), .. }) => return Ok(None),
             object => object?,
         };
@@ -174,7 +176,8 @@ impl Api {
         if metadata.deletion_timestamp.is_some() {
             return Ok(None);
         }
-        Ok(Some(u32::deserialize(&status["desiredNumberScheduled"]).unwrap_or(0)))
+        let node_count = u32::deserialize(&status["desiredNumberScheduled"]).unwrap_or(0);
+        Ok(Some(node_count))
     }
 
     /// Creates an event in a namespace.
@@ -188,7 +191,7 @@ impl Api {
         &self,
         method: Method,
         target: &str,
-        form: &str,
+        accepted_type: &str,
         body: Option<Value>,
     ) -> Result<T, ApiError> {
         let failed = |status, reason: String| ApiError { target: target.to_owned(), reason, status };
@@ -198,8 +201,10 @@ impl Api {
         let token = token.map_err(|error| failed(None, format!("cannot read the pod's token: {error}")))?;
 
         let authorization = format!("Bearer {}", token.trim());
-        let content_type = if method == Method::PATCH { "application/merge-patch+json" } else { WHOLE };
-        let headers = [("authorization", &*authorization), ("accept", form), ("content-type", content_type)];
+        let content_type =
+            if method == Method::PATCH { "application/merge-patch+json" } else { WHOLE_OBJECT };
+        let headers =
+            [("authorization", &*authorization), ("accept", accepted_type), ("content-type", content_type)];
         let body = body.map(|body| body.to_string().into_bytes()).unwrap_or_default();
 
         let response = self.0.send(method, target, &headers, body).await;
@@ -221,11 +226,12 @@ async fn list(
     get: impl AsyncFn(String) -> Result<Page, ApiError>,
 ) -> Result<Vec<Node>, ApiError> {
     let mut nodes = Vec::new();
-    let mut token = String::new();
+    let mut continuation = String::new();
     let mut pauses = BUSY_PAUSES.iter();
 
     loop {
-        let page = match get(format!("/api/v1/nodes?limit={PAGE_SIZE}{query}{token}")).await {
+        let target = format!("/api/v1/nodes?limit={PAGE_SIZE}{query}{continuation}");
+        let page = match get(target).await {
             Err(error) if error.status == Some(429) => {
                 let Some(&seconds) = pauses.next() else { return Err(error) };
                 tokio::time::sleep(Duration::from_secs(seconds)).await;
@@ -239,7 +245,7 @@ async fn list(
             return Ok(nodes);
         }
 
-        token = format!("&continue={}", utf8_percent_encode(&page.metadata.next, NON_ALPHANUMERIC));
+        continuation = format!("&continue={}", utf8_percent_encode(&page.metadata.next, NON_ALPHANUMERIC));
         pauses = BUSY_PAUSES.iter();
     }
 }

@@ -66,9 +66,14 @@ where
         socket.write_all(&connection.take_output()).await?;
         tokio::select! {
             length = socket.read(&mut buffer) => {
-                // A read of no bytes means that the client has closed the connection.
-                let Some(bytes @ [_, ..]) = buffer.get(..length?) else { return Ok(()) };
-                for Request { stream, path, body } in connection.receive(bytes).map_err(io::Error::other)? {
+                let length = length?;
+                if length == 0 {
+                    // The client has closed the connection.
+                    return Ok(());
+                }
+
+                let requests = connection.receive(&buffer[..length]).map_err(io::Error::other)?;
+                for Request { stream, path, body } in requests {
                     // A gRPC message starts with a compression flag, which must be 0 here, and four bytes of length.
                     let Some([0, _, _, _, _, message @ ..]) = body.get(..) else {
                         respond(&mut connection, stream, Err(Code::InvalidArgument.with("expected an uncompressed message")));
@@ -94,7 +99,11 @@ fn respond(connection: &mut Connection, stream: u32, result: Result<Vec<u8>, Sta
         Ok(message) => {
             // A gRPC message starts with a compression flag and four bytes of length.
             let length = u32::try_from(message.len()).unwrap_or(u32::MAX).to_be_bytes();
-            connection.send_data(stream, &[&[0][..], &length, &message].concat());
+            let compression_flag = 0_u8;
+            let mut data = vec![compression_flag];
+            data.extend_from_slice(&length);
+            data.extend_from_slice(&message);
+            connection.send_data(stream, &data);
             (0, String::new())
         }
         Err(status) => (status.code as u8, status.message.chars().take(MAX_MESSAGE_CHARS).collect()),

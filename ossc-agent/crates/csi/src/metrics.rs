@@ -39,9 +39,9 @@ pub async fn serve(
         connections.spawn_local(async move {
             let service = service_fn(|request: Request<_>| {
                 let collect = collect.clone();
-                let is_known = request.uri().path() == "/metrics";
+                let is_metrics_path = request.uri().path() == "/metrics";
                 async move {
-                    if is_known {
+                    if is_metrics_path {
                         let text = merge(&collect().await);
                         return Response::builder()
                             .header(CONTENT_TYPE, OPEN_METRICS)
@@ -75,16 +75,17 @@ struct Family<'a> {
 fn merge(agents: &[(String, String)]) -> String {
     let mut families = BTreeMap::<&str, Family<'_>>::new();
     for (name, text) in agents {
-        let label =
-            format!("instance=\"{}\"", name.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"));
+        let escaped_name = name.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+        let label = format!("instance=\"{escaped_name}\"");
 
         let mut family = "";
         for line in text.lines().filter(|line| *line != "# EOF") {
-            let description = line.strip_prefix("# ").and_then(|line| line.split(' ').nth(1));
-            family = description.unwrap_or(family);
+            // A line such as `# TYPE NAME counter` names the family to which the following samples belong.
+            let described_family = line.strip_prefix("# ").and_then(|line| line.split(' ').nth(1));
+            family = described_family.unwrap_or(family);
             let Family { descriptions, samples } = families.entry(family).or_default();
 
-            if description.is_some() {
+            if described_family.is_some() {
                 if !descriptions.contains(&line) {
                     descriptions.push(line);
                 }

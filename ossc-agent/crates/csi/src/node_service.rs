@@ -132,7 +132,7 @@ pub async fn serve(plugin: Plugin, service: Rc<impl NodeService>) -> io::Result<
         fs::remove_file(&plugin.socket).ok();
         let listener = UnixListener::bind(&plugin.socket)?;
 
-        let retry = async {
+        let until_retry_is_due = async {
             sleep(REGISTRATION_INTERVAL).await;
             while is_accepted.get() {
                 sleep(REGISTRATION_INTERVAL).await;
@@ -147,10 +147,10 @@ pub async fn serve(plugin: Plugin, service: Rc<impl NodeService>) -> io::Result<
                 let is_accepted = Rc::clone(&is_accepted);
 
                 tokio::task::spawn_local(async move {
-                    let call = |method, message| {
+                    let on_call = |method, message| {
                         call(plugin.clone(), Rc::clone(&service), Rc::clone(&is_accepted), method, message)
                     };
-                    if let Err(error) = grpc::serve_connection(socket, call).await {
+                    if let Err(error) = grpc::serve_connection(socket, on_call).await {
                         tracing::debug!(event = "kubelet_connection_failed", %error, "the connection from the kubelet failed");
                     }
                 });
@@ -158,7 +158,7 @@ pub async fn serve(plugin: Plugin, service: Rc<impl NodeService>) -> io::Result<
         };
 
         tokio::select! {
-            () = retry => {}
+            () = until_retry_is_due => {}
             () = accept_all => {}
         }
     }
@@ -209,7 +209,8 @@ async fn call(
         | "/csi.v1.Node/NodeGetCapabilities" => {}
         "/csi.v1.Node/NodePublishVolume" => service.publish(decode(&message)?).await?,
         "/csi.v1.Node/NodeUnpublishVolume" => {
-            service.unpublish(Path::new(&decode::<UnpublishRequest>(&message)?.target_path))?;
+            let request: UnpublishRequest = decode(&message)?;
+            service.unpublish(Path::new(&request.target_path))?;
         }
         _ => return Err(Code::Unimplemented.with(format_args!("the driver has no method {method}"))),
     }

@@ -54,7 +54,7 @@ pub(crate) struct Connection {
     input: Vec<u8>,
     output: Vec<u8>,
     /// Fragments of an incomplete header block.
-    block: Vec<u8>,
+    header_block: Vec<u8>,
     incomplete: HashMap<u32, Request>,
     decoder: Decoder<'static>,
     encoder: Encoder<'static>,
@@ -69,7 +69,7 @@ impl Connection {
             has_preface: false,
             input: Vec::new(),
             output: Vec::new(),
-            block: Vec::new(),
+            header_block: Vec::new(),
             incomplete: HashMap::new(),
             decoder,
             encoder: Encoder::new(),
@@ -92,21 +92,21 @@ impl Connection {
 
         let mut requests = Vec::new();
         while self.has_preface
-            && let Some((header, after)) = rest.split_first_chunk::<HEADER_BYTES>()
+            && let Some((header, after_header)) = rest.split_first_chunk::<HEADER_BYTES>()
         {
-            let [high, middle, low, kind, flags, stream @ ..] = *header;
-            let length = u32::from_be_bytes([0, high, middle, low]) as usize;
+            let [length_high, length_middle, length_low, kind, flags, stream @ ..] = *header;
+            let length = u32::from_be_bytes([0, length_high, length_middle, length_low]) as usize;
             if length > MAX_FRAME_BYTES {
                 return Err("a frame is too long");
             }
-            let Some((payload, after)) = after.split_at_checked(length) else { break };
+            let Some((payload, after_frame)) = after_header.split_at_checked(length) else { break };
 
             // The highest bit of the stream identifier is reserved (4.1).
             let stream = u32::from_be_bytes(stream) & (u32::MAX >> 1);
             if let Some(request) = self.on_frame(kind, flags, stream, payload)? {
                 requests.push(request);
             }
-            rest = after;
+            rest = after_frame;
         }
 
         self.input = rest.to_vec();
@@ -123,10 +123,13 @@ impl Connection {
         match kind {
             SETTINGS if flags & ACK == 0 => self.send(SETTINGS, ACK, 0, &[]),
             PING if flags & ACK == 0 => self.send(PING, ACK, 0, payload),
-            RST_STREAM => drop(self.incomplete.remove(&stream)),
+            RST_STREAM => {
+                self.incomplete.remove(&stream);
+            }
             HEADERS => {
-                let skipped = if flags & PRIORITY == 0 { 0 } else { PRIORITY_BYTES };
-                let fragment = unpadded(flags, payload)?.get(skipped..).ok_or("a frame is too short")?;
+                let priority_bytes = if flags & PRIORITY == 0 { 0 } else { PRIORITY_BYTES };
+                let fragment =
+                    unpadded(flags, payload)?.get(priority_bytes..).ok_or("a frame is too short")?;
                 self.on_fragment(flags, stream, fragment)?;
             }
             CONTINUATION => self.on_fragment(flags, stream, payload)?,
@@ -137,14 +140,15 @@ impl Connection {
     }
 
     fn on_fragment(&mut self, flags: u8, stream: u32, fragment: &[u8]) -> Result<(), &'static str> {
-        self.block.extend(fragment);
-        if self.block.len() > MAX_HEADER_BLOCK_BYTES || self.incomplete.len() >= MAX_STREAMS {
+        self.header_block.extend(fragment);
+        if self.header_block.len() > MAX_HEADER_BLOCK_BYTES || self.incomplete.len() >= MAX_STREAMS {
             return Err("too many headers or requests");
         }
 
         if flags & END_HEADERS != 0 {
             let mut path = String::new();
-            let decoded = self.decoder.decode_with_cb(&std::mem::take(&mut self.block), |name, value| {
+            let header_block = std::mem::take(&mut self.header_block);
+            let decoded = self.decoder.decode_with_cb(&header_block, |name, value| {
                 if *name == *b":path" {
                     path = String::from_utf8_lossy(&value).into_owned();
                 }
@@ -163,7 +167,9 @@ impl Connection {
         }
 
         let is_last = flags & END_STREAM != 0;
-        if let Ok(increment @ 1..) = u32::try_from(payload.len()) {
+        if let Ok(increment) = u32::try_from(payload.len())
+            && increment > 0
+        {
             // Give the received bytes back to the flow-control windows of the connection and of the stream (6.9). An
             // increment of 0 is not allowed.
             self.send(WINDOW_UPDATE, 0, 0, &increment.to_be_bytes());
@@ -197,8 +203,8 @@ impl Connection {
 }
 
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    let [.., high, middle, low] = payload.len().to_be_bytes();
-    [&[high, middle, low, kind, flags][..], &stream.to_be_bytes(), payload].concat()
+    let [.., length_high, length_middle, length_low] = payload.len().to_be_bytes();
+    [&[length_high, length_middle, length_low, kind, flags][..], &stream.to_be_bytes(), payload].concat()
 }
 
 fn unpadded(flags: u8, payload: &[u8]) -> Result<&[u8], &'static str> {
@@ -207,9 +213,10 @@ fn unpadded(flags: u8, payload: &[u8]) -> Result<&[u8], &'static str> {
     }
 
     // The first byte of a padded frame is the length of the padding at its end (6.1).
-    let content = payload
-        .split_first()
-        .and_then(|(padding, rest)| rest.get(..rest.len().checked_sub((*padding).into())?));
+    let content = payload.split_first().and_then(|(padding_length, rest)| {
+        let content_length = rest.len().checked_sub(usize::from(*padding_length))?;
+        rest.get(..content_length)
+    });
     content.ok_or("a frame is shorter than its padding")
 }
 
