@@ -104,16 +104,20 @@ unsafe extern "C" {
 
 #[used]
 #[unsafe(link_section = ".init_array")]
-static CONSTRUCTOR: extern "C" fn() = begin;
+static CONSTRUCTOR: extern "C" fn() = on_library_load;
 
 /// Runs when the library is loaded. Only this function may change the environment: later, another thread could be
 /// reading the environment, and Python has already copied it.
-extern "C" fn begin() {
+extern "C" fn on_library_load() {
     // The Connector uses 2 for a node that fetches the model from another node.
     let is_enabled =
         matches!(variable("ENABLE_CONNECTOR"), Some(b"1" | b"2")) && variable("OSS_PATH").is_some();
     let Some(model_dir) = model_dir() else { return };
-    if !is_enabled || variable(PROGRAM_VARIABLE).is_some() {
+    if !is_enabled {
+        return;
+    }
+    let is_started_by_run = variable(PROGRAM_VARIABLE).is_some();
+    if is_started_by_run {
         return;
     }
 
@@ -127,7 +131,8 @@ fn enter_tree(model_dir: &[u8]) {
     let arguments = CPath::read(b"/proc/self/cmdline");
     // Split at `=` too, so that the value of an argument such as `--model=PATH` is a word.
     let mut words = arguments.iter().flat_map(|text| text.bytes().split(|byte| matches!(byte, 0 | b'=')));
-    let program = words.next().and_then(|path| path.rsplit(|byte| *byte == b'/').next()).unwrap_or_default();
+    let program_path = words.next().unwrap_or_default();
+    let program = program_path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
     if EXCLUDED_PROGRAMS.contains(&program) {
         STATE.store(EXCLUDED, SeqCst);
         return;
@@ -138,7 +143,8 @@ fn enter_tree(model_dir: &[u8]) {
     if let Some(name) = tree_name() {
         export(tree::VARIABLE, name.bytes());
     }
-    export(VLLM_READY_TIMEOUT.0, VLLM_READY_TIMEOUT.1.as_bytes());
+    let (timeout_variable, timeout_seconds) = VLLM_READY_TIMEOUT;
+    export(timeout_variable, timeout_seconds.as_bytes());
 
     let Some(name) = words.find_map(|word| path_below(word, model_dir)) else { return };
     let access = if LOOKING_PROGRAMS.contains(&program) { tree::LOOK } else { tree::START };
@@ -165,7 +171,8 @@ fn export(name: &str, value: &[u8]) {
         && let Some(name) = CPath::join(&[name.as_bytes()])
         && let Some(value) = CPath::join(&[value])
     {
-        setenv(&name, &value, 0);
+        let overwrite = 0;
+        setenv(&name, &value, overwrite);
     }
 }
 
@@ -247,7 +254,10 @@ fn join_for_path(access: u8, at: i32, path: &[u8]) -> Option<bool> {
     let name = path_below(path.bytes(), absolute(AT_FDCWD, model_dir()?)?.bytes())?;
 
     let is_paused = STATE.load(SeqCst) == NOT_JOINED && sys::monotonic_milliseconds() < NEXT_TRY.load(SeqCst);
-    Some(!is_paused && join(access, name).is_ok())
+    if is_paused {
+        return Some(false);
+    }
+    Some(join(access, name).is_ok())
 }
 
 fn absolute(at: i32, path: &[u8]) -> Option<CPath> {
@@ -292,10 +302,11 @@ fn join(access: u8, name: &[u8]) -> Result<(), Failure> {
 
     // A forked worker shares its parent's weights, and so inherits the lock. A newly executed program inherits neither
     // the weights nor the lock, so the descriptor is closed on exec.
-    if let Some(lock) = version_lock
-        && !HAS_WEIGHTS.swap(true, SeqCst)
-    {
-        sys::fcntl(lock.0, F_DUPFD_CLOEXEC, FIRST_DESCRIPTOR);
+    if let Some(lock) = version_lock {
+        let had_weights = HAS_WEIGHTS.swap(true, SeqCst);
+        if !had_weights {
+            sys::fcntl(lock.0, F_DUPFD_CLOEXEC, FIRST_DESCRIPTOR);
+        }
     }
     Ok(())
 }
@@ -312,7 +323,7 @@ struct Answer {
 /// Returns `None` if a process that joined earlier cannot reach the coordinator, as in a sandbox that it entered since.
 fn ask_coordinator(access: u8, name: &[u8]) -> Result<Option<Answer>, Failure> {
     let (address, request) = address_and_request(access, name).ok_or(Failure::Status(1))?;
-    let has_model = access == tree::OPEN && HAS_STARTED.load(SeqCst);
+    let may_skip_coordinator = access == tree::OPEN && HAS_STARTED.load(SeqCst);
 
     for _ in 0..MAX_TRIES {
         let connection = new_socket();
@@ -327,7 +338,7 @@ fn ask_coordinator(access: u8, name: &[u8]) -> Result<Option<Answer>, Failure> {
                 Some((status, _)) => return Err(Failure::Status(status.into())),
                 None => {}
             }
-        } else if has_model {
+        } else if may_skip_coordinator {
             return Ok(None);
         } else if start_coordinator(&address)? {
             continue;
@@ -341,15 +352,16 @@ fn ask_coordinator(access: u8, name: &[u8]) -> Result<Option<Answer>, Failure> {
 /// (64-bit FNV-1a) of the tree's secret name.
 #[inline(never)]
 fn address_and_request(access: u8, name: &[u8]) -> Option<(CPath, CPath)> {
+    const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+    const FNV_PRIME: u64 = 0x100_0000_01b3;
+
     let tree_name = tree_name()?;
     let model_dir = absolute(AT_FDCWD, model_dir()?)?;
 
     let selection = tree::SELECTING_VARIABLES.map(|name| variable(name).unwrap_or_default());
     let parts = [tree_name.bytes(), model_dir.bytes()].into_iter().chain(selection);
     let bytes = parts.flat_map(|part| part.iter().copied().chain([tree::SEPARATOR]));
-    let hash = bytes.fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
-    });
+    let hash = bytes.fold(FNV_OFFSET_BASIS, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(FNV_PRIME));
 
     let address = CPath::format(format_args!("\0ossc-tree-{hash:016x}"))?;
     let address = CPath::join(&[&AF_UNIX.to_ne_bytes(), address.bytes()])?;
@@ -380,19 +392,21 @@ fn start_coordinator(address: &CPath) -> Result<bool, Failure> {
 
     let message =
         b"libossc_preload.so: cannot start ossc-agent; put it beside this library, or its folder into PATH\n";
-    let agent = spawn(listener).ok_or_else(|| fail(message, 127))?;
+    let agent_pid = spawn(listener).ok_or_else(|| fail(message, 127))?;
 
     // The program's SIGCHLD handler may reap the agent first, which leaves the status at 0.
     let mut status = 0;
-    waitpid(agent, &mut status, 0);
+    waitpid(agent_pid, &mut status, 0);
     // This is `WEXITSTATUS`. It is 0 if a signal killed the agent, which is then reported as status 1.
     let exit_status = (status >> 8) & 0xff;
     if status == 0 { Ok(true) } else { Err(Failure::Status(exit_status.max(1))) }
 }
 
 fn fail(message: &[u8], status: i32) -> Failure {
+    const STDERR: i32 = 2;
+
     // SAFETY: the length is that of the message.
-    unsafe { write(2, message.as_ptr(), message.len()) };
+    unsafe { write(STDERR, message.as_ptr(), message.len()) };
     Failure::Status(status)
 }
 
@@ -400,8 +414,9 @@ fn fail(message: &[u8], status: i32) -> Failure {
 #[expect(clippy::multiple_unsafe_ops_per_block, reason = "all calls have the one condition")]
 fn spawn(listener: Fd) -> Option<i32> {
     let library = sys::library_path()?;
-    let beside = CPath::join(&[library.split().0, AGENTS[0].to_bytes()])?;
-    let mut agents = [beside.bytes().as_ptr().cast()].into_iter().chain(AGENTS.map(|path| path.as_ptr()));
+    let agent_beside_library = CPath::join(&[library.split().0, AGENTS[0].to_bytes()])?;
+    let mut agents =
+        [agent_beside_library.bytes().as_ptr().cast()].into_iter().chain(AGENTS.map(|path| path.as_ptr()));
     let arguments = [AGENTS[0].as_ptr(), c"connector".as_ptr(), c"coordinate".as_ptr(), null()];
 
     let mut pid = 0;

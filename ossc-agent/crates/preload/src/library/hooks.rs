@@ -71,7 +71,7 @@ unsafe extern "C" {
 }
 
 /// Returns the address of the next definition of a function (RTLD_NEXT), or 0. `name` must end with a zero byte.
-unsafe fn find(name: &str) -> usize {
+unsafe fn find_original(name: &str) -> usize {
     let function = dlsym(sys::RTLD_NEXT, name.as_ptr());
     // Clear the error of a failed lookup, so that the program's own dlerror(3) does not report it.
     dlerror();
@@ -125,17 +125,18 @@ struct Metadata {
 impl MetadataArg {
     /// The offsets are those of the kernel's asm/stat.h and linux/stat.h.
     fn locate(self, call: Call) -> Metadata {
-        let (index, mode, size, blocks) = match self {
-            Self::Stat(index) => (index, if IS_X86 { 24 } else { 16 }, 48, 64),
+        let stat_mode_offset = if IS_X86 { 24 } else { 16 };
+        let (index, mode_offset, size_offset, blocks_offset) = match self {
+            Self::Stat(index) => (index, stat_mode_offset, 48, 64),
             Self::Statx(index) => (index, 28, 40, 48),
         };
 
         let start = call.words[index];
         Metadata {
             start,
-            mode: (start + mode) as _,
-            size: (start + size) as _,
-            blocks: (start + blocks) as _,
+            mode: (start + mode_offset) as _,
+            size: (start + size_offset) as _,
+            blocks: (start + blocks_offset) as _,
         }
     }
 }
@@ -143,7 +144,7 @@ impl MetadataArg {
 /// Where a read begins.
 #[derive(Clone, Copy, PartialEq)]
 enum Offset {
-    OfDescriptor,
+    DescriptorPosition,
     InArg,
 }
 
@@ -167,7 +168,7 @@ macro_rules! hooks {
             static CONSTRUCTOR: unsafe extern "C" fn() = resolve;
 
             unsafe extern "C" fn resolve() {
-                NEXT.store(find(concat!(stringify!($name), "\0")), Relaxed);
+                NEXT.store(find_original(concat!(stringify!($name), "\0")), Relaxed);
             }
 
             #[unsafe(no_mangle)]
@@ -206,7 +207,7 @@ hooks! {
     linkat => link(PathArg::AfterFolder(1));
     readlink => read_link();
     readdir readdir64 => read_directory();
-    read __read_chk => read(Offset::OfDescriptor);
+    read __read_chk => read(Offset::DescriptorPosition);
     pread pread64 __pread_chk __pread64_chk => read(Offset::InArg);
     readv preadv preadv64 preadv2 preadv64v2 splice copy_file_range => read_any(FdArg(0));
     sendfile sendfile64 => read_any(FdArg(1));
@@ -332,7 +333,8 @@ impl Call {
 
         let fd = result as i32;
         if fd != -1 {
-            if flags & NOT_FOR_READING == 0 {
+            let is_for_reading = flags & NOT_FOR_READING == 0;
+            if is_for_reading {
                 read_from_memory(fd, |link| open_lazily(AT_FDCWD, link).map(|lazy| replace(fd, &lazy)));
             }
             return result;
@@ -355,7 +357,7 @@ impl Call {
     }
 
     /// A call that takes a path, and returns a pointer. Falls back to `retry` if the call meets a placeholder.
-    unsafe fn for_pointer(self, access: u8, retry: impl FnOnce() -> isize) -> isize {
+    unsafe fn run_returning_pointer(self, access: u8, retry: impl FnOnce() -> isize) -> isize {
         if !self.may_access(access, PathArg::Plain(0)) || !lazy_file::may_open(text(self.words[0])) {
             return fail(EIO, FAILS_WITH_NULL);
         }
@@ -372,8 +374,9 @@ impl Call {
         let [path, mode, ..] = self.words;
         let may_be_lazy = text(mode) == b"rb" && text(path).ends_with(b".gguf");
         let open_lazily = |file: &CPath| if may_be_lazy { lazy_stream(file, mode) } else { None };
-        let stream =
-            self.for_pointer(tree::OPEN, || self.retry(PathArg::Plain(0), open_lazily, |call| call.run()));
+        let stream = self.run_returning_pointer(tree::OPEN, || {
+            self.retry(PathArg::Plain(0), open_lazily, |call| call.run())
+        });
 
         let is_for_reading = text(mode).starts_with(b"r") && !text(mode).contains(&b'+');
         if stream != FAILS_WITH_NULL
@@ -391,10 +394,11 @@ impl Call {
         let buffer = if result_in == ResultIn::BufferArg { self.words[1] } else { 0 };
         // Before glibc 2.36, dlsym(3) finds the oldest version of realpath(3), which cannot allocate its result (glibc
         // bug 14932). Call `canonicalize_file_name` instead.
-        if buffer == 0
-            && let next @ 1.. = find("canonicalize_file_name\0")
-        {
-            self.next = next;
+        if buffer == 0 {
+            let canonicalize = find_original("canonicalize_file_name\0");
+            if canonicalize != 0 {
+                self.next = canonicalize;
+            }
         }
 
         if let Some(path) = memory_path::resolve(self.path(PathArg::Plain(0))) {
@@ -406,7 +410,9 @@ impl Call {
             Some(path) => return_path(&path, buffer),
             None => self.run(),
         };
-        self.for_pointer(tree::LOOK, || self.retry(PathArg::Plain(0), |_| None, resolve_placeholder))
+        self.run_returning_pointer(tree::LOOK, || {
+            self.retry(PathArg::Plain(0), |_| None, resolve_placeholder)
+        })
     }
 
     /// Makes a call such as stat(2) on the hidden file instead of its placeholder. The metadata must not reveal a link,
@@ -425,13 +431,15 @@ impl Call {
             }
         }
 
-        let is_link = |metadata: MetadataArg| *metadata.locate(self).mode & S_IFMT == S_IFLNK;
-        let links = match result as i32 {
+        let is_link = |metadata: MetadataArg| (*metadata.locate(self).mode & S_IFMT) == S_IFLNK;
+        let links_to_follow = match result as i32 {
+            // The call did not follow a link, which may itself be a placeholder.
             0 if metadata.is_some_and(is_link) => 0,
+            // The call may have followed other links before it failed on a placeholder.
             -1 if self.has_met_placeholder(path) => MAX_LINKS,
             _ => return result,
         };
-        self.on_hidden_file(path, links, metadata).unwrap_or_else(|| self.run())
+        self.on_hidden_file(path, links_to_follow, metadata).unwrap_or_else(|| self.run())
     }
 
     #[inline(never)]
@@ -464,7 +472,8 @@ impl Call {
         let find_hidden = || hidden_file(at, self.path(path), 0);
         let bytes = find_hidden().and_then(|hidden| wait(at, &hidden, WHOLE));
 
-        if find_hidden().is_none() {
+        let is_placeholder = find_hidden().is_some();
+        if !is_placeholder {
             self.run()
         } else if bytes.is_some() {
             // The file is in memory, which is another file system.
@@ -516,7 +525,10 @@ impl Call {
 
         if *kind == DT_LNK {
             errno().set(0);
-            if hidden_file(folder, name, 0).is_some() || errno().get() == EINVAL {
+            let is_placeholder = hidden_file(folder, name, 0).is_some();
+            // readlink(2) fails with EINVAL if the entry is no longer a link.
+            let was_replaced = errno().get() == EINVAL;
+            if is_placeholder || was_replaced {
                 *kind = DT_REG;
             }
         }
@@ -525,7 +537,7 @@ impl Call {
     }
 
     /// Serves a read of a lazy descriptor as soon as its range has arrived.
-    unsafe fn read(self, begin: Offset) -> isize {
+    unsafe fn read(self, offset_source: Offset) -> isize {
         let result = self.run();
         if !has_failed(result, EBADF) {
             return result;
@@ -538,10 +550,10 @@ impl Call {
             return self.run();
         }
 
-        let offset = if begin == Offset::InArg { offset } else { sys::lseek(fd, 0, SEEK_CUR) };
+        let offset = if offset_source == Offset::InArg { offset } else { sys::lseek(fd, 0, SEEK_CUR) };
         let Some(file) = readable(fd, [offset, length]) else { return fail(EIO, -1) };
         let count = syscall(SYS_PREAD64, file.0, buffer, length, offset);
-        if count > 0 && begin == Offset::OfDescriptor {
+        if count > 0 && offset_source == Offset::DescriptorPosition {
             sys::lseek(fd, count, SEEK_CUR);
         }
         count
@@ -559,18 +571,18 @@ impl Call {
             return syscall(SYS_MMAP, address, length, protection, flags, fd, offset);
         }
 
-        let result = self.aligned().run();
+        let result = self.with_aligned_address().run();
         if !has_failed(result, EACCES) {
             return result;
         }
-        if lazy_file::complete(fd as i32) { self.aligned().run() } else { fail(EIO, -1) }
+        if lazy_file::complete(fd as i32) { self.with_aligned_address().run() } else { fail(EIO, -1) }
     }
 
     /// Suggests an address for a large mapping of a file in memory.
     ///
     /// The kernel maps a huge page as a whole only at an address that is a multiple of the page's size. It does not
     /// choose such an address by itself with `shmem_enabled=never` (`shmem_get_unmapped_area` in mm/shmem.c).
-    unsafe fn aligned(mut self) -> Self {
+    unsafe fn with_aligned_address(mut self) -> Self {
         const F_GET_SEALS: i32 = 1034;
         const PRIVATE_ANONYMOUS: isize = 0x22;
 
@@ -580,10 +592,12 @@ impl Call {
         if address == 0 && is_large && sys::fcntl(fd as i32, F_GET_SEALS) > 1 {
             // Find a free range by mapping and unmapping it.
             let room = length + HUGE_PAGE;
-            let free = Self { words: [0, room, 0, PRIVATE_ANONYMOUS, -1, 0], ..self }.run();
-            if free != -1 && syscall(SYS_MUNMAP, free, room) == 0 {
+            let free_address = Self { words: [0, room, 0, PRIVATE_ANONYMOUS, -1, 0], ..self }.run();
+            let is_free = free_address != -1 && syscall(SYS_MUNMAP, free_address, room) == 0;
+            if is_free {
                 // Choose the first address that has the same position within a huge page as the file's offset.
-                self.words[0] = free + (offset.wrapping_sub(free) & (HUGE_PAGE - 1));
+                let padding = offset.wrapping_sub(free_address) & (HUGE_PAGE - 1);
+                self.words[0] = free_address + padding;
             }
         }
 
@@ -595,7 +609,8 @@ impl Call {
     unsafe fn seek(self) -> isize {
         const SEEK_END: i32 = 2;
         let [_, _, whence, ..] = self.words;
-        if whence as i32 > SEEK_END { self.run_readable(FdArg(0), FAILS_WITH_MINUS_ONE) } else { self.run() }
+        let seeks_data_or_hole = whence as i32 > SEEK_END;
+        if seeks_data_or_hole { self.run_readable(FdArg(0), FAILS_WITH_MINUS_ONE) } else { self.run() }
     }
 
     /// Makes the call once the file of a lazy descriptor is complete. `failure` is the call's result for an error.
@@ -678,8 +693,9 @@ struct CookieFunctions([*const (); 4]);
 
 /// Opens a stream on a lazy descriptor. An ordinary stream would not work, because its reads bypass the hooks.
 unsafe fn lazy_stream(hidden: &CPath, mode: isize) -> Option<isize> {
-    unsafe extern "C" fn read(fd: &i32, to: isize, length: isize) -> isize {
-        Call { next: find("read\0"), words: [*fd as isize, to, length, 0, 0, 0] }.read(Offset::OfDescriptor)
+    unsafe extern "C" fn read(fd: &i32, buffer: isize, length: isize) -> isize {
+        Call { next: find_original("read\0"), words: [*fd as isize, buffer, length, 0, 0, 0] }
+            .read(Offset::DescriptorPosition)
     }
 
     extern "C" fn seek(fd: &i32, offset: &mut isize, whence: i32) -> i32 {
@@ -694,7 +710,7 @@ unsafe fn lazy_stream(hidden: &CPath, mode: isize) -> Option<isize> {
     }
 
     // The layout of `FILE` is known only for glibc.
-    if find("gnu_get_libc_version\0") == 0 {
+    if find_original("gnu_get_libc_version\0") == 0 {
         return None;
     }
 

@@ -15,7 +15,7 @@ use crate::sys::{
 use crate::{cold_file, connector};
 
 /// Access mode 3, and O_DSYNC as a mark that distinguishes lazy descriptors from those of devices.
-const FLAGS: i32 = 0o10_003;
+const LAZY_FLAGS: i32 = 0o10_003;
 const F_GETFD: i32 = 1;
 const F_GETFL: i32 = 3;
 
@@ -29,7 +29,7 @@ pub(crate) fn open(at: i32, hidden: &CPath) -> Option<Fd> {
         return None;
     }
 
-    if let Some(lazy) = Fd::open(at, hidden, FLAGS) {
+    if let Some(lazy) = Fd::open(at, hidden, LAZY_FLAGS) {
         return Some(lazy);
     }
 
@@ -37,7 +37,7 @@ pub(crate) fn open(at: i32, hidden: &CPath) -> Option<Fd> {
     let file = Fd::open(at, hidden, O_RDONLY)?;
     flock(file.0, LOCK_EX);
     fchmod(file.0, 0o644);
-    let lazy = Fd::open(at, hidden, FLAGS);
+    let lazy = Fd::open(at, hidden, LAZY_FLAGS);
     fchmod(file.0, 0o444);
     flock(file.0, LOCK_UN);
     lazy
@@ -45,7 +45,7 @@ pub(crate) fn open(at: i32, hidden: &CPath) -> Option<Fd> {
 
 pub(crate) fn is_lazy(fd: i32) -> bool {
     let flags = fcntl(fd, F_GETFL);
-    flags >= 0 && flags & FLAGS == FLAGS
+    flags >= 0 && flags & LAZY_FLAGS == LAZY_FLAGS
 }
 
 /// Waits for the whole file if the descriptor is lazy. Returns false if the file cannot be completed.
@@ -74,21 +74,26 @@ pub(crate) fn descriptor_named_by(path: &[u8]) -> Option<i32> {
 #[inline(never)]
 pub(crate) fn readable(fd: i32, range: [isize; 2]) -> Option<Fd> {
     let link = CPath::from_fd(fd)?;
-    let before = link.read_link(AT_FDCWD)?;
-    let bytes = if is_hidden(&before) { wait(AT_FDCWD, &before, range) } else { cold_file::wait(fd, range) };
-    let after = link.read_link(AT_FDCWD)?;
+    let path_before = link.read_link(AT_FDCWD)?;
+    let bytes = if is_hidden(&path_before) {
+        wait(AT_FDCWD, &path_before, range)
+    } else {
+        cold_file::wait(fd, range)
+    };
+    let path_after = link.read_link(AT_FDCWD)?;
 
     // If a later load replaced the file, the path now ends with " (deleted)". The answer then describes the new file,
     // and not the file of this descriptor.
-    let is_replaced = is_hidden(&after) && after.bytes() != before.bytes();
-    if is_replaced || is_partial(&after) {
+    let is_replaced = is_hidden(&path_after) && path_after.bytes() != path_before.bytes();
+    if is_replaced || is_partial(&path_after) {
         return None;
     }
 
     let complete_file = match bytes {
         Some(Bytes::InMemory { file, is_whole: true }) => file,
         Some(Bytes::InMemory { file, is_whole: false }) => return Some(file),
-        _ if !is_hidden(&after) => Fd::open(AT_FDCWD, &link, O_RDONLY)?,
+        // The file has left the state directory, so it is complete.
+        _ if !is_hidden(&path_after) => Fd::open(AT_FDCWD, &link, O_RDONLY)?,
         Some(Bytes::InHiddenFile) => return Fd::open(AT_FDCWD, &link, O_RDONLY),
         None => return None,
     };
@@ -101,7 +106,8 @@ pub(crate) fn readable(fd: i32, range: [isize; 2]) -> Option<Fd> {
 
 /// Makes `fd` refer to another file, and keeps its close-on-exec flag.
 pub(crate) fn replace(fd: i32, file: &Fd) {
-    let flags = if fcntl(fd, F_GETFD) == 0 { 0 } else { O_CLOEXEC };
+    let closes_on_exec = fcntl(fd, F_GETFD) != 0;
+    let flags = if closes_on_exec { O_CLOEXEC } else { 0 };
     dup3(file.0, fd, flags);
 }
 

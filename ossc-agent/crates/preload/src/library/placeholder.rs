@@ -29,9 +29,10 @@ const RETRY_PAUSE: Timespec = [0, 50_000_000];
 /// The hidden file of the placeholder at `path`. Up to `links` further symbolic links may lead to that placeholder.
 pub(crate) fn hidden_file(at: i32, path: &[u8], links: u32) -> Option<CPath> {
     follow(at, path, links, |folder, name, target| {
+        // The target begins with the placeholder's own name, or with the prefix of a dangling placeholder.
         let relative = [name, DANGLING_PREFIX.as_bytes()]
             .into_iter()
-            .find_map(|first| target.strip_prefix(first).filter(|rest| rest.starts_with(b"/")))?;
+            .find_map(|prefix| target.strip_prefix(prefix).filter(|rest| rest.starts_with(b"/")))?;
         CPath::join(&[folder, b".", relative])
     })
 }
@@ -111,10 +112,13 @@ pub(crate) fn wait(at: i32, hidden: &CPath, range: [isize; 2]) -> Option<Bytes> 
     let may_retry = || range != NO_BYTES && Fd::open(at, hidden, O_PATH).is_some() && has_downloader(&folder);
     let answer = loop {
         let answer = ask(&address, &request, &wait_mask);
-        if !matches!(answer, Answer::None) || !may_retry() {
+        let should_retry = matches!(answer, Answer::Missing) && may_retry();
+        if !should_retry {
             break answer;
         }
-        if !poll(-1, Some(&RETRY_PAUSE), &wait_mask) {
+        // ppoll(2) ignores the descriptor -1, so this call only sleeps.
+        let has_slept = poll(-1, Some(&RETRY_PAUSE), &wait_mask);
+        if !has_slept {
             break Answer::Interrupted;
         }
     };
@@ -123,7 +127,7 @@ pub(crate) fn wait(at: i32, hidden: &CPath, range: [isize; 2]) -> Option<Bytes> 
     match answer {
         Answer::Ready(bytes) => return Some(bytes),
         Answer::Interrupted => python::run_signal_handlers(),
-        Answer::Failed | Answer::None => {}
+        Answer::Failed | Answer::Missing => {}
     }
     None
 }
@@ -139,7 +143,7 @@ enum Answer {
     Ready(Bytes),
     Failed,
     /// The file was published, or no downloader is listening.
-    None,
+    Missing,
     /// A signal ended the wait.
     Interrupted,
 }
@@ -152,7 +156,7 @@ fn ask(address: &CPath, request: &CPath, blocked: &SignalSet) -> Answer {
 
     if !sys::connect_and_send(&socket, address, request) {
         // EACCES means that this process belongs to another user and may not connect, so a retry is useless.
-        return if errno().get() == sys::EACCES { Answer::Failed } else { Answer::None };
+        return if errno().get() == sys::EACCES { Answer::Failed } else { Answer::Missing };
     }
     if !poll(socket.0, None, blocked) {
         return Answer::Interrupted;
@@ -165,7 +169,7 @@ fn ask(address: &CPath, request: &CPath, blocked: &SignalSet) -> Answer {
         }
         // This includes an answer whose descriptor was dropped because the program has reached its limit of open files.
         Some(_) => Answer::Failed,
-        None => Answer::None,
+        None => Answer::Missing,
     }
 }
 

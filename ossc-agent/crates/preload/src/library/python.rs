@@ -14,6 +14,8 @@ use crate::sys::dlsym;
 /// handlers.
 static EXCEPTION: [AtomicUsize; 3] = [const { AtomicUsize::new(0) }; 3];
 
+const NO_ARGUMENTS: [usize; 3] = [0; 3];
+
 /// Calls a function of the interpreter. Returns 0 in a process without it.
 ///
 /// # Safety
@@ -35,13 +37,14 @@ unsafe fn call(name: &str, [a, b, c]: [usize; 3]) -> usize {
 pub(crate) fn run_signal_handlers() {
     // SAFETY: the thread has an interpreter state, and holds the GIL for each call that needs it.
     unsafe {
-        if call("PyGILState_GetThisThreadState\0", [0; 3]) == 0 {
+        if call("PyGILState_GetThisThreadState\0", NO_ARGUMENTS) == 0 {
             return;
         }
 
-        let gil = call("PyGILState_Ensure\0", [0; 3]);
+        let gil = call("PyGILState_Ensure\0", NO_ARGUMENTS);
         // The result is 0 or -1. Test only one bit, because an `int` leaves the upper half of its register undefined.
-        if call("PyErr_CheckSignals\0", [0; 3]) & 1 != 0 {
+        let has_raised = call("PyErr_CheckSignals\0", NO_ARGUMENTS) & 1 != 0;
+        if has_raised {
             call("PyErr_Fetch\0", EXCEPTION.each_ref().map(|part| part.as_ptr() as usize));
             call("PyEval_SetTrace\0", [raise as *const () as usize, 0, 0]);
         }

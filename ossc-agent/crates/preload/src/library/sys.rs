@@ -161,9 +161,11 @@ pub(crate) fn receive(socket: &Fd) -> Option<(u8, Option<Fd>)> {
     let mut byte = 0;
     // A control message consists of its length in two words, its level, its type, and the descriptor.
     let mut control = [0, 0, 0, 0, -1, 0];
-    let vector = [&raw mut byte as usize, 1];
+    // A `struct iovec`: the address and the length of the buffer.
+    let io_vector = [&raw mut byte as usize, 1];
+    // A `struct msghdr`: no address, one `iovec`, the control message, and no flags.
     let mut message =
-        [0, 0, vector.as_ptr() as usize, 1, &raw mut control as usize, size_of_val(&control), 0];
+        [0, 0, io_vector.as_ptr() as usize, 1, &raw mut control as usize, size_of_val(&control), 0];
 
     loop {
         // SAFETY: the message holds the addresses and lengths of these buffers.
@@ -247,8 +249,8 @@ impl CPath {
 
     fn push(&mut self, part: &[u8]) -> Option<()> {
         // The last byte stays zero.
-        let free = self.buffer.get_mut(self.length..PATH_MAX - 1)?;
-        free.get_mut(..part.len())?.copy_from_slice(part);
+        let free_space = self.buffer.get_mut(self.length..PATH_MAX - 1)?;
+        free_space.get_mut(..part.len())?.copy_from_slice(part);
         self.length += part.len();
         Some(())
     }
