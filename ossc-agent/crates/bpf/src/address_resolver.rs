@@ -1,11 +1,15 @@
-//! Resolves memory addresses that the eBPF programs report to ranges of files. It tracks the mappings of processes, and
-//! finds the bytes of a file that a page fault or an munmap(2) affected.
+//! Translates the memory addresses that the eBPF programs report into ranges of files.
 //!
-//! Page faults are reported by address where the kernel has no tracepoint in its page cache (before Linux 6.12), and
-//! for tmpfs, where these tracepoints miss some. The other pages that the kernel maps with the accessed one are then
-//! estimated: as many around it as a read fault on a cached page maps (`do_fault_around`, mm/memory.c). If a tracepoint
-//! reports the same fault, too, the fault is passed on once, unless the tracepoint covers more: a large folio that was
-//! mapped as a whole.
+//! This module tracks the mappings of processes. It uses them to find the bytes of a file that a page fault or an
+//! munmap(2) affected.
+//!
+//! The programs report a page fault by its address in two cases: on kernels without tracepoints in the page cache
+//! (before Linux 6.12), and for tmpfs, where these tracepoints miss some faults. An address does not show which
+//! neighbouring pages the kernel maps together with the accessed page. So this module assumes the pages that a read
+//! fault on a cached page maps (`do_fault_around`, mm/memory.c).
+//!
+//! A tracepoint of the page cache may report the same fault again. That second report is dropped, unless it covers more
+//! bytes. It covers more bytes if the kernel mapped a large folio (a group of pages) as a whole.
 
 use std::collections::{HashMap, HashSet};
 
@@ -21,7 +25,8 @@ use ossc_sys::pages::huge_page_size;
 
 /// The largest range that a fault maps (`fault_around_bytes`, mm/memory.c; 64 KiB unless changed in debugfs).
 const FAULT_AROUND: u64 = 64 << 10;
-/// Maximum number of threads whose last fault is remembered. Faults of other threads may be reported twice.
+/// Maximum number of threads whose last fault is remembered. At this limit all entries are forgotten, so some faults
+/// may be reported twice.
 const THREADS_MAX: usize = 1 << 16;
 
 /// The state of all processes that map watched files.
@@ -32,7 +37,7 @@ pub(super) struct AddressResolver {
     page_size: u64,
     /// Files whose faults are resolved by address.
     by_address: HashSet<FileId>,
-    /// File and range of the last fault of each thread that was resolved by address.
+    /// For each thread id: the file and the range of the thread's last fault that was resolved by address.
     last_fault: HashMap<u32, (FileId, ByteRange)>,
 }
 
@@ -56,10 +61,10 @@ impl AddressResolver {
         self.mappings.map(process, mapping);
     }
 
-    /// Translates an entry of the ring buffer to events for `sink`. `None` if it is not valid.
+    /// Translates an entry of the ring buffer into events for `sink`. Returns `None` if the entry is not valid.
     ///
-    /// Ranges of files are as the reader requested them: they may reach beyond the end of the file, and are empty for
-    /// an open.
+    /// Each event has the range that the reader requested, so the range may reach beyond the end of the file. The range
+    /// of an open(2) is empty.
     pub(super) fn handle(&mut self, record: &Record, sink: &mut impl FnMut(ProbeEvent)) -> Option<()> {
         let Record { at_ns, offset, length, address, tgid: pid, tid, .. } = *record;
         let file = FileId(record.file);
@@ -109,7 +114,7 @@ impl AddressResolver {
         Some(())
     }
 
-    /// The access behind a page fault, if faults of its file are resolved by address.
+    /// Returns the file and the range that a page fault accessed, if faults of that file are resolved by address.
     fn resolve_fault(&mut self, fault: &Record) -> Option<(FileId, ByteRange)> {
         // The record carries the CPU's error code in place of a length.
         let error = fault.length;
@@ -124,7 +129,8 @@ impl AddressResolver {
             self.fault_around(fault.address, mapping.memory)
         };
 
-        // The page of a write starts before the mapping only if the mapping is not aligned, which no kernel allows.
+        // The page of a write could start before the mapping only if the mapping were not aligned to pages. No kernel
+        // allows that, so the subtraction never actually saturates.
         let mapping_start = mapping.memory.start();
         let in_file = |address: u64| mapping.offset.saturating_add(address.saturating_sub(mapping_start));
         let range = ByteRange::new(in_file(memory.start()), in_file(memory.end()));
@@ -137,9 +143,12 @@ impl AddressResolver {
         Some((file, range))
     }
 
-    /// The range that the kernel maps when a page is read. It starts with the aligned window around the page, or with
-    /// the mapping if that starts later. It is as long as the window, but ends at the end of the page table or of the
-    /// mapping. (Page tables are larger than the window and aligned to it.)
+    /// Returns the addresses that the kernel maps when a program reads the page at `address`.
+    ///
+    /// The window is the aligned range of [`FAULT_AROUND`] bytes that contains the page. The result starts where the
+    /// window starts, or where the mapping starts if that is later. The result is as long as the window, but does not
+    /// extend beyond the page table or the mapping. (A page table covers more than a window, and is aligned to the
+    /// window's size.)
     fn fault_around(&self, address: u64, mapping: ByteRange) -> ByteRange {
         let start = (address / FAULT_AROUND * FAULT_AROUND).max(mapping.start());
         let table_span = huge_page_size(self.page_size);
@@ -147,8 +156,8 @@ impl AddressResolver {
         ByteRange::new(start, start.saturating_add(FAULT_AROUND).min(table_end).min(mapping.end()))
     }
 
-    /// Whether this access is the last fault of its thread that was resolved by address, and covers no more of the
-    /// file.
+    /// Whether this fault was already reported, because it lies within the thread's last fault that was resolved by
+    /// address. Forgets that last fault.
     fn is_duplicate(&mut self, tid: u32, file: FileId, range: ByteRange) -> bool {
         if !self.by_address.contains(&file) {
             return false;
@@ -159,8 +168,8 @@ impl AddressResolver {
     }
 }
 
-/// Whether the page was mapped without the permission for this access (`X86_PF_PROT`, asm/trap_pf.h). Then it is not
-/// the first access.
+/// Whether the page was already mapped, but without the permission for this access (`X86_PF_PROT`, asm/trap_pf.h). Such
+/// a fault is not the first access to the page.
 fn is_protection_fault(error: u64) -> bool {
     error & 1 != 0
 }

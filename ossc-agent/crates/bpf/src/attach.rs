@@ -1,10 +1,14 @@
-//! Table of the eBPF probes, and the code that attaches them. If the kernel lacks or rejects a probe, the summary lists
-//! it with the consequence, and the others work without it.
+//! Lists the probes, and attaches them to the kernel.
 //!
-//! Some probes are attached only when they are needed. Read calls: if the kernel reports reads in its page cache, a
-//! program at the calls would add a quarter of a microsecond to each read of every process, to learn the same in bytes
-//! instead of pages. Page faults by address, which all processes have all the time: they are not needed if the kernel
-//! reports page faults in its page cache.
+//! A probe is an eBPF program at a tracepoint, which observes how programs access the model files. If the kernel lacks
+//! or rejects a probe, the summary lists that probe and what cannot be observed without it. The other probes still
+//! work.
+//!
+//! Two groups of probes are attached only when they are needed:
+//! - The probes of read calls add a quarter of a microsecond to each read of every process. If the kernel reports reads
+//!   in its page cache, these probes would only report the same reads in bytes instead of pages.
+//! - The probes of page faults by address run constantly, because all processes cause page faults all the time. They
+//!   are not needed if the kernel reports page faults in its page cache.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -16,11 +20,12 @@ use aya::programs::{Program, ProgramError, RawTracePoint, TracePoint};
 use super::{Config, FaultProbeMode, MissingFeature, ProbeSummary, ReadProbeMode, Targets};
 use ossc_base::error_chain;
 
-/// The loaded programs. They are detached when this is dropped.
+/// The loaded programs. Dropping this value detaches them.
 pub(super) struct AttachedProbes {
     pub(super) programs: Ebpf,
     links: Vec<Link>,
-    /// Whether the offsets in kernel structures are known, which all programs need; else the reason.
+    /// `Ok` if the offsets of members in kernel structures are known, which all programs need. Otherwise the reason why
+    /// they are unknown.
     layout: Result<(), String>,
     /// The attached probes, and the features that this machine lacks.
     pub(super) summary: ProbeSummary,
@@ -28,7 +33,7 @@ pub(super) struct AttachedProbes {
     has_cache_faults: bool,
 }
 
-/// A place where a program is attached, until this is dropped.
+/// A handle that keeps a program attached until the handle is dropped.
 type Link = Box<dyn Send>;
 
 /// A program, and where it is attached in the kernel.
@@ -36,7 +41,7 @@ struct Probe {
     /// Name of the function in `ossc-ebpf`.
     program: &'static str,
     at: AttachPoint,
-    /// What the agent cannot observe without it.
+    /// What the agent cannot observe without this probe.
     consequence: &'static str,
 }
 
@@ -52,7 +57,7 @@ struct AttachFailure {
 /// Kinds of attach points.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum AttachPoint {
-    /// A formatted tracepoint, `category:name`; found through tracefs.
+    /// The tracepoint of this name in the category `syscalls`. It is found through tracefs.
     Syscall(&'static str),
     /// A raw tracepoint of this name.
     Raw(&'static str),
@@ -80,15 +85,18 @@ const MISSES_HUB_LOCK_WAITS: &str = "the time spent polling a lock, which counts
 const MISSES_HOST_NAMES: &str = "the names of hosts, which are shown by their addresses";
 const MISSES_PORTS: &str = "when a program listens, and so is ready";
 
-/// Child processes of the targets; not needed if all processes are targets. Attached first, because a child that starts
-/// earlier would not be traced.
+/// The probes that follow the child processes of the targets (the traced processes). They are not needed for that if
+/// all processes are targets. They are attached first, because a child that starts before they are attached would not
+/// be traced.
 const PROCESS_PROBES: [Probe; 2] = [
     raw("sched_process_fork", "process_fork", MISSES_CHILDREN),
     raw("sched_process_exit", "process_exit", MISSES_CHILDREN),
 ];
 
-/// The exit of a call is attached before its entry. Otherwise, a call that began in between would be mistaken for the
-/// next call of its thread.
+/// The probes of the calls that open or map a file.
+///
+/// The probe of a call's exit is attached before the probe of its entry. Otherwise, a call that began between the two
+/// steps would be mistaken for the next call of its thread.
 const ACCESS_PROBES: [Probe; 4] = [
     call("sys_exit_openat", "open_exit", MISSES_OPENS),
     call("sys_exit_openat2", "open_exit", MISSES_OPENS),
@@ -96,17 +104,17 @@ const ACCESS_PROBES: [Probe; 4] = [
     call("sys_enter_mmap", "mmap_enter", MISSES_MAPS),
 ];
 
-/// Every read that goes through the page cache; in Linux 6.12 and newer.
+/// The probe of every read that goes through the page cache. It needs Linux 6.12 or newer.
 const CACHE_READ_PROBES: [Probe; 1] = [raw("mm_filemap_get_pages", "get_pages", MISSES_CACHE_READS)];
-/// Reads that bypass the page cache; in Linux 6.6 and newer.
+/// The probe of reads that bypass the page cache. It needs Linux 6.6 or newer.
 const DIRECT_PROBES: [Probe; 1] = [raw("iomap_dio_rw_begin", "direct", MISSES_DIRECT_READS)];
-/// Page faults with the range that they map; in Linux 6.12 and newer.
+/// The probes that report page faults with the range that they map. They need Linux 6.12 or newer.
 const CACHE_FAULT_PROBES: [Probe; 2] = [
     raw("mm_filemap_fault", "fault", MISSES_FAULT_RANGES),
     raw("mm_filemap_map_pages", "map_pages", MISSES_FAULT_RANGES),
 ];
 
-/// Changes of the memory into which files are mapped, in the same order.
+/// The probes of changes to the mappings of files. As in [`ACCESS_PROBES`], a call's exit comes before its entry.
 const MEMORY_PROBES: [Probe; 4] = [
     call("sys_enter_munmap", "munmap_enter", MISSES_MAPPING_CHANGES),
     call("sys_exit_mremap", "mapping_exit", MISSES_MAPPING_CHANGES),
@@ -114,7 +122,7 @@ const MEMORY_PROBES: [Probe; 4] = [
     raw("sched_process_exec", "process_exec", MISSES_MAPPING_CHANGES),
 ];
 
-/// Page faults by address. Kernels for arm64 have no such tracepoints.
+/// The probes that report page faults by their address. Kernels for arm64 have no such tracepoints.
 const ADDRESS_PROBES: [Probe; 2] = [
     raw("page_fault_user", "page_fault", MISSES_FAULTS),
     raw("page_fault_kernel", "page_fault", MISSES_FAULTS),
@@ -133,10 +141,11 @@ const HOLE_PROBES: [Probe; 2] = [
     call("sys_enter_ioctl", "ioctl_enter", MISSES_HOLE_SEARCHES),
 ];
 
-/// arm64 never had open(2).
+/// The probe of the old system call open(2), which arm64 does not have.
 const OLD_PROBES: [Probe; 1] = [call("sys_exit_open", "open_exit", MISSES_OPENS)];
 
-/// What explains a start. The probes that end a state come before those that begin it.
+/// The probes that show where a program spends its startup time. The probe that sees the end of a thread's state is
+/// attached before the probe that sees the beginning of that state.
 const START_PROBES: [Probe; 13] = [
     raw("sched_wakeup", "thread_wakeup", MISSES_THREAD_STATES),
     raw("sched_switch", "thread_switch", MISSES_THREAD_STATES),
@@ -199,7 +208,8 @@ impl AttachedProbes {
         }
 
         if config.starts {
-            // The programs watch weights by themselves, on any file system.
+            // In this mode, the programs themselves start to watch the weights that a target opens. These files can be
+            // on any file system, so their faults may have to be resolved by address.
             attached.attach_address_probes();
             attached.attach(&START_PROBES);
             if cfg!(target_arch = "x86_64") {
@@ -219,8 +229,8 @@ impl AttachedProbes {
         self.attach(&CALL_PROBES);
     }
 
-    /// Attaches the probes of page faults by address, and those that are needed to resolve the addresses, unless that
-    /// was tried before.
+    /// Attaches the probes of page faults by address, and the probes of mappings that are needed to resolve the
+    /// addresses. Does nothing if that was tried before.
     pub(super) fn attach_address_probes(&mut self) {
         self.attach_memory_probes();
         self.attach(&ADDRESS_PROBES);
@@ -241,8 +251,10 @@ impl AttachedProbes {
         self.attach(&MEMORY_PROBES);
     }
 
-    /// Number of calls of the programs that the kernel skipped. It does so if another task was interrupted in the same
-    /// program on the same CPU (`bpf_prog_inc_misses_counter`, kernel/bpf/syscall.c; since Linux 5.12).
+    /// Returns how often the kernel skipped one of the programs.
+    ///
+    /// The kernel skips a program if another task was interrupted in the same program on the same CPU
+    /// (`bpf_prog_inc_misses_counter`, kernel/bpf/syscall.c; since Linux 5.12).
     pub(super) fn skipped(&self) -> u64 {
         let skipped = |program: &Program| {
             let info = ossc_sys::procfs::fd_info(program.fd().ok()?).ok()?;
@@ -253,7 +265,7 @@ impl AttachedProbes {
 
     /// Attaches these probes. Returns whether all of them could be attached.
     ///
-    /// Each place is tried only once.
+    /// Each attach point is tried only once. A probe that was tried earlier does not affect the result.
     fn attach(&mut self, probes: &[Probe]) -> bool {
         let mut all_attached = true;
         for probe in probes {
@@ -299,7 +311,8 @@ impl AttachedProbes {
         })
     }
 
-    /// Lists the missing feature in the summary. If that is not the probe itself, the probe is listed as untried.
+    /// Lists the missing feature in the summary. If the missing feature is a prerequisite of the probe, such as BTF,
+    /// the probe is also listed as untried.
     fn record_failure(&mut self, probe: &Probe, failure: AttachFailure) {
         if failure.feature != probe.at.name() {
             self.summary.untried.push(MissingFeature {
@@ -313,13 +326,15 @@ impl AttachedProbes {
 }
 
 impl Drop for AttachedProbes {
-    /// Detaches all programs in parallel. For each, the kernel waits about 50 ms until no CPU runs it (RCU). In
-    /// sequence, they would delay the agent's exit by most of a second.
+    /// Detaches all programs in parallel.
+    ///
+    /// For each program, the kernel waits about 50 ms until no CPU runs that program (RCU). Detaching the programs one
+    /// after another would delay the agent's exit by most of a second.
     fn drop(&mut self) {
         thread::scope(|scope| {
             for link in self.links.drain(..) {
                 let detach = thread::Builder::new().name("ossc-detach".into());
-                // If no thread can be started, this drops the link here.
+                // If no thread can be started, the closure is dropped here, which detaches the program too.
                 drop(detach.spawn_scoped(scope, move || drop(link)));
             }
         });
@@ -331,8 +346,8 @@ fn attach_one(programs: &mut Ebpf, name: &str, at: AttachPoint) -> Result<Link, 
     load_and_attach(program, at).map_err(|error| describe_load_error(&error))
 }
 
-/// Why a program cannot be attached, in one line. Of the verifier's log, that is only the last line before the
-/// statistics.
+/// Returns one line that says why a program cannot be attached. If the kernel's verifier rejected the program, the line
+/// includes the verifier's final message, and the whole log is written at level debug.
 fn describe_load_error(error: &ProgramError) -> String {
     let ProgramError::LoadError { io_error, verifier_log } = error else { return error_chain(error) };
     tracing::debug!(event = "program_rejected", %verifier_log, "the kernel rejects an eBPF program");
@@ -347,7 +362,7 @@ pub(super) fn verifier_error(log: &str) -> &str {
 }
 
 fn load_and_attach(program: &mut Program, at: AttachPoint) -> Result<Link, ProgramError> {
-    // A program may serve several tracepoints.
+    // A program may serve several tracepoints, so it may be loaded already.
     let is_loaded = program.fd().is_ok();
     match at {
         AttachPoint::Syscall(name) => {

@@ -1,7 +1,9 @@
 //! Reads offsets of structure members and ids of functions from the kernel's BTF.
 //!
-//! Pure apart from reading the BTF. If the kernel has no BTF, or has renamed a member, the error names what is
-//! missing, and `attach` leaves out the programs that need it.
+//! BTF is the kernel's description of its own types. The eBPF programs need the offsets to read kernel structures.
+//!
+//! If the kernel has no BTF, or has renamed a member, the error names what is missing. `attach` then leaves out the
+//! programs that need the missing information.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -19,7 +21,7 @@ const BTRFS_MODULE: &str = "/sys/kernel/btf/btrfs";
 /// The btrfs structures that lead to the subvolume of an inode.
 const BTRFS_STRUCTURES: [&str; 3] = ["btrfs_inode", "btrfs_root", "btrfs_root_item"];
 
-/// Bits of a byte: BTF counts member offsets in bits.
+/// The number of bits in a byte. BTF counts the offsets of members in bits.
 const BITS_PER_BYTE: u32 = 8;
 
 /// Kernel structures whose members the programs read.
@@ -45,11 +47,11 @@ const STRUCTURES: [&str; 19] = [
     "xarray",
 ];
 
-/// The kernel's function for lseek(2), which takes the registers of the caller.
+/// The kernel function that implements lseek(2). Its argument holds the registers of the calling program.
 pub(super) const SYS_LSEEK: &str =
     if cfg!(target_arch = "x86_64") { "__x64_sys_lseek" } else { "__arm64_sys_lseek" };
 
-/// Kernel functions to which the programs of the lock of incomplete files are attached.
+/// The kernel functions to which `lock` attaches its programs.
 const FUNCTIONS: [&str; 16] = [
     SYS_LSEEK,
     "bpf_lsm_file_ioctl",
@@ -77,14 +79,14 @@ pub(super) struct Layout {
     pub(super) functions: HashMap<String, u32>,
 }
 
-/// The kernel's BTF, and the types of [`STRUCTURES`] and [`FUNCTIONS`] by name. One search finds them all, because each
-/// search goes through all types.
+/// The kernel's BTF, and the types of [`STRUCTURES`] and [`FUNCTIONS`] by name. A single search finds all these types,
+/// because each search has to go through all types of the kernel.
 struct KernelTypes {
     btf: Btf,
     found: HashMap<String, Vec<(u32, Type)>>,
 }
 
-/// Read once, because it does not change while the kernel runs.
+/// The layout of the running kernel. It is read only once, because it cannot change.
 static LAYOUT: LazyLock<Result<Layout, String>> = LazyLock::new(|| {
     let types = KernelTypes::read()?;
     Ok(Layout { offsets: offsets(&types)?, functions: types.functions() })
@@ -95,7 +97,8 @@ pub(super) fn layout() -> Result<&'static Layout, String> {
     LAYOUT.as_ref().map_err(String::clone)
 }
 
-/// These offsets, and those that tell btrfs subvolumes apart. A btrfs must be mounted, so that its module is loaded.
+/// Adds the offsets that tell btrfs subvolumes apart. A btrfs file system must be mounted, so that its kernel module is
+/// loaded.
 pub(super) fn with_btrfs(offsets: Offsets) -> Result<Offsets, String> {
     let mut btf = read_vmlinux()?;
     if Path::new(BTRFS_MODULE).exists() {
@@ -116,7 +119,8 @@ pub(super) fn with_btrfs(offsets: Offsets) -> Result<Offsets, String> {
 }
 
 fn read_vmlinux() -> Result<Btf, String> {
-    // Mapped if the kernel supports that (Linux 6.16): 6 ms and 1 MB instead of 110 ms and 40 MB.
+    // Map the file if the kernel supports that (Linux 6.16). Mapping takes 6 ms and 1 MB, while reading takes 110 ms
+    // and 40 MB.
     Btf::from_file_with_backend(VMLINUX, Backend::Mmap)
         .or_else(|_| Btf::from_file(VMLINUX))
         .map_err(|error| format!("cannot read {VMLINUX}: {error}"))
@@ -126,7 +130,7 @@ fn offsets(types: &KernelTypes) -> Result<Offsets, String> {
     let at = |structure: &str, member: &str| types.offset(structure, member);
     let optional = |structure, member| at(structure, member).unwrap_or(0);
     let folios = folios(&at).unwrap_or_default();
-    // x86-64 has a name for each register, arm64 an array.
+    // On x86-64, each register is a member with its own name. On arm64, the registers are one array of 8-byte words.
     let register = |name, number: u32| {
         at("pt_regs", name).or_else(|_| at("pt_regs", "regs").map(|registers| registers + 8 * number))
     };
@@ -142,7 +146,7 @@ fn offsets(types: &KernelTypes) -> Result<Offsets, String> {
         task_name: at("task_struct", "comm")?,
         inode_size: at("inode", "i_size")?,
         dentry_name: at("dentry", "d_name")? + at("qstr", "name")?,
-        // `lock` checks these.
+        // Only `lock` needs the following offsets, and it checks that they were found.
         task_leader: optional("task_struct", "group_leader"),
         task_started: optional("task_struct", "start_time"),
         task_blocked: optional("task_struct", "blocked"),
@@ -167,8 +171,8 @@ fn offsets(types: &KernelTypes) -> Result<Offsets, String> {
         inode_ino: at("inode", "i_ino")?,
         inode_sb: at("inode", "i_sb")?,
         super_block_dev: at("super_block", "s_dev")?,
-        // Without these offsets, some accesses are not reported (see `attach` and docs/reference/trace.md), but all
-        // others are.
+        // The following offsets are optional. Without them, some accesses are not reported (see `attach` and
+        // docs/reference/trace.md), but the remaining accesses still are.
         inode_marks: optional("inode", "i_fsnotify_mask"),
         request_position: optional("kiocb", "ki_pos"),
         buffers_count: optional("iov_iter", "count"),
@@ -187,7 +191,8 @@ fn sigbus_handler(types: &KernelTypes) -> Option<u32> {
     Some(types.offset("sighand_struct", "action").ok()? + (Signal::SIGBUS as u32 - 1) * size)
 }
 
-/// Offsets that lead to the folios of a file. If one is missing, none is used.
+/// Returns the offsets that lead to a file's folios (groups of pages in the page cache). Fails if any of these offsets
+/// is missing, so that the programs use either all of them or none.
 fn folios(at: &impl Fn(&str, &str) -> Result<u32, String>) -> Result<Offsets, String> {
     Ok(Offsets {
         cache_head: at("address_space", "i_pages")? + at("xarray", "xa_head")?,
@@ -232,7 +237,7 @@ impl KernelTypes {
         Ok(self.bits(structure, member)? / BITS_PER_BYTE)
     }
 
-    /// As [`Self::offset`], in bits.
+    /// Like [`Self::offset`], but returns bits.
     fn bits(&self, structure: &str, member: &str) -> Result<u32, String> {
         let mut candidates = self.found.get(structure).into_iter().flatten();
         candidates

@@ -1,8 +1,8 @@
-//! Settings of the probes.
+//! Settings of the probes, the eBPF programs that observe accesses to the model files.
 
 use std::path::PathBuf;
 
-/// Processes whose accesses are reported. The agent's own accesses never are.
+/// The processes whose accesses are reported, which are called targets. The agent's own accesses are never reported.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Targets {
     /// All processes.
@@ -50,10 +50,10 @@ pub struct Config {
     pub faults: FaultProbeMode,
     /// Whether changes of mappings are reported (munmap, mremap).
     pub mappings: bool,
-    /// Whether to measure how long calls wait for a fanotify permission.
+    /// Whether to measure how long calls wait for the answer to a fanotify permission event.
     pub stalls: bool,
-    /// Whether [`ThreadEvent`](super::ThreadEvent)s are reported, and the weights that targets open are watched. Needs
-    /// `mappings`.
+    /// Whether to trace the startup of programs. The probes then report [`ThreadEvent`](super::ThreadEvent)s, and watch
+    /// the weights that targets open. This setting needs `mappings`.
     pub starts: bool,
 }
 

@@ -1,8 +1,10 @@
-//! Thread that reads the ring buffers of the eBPF programs. Records go to the sink, and log lines of the programs go to
-//! the `log` facade. The thread sleeps in poll(2). When the consumer is dropped, it drains the buffers and exits.
+//! The thread that reads the ring buffers of the eBPF programs.
 //!
-//! The programs wake the thread for the first record after a pause, not for each one. Once awake, it keeps polling
-//! until the buffers are empty.
+//! The thread passes each record to the sink, which is the caller's callback for events. It passes the programs' log
+//! lines to the `log` facade. When the [`Consumer`] is dropped, the thread drains the buffers and exits.
+//!
+//! The thread sleeps in poll(2). The programs wake it only for the first record after a pause, and not for every
+//! record. Once awake, the thread keeps polling until the buffers are empty.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -23,11 +25,11 @@ use ossc_sys::privileges;
 /// Passes log lines of the programs to the process's `log` logger.
 pub(super) type Logger = EbpfLogger<&'static dyn log::Log>;
 
-/// Poll timeout while records keep coming, in milliseconds. It is twice the programs' pause between wake-ups, so that a
-/// record without a wake-up has arrived by then.
+/// Poll timeout while records keep coming, in milliseconds. It is twice the programs' pause between wake-ups. So a
+/// record that was written without a wake-up has arrived when the timeout expires.
 const BUSY_TIMEOUT_MS: u16 = 2 * WAKE_INTERVAL_MS;
-/// Poll timeout otherwise, in milliseconds. The thread waits this long only if a CPU is delayed between the
-/// decision not to wake the thread and the delivery of the record.
+/// Poll timeout while no records are coming, in milliseconds. A record waits this long only if a CPU is delayed after a
+/// program has decided not to wake the thread, and before that program has delivered the record.
 const IDLE_TIMEOUT_MS: u16 = 1000;
 
 /// Handle of the running thread.
@@ -99,13 +101,13 @@ impl Drop for Consumer {
     }
 }
 
-/// Sleeps until there is something to read. Returns `false` if the thread must exit after reading it.
+/// Sleeps until there is something to read. Returns `false` if the thread must exit after it has drained the buffers.
 fn wait(records: &RingBuf<MapData>, logger: Option<&Logger>, stop: &EventFd, timeout_ms: u16) -> bool {
     let sources = [Some(stop.as_fd()), Some(records.as_fd()), logger.map(AsFd::as_fd)];
     match ossc_sys::wait::readable(sources, Some(Duration::from_millis(timeout_ms.into()))) {
         Ok([is_stopped, ..]) => !is_stopped,
         Err(error) => {
-            // Without poll(2), the thread would not notice the request to stop either.
+            // Exit, because without poll(2) the thread would never notice the request to stop.
             tracing::error!(
                 event = "probe_poll_failed",
                 %error,

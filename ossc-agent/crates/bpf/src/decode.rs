@@ -1,11 +1,13 @@
-//! Decodes entries of the eBPF ring buffer. Bytes that are not a valid record give `None`.
+//! Decodes entries of the eBPF ring buffer.
+//!
+//! An entry is a fixed-size `Record`, which a path or a message may follow.
 
 use ossc_common::Record;
 
 use super::address_resolver::AddressResolver;
 use super::{ProbeEvent, Step, thread_event};
 
-/// Passes the events of an entry to `sink`.
+/// Passes the events of an entry to `sink`. Returns `None` if the entry is not a valid record.
 pub(super) fn handle_entry(
     entry: &[u8],
     resolver: &mut AddressResolver,

@@ -1,7 +1,7 @@
 //! Errors of the eBPF probes.
 //!
-//! A feature that the kernel merely lacks is not an error: [`ProbeSummary`](super::ProbeSummary) lists it, and the
-//! agent works without it.
+//! A missing kernel feature is not an error. [`ProbeSummary`](super::ProbeSummary) lists such a feature, and the agent
+//! works without it.
 
 use std::io;
 use std::path::PathBuf;
@@ -68,7 +68,7 @@ pub enum Error {
         /// Cause.
         source: io::Error,
     },
-    /// eBPF programs see other process ids than this agent.
+    /// The agent runs in its own pid namespace, so its process ids differ from the ids that eBPF programs see.
     #[error(
         "cannot trace process {pid}: the agent runs in its own pid namespace, and eBPF programs see the process ids \
          of the host; hint: run the agent in the host's pid namespace (hostPID, --pid=host), or name a cgroup"
@@ -109,7 +109,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether the machine is the cause, and not the configuration. Then the agent can work without probes.
+    /// Whether the error is caused by the machine, as opposed to the configuration. In that case the agent can continue
+    /// without probes.
     #[must_use]
     pub fn is_unsupported(&self) -> bool {
         matches!(self, Self::Load(_) | Self::LockedDown | Self::Map { .. } | Self::Consumer(_))

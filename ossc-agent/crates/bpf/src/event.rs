@@ -1,4 +1,4 @@
-//! Events that the probes report.
+//! The events that the probes (the eBPF programs that observe readers) report.
 
 use super::ThreadEvent;
 use ossc_base::{Access, FileId};
@@ -12,7 +12,7 @@ pub enum ProbeEvent {
     Stall(Stall),
     /// A file with a fanotify permission mark was searched for holes.
     Holes(HoleSearch),
-    /// A thread did something that explains a start.
+    /// A thread did something that shows where a program spends its startup time.
     Thread(ThreadEvent),
 }
 
@@ -25,8 +25,10 @@ pub struct HoleSearch {
     pub pid: u32,
 }
 
-/// A read call or mmap(2) on a file with a fanotify permission mark, and how long it was held: the time from its entry
-/// until it reached the file's pages, or its end. A call that is allowed at once takes some microseconds, too.
+/// How long a read or an mmap(2) was blocked on a file with a fanotify permission mark.
+///
+/// The time runs from the call's entry until the call reached the file's pages, or until it returned. Even a call that
+/// is allowed at once takes some microseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stall {
     /// The file.
@@ -37,6 +39,6 @@ pub struct Stall {
     pub tid: u32,
     /// Start of the call, `CLOCK_MONOTONIC` in nanoseconds.
     pub at_ns: u64,
-    /// How long the call was held, in nanoseconds.
+    /// How long the call was blocked, in nanoseconds.
     pub duration_ns: u64,
 }

@@ -1,5 +1,7 @@
-//! Finds files whose readers are held by any process on this machine. Such a process has a fanotify group with a mark
-//! on the file's inode that requests permission events, as a running agent has for its incomplete files.
+//! Finds the files whose readers any process on this machine can block.
+//!
+//! Such a process has a fanotify group with a mark on the file's inode, and the mark requests permission events. A
+//! running agent has such marks on its incomplete files.
 
 use std::collections::HashSet;
 use std::os::fd::AsFd;
@@ -18,7 +20,7 @@ const PERMISSION_EVENTS: u64 = 0x2_0000 | 0x10_0000;
 pub struct PermissionMarks(HashSet<Inode>);
 
 impl PermissionMarks {
-    /// Searches /proc for them.
+    /// Searches /proc for the marked inodes.
     #[must_use]
     pub fn find() -> Self {
         let processes = procfs::process_ids().unwrap_or_default().into_iter();
@@ -26,7 +28,7 @@ impl PermissionMarks {
         Self(marks.filter_map(|mark| inode_of(&mark)).collect())
     }
 
-    /// Whether readers of any of these files may be held.
+    /// Whether the readers of any of these files may be blocked.
     #[must_use]
     pub fn contains_any(&self, files: impl IntoIterator<Item = impl AsFd>) -> bool {
         !self.0.is_empty()

@@ -1,8 +1,8 @@
 //! Identifies a file by the inode and device numbers that eBPF programs see.
 //!
-//! The device number is not the one that fstat(2) returns: btrfs shows user space one device per subvolume, while the
-//! super block of the inode has another. The mount table prints the number of the super block (`show_mountinfo` in
-//! fs/proc_namespace.c).
+//! The programs see the device number of the inode's super block, which may differ from the number that fstat(2)
+//! returns. For example, btrfs shows user space a separate device for each subvolume. So this module takes the number
+//! from the mount table, which prints the number of the super block (`show_mountinfo` in fs/proc_namespace.c).
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -23,8 +23,8 @@ pub(super) fn of(file: BorrowedFd<'_>) -> io::Result<Inode> {
     let stat_device = device_number(libc::major(stat.st_dev), libc::minor(stat.st_dev));
     let file_system = fstatfs(file)?.filesystem_type();
 
-    // These file systems report the number of their super block. Reading the mount table would take longer than loading
-    // a small file.
+    // On these file systems, fstat(2) returns the number of the super block. Skip the mount table, because reading it
+    // would take longer than loading a small file.
     if [EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC, TMPFS_MAGIC].contains(&file_system)
         && let Some(device) = stat_device
     {
@@ -33,8 +33,9 @@ pub(super) fn of(file: BorrowedFd<'_>) -> io::Result<Inode> {
 
     let mount = procfs::mount_id_in_table(file)?
         .ok_or_else(|| io::Error::other("/proc/self/fdinfo shows no mnt_id"))?;
-    // The mount is unknown if an earlier agent opened the file in its own mount namespace: systemd's sandbox creates
-    // one for each start.
+    // The mount is missing from this process's table if an earlier agent opened the file in another mount namespace.
+    // systemd's sandbox creates a new namespace each time it starts the agent. In that case, fall back to the number
+    // from fstat(2), except on btrfs, where that number is wrong.
     let fallback = if file_system == BTRFS_SUPER_MAGIC { None } else { stat_device };
     let device = device_of(&procfs::own_mount_table()?, mount)
         .or(fallback)
@@ -49,8 +50,8 @@ pub(super) fn is_read_through_page_cache(file: BorrowedFd<'_>) -> io::Result<boo
     Ok(TRIED.contains(&fstatfs(file)?.filesystem_type()))
 }
 
-/// Whether the page-cache tracepoints report all faults on the file. tmpfs has its own functions, which report only
-/// pages that are mapped together with the accessed one.
+/// Whether the page-cache tracepoints report all faults on the file. tmpfs has its own functions, so for tmpfs the
+/// tracepoints report only the neighbouring pages that the kernel maps together with an accessed page.
 pub(super) fn has_page_cache_faults(file: BorrowedFd<'_>) -> io::Result<bool> {
     Ok(fstatfs(file)?.filesystem_type() != TMPFS_MAGIC)
 }
@@ -61,7 +62,7 @@ fn device_of(table: &str, mount: u32) -> Option<u32> {
     device_number(major, minor)
 }
 
-/// A device in the kernel's encoding.
+/// Encodes a device number as the kernel does. Returns `None` if the major or the minor number is too large.
 pub(super) fn device_number(major: u32, minor: u32) -> Option<u32> {
     let fits = major < 1 << (u32::BITS - MINOR_BITS) && minor < 1 << MINOR_BITS;
     fits.then_some(major << MINOR_BITS | minor)

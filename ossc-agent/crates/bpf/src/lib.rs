@@ -1,12 +1,14 @@
-//! eBPF probes that report accesses to the model files. This crate loads the programs that build.rs compiled, tells
-//! them which processes and files to trace, and passes their events to a sink, mostly as [`Access`](ossc_base::Access)es.
+//! The probes, which are eBPF programs that report accesses to the model files.
 //!
-//! `agent` and `trace` start the probes, each with its own sink. The probes only help to load faster: they never change
-//! a byte. So a feature that this kernel lacks is listed in [`Probes::summary`] and left out, and only a mistake in the
-//! configuration or a kernel that refuses BPF altogether is an [`Error`].
+//! This crate loads the programs that build.rs compiled, and tells them which processes and files to trace. It passes
+//! their events to a sink, which is a callback of the caller. Most events are [`Access`](ossc_base::Access)es.
 //!
-//! One thread reads the ring buffer and calls the sink; it ends with [`Probes`]. Log lines of the programs (aya-log) go
-//! to the `log` facade, which tracing-subscriber's `init` forwards to tracing.
+//! `agent` and `trace` start the probes, each with its own sink. The probes only help to load a model faster, and never
+//! change a byte. So if this kernel lacks a feature, the probes work without it, and [`Probes::summary`] lists the
+//! feature. Only a mistake in the configuration, or a kernel that refuses BPF altogether, causes an [`Error`].
+//!
+//! One thread reads the ring buffer and calls the sink. That thread exits when [`Probes`] is dropped. The programs' log
+//! lines (aya-log) go to the `log` facade, which tracing-subscriber's `init` forwards to tracing.
 
 mod address_resolver;
 mod attach;

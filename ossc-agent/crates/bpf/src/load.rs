@@ -1,5 +1,7 @@
-//! Loads the maps of the compiled eBPF programs and sets the programs' constants. The kernel verifies the programs one
-//! by one in `attach`, so that a rejected program costs only its own probe.
+//! Creates the maps of the compiled eBPF programs, and sets the programs' constants.
+//!
+//! The programs themselves are loaded one by one in `attach`. So if the kernel rejects a program, the other programs
+//! still work.
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
@@ -69,12 +71,12 @@ pub(super) fn load(
         cgroups: cgroup_count,
         page_shift: page_size().ilog2(),
         stalls: config.stalls.into(),
-        // Zeros if they are unknown: `attach` leaves out the programs that would use them.
+        // The offsets are all zero if they are unknown. `attach` then leaves out the programs that would use them.
         offsets: offsets.copied().unwrap_or_default(),
     };
     let mut programs = load_object(settings).map_err(Error::Load)?;
 
-    // The slots of late cgroups come first.
+    // The first slots are reserved for the cgroups that `Probes::set_cgroup` adds later.
     for (slot, path) in (0..).skip(config.late_cgroups).zip(cgroups) {
         set_cgroup(&mut programs, slot, path)?;
     }
@@ -92,8 +94,9 @@ pub(super) fn set_cgroup(programs: &mut Ebpf, slot: u32, path: &Path) -> Result<
     slots.set(slot, folder, 0).map_err(|source| Error::Cgroup { path: path.to_owned(), source })
 }
 
-/// The lower half of a kernel function's address, and the function's length in bytes. Symbols are sorted by address
-/// (proc_kallsyms(5)).
+/// Returns the lower 32 bits of a kernel function's address, and the function's length in bytes.
+///
+/// The symbols are sorted by address (proc_kallsyms(5)), so the function ends where the next symbol begins.
 fn kernel_function(name: &str) -> Option<(u32, u32)> {
     let lines = BufReader::new(File::open("/proc/kallsyms").ok()?).lines().map_while(Result::ok);
     let from_function = lines.skip_while(|line| line.rsplit(' ').next() != Some(name));
@@ -105,7 +108,7 @@ fn kernel_function(name: &str) -> Option<(u32, u32)> {
     Some((begin, bytes))
 }
 
-/// Creates the maps for the programs of the lock of incomplete files. Of the settings, these use only the offsets.
+/// Creates the maps for the programs of `lock`. Those programs use no settings except the offsets.
 pub(super) fn load_for_lock(offsets: Offsets) -> Result<Ebpf, EbpfError> {
     raise_memlock_limit();
     load_object(Settings { offsets, ..Settings::default() })
@@ -117,8 +120,9 @@ fn load_object(settings: Settings) -> Result<Ebpf, EbpfError> {
     // The programs log at level debug only.
     let level = if LevelFilter::current() >= LevelFilter::DEBUG { &LOG_DEBUG } else { &LOG_NOTHING };
 
-    // `btf` reads the offsets that the programs need. `EbpfLoader::new` would parse all types of the kernel, in 0.1 s
-    // and 20 MB. aya 0.15 does not, but needs Rust 1.98.
+    // `EbpfLoader::new` would parse all types of the kernel, which takes 0.1 s and 20 MB. That is not needed, because
+    // the module `btf` reads the offsets for the programs. So the function runs without access to files. aya 0.15 no
+    // longer parses the types, but needs Rust 1.98.
     seccomp::without_files(EbpfLoader::new)
         .unwrap_or_default()
         .btf(None)
@@ -137,7 +141,7 @@ where
     M::try_from(map).map_err(|error| Error::Map { name, source: Some(error) })
 }
 
-/// Reader for the log lines of the programs.
+/// Returns a reader for the programs' log lines. After an error, lists the log as missing in `summary`.
 pub(super) fn init_logger(programs: &mut Ebpf, summary: &mut ProbeSummary) -> Option<Logger> {
     match EbpfLogger::init(programs) {
         Ok(logger) => Some(logger),
@@ -148,15 +152,18 @@ pub(super) fn init_logger(programs: &mut Ebpf, summary: &mut ProbeSummary) -> Op
     }
 }
 
-/// Raises the limit of locked memory, which later child processes inherit. Before Linux 5.11, maps count as locked
-/// memory. If the limit cannot be raised, it either suffices, or loading fails with its own error.
+/// Raises the limit of locked memory, because eBPF maps count as locked memory before Linux 5.11.
+///
+/// Child processes that start later inherit the limit. A failure is only logged: either the present limit suffices, or
+/// loading the maps fails with its own error.
 pub fn raise_memlock_limit() {
     if let Err(error) = setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY) {
         tracing::debug!(event = "memlock_limit_unchanged", %error, "cannot raise the limit of locked memory");
     }
 }
 
-/// eBPF programs see the process ids of the initial pid namespace. In any other one, this process sees different ids.
+/// Records a missing feature if this process runs in its own pid namespace. eBPF programs see the process ids of the
+/// initial pid namespace, which then differ from the ids that this process sees.
 fn check_pid_namespace(summary: &mut ProbeSummary) {
     if !procfs::is_initial_pid_namespace() {
         summary.add_missing(

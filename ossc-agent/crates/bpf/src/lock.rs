@@ -1,14 +1,16 @@
-//! Locks incomplete files in the kernel. The eBPF programs fail their readers when no process holds them any more. They
-//! are pinned in /sys/fs/bpf, and work when agent, keeper and container are gone.
+//! The kernel lock, which fails readers of incomplete files once nothing blocks them.
 //!
-//! `agent` creates a lock for its model directory before the first incomplete file is visible, adds each of these
-//! files, and removes the lock with the last one. The fanotify group holds readers as long as any process keeps a
-//! descriptor of it open; the programs see when the last one closes. `ossc-ebpf/src/lock.rs` says how readers fail
-//! then.
+//! The lock is a set of eBPF programs. They are pinned in /sys/fs/bpf, so they keep working when the agent, its keeper
+//! (the process that keeps readers blocked while the agent restarts) and their container are gone.
 //!
-//! An agent that finds a lock calls `ossc_sys::kernel_lock::exempt` before it opens a file, and replaces the lock when
-//! its own fanotify group holds the readers. Locks share their programs (`shared`), and `leftovers` removes those that
-//! no agent will replace.
+//! `agent` creates a lock for its model directory before the first incomplete file is visible. It adds each incomplete
+//! file to the lock, and removes the lock when the last file is complete. The agent's fanotify group blocks ("holds")
+//! readers as long as any process keeps a descriptor of the group open. The programs notice when the last descriptor
+//! closes. `ossc-ebpf/src/lock.rs` says how readers fail from then on.
+//!
+//! An agent that finds the lock of an earlier agent calls `ossc_sys::kernel_lock::exempt` before it opens a file. It
+//! replaces that lock once its own fanotify group holds the readers. Several locks can share their programs (`shared`).
+//! `leftovers` removes the locks that no agent will replace.
 
 mod error;
 mod leftovers;
@@ -33,7 +35,7 @@ use leftovers::remove;
 use ossc_sys::kernel_lock::{self, PinnedLock};
 use programs::Hooks;
 
-/// The lock of a model directory, as its agent uses it. It stays when this is dropped.
+/// The agent's handle to the lock of a model directory. Dropping the handle does not remove the lock.
 #[derive(Debug)]
 pub struct KernelLock {
     pinned: PinnedLock,
@@ -41,10 +43,11 @@ pub struct KernelLock {
 }
 
 impl KernelLock {
-    /// Creates a lock without files. The files that are added later are refused as soon as `group` is closed.
+    /// Creates a lock without files. Once files are added, the lock refuses their readers as soon as the fanotify group
+    /// `group` is closed.
     ///
     /// # Errors
-    /// The kernel refuses it, or there is no place for it.
+    /// The kernel refuses the programs, or they cannot be pinned in /sys/fs/bpf.
     pub fn new(model_dir: &Path, group: BorrowedFd<'_>, held: HeldCalls) -> Result<Self, LockError> {
         if !kernel_lock::has_file_system().is_ok_and(|is_mounted| is_mounted) {
             return Err(LockError::NoFileSystem);
@@ -63,14 +66,16 @@ impl KernelLock {
                 .and_then(|()| lock.request(group, LOCK_GUARD));
 
             if let Err(error) = started {
-                // The first error is the one to report.
+                // Ignore a failed removal, because the first error is the one to report.
                 lock.remove().ok();
                 return Err(error);
             }
             Ok(lock)
         };
 
-        // Of agents that start together, one attaches programs, and the others find them.
+        // Tries to create the lock with the programs of an existing lock. Also returns a guard that excludes other
+        // agents. If several agents start together, one of them attaches programs while it has the guard, and the other
+        // agents then find these programs.
         let share = || {
             let exclusion = kernel_lock::exclude_others();
             let lock =
@@ -83,6 +88,7 @@ impl KernelLock {
 
         let attach = |hooks| {
             let programs = programs::load(variant, hooks)?;
+            // Another agent may have attached its programs while these were loading.
             let (lock, _exclusion) = share();
             match lock {
                 Some(lock) => Ok(lock),
@@ -90,7 +96,8 @@ impl KernelLock {
             }
         };
 
-        // Without the security module, its programs still attach, but do not answer. Then fall back to the other hooks.
+        // If the BPF security module is not active, the programs for it can still be attached, but they answer no
+        // request. `attach` then fails, so fall back to the other kind of hooks.
         if Hooks::may_have_module()
             && let Ok(lock) = attach(Hooks::SecurityModule)
         {
@@ -99,14 +106,14 @@ impl KernelLock {
         attach(Hooks::ModifyReturn)
     }
 
-    /// How the programs take part in the checks of the kernel: `lsm` or `modify_return`.
+    /// Returns how the programs hook into the kernel's security checks: `lsm` or `modify_return`.
     #[must_use]
     pub fn hooks(&self) -> String {
         shared::read_note(&self.pinned, shared::HOOKS).unwrap_or_default().display().to_string()
     }
 
-    /// Refuses the file's readers once no process holds them. Any descriptor suffices, except one that was opened with
-    /// `O_PATH`.
+    /// Adds a file, whose readers the lock refuses once no process holds them. `file` can be any descriptor of the file
+    /// that was not opened with `O_PATH`.
     ///
     /// # Errors
     /// The lock is full, or was removed.
@@ -115,9 +122,11 @@ impl KernelLock {
         self.request(file, request)
     }
 
-    /// Like [`Self::add`], for a file that other processes may open: its mappings fail with EAGAIN, and reads that the
-    /// fanotify group does not hold fail with EIO. Returns `false` if the file cannot be locked in this way, because
-    /// the group would also hold reads of this descriptor, which is the agent's own.
+    /// Like [`Self::add`], for a file that other processes may open.
+    ///
+    /// Mappings of the file fail with EAGAIN, and reads that the fanotify group does not hold fail with EIO. Returns
+    /// `false` if the file cannot be locked in this way. That is the case if the group would also hold reads through
+    /// `file`, which is the agent's own descriptor.
     ///
     /// # Errors
     /// As for [`Self::add`].
@@ -129,11 +138,13 @@ impl KernelLock {
         Ok(can_add)
     }
 
-    /// Teaches the lock to recognise descriptors whose reads the fanotify group holds. `held` is such a descriptor, and
-    /// `silent` is not. Call this once before [`Self::add_read_only`].
+    /// Teaches the lock to recognise the descriptors whose reads the fanotify group holds.
+    ///
+    /// `held` is such a descriptor, and `silent` is a descriptor whose reads send no events. Call this method once
+    /// before [`Self::add_read_only`].
     ///
     /// # Errors
-    /// It cannot tell the two apart.
+    /// The lock cannot tell the two descriptors apart.
     pub fn distinguish(&self, held: BorrowedFd<'_>, silent: BorrowedFd<'_>) -> Result<(), LockError> {
         self.request(held, LOCK_HELD_READS)?;
         match self.request(silent, LOCK_HOLDS_READS) {
@@ -148,8 +159,8 @@ impl KernelLock {
         self.request(file, LOCK_WAS_MAPPED).is_ok()
     }
 
-    /// Like [`Self::add`], for a file that other processes may have open, and may read as long as some process holds
-    /// its readers.
+    /// Like [`Self::add`], for a file that other processes may already have open. They may read the file as long as
+    /// some process holds its readers.
     ///
     /// # Errors
     /// As for [`Self::add`].
@@ -173,7 +184,7 @@ impl KernelLock {
         remove(&self.pinned)
     }
 
-    /// Removes all locks of this model directory but `own`.
+    /// Removes all locks of this model directory, except for the lock `own`.
     ///
     /// # Errors
     /// As for [`Self::remove`].

@@ -1,14 +1,16 @@
 //! Detects kernel lockdown, which can forbid eBPF programs to read kernel memory (kernel_lockdown(7)).
 //!
-//! All programs of the agent read kernel memory. Lockdown is checked before anything is loaded, because the kernel
-//! would reject a program with a page of verifier log and no hint at the reason. `doctor` shows the mode.
+//! All eBPF programs of the agent read kernel memory. The agent checks for lockdown before it loads anything, because
+//! the kernel would reject a program with a page of verifier log that does not mention the reason. `doctor` shows the
+//! lockdown mode.
 
 use std::fs;
 
-/// Exists only with the kernel's lockdown module, and if securityfs is mounted.
+/// The file that shows the lockdown mode. It exists only if the kernel has the lockdown module, and securityfs is
+/// mounted.
 const PATH: &str = "/sys/kernel/security/lockdown";
 
-/// Lockdown mode, by what it allows eBPF programs.
+/// The lockdown modes, grouped by what they allow eBPF programs to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lockdown {
     /// There is no lockdown, or its mode is not visible.
@@ -27,7 +29,7 @@ impl Lockdown {
         Self::parse(&fs::read_to_string(PATH).unwrap_or_default())
     }
 
-    /// The file lists all modes, the current one in brackets.
+    /// Parses the file, which lists all modes and puts the current mode in brackets.
     fn parse(text: &str) -> Self {
         match text.split_once('[').and_then(|(_, rest)| rest.split_once(']')) {
             Some(("confidentiality", _)) => Self::Confidentiality,

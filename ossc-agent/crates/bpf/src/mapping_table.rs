@@ -1,8 +1,8 @@
 //! Table of the memory mappings of watched files, for each process.
 //!
-//! Records of the eBPF programs keep it current, and /proc supplies the mappings that existed before. A process can
-//! change its mappings in ways that are not traced: shmat(2), or a child that shares its parent's memory. That may
-//! leave a stale mapping, which causes a wrong record at worst.
+//! The records of the eBPF programs keep the table up to date, and /proc supplies the mappings that existed before the
+//! trace began. Some changes of mappings are not traced, such as shmat(2), or changes by a child that shares its
+//! parent's memory. Such a change may leave a stale mapping in the table. At worst, an access is then reported wrongly.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -33,7 +33,7 @@ impl Mapping {
         ByteRange::at(self.offset, self.memory.len())
     }
 
-    /// The part of the mapping within `memory`, which overlaps it.
+    /// Returns the part of this mapping that lies within `memory`. The two ranges must overlap.
     fn intersection(&self, memory: ByteRange) -> Self {
         let start = self.memory.start().max(memory.start());
         let end = self.memory.end().min(memory.end());
@@ -57,6 +57,7 @@ impl MappingTable {
         let parts = overlapping(mappings, memory);
 
         for part in &parts {
+            // Replace the mapping that contains this part with what remains on either side of the part.
             let Some((_, whole)) = mappings.range(..=part.memory.start()).next_back() else { continue };
             let whole = *whole;
             mappings.remove(&whole.memory.start());
@@ -76,8 +77,9 @@ impl MappingTable {
         parts
     }
 
-    /// Moves, grows or shrinks the mappings at `from`, and returns the new mappings at `to`. An empty `from` is mapped
-    /// a second time (mremap(2)).
+    /// Moves, grows or shrinks the mappings at `from`, and returns the new mappings at `to`.
+    ///
+    /// If `from` is empty, the mappings at its address stay, and are mapped a second time at `to` (mremap(2)).
     pub(super) fn remap(&mut self, process: u32, from: ByteRange, to: ByteRange) -> Vec<Mapping> {
         let mut parts = if from.is_empty() {
             let at = ByteRange::at(from.start(), to.len());
@@ -93,6 +95,7 @@ impl MappingTable {
             last.memory = ByteRange::new(last.memory.start(), from.start().saturating_add(to.len()));
         }
 
+        // Drop the parts that lie beyond the new length, and move the remaining parts.
         parts.retain(|part| part.memory.start() - from.start() < to.len());
         for part in &mut parts {
             let start = to.start() + (part.memory.start() - from.start());
@@ -139,7 +142,7 @@ pub(super) fn read_maps(process: u32, files: &HashMap<Inode, FileId>) -> Vec<Map
     mappings.into_iter().filter_map(|mapping| to_watched(mapping, files)).collect()
 }
 
-/// `None` if the mapped file is not watched.
+/// Converts a mapping from /proc. Returns `None` if the mapped file is not watched.
 fn to_watched(mapping: FileMapping, files: &HashMap<Inode, FileId>) -> Option<Mapping> {
     let (major, minor) = mapping.device;
     let inode = Inode::new(device_number(major, minor)?, mapping.inode);

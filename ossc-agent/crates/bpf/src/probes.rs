@@ -1,4 +1,7 @@
 //! The attached probes, with the files and processes that they watch.
+//!
+//! The probes are the eBPF programs that report accesses to the model files. The processes that they trace are called
+//! targets.
 
 use std::collections::BTreeSet;
 use std::os::fd::AsFd;
@@ -22,9 +25,10 @@ use ossc_sys::procfs;
 /// Maximum number of files that the probes can watch, including the weights that they find themselves.
 pub const MAX_WATCHED_FILES: usize = WATCHED_MAX as usize;
 
-/// The attached programs. When this is dropped, they are detached, and the sink receives the remaining records.
+/// The attached programs. Dropping this value detaches the programs, and passes the remaining records to the sink.
 pub struct Probes {
-    /// Dropped before the consumer, so that no new records arrive while the consumer reads the last ones.
+    /// The programs. This field comes before `_consumer`, so that it is dropped first. No new records can then arrive
+    /// while the consumer reads the last records.
     attached: Mutex<AttachedProbes>,
     _consumer: Consumer,
     pub(super) targets: Mutex<TargetMap>,
@@ -57,7 +61,8 @@ impl Probes {
         let mapped = MappedRangeMap(load::take_map(&mut programs, "MAPPED")?);
         let watched = load::take_map(&mut programs, "WATCHED")?;
 
-        // From here on the programs follow new child processes. The existing ones are found in /proc below.
+        // Once they are attached, the programs follow new child processes. `TargetMap::add` then finds the existing
+        // children in /proc.
         let attached = AttachedProbes::new(programs, config, offsets.map(drop), summary);
         if let Targets::Selected { pids, .. } = &config.targets {
             for &pid in pids {
@@ -94,7 +99,8 @@ impl Probes {
 
         let has_cache_faults = inode::has_page_cache_faults(file.as_fd()).map_err(unknown)?;
         let mut attached = lock(&self.attached);
-        // Also if mappings are tracked: the page cache does not report accesses to huge pages.
+        // If mappings are tracked anyway, resolve faults by address too, because the page cache does not report
+        // accesses to huge pages.
         if !has_cache_faults || !attached.has_cache_faults() || attached.has_memory_probes() {
             attached.attach_address_probes();
             lock(&self.resolver).resolve_by_address(id);
@@ -121,9 +127,10 @@ impl Probes {
         lock(&self.attached).attach_hole_probes();
     }
 
-    /// Finds the mappings that target processes had before the files were watched, if mappings are tracked. Call it
-    /// when all files are watched. [`Self::add_pid`] does the same for the processes that it adds. Processes that
-    /// cannot be examined are skipped.
+    /// Finds the mappings that the targets had before the files were watched. Does nothing unless mappings are tracked.
+    ///
+    /// Call it when all files are watched. [`Self::add_pid`] does the same for the processes that it adds. Processes
+    /// that cannot be examined are skipped.
     pub fn find_mappings(&self) {
         let processes = match &self.chosen {
             Targets::AllProcesses => procfs::process_ids().unwrap_or_default().into_iter().collect(),
@@ -147,14 +154,14 @@ impl Probes {
         let watched = lock(&self.watched).iter().filter_map(Result::ok).map(to_file).collect();
         for process in processes.into_iter().filter(|process| *process != std::process::id()) {
             for mapping in mapping_table::read_maps(process, &watched) {
-                // Tell the programs first: the changes that they report from then on apply to this mapping.
+                // Tell the programs about the mapping first, so that they report its changes from then on.
                 lock(&self.mapped).extend(process, mapping.memory);
                 lock(&self.resolver).add_mapping(process, mapping);
             }
         }
     }
 
-    /// Makes the process `pid`, its descendants and all their later children targets.
+    /// Adds the process `pid` to the targets, together with its present and future descendants.
     ///
     /// # Errors
     /// There is no such process, or [`ossc_common::TARGETS_MAX`] processes are targets already.
@@ -164,8 +171,8 @@ impl Probes {
         Ok(())
     }
 
-    /// Makes the processes in a cgroup and below it targets, in place of the cgroup that occupied this slot. `slot` is
-    /// below [`Config::late_cgroups`].
+    /// Adds the processes in a cgroup and below it to the targets. The cgroup replaces the cgroup that occupied this
+    /// slot. `slot` must be less than [`Config::late_cgroups`].
     ///
     /// # Errors
     /// The path is not a directory of the cgroup v2 tree.
@@ -178,14 +185,14 @@ impl Probes {
         Ok(())
     }
 
-    /// Whether a process that was named by its id is still alive, or one of its descendants.
+    /// Whether any process that was selected by its id, or any descendant of such a process, is still alive.
     #[must_use]
     pub fn has_live_pid(&self) -> bool {
         lock(&self.targets).pids().into_iter().any(procfs::is_alive)
     }
 
-    /// Number of records, and of children of targets, that are missing since the start: they did not fit into the
-    /// programs' buffers, or the kernel did not call the programs.
+    /// Returns how many records, and how many child processes of targets, the probes have missed so far. Either they
+    /// did not fit into the programs' buffers, or the kernel did not call the programs.
     #[must_use]
     pub fn dropped(&self) -> u64 {
         (0..LOSSES)

@@ -1,5 +1,6 @@
-//! Summary of what the eBPF probes can and cannot see on this machine. It is shown in the log, by `status` and by
-//! `doctor`.
+//! A summary of what the eBPF probes can and cannot observe on this machine.
+//!
+//! The log, `status` and `doctor` show the summary.
 
 /// Result of attaching the probes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -17,21 +18,21 @@ pub struct ProbeSummary {
 pub struct MissingFeature {
     /// The probe or kernel feature.
     pub feature: String,
-    /// Why it is missing, and what to do where something can be done.
+    /// Why the feature is missing, with advice if the user can do something about it.
     pub reason: String,
     /// What the agent cannot observe without it.
     pub consequence: &'static str,
 }
 
 impl ProbeSummary {
-    /// Logs that the probes are attached. Called when they watch all files.
+    /// Logs that the probes are attached. Call it once they watch all files.
     pub fn log(&self) {
         let probes = self.attached.len();
         let missing = self.missing.len();
         tracing::info!(event = "probes_attached", probes, missing, "eBPF probes attached");
     }
 
-    /// Records a missing feature and logs it, once however many probes need it.
+    /// Records and logs a missing feature. Each feature is recorded only once, even if several probes need it.
     pub(super) fn add_missing(
         &mut self,
         feature: impl Into<String>,

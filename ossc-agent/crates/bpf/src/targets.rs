@@ -1,6 +1,8 @@
-//! eBPF maps of the target processes, and of those that have mapped watched files. The programs add the children of
-//! targets and the processes that map a file, and remove processes that exit. This module adds whole process trees, and
-//! mappings that existed before.
+//! The eBPF maps that list the traced processes and their mappings of watched files.
+//!
+//! The traced processes are called targets. The eBPF programs themselves add the new children of targets and the
+//! processes that map a file, and they remove processes that exit. This module adds what existed before: whole process
+//! trees, and their mappings.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -18,11 +20,12 @@ use ossc_sys::procfs;
 pub(super) struct TargetMap(pub(super) HashMap<MapData, u32, u32>);
 
 impl TargetMap {
-    /// Adds a process and its descendants, and returns them. `pid` may also be a thread of the process.
+    /// Adds a process and its descendants, and returns their ids. `pid` may also be the id of one of the process's
+    /// threads.
     ///
-    /// A process is added before its children are listed. So a child either starts later and is added by the fork
-    /// program, or is already in /proc. Only a grandchild that starts during a listing can be in neither, so the
-    /// listing is repeated until it finds no new process.
+    /// A process is added before its children are listed. So each child is either in /proc already, or starts later and
+    /// is added by the eBPF program that observes forks. Only a grandchild that starts during a listing can be missed
+    /// in both ways. The listing is therefore repeated until it finds no new process.
     pub(super) fn add(&mut self, pid: u32) -> Result<BTreeSet<u32>, Error> {
         if !procfs::is_initial_pid_namespace() {
             return Err(Error::PidNamespace { pid });
@@ -61,8 +64,8 @@ impl TargetMap {
 pub(super) struct MappedRangeMap(pub(super) HashMap<MapData, u32, Span>);
 
 impl MappedRangeMap {
-    /// Adds a range of memory in which the process has mapped a watched file. If the map is full, faults there are not
-    /// reported.
+    /// Widens the process's range of addresses, so that it includes this mapping of a watched file. If the eBPF map is
+    /// full, the process's faults in this mapping are not reported.
     pub(super) fn extend(&mut self, process: u32, memory: ByteRange) {
         let mut begin = memory.start();
         let mut end = memory.end();
@@ -82,7 +85,8 @@ impl MappedRangeMap {
     }
 }
 
-/// Each process with its parent. Processes that start or exit meanwhile may be missing.
+/// Returns the id of each process with the id of its parent. Processes that start or exit during the listing may be
+/// missing.
 fn parents() -> io::Result<Vec<(u32, u32)>> {
     let processes = procfs::process_ids()?.into_iter();
     Ok(processes.filter_map(|pid| Some((pid, procfs::parent_pid(pid).ok()?))).collect())
@@ -104,7 +108,7 @@ fn descendants(parents: &[(u32, u32)], known: &BTreeSet<u32>) -> BTreeSet<u32> {
     }
 }
 
-/// Adds the processes of a cgroup and of those below it.
+/// Adds the processes of a cgroup and of all cgroups below it to `found`. Skips cgroups that cannot be read.
 pub(super) fn collect_cgroup_processes(cgroup: &Path, found: &mut BTreeSet<u32>) {
     let processes = fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default();
     found.extend(processes.lines().filter_map(|line| line.parse::<u32>().ok()));

@@ -1,6 +1,6 @@
-//! Events that explain a start, and their decoding.
+//! Decodes the events that show where a program spends its startup time.
 //!
-//! The probes report them if [`Config::starts`](super::Config::starts) is set.
+//! The probes (eBPF programs) report these events if [`Config::starts`](super::Config::starts) is set.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use ossc_base::FileId;
 use ossc_common::{self as common, Record};
 
-/// What a thread of a target did.
+/// What a thread of a traced process did.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ThreadEvent {
     /// Process id.
@@ -31,19 +31,20 @@ pub enum Step {
     OpensSource,
     /// The thread opens the bytecode of a Python module.
     OpensBytecode,
-    /// That bytecode does not exist.
+    /// The bytecode that the thread tried to open does not exist.
     LacksBytecode,
-    /// The thread opens weights, or a hub's lock of a blob, by this path.
+    /// The thread opens this path. It names either weights, or the lock file that a hub's client uses for a blob.
     OpensModel(PathBuf),
-    /// That path leads to weights of this size, which are watched with this id.
+    /// The path that the thread opened leads to weights. The fields are the id with which the file is watched, and its
+    /// size.
     FoundWeights(FileId, u64),
     /// The thread opens any other lock file by this path.
     OpensLock(PathBuf),
-    /// It cannot create that file, because the file exists.
+    /// The thread cannot create the lock file, because the file exists.
     LockExists,
-    /// flock(2) finds that file locked.
+    /// flock(2) finds that the lock file is locked.
     LockIsHeld,
-    /// flock(2) does not find that file locked.
+    /// flock(2) finds that the lock file is not locked.
     LockIsFree,
     /// The thread is going to sleep, and its last page fault was at this address.
     Faulted(u64),
@@ -58,7 +59,8 @@ pub enum Step {
 /// What a thread does, in the order of the `STATE_` values of `ossc-common`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ThreadState {
-    /// It waits for the model: at a gate, in the preloaded library, or for a lock of a hub's client.
+    /// The thread waits for the model. It is blocked by fanotify, waits in the preloaded library, or waits for a lock
+    /// of a hub's client.
     Model,
     /// It waits for I/O.
     Disk,
@@ -66,7 +68,7 @@ pub enum ThreadState {
     Runnable,
     /// It runs.
     Running,
-    /// It sleeps uninterruptibly, as for a journal or a share, but also for a lock of the kernel.
+    /// The thread sleeps uninterruptibly, for example because it waits for a journal, a network share or a kernel lock.
     Blocked,
     /// It sleeps for any other reason.
     Asleep,
@@ -74,7 +76,7 @@ pub enum ThreadState {
     Ended,
 }
 
-/// Decodes a record, and the path or message that follows it. `None` for records of other kinds.
+/// Decodes a record, and the path or message that follows it. Returns `None` if the record is not a thread event.
 pub(super) fn decode(record: &Record, path: &[u8]) -> Option<ThreadEvent> {
     use ThreadState::{Asleep, Blocked, Disk, Ended, Model, Runnable, Running};
 
@@ -84,6 +86,7 @@ pub(super) fn decode(record: &Record, path: &[u8]) -> Option<ThreadEvent> {
 
     let step = match (record.kind, code) {
         (common::KIND_STATE, state) => {
+            // The two fields together hold the 16 bytes of the process's name.
             let name = [record.offset, record.length].map(u64::to_ne_bytes);
             let state = *[Model, Disk, Runnable, Running, Blocked, Asleep, Ended].get(state as usize)?;
             Step::State(state, name.as_flattened().try_into().ok()?)

@@ -1,4 +1,6 @@
-//! Errors of the lock of incomplete files. A load works without the lock, so the agent logs them and continues.
+//! Errors of the kernel lock, the eBPF programs that guard incomplete files.
+//!
+//! A download works without the lock, so the agent logs these errors and continues.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,7 +8,7 @@ use std::path::PathBuf;
 use aya::EbpfError;
 use aya::maps::MapError;
 
-/// Why there is no lock, or why it does not do what it should.
+/// Why a lock cannot be created, changed or removed.
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
     /// There is no bpf file system.
@@ -17,7 +19,8 @@ pub enum LockError {
     /// The kernel's BTF is missing or incomplete.
     #[error("cannot read the kernel's type information: {0}; hint: use a kernel with CONFIG_DEBUG_INFO_BTF")]
     NoBtf(String),
-    /// The lock would also refuse files of other subvolumes.
+    /// The kernel's BTF does not describe btrfs. Without that description, the lock would also refuse files of other
+    /// subvolumes.
     #[error(
         "the kernel lacks type information for btrfs, so the lock cannot tell subvolumes apart: {0}; hint: use a \
          kernel with CONFIG_DEBUG_INFO_BTF_MODULES (Linux 5.11), or another file system"

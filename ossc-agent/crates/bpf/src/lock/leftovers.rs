@@ -1,9 +1,14 @@
-//! Removes the locks that killed agents left, once they protect nothing. No agent replaces the lock of a removed model
-//! directory, and each read(2) of the machine pays for it. Used by every agent, `hide` and `doctor`.
+//! Removes the kernel locks that killed agents left, once these locks protect nothing.
 //!
-//! A path proves nothing: the directory may be renamed, or exist for other containers only. So a lock is removed if the
-//! programs saw the deletion of all its files. It is also removed if a search of the machine does not find its
-//! directory. That covers an unmount, and the locks of releases whose programs do not track files.
+//! A kernel lock is a set of eBPF programs that fail reads of incomplete files. Normally the next agent replaces the
+//! lock. But no agent starts for a model directory that was removed, and the remaining lock slows down each read(2) on
+//! the machine. Every agent, `hide` and `doctor` call this module.
+//!
+//! A missing path does not prove that a model directory is gone: the directory may have been renamed, or may be visible
+//! only in other containers. So a lock is removed in only two cases:
+//! - The programs saw the deletion of all of the lock's files.
+//! - A search of the machine does not find the lock's model directory. This case covers an unmounted file system, and
+//!   the locks of earlier releases, whose programs do not track files.
 
 use std::collections::HashSet;
 use std::fs;
@@ -15,22 +20,22 @@ use ossc_sys::kernel_lock::{self, DirectoryId, PinnedLock};
 
 use super::{LockError, shared};
 
-/// Timeout for a command's search of the machine.
+/// Timeout for the search of the machine in [`Leftovers::remove_unneeded`].
 const SEARCH_LIMIT: Duration = Duration::from_secs(300);
 
-/// The locks of this machine that have no fanotify group.
+/// The locks on this machine whose fanotify group is gone.
 #[derive(Debug, Default)]
 pub struct Leftovers {
-    /// Paths of those that were removed.
+    /// Paths of the locks that were removed.
     pub removed: Vec<PathBuf>,
     kept: Vec<PinnedLock>,
 }
 
 impl Leftovers {
-    /// [`Self::remove_empty`], then [`Self::remove_orphans`].
+    /// Calls [`Self::remove_empty`], and then [`Self::remove_orphans`].
     ///
     /// # Errors
-    /// As for these two.
+    /// As for these two functions.
     pub fn remove_unneeded(marker: &str) -> Result<Self, LockError> {
         let mut leftovers = Self::remove_empty()?;
         leftovers.remove_orphans(marker, SEARCH_LIMIT)?;
@@ -49,7 +54,8 @@ impl Leftovers {
             return Ok(leftovers);
         }
 
-        // A lock that an agent is still creating has neither a group nor files.
+        // A lock that an agent is still creating has neither a group nor files, so it looks like a leftover. Remove
+        // locks only while other agents are excluded.
         let exclusion = kernel_lock::exclude_others();
         for lock in unguarded()? {
             if exclusion.is_some() && shared::has_files(&lock).is_ok_and(|has_files| !has_files) {
@@ -68,8 +74,10 @@ impl Leftovers {
         self.kept.iter().any(|lock| model_dir(lock).is_none())
     }
 
-    /// Removes the locks whose model directories are nowhere on this machine. Each model directory contains an entry
-    /// `marker`. A lock stays if the search takes longer than `limit`, or if this process cannot see the whole machine.
+    /// Removes the locks whose model directories are nowhere on this machine.
+    ///
+    /// `marker` is the name of an entry that each model directory contains. A lock stays if the search takes longer
+    /// than `limit`, or if this process cannot see the whole machine.
     ///
     /// # Errors
     /// The bpf file system is read-only.
@@ -91,7 +99,7 @@ impl Leftovers {
         Ok(())
     }
 
-    /// The path of each lock that stays, and that of its model directory if it is known.
+    /// Returns the path of each lock that stays, with the path of its model directory if that is known.
     pub fn kept(&self) -> impl Iterator<Item = (&Path, Option<PathBuf>)> {
         self.kept.iter().map(|lock| (lock.path(), model_dir(lock)))
     }
@@ -103,7 +111,7 @@ fn model_dir(lock: &PinnedLock) -> Option<PathBuf> {
     path.filter(|path| DirectoryId::of(path).is_ok_and(|found| found == lock.model_dir()))
 }
 
-/// The locks that are abandoned or unfinished.
+/// Returns the locks without a fanotify group. Either the group was closed, or the lock was never finished.
 fn unguarded() -> Result<Vec<PinnedLock>, LockError> {
     let mut locks = kernel_lock::all().map_err(LockError::List)?;
     locks.retain(|lock| {
@@ -112,8 +120,8 @@ fn unguarded() -> Result<Vec<PinnedLock>, LockError> {
     Ok(locks)
 }
 
-/// Disables the locks whose directories were removed by hand. They would keep working as long as other locks keep
-/// their programs attached.
+/// Disables the locks whose directories in /sys/fs/bpf were removed by hand. Such a lock would otherwise keep working,
+/// as long as other locks keep the shared programs attached.
 fn disable_unpinned() -> Result<(), LockError> {
     let mut seen = HashSet::new();
     for lock in kernel_lock::all().map_err(LockError::List)?.into_iter().filter(PinnedLock::is_own) {

@@ -1,7 +1,7 @@
-//! Loads and attaches the programs of the lock.
+//! Loads and attaches the eBPF programs that fail reads of incomplete files.
 //!
-//! Their maps are created with aya. aya does not support the types of most of the programs, so they are relocated with
-//! aya-obj and loaded with `ossc_sys::bpf`.
+//! aya creates the programs' maps. But aya does not support the types of most of these programs. So aya-obj relocates
+//! the programs, and `ossc_sys::bpf` loads them.
 
 use std::collections::HashSet;
 use std::ffi::CStr;
@@ -29,14 +29,14 @@ struct Program {
 }
 
 enum At {
-    /// The check of this name that security modules carry out, and that may refuse something.
+    /// The security hook of this name, at which a program can refuse an operation.
     Check(&'static str),
-    /// Before the function.
+    /// The entry of the kernel function of this name.
     Before(&'static str),
     Tracepoint(&'static CStr),
 }
 
-/// The program that sees the end of a fanotify group.
+/// The program that notices when a fanotify group is closed.
 const RELEASE: &str = "lock_release";
 const PROGRAMS: [Program; 7] = [
     Program { name: RELEASE, at: At::Before("fanotify_release") },
@@ -47,46 +47,51 @@ const PROGRAMS: [Program; 7] = [
     Program { name: "lock_request", at: At::Check("file_ioctl") },
     Program { name: "lock_seek", at: At::Before(btf::SYS_LSEEK) },
 ];
-/// Additional programs for a group that holds each read and each mapping.
+/// Additional programs for a fanotify group that blocks ("holds") each read and each mapping.
 const WAITING_PROGRAMS: [Program; 3] = [
     Program { name: "lock_pages", at: At::Tracepoint(c"mm_filemap_get_pages") },
     Program { name: "lock_direct", at: At::Tracepoint(c"iomap_dio_rw_begin") },
     Program { name: "lock_mapping", at: At::Before("mmap_region") },
 ];
-/// Additional programs for a group that also holds reads, but not mappings. They fail the reads that were waiting
-/// when the group closed.
+/// Additional programs for a fanotify group that holds open(2) and reads, but not mappings. These programs fail the
+/// reads that were waiting when the group closed.
 const READING_PROGRAMS: [Program; 2] = [
     Program { name: "lock_reading", at: At::Before("generic_file_read_iter") },
     Program { name: "lock_reading", at: At::Before("shmem_file_read_iter") },
 ];
-/// The same, since Linux 6.5. Earlier kernels splice by the functions above.
+/// Like [`READING_PROGRAMS`], but for splice(2). These functions exist since Linux 6.5. Earlier kernels splice through
+/// the functions of [`READING_PROGRAMS`].
 const SPLICING_PROGRAMS: [Program; 2] = [
     Program { name: "lock_mapping", at: At::Before("filemap_splice_read") },
     Program { name: "lock_mapping", at: At::Before("shmem_file_splice_read") },
 ];
-/// The active security modules.
+/// The file that lists the active security modules.
 const SECURITY_MODULES: &str = "/sys/kernel/security/lsm";
-/// Number of copies of a program without which a reader would see zeros. A preemptive kernel skips a program while
-/// another thread is preempted within it on the same CPU (`__bpf_prog_enter_recur`, kernel/bpf/trampoline.c), so it
-/// takes a thread in each copy to skip all. A function has room for 38 programs (`BPF_MAX_TRAMP_LINKS`,
-/// include/linux/bpf.h).
+/// How many copies to attach of each program that keeps readers from seeing zeros.
+///
+/// A preemptive kernel skips a program while another thread is preempted within that program on the same CPU
+/// (`__bpf_prog_enter_recur`, kernel/bpf/trampoline.c). With several copies, a reader passes unchecked only if a thread
+/// is preempted in every copy. A kernel function has room for 38 programs (`BPF_MAX_TRAMP_LINKS`, include/linux/bpf.h).
 const COPIES: usize = 4;
-/// Number of copies of the other programs, which stop the few readers that were past the checks.
+/// How many copies to attach of the other programs. They stop the few readers that had already passed the security
+/// checks.
 const FEW_COPIES: usize = 2;
 /// `ENOTSUPP` (include/linux/errno.h), for which the C library has no text.
 const NOT_SUPPORTED: i32 = 524;
 
-/// How the programs take part in the checks of the kernel.
+/// How the programs hook into the kernel's security checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Hooks {
-    /// As the BPF security module. The kernel never skips them, but runs them only if `bpf` is among its modules.
+    /// The programs run as the BPF security module. The kernel never skips such programs, but runs them only if `bpf`
+    /// is among its active security modules.
     SecurityModule,
-    /// In front of all security modules (`BPF_MODIFY_RETURN`).
+    /// The programs run before all security modules (`BPF_MODIFY_RETURN`).
     ModifyReturn,
 }
 
 impl Hooks {
-    /// Whether the security module is worth trying. Containers lack securityfs, which lists the active modules.
+    /// Whether the BPF security module may be active. Returns true if the list of active modules cannot be read, as in
+    /// containers, which lack securityfs.
     pub(super) fn may_have_module() -> bool {
         fs::read_to_string(SECURITY_MODULES)
             .map_or(true, |names| names.trim().split(',').any(|name| name == "bpf"))
@@ -102,7 +107,7 @@ impl Hooks {
 
 /// Programs that the kernel has accepted.
 pub(super) struct LoadedPrograms {
-    /// Its maps.
+    /// The loaded object, which owns the programs' maps.
     object: Ebpf,
     hooks: Hooks,
     programs: Vec<(&'static Program, AttachPoint, OwnedFd)>,
@@ -163,7 +168,7 @@ fn has_needed_offsets(offsets: &Offsets) -> bool {
         offsets.task_blocked,
         offsets.task_handlers,
         offsets.sigbus_handler,
-        // The first argument may be at offset 0.
+        // `first_argument` is not checked, because 0 is a valid offset for it.
         offsets.third_argument,
         offsets.file_private,
         offsets.inode_generation,
@@ -173,7 +178,7 @@ fn has_needed_offsets(offsets: &Offsets) -> bool {
     !needed.contains(&0)
 }
 
-/// The programs that are needed besides [`PROGRAMS`] if the gate holds these calls.
+/// Returns the programs that are needed besides [`PROGRAMS`] if the fanotify group holds these calls.
 fn additional_programs(held: HeldCalls, layout: &btf::Layout) -> Vec<&'static Program> {
     match held {
         HeldCalls::Opens => Vec::new(),
@@ -234,7 +239,7 @@ fn refusal(program: &'static str, log: String, source: io::Error) -> LockError {
     }
 }
 
-/// The object with the addresses of these maps.
+/// Parses the compiled object, and makes its instructions refer to the maps that were created in `maps`.
 fn relocate(maps: &Ebpf) -> Result<Object, String> {
     let mut object = Object::parse(load::OBJECT).map_err(|error| error.to_string())?;
     let definitions = object.maps.clone();
@@ -250,7 +255,7 @@ fn relocate(maps: &Ebpf) -> Result<Object, String> {
     Ok(object)
 }
 
-/// What all kinds of maps in the object have in common.
+/// Returns the `MapData` of a map, for each kind of map that the object uses.
 fn data(map: &Map) -> Option<&MapData> {
     match map {
         Map::Array(data)

@@ -1,8 +1,11 @@
-//! Lets many locks share one set of programs. A kernel function has room for 38 programs, and each of them costs every
-//! process of the machine time.
+//! Lets many kernel locks share one set of eBPF programs.
 //!
-//! The directory of each lock contains hard links to the same pinned programs and maps, so the kernel counts their
-//! users, and detaches the programs with the last lock. Symbolic links in the directory serve as notes.
+//! A kernel lock fails reads of the incomplete files of one model directory. Sharing is needed because a kernel
+//! function has room for only 38 programs, and each program slows down every process on the machine.
+//!
+//! Each lock has a directory in /sys/fs/bpf, which contains hard links to the same pinned programs and maps. So the
+//! kernel counts the users of the programs, and detaches the programs when the last lock is removed. The directory also
+//! contains notes. A note is a symbolic link whose target is a short text.
 
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
@@ -24,11 +27,11 @@ pub(super) const MAPS: [&str; 3] = [STATE, LOCKS, FILES];
 const STATE: &str = "LOCK_STATE";
 pub(super) const LOCKS: &str = "LOCKS";
 const FILES: &str = "LOCKED_FILES";
-/// Note of how the programs are attached.
+/// The note that says how the programs are attached.
 pub(super) const HOOKS: &str = "hooks";
-/// Note of the path of the model directory, as its agent saw it.
+/// The note with the path of the model directory, as the lock's agent saw it.
 pub(super) const MODEL_DIR: &str = "model-dir";
-/// Note of the [`Variant`].
+/// The note with the name of the [`Variant`].
 const VARIANT: &str = "variant";
 
 /// What locks must have in common to share programs, besides the eBPF object.
@@ -54,7 +57,8 @@ impl Variant {
     }
 }
 
-/// The working locks whose programs are of this variant, and have room for another lock.
+/// Returns the locks whose programs a new lock can share. These programs are of this variant, still answer requests,
+/// and have room for another lock.
 pub(super) fn offers(variant: Variant) -> impl Iterator<Item = PinnedLock> {
     let has_room = |lock: &PinnedLock| -> Result<bool, MapError> {
         let state = state(lock)?;
@@ -71,7 +75,7 @@ pub(super) fn offers(variant: Variant) -> impl Iterator<Item = PinnedLock> {
     })
 }
 
-/// Gives a new lock the programs and maps of another one.
+/// Links the programs and maps of the lock `other` into the directory of the new lock `lock`.
 pub(super) fn link(other: &PinnedLock, lock: &PinnedLock) -> Result<(), LockError> {
     let names = other.entry_names().map_err(LockError::List)?;
     for name in names.iter().filter(|name| ![MODEL_DIR, VARIANT].contains(&name.as_str())) {
@@ -79,7 +83,8 @@ pub(super) fn link(other: &PinnedLock, lock: &PinnedLock) -> Result<(), LockErro
         fs::hard_link(other.entry(name), &path).map_err(|source| LockError::Pin { path, source })?;
     }
 
-    // A lock stops answering before its first name is removed, so the list was complete.
+    // `other` may be in the middle of its removal. A lock stops answering before the first entry of its directory is
+    // removed. So if `other` still answers, the list of names was complete.
     if answers(other) { Ok(()) } else { Err(LockError::NotShared(other.path().to_owned())) }
 }
 
@@ -98,7 +103,7 @@ pub(super) fn register(lock: &PinnedLock, variant: Variant, model_dir: &Path) ->
     Ok(locks(lock)?.insert(lock.id(), Lock::default(), 0)?)
 }
 
-/// Whether a lock has a file that still exists. Fails for the locks of releases that pin no maps.
+/// Whether any file of a lock still exists. Fails for the locks of earlier releases, which pin no maps.
 pub(super) fn has_files(lock: &PinnedLock) -> Result<bool, MapError> {
     let files = HashMap::<_, LockedFile, Claims>::try_from(pinned(lock, FILES)?)?;
     for entry in &files {
@@ -109,7 +114,7 @@ pub(super) fn has_files(lock: &PinnedLock) -> Result<bool, MapError> {
     Ok(false)
 }
 
-/// All locks that share the programs of this one, by id.
+/// Returns the map of all locks that share their programs with this lock. The keys are the locks' ids.
 pub(super) fn locks(lock: &PinnedLock) -> Result<HashMap<MapData, u64, Lock>, MapError> {
     HashMap::try_from(pinned(lock, LOCKS)?)
 }
@@ -136,13 +141,16 @@ pub(super) fn read_note(lock: &PinnedLock, name: &str) -> Option<PathBuf> {
     fs::read_link(lock.entry(name)).ok()
 }
 
-/// The calls that the gate holds, which decide what other processes may have open.
+/// The calls that the agent's fanotify group blocks ("holds"). They determine which incomplete files other processes
+/// may have open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HeldCalls {
-    /// Only open(2) is held: only agent and keeper have incomplete files open, so no other process may read one.
+    /// Only open(2) is held. So only the agent and its keeper have incomplete files open, and no other process may read
+    /// such a file.
     Opens,
-    /// Only open(2) of most files. Others may be open, and their reads are held, but not their mappings.
+    /// For most files, only open(2) is held. Other processes may have the remaining files open. Reads of those files
+    /// are held, but their mappings are not.
     OpensAndReads,
-    /// Each read and each mapping is held, in files that are open.
+    /// Other processes may have the files open. Each read and each mapping is held.
     Accesses,
 }
