@@ -73,13 +73,14 @@ impl AddressResolver {
         let mut report =
             |file, range, kind| sink(ProbeEvent::Access(Access { file, range, kind, pid, tid, at_ns }));
         let round_up = |bytes: u64| bytes.checked_next_multiple_of(self.page_size).unwrap_or(u64::MAX);
-        let pages = |start: u64, length| ByteRange::new(start, round_up(start.saturating_add(length)));
+        let whole_pages = |start: u64, length| ByteRange::new(start, round_up(start.saturating_add(length)));
 
         match record.kind {
             KIND_OPEN => report(file, range, AccessKind::Open),
             KIND_READ => report(file, range, AccessKind::Read),
             KIND_FAULT => {
-                if !self.is_duplicate(tid, file, range) {
+                let was_reported = self.is_duplicate(tid, file, range);
+                if !was_reported {
                     report(file, range, AccessKind::Fault);
                 }
             }
@@ -94,18 +95,22 @@ impl AddressResolver {
                 report(file, range, AccessKind::Map);
             }
             KIND_UNMAP => {
-                for part in self.mappings.unmap(pid, pages(address, length)) {
+                for part in self.mappings.unmap(pid, whole_pages(address, length)) {
                     report(part.file, part.file_range(), AccessKind::Unmap);
                 }
             }
             KIND_REMAP => {
-                let from = pages(offset, record.old_length);
-                let to = pages(address, length);
+                // In this kind of record, `offset` is the old address.
+                let from = whole_pages(offset, record.old_length);
+                let to = whole_pages(address, length);
                 for part in self.mappings.remap(pid, from, to) {
                     report(part.file, part.file_range(), AccessKind::Remap);
                 }
             }
-            KIND_FORK => self.mappings.fork(u32::try_from(offset).ok()?, pid),
+            KIND_FORK => {
+                let parent = u32::try_from(offset).ok()?;
+                self.mappings.fork(parent, pid);
+            }
             KIND_END => self.mappings.remove_process(pid),
             KIND_STALL => sink(ProbeEvent::Stall(Stall { file, pid, tid, at_ns, duration_ns: length })),
             KIND_HOLES => sink(ProbeEvent::Holes(HoleSearch { file, pid })),
@@ -117,14 +122,15 @@ impl AddressResolver {
     /// Returns the file and the range that a page fault accessed, if faults of that file are resolved by address.
     fn resolve_fault(&mut self, fault: &Record) -> Option<(FileId, ByteRange)> {
         // The record carries the CPU's error code in place of a length.
-        let error = fault.length;
+        let error_code = fault.length;
         let mapping = self.mappings.lookup(fault.tgid, fault.address)?;
-        if !self.by_address.contains(&mapping.file) || is_protection_fault(error) {
+        if !self.by_address.contains(&mapping.file) || is_protection_fault(error_code) {
             return None;
         }
 
-        let memory = if is_write(error) {
-            ByteRange::at(fault.address / self.page_size * self.page_size, self.page_size)
+        let memory = if is_write(error_code) {
+            let page_start = fault.address / self.page_size * self.page_size;
+            ByteRange::at(page_start, self.page_size)
         } else {
             self.fault_around(fault.address, mapping.memory)
         };
@@ -132,8 +138,9 @@ impl AddressResolver {
         // The page of a write could start before the mapping only if the mapping were not aligned to pages. No kernel
         // allows that, so the subtraction never actually saturates.
         let mapping_start = mapping.memory.start();
-        let in_file = |address: u64| mapping.offset.saturating_add(address.saturating_sub(mapping_start));
-        let range = ByteRange::new(in_file(memory.start()), in_file(memory.end()));
+        let file_offset_of =
+            |address: u64| mapping.offset.saturating_add(address.saturating_sub(mapping_start));
+        let range = ByteRange::new(file_offset_of(memory.start()), file_offset_of(memory.end()));
         let file = mapping.file;
 
         if self.last_fault.len() >= THREADS_MAX {
@@ -150,10 +157,12 @@ impl AddressResolver {
     /// extend beyond the page table or the mapping. (A page table covers more than a window, and is aligned to the
     /// window's size.)
     fn fault_around(&self, address: u64, mapping: ByteRange) -> ByteRange {
-        let start = (address / FAULT_AROUND * FAULT_AROUND).max(mapping.start());
+        let window_start = address / FAULT_AROUND * FAULT_AROUND;
+        let start = window_start.max(mapping.start());
         let table_span = huge_page_size(self.page_size);
         let table_end = (start / table_span + 1).saturating_mul(table_span);
-        ByteRange::new(start, start.saturating_add(FAULT_AROUND).min(table_end).min(mapping.end()))
+        let end = start.saturating_add(FAULT_AROUND).min(table_end).min(mapping.end());
+        ByteRange::new(start, end)
     }
 
     /// Whether this fault was already reported, because it lies within the thread's last fault that was resolved by

@@ -128,7 +128,7 @@ const ADDRESS_PROBES: [Probe; 2] = [
     raw("page_fault_kernel", "page_fault", MISSES_FAULTS),
 ];
 
-const CALL_PROBES: [Probe; 5] = [
+const READ_CALL_PROBES: [Probe; 5] = [
     call("sys_enter_read", "read_enter", MISSES_READS),
     call("sys_enter_pread64", "pread_enter", MISSES_READS),
     call("sys_enter_readv", "readv_enter", MISSES_READS),
@@ -142,7 +142,7 @@ const HOLE_PROBES: [Probe; 2] = [
 ];
 
 /// The probe of the old system call open(2), which arm64 does not have.
-const OLD_PROBES: [Probe; 1] = [call("sys_exit_open", "open_exit", MISSES_OPENS)];
+const X86_ACCESS_PROBES: [Probe; 1] = [call("sys_exit_open", "open_exit", MISSES_OPENS)];
 
 /// The probes that show where a program spends its startup time. The probe that sees the end of a thread's state is
 /// attached before the probe that sees the beginning of that state.
@@ -165,7 +165,7 @@ const START_PROBES: [Probe; 13] = [
         MISSES_OPENED_PATHS,
     ),
 ];
-const OLD_START_PROBES: [Probe; 1] = [call("sys_enter_open", "open_enter", MISSES_OPENED_PATHS)];
+const X86_START_PROBES: [Probe; 1] = [call("sys_enter_open", "open_enter", MISSES_OPENED_PATHS)];
 
 const fn raw(name: &'static str, program: &'static str, consequence: &'static str) -> Probe {
     Probe { program, at: AttachPoint::Raw(name), consequence }
@@ -192,17 +192,20 @@ impl AttachedProbes {
         }
         attached.attach(&ACCESS_PROBES);
         if cfg!(target_arch = "x86_64") {
-            attached.attach(&OLD_PROBES);
+            attached.attach(&X86_ACCESS_PROBES);
         }
 
-        if !attached.attach(&CACHE_READ_PROBES) || config.reads == ReadProbeMode::Always || config.stalls {
+        let has_cache_reads = attached.attach(&CACHE_READ_PROBES);
+        let needs_read_calls = !has_cache_reads || config.reads == ReadProbeMode::Always || config.stalls;
+        if needs_read_calls {
             attached.attach_call_probes();
         } else {
             attached.attach(&DIRECT_PROBES);
         }
 
-        attached.has_cache_faults =
-            config.faults == FaultProbeMode::Auto && attached.attach(&CACHE_FAULT_PROBES);
+        if config.faults == FaultProbeMode::Auto {
+            attached.has_cache_faults = attached.attach(&CACHE_FAULT_PROBES);
+        }
         if config.mappings {
             attached.attach_memory_probes();
         }
@@ -213,7 +216,7 @@ impl AttachedProbes {
             attached.attach_address_probes();
             attached.attach(&START_PROBES);
             if cfg!(target_arch = "x86_64") {
-                attached.attach(&OLD_START_PROBES);
+                attached.attach(&X86_START_PROBES);
             }
         }
         attached
@@ -226,7 +229,7 @@ impl AttachedProbes {
 
     /// Attaches the probes of read calls, unless that was tried before.
     pub(super) fn attach_call_probes(&mut self) {
-        self.attach(&CALL_PROBES);
+        self.attach(&READ_CALL_PROBES);
     }
 
     /// Attaches the probes of page faults by address, and the probes of mappings that are needed to resolve the
@@ -269,7 +272,8 @@ impl AttachedProbes {
     fn attach(&mut self, probes: &[Probe]) -> bool {
         let mut all_attached = true;
         for probe in probes {
-            if !self.tried.insert(probe.at) {
+            let is_first_try = self.tried.insert(probe.at);
+            if !is_first_try {
                 continue;
             }
 
@@ -314,7 +318,8 @@ impl AttachedProbes {
     /// Lists the missing feature in the summary. If the missing feature is a prerequisite of the probe, such as BTF,
     /// the probe is also listed as untried.
     fn record_failure(&mut self, probe: &Probe, failure: AttachFailure) {
-        if failure.feature != probe.at.name() {
+        let lacks_prerequisite = failure.feature != probe.at.name();
+        if lacks_prerequisite {
             self.summary.untried.push(MissingFeature {
                 feature: probe.at.name(),
                 reason: failure.reason.clone(),

@@ -129,7 +129,7 @@ fn read_vmlinux() -> Result<Btf, String> {
 fn offsets(types: &KernelTypes) -> Result<Offsets, String> {
     let at = |structure: &str, member: &str| types.offset(structure, member);
     let optional = |structure, member| at(structure, member).unwrap_or(0);
-    let folios = folios(&at).unwrap_or_default();
+    let folio_offsets = folios(&at).unwrap_or_default();
     // On x86-64, each register is a member with its own name. On arm64, the registers are one array of 8-byte words.
     let register = |name, number: u32| {
         at("pt_regs", name).or_else(|_| at("pt_regs", "regs").map(|registers| registers + 8 * number))
@@ -177,18 +177,22 @@ fn offsets(types: &KernelTypes) -> Result<Offsets, String> {
         request_position: optional("kiocb", "ki_pos"),
         buffers_count: optional("iov_iter", "count"),
         buffers_are_source: optional("iov_iter", "data_source"),
-        ..folios
+        ..folio_offsets
     })
 }
 
 /// Where the handler of SIGBUS is in a `sighand_struct`.
 fn sigbus_handler(types: &KernelTypes) -> Option<u32> {
     let found = types.found.get("k_sigaction")?;
-    let size = found.iter().find_map(|(_, kind)| match kind {
+    let action_size = found.iter().find_map(|(_, kind)| match kind {
         Type::Struct(structure) => u32::try_from(structure.size()).ok(),
         _ => None,
     })?;
-    Some(types.offset("sighand_struct", "action").ok()? + (Signal::SIGBUS as u32 - 1) * size)
+
+    // The member `action` is an array with one entry for each signal, beginning with signal 1.
+    let actions = types.offset("sighand_struct", "action").ok()?;
+    let index = Signal::SIGBUS as u32 - 1;
+    Some(actions + index * action_size)
 }
 
 /// Returns the offsets that lead to a file's folios (groups of pages in the page cache). Fails if any of these offsets
@@ -226,10 +230,10 @@ impl KernelTypes {
 
     /// Ids of the functions that this kernel has.
     fn functions(&self) -> HashMap<String, u32> {
-        let function = |types: &Vec<(u32, Type)>| {
+        let function_id = |types: &Vec<(u32, Type)>| {
             types.iter().find(|(_, kind)| matches!(kind, Type::Func(_))).map(|(id, _)| *id)
         };
-        self.found.iter().filter_map(|(name, types)| Some((name.clone(), function(types)?))).collect()
+        self.found.iter().filter_map(|(name, types)| Some((name.clone(), function_id(types)?))).collect()
     }
 
     /// Bytes from the start of `structure` to `member`, which may lie in an anonymous struct or union.
@@ -251,14 +255,15 @@ fn bit_offset(btf: &Btf, within: &Type, member: &str) -> Option<u32> {
     let (Type::Struct(structure) | Type::Union(structure)) = within else { return None };
     structure.members.iter().find_map(|candidate| {
         let name = btf.resolve_name(candidate).unwrap_or_default();
-        let inner = if name.is_empty() {
-            bit_offset(btf, &btf.resolve_chained_type(candidate).ok()?, member)?
+        let offset_in_candidate = if name.is_empty() {
+            let anonymous_type = btf.resolve_chained_type(candidate).ok()?;
+            bit_offset(btf, &anonymous_type, member)?
         } else if name == member {
             0
         } else {
             return None;
         };
-        candidate.bit_offset().checked_add(inner)
+        candidate.bit_offset().checked_add(offset_in_candidate)
     })
 }
 

@@ -59,7 +59,8 @@ impl Consumer {
                 timeout_ms = IDLE_TIMEOUT_MS;
                 while let Some(entry) = records.next() {
                     timeout_ms = BUSY_TIMEOUT_MS;
-                    if decode::handle_entry(&entry, &mut lock(&resolver), &mut sink).is_none() {
+                    let is_valid = decode::handle_entry(&entry, &mut lock(&resolver), &mut sink).is_some();
+                    if !is_valid {
                         tracing::debug!(
                             event = "probe_record_malformed",
                             bytes = entry.len(),
@@ -90,9 +91,9 @@ impl Drop for Consumer {
             return;
         }
 
-        if let Some(thread) = self.thread.take()
-            && thread.join().is_err()
-        {
+        let Some(thread) = self.thread.take() else { return };
+        let has_panicked = thread.join().is_err();
+        if has_panicked {
             tracing::error!(
                 event = "probe_thread_panicked",
                 "the thread that reads eBPF records panicked; later accesses were not reported"

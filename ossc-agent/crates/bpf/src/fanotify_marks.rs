@@ -31,8 +31,12 @@ impl PermissionMarks {
     /// Whether the readers of any of these files may be blocked.
     #[must_use]
     pub fn contains_any(&self, files: impl IntoIterator<Item = impl AsFd>) -> bool {
-        !self.0.is_empty()
-            && files.into_iter().flat_map(|file| inode::of(file.as_fd())).any(|inode| self.0.contains(&inode))
+        if self.0.is_empty() {
+            return false;
+        }
+
+        let mut inodes = files.into_iter().filter_map(|file| inode::of(file.as_fd()).ok());
+        inodes.any(|inode| self.0.contains(&inode))
     }
 }
 

@@ -46,8 +46,8 @@ pub(super) fn of(file: BorrowedFd<'_>) -> io::Result<Inode> {
 /// Whether reads of the file go through the generic page-cache functions that the probes trace. tmpfs has its own
 /// functions, and other file systems have not been tested.
 pub(super) fn is_read_through_page_cache(file: BorrowedFd<'_>) -> io::Result<bool> {
-    const TRIED: [FsType; 3] = [EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC, BTRFS_SUPER_MAGIC];
-    Ok(TRIED.contains(&fstatfs(file)?.filesystem_type()))
+    const TESTED: [FsType; 3] = [EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC, BTRFS_SUPER_MAGIC];
+    Ok(TESTED.contains(&fstatfs(file)?.filesystem_type()))
 }
 
 /// Whether the page-cache tracepoints report all faults on the file. tmpfs has its own functions, so for tmpfs the
@@ -64,8 +64,9 @@ fn device_of(table: &str, mount: u32) -> Option<u32> {
 
 /// Encodes a device number as the kernel does. Returns `None` if the major or the minor number is too large.
 pub(super) fn device_number(major: u32, minor: u32) -> Option<u32> {
-    let fits = major < 1 << (u32::BITS - MINOR_BITS) && minor < 1 << MINOR_BITS;
-    fits.then_some(major << MINOR_BITS | minor)
+    let major_bits = u32::BITS - MINOR_BITS;
+    let fits = major < (1 << major_bits) && minor < (1 << MINOR_BITS);
+    fits.then_some((major << MINOR_BITS) | minor)
 }
 
 #[cfg(test)]

@@ -50,8 +50,8 @@ pub(super) fn load(
     check_pid_namespace(summary);
     raise_memlock_limit();
 
-    let gate = if config.starts { kernel_function(GATE_FUNCTION) } else { Some((0, 0)) };
-    if gate.is_none() {
+    let gate_location = if config.starts { kernel_function(GATE_FUNCTION) } else { Some((0, 0)) };
+    if gate_location.is_none() {
         let why =
             "/proc/kallsyms hides its address; hint: run as root, with kernel.kptr_restrict below 2".into();
         summary.add_missing(
@@ -60,7 +60,7 @@ pub(super) fn load(
             "the time waiting for the model at a gate, which counts as idle",
         );
     }
-    let (gate_function, gate_function_bytes) = gate.unwrap_or_default();
+    let (gate_function, gate_function_bytes) = gate_location.unwrap_or_default();
 
     let settings = Settings {
         starts: config.starts.into(),
@@ -99,11 +99,12 @@ pub(super) fn set_cgroup(programs: &mut Ebpf, slot: u32, path: &Path) -> Result<
 /// The symbols are sorted by address (proc_kallsyms(5)), so the function ends where the next symbol begins.
 fn kernel_function(name: &str) -> Option<(u32, u32)> {
     let lines = BufReader::new(File::open("/proc/kallsyms").ok()?).lines().map_while(Result::ok);
-    let from_function = lines.skip_while(|line| line.rsplit(' ').next() != Some(name));
-    let mut addresses = from_function.map(|line| u32::from_str_radix(line.get(8..16)?, 16).ok());
+    let mut from_function = lines.skip_while(|line| line.rsplit(' ').next() != Some(name));
 
-    let begin = addresses.next()??;
-    let end = addresses.next()??;
+    // A line begins with the address as 16 hexadecimal digits.
+    let low_address = |line: String| u32::from_str_radix(line.get(8..16)?, 16).ok();
+    let begin = low_address(from_function.next()?)?;
+    let end = low_address(from_function.next()?)?;
     let bytes = end.checked_sub(begin).filter(|bytes| *bytes > 0)?;
     Some((begin, bytes))
 }
@@ -120,13 +121,15 @@ fn load_object(settings: Settings) -> Result<Ebpf, EbpfError> {
     // The programs log at level debug only.
     let level = if LevelFilter::current() >= LevelFilter::DEBUG { &LOG_DEBUG } else { &LOG_NOTHING };
 
+    let max_threads = if settings.starts == 0 { 1 } else { THREADS_MAX };
+
     // `EbpfLoader::new` would parse all types of the kernel, which takes 0.1 s and 20 MB. That is not needed, because
     // the module `btf` reads the offsets for the programs. So the function runs without access to files. aya 0.15 no
     // longer parses the types, but needs Rust 1.98.
     seccomp::without_files(EbpfLoader::new)
         .unwrap_or_default()
         .btf(None)
-        .map_max_entries("THREADS", if settings.starts == 0 { 1 } else { THREADS_MAX })
+        .map_max_entries("THREADS", max_threads)
         .override_global("SETTINGS", &*Box::leak(Box::new(settings)), true)
         .override_global(aya_log::LEVEL, level, false)
         .load(OBJECT)

@@ -49,7 +49,8 @@ impl KernelLock {
     /// # Errors
     /// The kernel refuses the programs, or they cannot be pinned in /sys/fs/bpf.
     pub fn new(model_dir: &Path, group: BorrowedFd<'_>, held: HeldCalls) -> Result<Self, LockError> {
-        if !kernel_lock::has_file_system().is_ok_and(|is_mounted| is_mounted) {
+        let is_mounted = kernel_lock::has_file_system().unwrap_or(false);
+        if !is_mounted {
             return Err(LockError::NoFileSystem);
         }
 
@@ -57,8 +58,8 @@ impl KernelLock {
         let variant = Variant::new(held, &directory)?;
 
         // Creates the lock's directory, fills it with `add_programs`, and activates the lock.
-        let start = |add_programs: &dyn Fn(&PinnedLock) -> Result<(), LockError>| {
-            let id = random().map_err(LockError::Id)?;
+        let create = |add_programs: &dyn Fn(&PinnedLock) -> Result<(), LockError>| {
+            let id = random_id().map_err(LockError::Id)?;
             let lock = Self { pinned: PinnedLock::create(model_dir, id).map_err(LockError::Create)?, held };
             let started = add_programs(&lock.pinned)
                 .and_then(|()| shared::register(&lock.pinned, variant, model_dir))
@@ -76,23 +77,23 @@ impl KernelLock {
         // Tries to create the lock with the programs of an existing lock. Also returns a guard that excludes other
         // agents. If several agents start together, one of them attaches programs while it has the guard, and the other
         // agents then find these programs.
-        let share = || {
+        let try_sharing = || {
             let exclusion = kernel_lock::exclude_others();
             let lock =
-                shared::offers(variant).find_map(|other| start(&|lock| shared::link(&other, lock)).ok());
+                shared::offers(variant).find_map(|other| create(&|lock| shared::link(&other, lock)).ok());
             (lock, exclusion)
         };
-        if let (Some(lock), _) = share() {
+        if let (Some(lock), _) = try_sharing() {
             return Ok(lock);
         }
 
         let attach = |hooks| {
             let programs = programs::load(variant, hooks)?;
             // Another agent may have attached its programs while these were loading.
-            let (lock, _exclusion) = share();
+            let (lock, _exclusion) = try_sharing();
             match lock {
                 Some(lock) => Ok(lock),
-                None => start(&|lock| programs.attach(lock)),
+                None => create(&|lock| programs.attach(lock)),
             }
         };
 
@@ -131,11 +132,16 @@ impl KernelLock {
     /// # Errors
     /// As for [`Self::add`].
     pub fn add_read_only(&self, file: BorrowedFd<'_>) -> Result<bool, LockError> {
-        let can_add = self.held == HeldCalls::OpensAndReads && self.request(file, LOCK_HOLDS_READS).is_err();
-        if can_add {
-            self.request(file, LOCK_ADD_READ_ONLY)?;
+        if self.held != HeldCalls::OpensAndReads {
+            return Ok(false);
         }
-        Ok(can_add)
+        let would_hold_own_reads = self.request(file, LOCK_HOLDS_READS).is_ok();
+        if would_hold_own_reads {
+            return Ok(false);
+        }
+
+        self.request(file, LOCK_ADD_READ_ONLY)?;
+        Ok(true)
     }
 
     /// Teaches the lock to recognise the descriptors whose reads the fanotify group holds.
@@ -147,10 +153,8 @@ impl KernelLock {
     /// The lock cannot tell the two descriptors apart.
     pub fn distinguish(&self, held: BorrowedFd<'_>, silent: BorrowedFd<'_>) -> Result<(), LockError> {
         self.request(held, LOCK_HELD_READS)?;
-        match self.request(silent, LOCK_HOLDS_READS) {
-            Ok(()) => Err(LockError::Indistinguishable),
-            Err(_) => Ok(()),
-        }
+        let is_mistaken_for_held = self.request(silent, LOCK_HOLDS_READS).is_ok();
+        if is_mistaken_for_held { Err(LockError::Indistinguishable) } else { Ok(()) }
     }
 
     /// Whether a mapping of the file was refused since [`Self::add_read_only`].
@@ -191,7 +195,8 @@ impl KernelLock {
     pub fn remove_others(model_dir: &Path, own: Option<&Self>) -> Result<(), LockError> {
         let locks = kernel_lock::find(model_dir).map_err(LockError::ModelDir)?;
         for lock in &locks {
-            if own.is_none_or(|own| *lock != own.pinned) {
+            let is_own = own.is_some_and(|own| *lock == own.pinned);
+            if !is_own {
                 remove(lock)?;
             }
         }
@@ -204,7 +209,7 @@ impl KernelLock {
 }
 
 /// An unguessable number.
-fn random() -> io::Result<u64> {
+fn random_id() -> io::Result<u64> {
     let mut bytes = [0; 8];
     File::open("/dev/urandom")?.read_exact(&mut bytes)?;
     Ok(u64::from_ne_bytes(bytes))

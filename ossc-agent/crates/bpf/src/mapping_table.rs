@@ -82,8 +82,8 @@ impl MappingTable {
     /// If `from` is empty, the mappings at its address stay, and are mapped a second time at `to` (mremap(2)).
     pub(super) fn remap(&mut self, process: u32, from: ByteRange, to: ByteRange) -> Vec<Mapping> {
         let mut parts = if from.is_empty() {
-            let at = ByteRange::at(from.start(), to.len());
-            self.processes.get(&process).map(|mappings| overlapping(mappings, at)).unwrap_or_default()
+            let duplicated = ByteRange::at(from.start(), to.len());
+            self.processes.get(&process).map(|mappings| overlapping(mappings, duplicated)).unwrap_or_default()
         } else {
             self.unmap(process, from)
         };

@@ -32,7 +32,7 @@ pub struct Probes {
     attached: Mutex<AttachedProbes>,
     _consumer: Consumer,
     pub(super) targets: Mutex<TargetMap>,
-    chosen: Targets,
+    configured_targets: Targets,
     resolver: Arc<Mutex<AddressResolver>>,
     mapped: Mutex<MappedRangeMap>,
     watched: Mutex<HashMap<MapData, Inode, u32>>,
@@ -77,7 +77,7 @@ impl Probes {
             attached: Mutex::new(attached),
             _consumer: consumer,
             targets: Mutex::new(targets),
-            chosen: config.targets.clone(),
+            configured_targets: config.targets.clone(),
             resolver,
             mapped: Mutex::new(mapped),
             watched: Mutex::new(watched),
@@ -91,17 +91,18 @@ impl Probes {
     /// # Errors
     /// The descriptor cannot be examined, or [`MAX_WATCHED_FILES`] files are watched already.
     pub fn watch(&self, file: impl AsFd, id: FileId) -> Result<(), Error> {
-        let unknown = |source| Error::Identify { file: id, source };
-        let inode = inode::of(file.as_fd()).map_err(unknown)?;
-        if !inode::is_read_through_page_cache(file.as_fd()).map_err(unknown)? {
+        let unidentified = |source| Error::Identify { file: id, source };
+        let inode = inode::of(file.as_fd()).map_err(unidentified)?;
+        if !inode::is_read_through_page_cache(file.as_fd()).map_err(unidentified)? {
             lock(&self.attached).attach_call_probes();
         }
 
-        let has_cache_faults = inode::has_page_cache_faults(file.as_fd()).map_err(unknown)?;
+        let has_cache_faults = inode::has_page_cache_faults(file.as_fd()).map_err(unidentified)?;
         let mut attached = lock(&self.attached);
+        let cache_reports_faults = has_cache_faults && attached.has_cache_faults();
         // If mappings are tracked anyway, resolve faults by address too, because the page cache does not report
         // accesses to huge pages.
-        if !has_cache_faults || !attached.has_cache_faults() || attached.has_memory_probes() {
+        if !cache_reports_faults || attached.has_memory_probes() {
             attached.attach_address_probes();
             lock(&self.resolver).resolve_by_address(id);
         }
@@ -132,7 +133,7 @@ impl Probes {
     /// Call it when all files are watched. [`Self::add_pid`] does the same for the processes that it adds. Processes
     /// that cannot be examined are skipped.
     pub fn find_mappings(&self) {
-        let processes = match &self.chosen {
+        let processes = match &self.configured_targets {
             Targets::AllProcesses => procfs::process_ids().unwrap_or_default().into_iter().collect(),
             Targets::Selected { cgroups, .. } => {
                 let mut processes = lock(&self.targets).pids();

@@ -41,7 +41,8 @@ impl TargetMap {
                 self.0.insert(pid, 0, 0).map_err(|source| Error::TargetsFull { pid, source })?;
             }
             added.append(&mut found);
-            found = descendants(&parents().map_err(failed)?, &added);
+            let all_processes = parents().map_err(failed)?;
+            found = descendants(&all_processes, &added);
         }
 
         tracing::debug!(
@@ -96,13 +97,14 @@ fn parents() -> io::Result<Vec<(u32, u32)>> {
 fn descendants(parents: &[(u32, u32)], known: &BTreeSet<u32>) -> BTreeSet<u32> {
     let mut found = BTreeSet::new();
     loop {
-        let before = found.len();
+        let count_before = found.len();
         for (process, parent) in parents {
-            if (known.contains(parent) || found.contains(parent)) && !known.contains(process) {
+            let is_descendant = known.contains(parent) || found.contains(parent);
+            if is_descendant && !known.contains(process) {
                 found.insert(*process);
             }
         }
-        if found.len() == before {
+        if found.len() == count_before {
             return found;
         }
     }

@@ -88,7 +88,8 @@ pub(super) fn decode(record: &Record, path: &[u8]) -> Option<ThreadEvent> {
         (common::KIND_STATE, state) => {
             // The two fields together hold the 16 bytes of the process's name.
             let name = [record.offset, record.length].map(u64::to_ne_bytes);
-            let state = *[Model, Disk, Runnable, Running, Blocked, Asleep, Ended].get(state as usize)?;
+            let states = [Model, Disk, Runnable, Running, Blocked, Asleep, Ended];
+            let state = *states.get(state as usize)?;
             Step::State(state, name.as_flattened().try_into().ok()?)
         }
         (common::KIND_CALL, common::PATH_OTHER) => Step::OtherCall,
@@ -100,7 +101,10 @@ pub(super) fn decode(record: &Record, path: &[u8]) -> Option<ThreadEvent> {
         (common::KIND_LOCK_ATTEMPT, common::ATTEMPT_HELD) => Step::LockIsHeld,
         (common::KIND_LOCK_ATTEMPT, common::ATTEMPT_PASSED) => Step::LockIsFree,
         (common::KIND_FAULTED, _) => Step::Faulted(record.address),
-        (common::KIND_DNS, _) => Step::Dns(path.get(..usize::try_from(record.length).ok()?)?.to_vec()),
+        (common::KIND_DNS, _) => {
+            let length = usize::try_from(record.length).ok()?;
+            Step::Dns(path.get(..length)?.to_vec())
+        }
         (common::KIND_NO_BYTECODE, _) => Step::LacksBytecode,
         (common::KIND_WEIGHTS, _) => Step::FoundWeights(FileId(record.file), record.length),
         (common::KIND_LISTEN, _) => Step::Listens(record.address),

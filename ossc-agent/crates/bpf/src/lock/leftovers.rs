@@ -58,7 +58,8 @@ impl Leftovers {
         // locks only while other agents are excluded.
         let exclusion = kernel_lock::exclude_others();
         for lock in unguarded()? {
-            if exclusion.is_some() && shared::has_files(&lock).is_ok_and(|has_files| !has_files) {
+            let may_remove = exclusion.is_some() && matches!(shared::has_files(&lock), Ok(false));
+            if may_remove {
                 remove(&lock)?;
                 leftovers.removed.push(lock.path().to_owned());
             } else {
@@ -84,12 +85,13 @@ impl Leftovers {
     pub fn remove_orphans(&mut self, marker: &str, limit: Duration) -> Result<(), LockError> {
         let deadline = Instant::now() + limit;
         let is_gone = |lock: &PinnedLock| {
-            let undecided = |error| {
+            let keep_after_error = |error| {
                 let lock = lock.path().display();
                 tracing::debug!(event = "kernel_lock_kept", %lock, %error, "cannot search for the directory of a lock");
                 false
             };
-            model_dir(lock).is_none() && lock.model_dir().is_gone(marker, deadline).unwrap_or_else(undecided)
+            model_dir(lock).is_none()
+                && lock.model_dir().is_gone(marker, deadline).unwrap_or_else(keep_after_error)
         };
 
         for lock in self.kept.extract_if(.., |lock| is_gone(lock)) {
@@ -115,7 +117,8 @@ fn model_dir(lock: &PinnedLock) -> Option<PathBuf> {
 fn unguarded() -> Result<Vec<PinnedLock>, LockError> {
     let mut locks = kernel_lock::all().map_err(LockError::List)?;
     locks.retain(|lock| {
-        lock.is_own() && lock.is_abandoned().is_ok_and(|is_abandoned| is_abandoned != Some(false))
+        // `None` means that the programs do not answer for this lock.
+        lock.is_own() && matches!(lock.is_abandoned(), Ok(Some(true) | None))
     });
     Ok(locks)
 }
@@ -125,19 +128,21 @@ fn unguarded() -> Result<Vec<PinnedLock>, LockError> {
 fn disable_unpinned() -> Result<(), LockError> {
     let mut seen = HashSet::new();
     for lock in kernel_lock::all().map_err(LockError::List)?.into_iter().filter(PinnedLock::is_own) {
-        let is_new = fs::metadata(lock.entry(shared::LOCKS)).is_ok_and(|map| seen.insert(map.ino()));
-        if !is_new {
+        // Locks that share their programs also share this map. Examine each map only once.
+        let Ok(map_file) = fs::metadata(lock.entry(shared::LOCKS)) else { continue };
+        let is_new_map = seen.insert(map_file.ino());
+        if !is_new_map {
             continue;
         }
-        let Ok(mut known) = shared::locks(&lock) else { continue };
+        let Ok(mut registered) = shared::locks(&lock) else { continue };
 
         // Read the map before the directories, because a lock's directory is created before its entry in the map.
-        let ids = known.keys().collect::<Result<Vec<_>, _>>()?;
+        let ids = registered.keys().collect::<Result<Vec<_>, _>>()?;
         let pinned: HashSet<_> =
             kernel_lock::all().map_err(LockError::List)?.iter().map(PinnedLock::id).collect();
         for id in ids.iter().filter(|id| !pinned.contains(id)) {
             // This fails if the lock's agent removed the entry meanwhile.
-            known.remove(id).ok();
+            registered.remove(id).ok();
         }
     }
     Ok(())

@@ -129,8 +129,8 @@ pub(super) fn load(variant: Variant, hooks: Hooks) -> Result<LoadedPrograms, Loc
         return Err(LockError::NoBtf("a member of a structure is missing".to_owned()));
     }
 
-    let created = load::load_for_lock(offsets).map_err(LockError::Maps)?;
-    let object = relocate(&created).map_err(LockError::Object)?;
+    let maps = load::load_for_lock(offsets).map_err(LockError::Maps)?;
+    let object = relocate(&maps).map_err(LockError::Object)?;
 
     let mut programs = Vec::new();
     for program in PROGRAMS.iter().chain(additional_programs(variant.held, layout)) {
@@ -157,7 +157,7 @@ pub(super) fn load(variant: Variant, hooks: Hooks) -> Result<LoadedPrograms, Loc
             programs.push((program, at, loaded.map_err(refused)?));
         }
     }
-    Ok(LoadedPrograms { object: created, hooks, programs })
+    Ok(LoadedPrograms { object: maps, hooks, programs })
 }
 
 /// Whether the kernel's BTF provided the offsets that only the lock needs. A missing offset is 0.
@@ -183,11 +183,11 @@ fn additional_programs(held: HeldCalls, layout: &btf::Layout) -> Vec<&'static Pr
     match held {
         HeldCalls::Opens => Vec::new(),
         HeldCalls::OpensAndReads => {
-            let exists = |program: &&Program| match program.at {
+            let has_function = |program: &&Program| match program.at {
                 At::Before(function) => layout.functions.contains_key(function),
                 _ => false,
             };
-            READING_PROGRAMS.iter().chain(SPLICING_PROGRAMS.iter().filter(exists)).collect()
+            READING_PROGRAMS.iter().chain(SPLICING_PROGRAMS.iter().filter(has_function)).collect()
         }
         HeldCalls::Accesses => WAITING_PROGRAMS.iter().collect(),
     }
@@ -223,7 +223,7 @@ impl LoadedPrograms {
         }
 
         for name in shared::MAPS {
-            let map = self.object.map(name).and_then(data);
+            let map = self.object.map(name).and_then(map_data);
             let map = map.ok_or_else(|| LockError::Object(format!("it has no map {name}")))?;
             let path = lock.entry(name);
             bpf::pin(map.fd().as_fd(), &path).map_err(|source| LockError::Pin { path, source })?;
@@ -244,19 +244,20 @@ fn relocate(maps: &Ebpf) -> Result<Object, String> {
     let mut object = Object::parse(load::OBJECT).map_err(|error| error.to_string())?;
     let definitions = object.maps.clone();
     let fds = definitions.iter().filter_map(|(name, map)| {
-        Some((name.as_str(), data(maps.map(name)?)?.fd().as_fd().as_raw_fd(), map))
+        let created = map_data(maps.map(name)?)?;
+        Some((name.as_str(), created.fd().as_fd().as_raw_fd(), map))
     });
 
-    let code: HashSet<_> = object.functions.keys().map(|(section, _)| *section).collect();
+    let code_sections: HashSet<_> = object.functions.keys().map(|(section, _)| *section).collect();
     object
-        .relocate_maps(fds, &code)
-        .and_then(|()| object.relocate_calls(&code))
+        .relocate_maps(fds, &code_sections)
+        .and_then(|()| object.relocate_calls(&code_sections))
         .map_err(|error| error.to_string())?;
     Ok(object)
 }
 
 /// Returns the `MapData` of a map, for each kind of map that the object uses.
-fn data(map: &Map) -> Option<&MapData> {
+fn map_data(map: &Map) -> Option<&MapData> {
     match map {
         Map::Array(data)
         | Map::CgroupArray(data)
@@ -272,7 +273,7 @@ fn data(map: &Map) -> Option<&MapData> {
 fn encode(instruction: &bpf_insn) -> [u8; 8] {
     let [off0, off1] = instruction.off.to_ne_bytes();
     let [imm0, imm1, imm2, imm3] = instruction.imm.to_ne_bytes();
-    let registers = instruction.src_reg() << 4 | instruction.dst_reg();
+    let registers = (instruction.src_reg() << 4) | instruction.dst_reg();
     [instruction.code, registers, off0, off1, imm0, imm1, imm2, imm3]
 }
 

@@ -95,7 +95,8 @@ pub(super) fn register(lock: &PinnedLock, variant: Variant, model_dir: &Path) ->
 
     let mut state = state(lock)?;
     let count = state.get(&LOCK_COUNT, 0)?;
-    if count == 0 && variant.held != HeldCalls::Accesses {
+    let is_first_lock = count == 0;
+    if is_first_lock && variant.held != HeldCalls::Accesses {
         state.set(LOCK_REFUSES, REFUSE_CLOSED | REFUSE_UNHELD, 0)?;
     }
     state.set(LOCK_COUNT, count + 1, 0)?;
@@ -107,7 +108,8 @@ pub(super) fn register(lock: &PinnedLock, variant: Variant, model_dir: &Path) ->
 pub(super) fn has_files(lock: &PinnedLock) -> Result<bool, MapError> {
     let files = HashMap::<_, LockedFile, Claims>::try_from(pinned(lock, FILES)?)?;
     for entry in &files {
-        if entry?.1.iter().any(|claim| claim.lock == lock.id()) {
+        let (_file, claims) = entry?;
+        if claims.iter().any(|claim| claim.lock == lock.id()) {
             return Ok(true);
         }
     }
