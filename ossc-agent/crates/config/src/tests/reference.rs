@@ -155,8 +155,11 @@ fn documented_variables_match_the_code() {
             && word.contains('_')
             && word.chars().all(|c| c.is_ascii_uppercase() || c.is_ascii_digit() || c == '_')
     };
-    let mut read: BTreeSet<&str> =
-        READERS.iter().flat_map(|code| code.split('"').skip(1).step_by(2)).filter(is_variable).collect();
+    let literals = READERS.iter().flat_map(|code| code.split('"').skip(1).step_by(2));
+    let after_module = READERS.iter().flat_map(|code| code.split("env_vars::").skip(1));
+    let constants =
+        after_module.filter_map(|rest| rest.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_')).next());
+    let mut read: BTreeSet<&str> = literals.chain(constants).filter(is_variable).collect();
     for other in NOT_SETTINGS {
         read.remove(other);
     }
