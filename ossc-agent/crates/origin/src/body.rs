@@ -1,4 +1,6 @@
-//! Receives a range of an object, and lends it out piece by piece.
+//! Receives a range of an object, and passes it to the caller piece by piece.
+//!
+//! Each piece is *lent*: the caller receives a slice of this module's buffer, which is valid until the next call.
 //!
 //! The bytes come from a connection or from a file, and pass through a [`PieceBuffer`]. With plain HTTP, a [`Sink`] can
 //! receive the bytes directly, without a buffer.
@@ -36,8 +38,10 @@ const CHUNKS_TIMEOUT: Duration = Duration::from_millis(50);
 const TERM_BATCH: usize = 256 << 10;
 /// Minimum rate of a body, in bytes per second. Below this rate, another connection is likely to be faster.
 ///
-/// The rate is measured over a waiting time of 1.5 request timeouts. It is far below the lowest bandwidth limit that
-/// OSS lets a user set, 100 KiB/s (`x-oss-traffic-limit`), even if 50 requests share that limit.
+/// The rate is checked each time the waits for the network add up to 1.5 request timeouts.
+///
+/// The lowest bandwidth limit that OSS lets a user set is 100 KiB/s (`x-oss-traffic-limit`). A request reaches this
+/// minimum rate even if 50 requests share that limit.
 const MIN_BYTES_PER_SECOND: u64 = 2 << 10;
 
 /// A response whose head has been received, and whose body is still to come.
@@ -59,7 +63,8 @@ pub(super) struct Received {
     pub(super) term: Option<Box<TermReader>>,
 }
 
-/// Unpacks a body that is a Xet term of the file `key`. Invalid chunks are reported to `xet`.
+/// The state for unpacking a body that is a Xet term. `key` identifies the file that the term belongs to. Invalid
+/// chunks are reported to `xet`.
 pub(super) struct TermReader {
     pub(super) decoder: Decoder,
     pub(super) xet: Arc<Xet>,
@@ -86,6 +91,7 @@ pub struct Body<'a> {
     term: Option<Box<TermReader>>,
     digest: Option<Digest>,
     has_checksums: bool,
+    /// The buffer for bytes that were received but not lent yet.
     pieces: PieceBuffer,
     /// Bytes that were not received yet.
     remaining: u64,
@@ -144,8 +150,9 @@ impl<'a> Body<'a> {
         }
     }
 
-    /// Whether the response included all checksums that the source has. If so, another request would reveal nothing
-    /// more about the object's digest.
+    /// Whether the response included all checksums that the source has.
+    ///
+    /// If so, another request would reveal nothing more about the object's digest.
     #[must_use]
     pub fn has_checksums(&self) -> bool {
         self.has_checksums
@@ -193,8 +200,10 @@ impl<'a> Body<'a> {
         Ok(())
     }
 
-    /// Like [`Self::fill`], but waits only for the first byte, and receives whatever is available. A consumer that
-    /// takes these bytes immediately holds no buffer while it waits.
+    /// Like [`Self::fill`], but waits only for the first byte, and receives whatever is available.
+    ///
+    /// If the consumer takes the bytes immediately after each call, no buffer is occupied during the wait for the
+    /// network.
     pub async fn fill_some(&mut self, max: usize) -> Result<()> {
         let wanted = self.pieces.missing(max, self.remaining);
         if wanted == 0 || !self.pieces.received().is_empty() {
@@ -203,13 +212,14 @@ impl<'a> Body<'a> {
         self.receive(wanted).await.map_err(|error| self.fail(error))
     }
 
-    /// Announces that no call will ask for more than `bytes` at once, so that a small buffer can be used if it is large
-    /// enough.
+    /// Announces that no call will ask for more than `bytes` at once. The body can then use a small buffer, provided
+    /// that `bytes` fit into it.
     pub fn limit_pieces(&mut self, bytes: usize) {
         self.pieces.limit_pieces(bytes);
     }
 
-    /// Whether [`Self::receive_into`] is possible.
+    /// Whether the bytes on the socket are the object's bytes, without any encoding. Only then is
+    /// [`Self::receive_into`] possible.
     #[must_use]
     pub fn is_plain(&self) -> bool {
         self.chunks.is_none() && self.term.is_none() && self.stream.as_ref().is_some_and(Stream::is_plain)
@@ -245,8 +255,8 @@ impl<'a> Body<'a> {
         self.pieces.received()
     }
 
-    /// Returns statistics about what TCP has received since the connection was last sampled. Returns `None` after the
-    /// end of the body.
+    /// Returns the connection's TCP statistics for the time since the previous sample. Returns `None` after the end of
+    /// the body.
     pub fn tcp_sample(&mut self) -> Option<TcpSample> {
         self.stream.as_mut()?.sample()
     }
@@ -262,6 +272,7 @@ impl<'a> Body<'a> {
     async fn receive(&mut self, wanted: usize) -> Result<()> {
         if let Some(file) = &mut self.file {
             let count = file.read(&mut self.pieces, self.remaining).await?;
+            // The two `Ok`s say that the read neither timed out nor failed.
             return self.record(Ok(Ok(count))).map(|_| ());
         }
         if self.term.is_some() {
@@ -337,7 +348,10 @@ impl<'a> Body<'a> {
         waited.map_err(|error| Error::transport(&self.target, "receiving the body", error))
     }
 
-    /// Records received bytes, and returns their number.
+    /// Evaluates the result of one read, updates the counters, and returns the number of bytes.
+    ///
+    /// The outer error of `received` is a timeout, and the inner error is a failed read. This function also fails if
+    /// the body has ended early or is too slow.
     fn record(&mut self, received: Result<io::Result<usize>, Elapsed>) -> Result<usize> {
         let waited = self.waiting_since.take().map_or(Duration::ZERO, |since| since.elapsed());
         let count = match received {
@@ -347,6 +361,7 @@ impl<'a> Body<'a> {
             Err(_) => return Err(self.stalled(0, self.request_timeout)),
         };
 
+        // For a term, `count` is a number of compressed bytes. `unpack` subtracts the unpacked bytes instead.
         if self.term.is_none() {
             self.remaining = self.remaining.saturating_sub(count as u64);
         }
@@ -391,6 +406,7 @@ impl<'a> Body<'a> {
         Error::ShortBody { target: self.target.clone(), missing: self.remaining }
     }
 
+    /// Builds the error for a body that delivered only `bytes` within the time `window`.
     fn stalled(&self, bytes: u64, window: Duration) -> Error {
         Error::Stalled { target: self.target.clone(), bytes, seconds: window.as_secs() }
     }
@@ -410,8 +426,10 @@ impl MinRateCheck {
         Self { window, ..Self::default() }
     }
 
-    /// Records that `bytes` arrived after a wait of `waited`. If this completes a window whose rate was below the
-    /// minimum, returns the number of bytes in that window.
+    /// Records that `bytes` arrived after a wait of `waited`.
+    ///
+    /// When the waits add up to `window`, this function checks the rate and starts a new measurement. If the rate was
+    /// too low, it returns the number of bytes that arrived during the measurement.
     fn record(&mut self, bytes: u64, waited: Duration) -> Option<u64> {
         self.bytes = self.bytes.saturating_add(bytes);
         self.waited = self.waited.saturating_add(waited);

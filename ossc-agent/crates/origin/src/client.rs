@@ -31,7 +31,8 @@ use ossc_telemetry::metrics;
 
 /// A store counts as distant if its listing takes longer than this.
 ///
-/// The connection controller will then use more connections, so the client opens them in advance.
+/// The connection controller, which chooses the number of connections for the download, uses more connections for a
+/// distant store. The client therefore opens them in advance.
 pub const DISTANT_FROM: Duration = ossc_flow::ConnectionController::FIRST_RESPONSE_TIMEOUT;
 
 /// Maximum number of bytes that [`Client::read`] takes from a response at a time.
@@ -56,6 +57,7 @@ impl Client {
         observers: Observers,
     ) -> Result<Self> {
         let mut configs = configs.into_iter().peekable();
+        // All sources share one observer, which uses the network interfaces of the first source.
         let observer = RequestObserver::new(observers, configs.peek().map_or(&[], |config| &config.nics));
         let sources = configs.map(|config| LocatedSource::new(config, Arc::clone(&observer)).map(Arc::new));
         Ok(Self { sources: sources.collect::<Result<_, _>>()?, observer })
@@ -102,7 +104,8 @@ impl Client {
         }
     }
 
-    /// Records that the listing was late, and starts to open `connections` additional connections to each source.
+    /// Records that the listing has taken longer than expected, and starts to open `connections` additional connections
+    /// to each source.
     pub fn on_late_listing(&self, connections: u32) {
         for located in self.sources.iter() {
             if let Some(session) = located.session() {
@@ -259,8 +262,8 @@ impl Client {
     /// An empty result is an error. Archived objects and skipped objects are logged.
     ///
     /// During the listing, the client opens connections to each source, so that the first requests for data need not
-    /// wait for handshakes. It opens the minimum of `connections` immediately, and the maximum if the store turns out
-    /// to be distant.
+    /// wait for handshakes. `connections` gives two numbers: the client opens the lower number immediately, and goes up
+    /// to the higher number if the store turns out to be distant.
     pub async fn list_and_connect(&self, connections: RangeInclusive<u32>) -> Result<Listing> {
         let listing = self.list_sources(connections).await?;
         let archived = &listing.archived;
@@ -288,6 +291,8 @@ impl Client {
             self.sources.iter().map(|source| list_source(source, near, distant)).collect();
 
         let mut merged = Listing::default();
+        // The listings arrive in the order of the sources. `(0..)` makes `index` an integer of the type that `SourceId`
+        // holds.
         for index in (0..).take(self.sources.len()) {
             let (listed, excluded) = listings.try_next().await?.unwrap_or_default();
             let with_source = |object| Object { source: SourceId(index), ..object };
@@ -304,6 +309,7 @@ impl Client {
         let objects = &mut merged.objects;
         if self.sources.len() > 1 {
             objects.sort_by(|a, b| a.name.cmp(&b.name));
+            // Several sources may contain the same empty folder, whose name ends with a slash. Keep it only once.
             objects.dedup_by(|a, b| a.name == b.name && a.name.ends_with('/'));
         }
 
@@ -329,8 +335,9 @@ impl Client {
         only.ok_or_else(|| Error::NoObject { target: "the model".to_owned() })
     }
 
-    /// Requests the repository from a hub once, and returns the error if the hub is limiting requests. A listing would
-    /// wait instead of reporting that error.
+    /// Sends a single request for the repository to a hub, and returns the error if the hub is limiting requests.
+    ///
+    /// A listing cannot serve as this check, because it waits for the limit to end instead of reporting it.
     pub async fn probe_rate_limit(&self) -> Result<()> {
         let Ok(source) = self.source() else { return Ok(()) };
         source.probe_rate_limit().await
@@ -393,6 +400,7 @@ async fn list_source(located: &Arc<LocatedSource>, near: u32, distant: u32) -> R
     });
 
     located.locate_once().await;
+    // If the source turned out to be at another server, the connections that were opened above are useless.
     if server() != assumed {
         connect_ahead(located, distant);
     }

@@ -2,8 +2,8 @@
 //!
 //! Stores and STS (the service that issues temporary keys) check signatures and the expiry of credentials against their
 //! own clocks. They reject a request whose time is off by several minutes (`RequestTimeTooSkewed`). The `Date` header
-//! of that response reveals the offset, which all later requests of the client apply. The machine's own clock is never
-//! changed.
+//! of that response reveals the offset. The client adds this offset to the time in all later requests. The machine's
+//! own clock is never changed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -69,7 +69,7 @@ pub(crate) fn format_time(time: SystemTime) -> String {
     format!("{:.0}", Timestamp::try_from(time).unwrap_or_default())
 }
 
-/// Whole seconds from `own` to `server`.
+/// Returns by how many whole seconds `server` is ahead of `own`. The result is negative if `server` is behind.
 pub(super) fn clock_offset_seconds(server: SystemTime, own: SystemTime) -> i64 {
     SignedDuration::system_until(own, server).unwrap_or_default().as_secs()
 }

@@ -44,8 +44,8 @@ pub struct Kind {
     pub noun: &'static str,
     /// What messages call a URL of this kind.
     pub url_noun: &'static str,
-    /// The environment variables that this kind's own clients read, each with the key of the configuration file that it
-    /// overrides.
+    /// The environment variables that the store's usual clients read. Each variable is paired with a key of ossc's
+    /// configuration file, and overrides that key.
     ///
     /// If several variables override one key, the last variable wins. No other kind sees these variables, so that the
     /// keys and endpoints of one cloud are never used for another cloud.
@@ -160,7 +160,7 @@ pub struct Config {
     pub ca_file: Option<PathBuf>,
     /// Source of the access keys.
     pub credentials: CredentialSource,
-    /// The rights with which a directory is read.
+    /// For a directory source: as which user it is read, and which paths may be read.
     pub access: DirectoryAccess,
     /// How long the server may stay silent before a request fails, both before the response head and within the body.
     ///
@@ -179,6 +179,7 @@ impl Config {
     pub fn url(&self) -> String {
         let scheme = self.provider().scheme;
         let prefix = &self.prefix;
+        // A generation identifies one version of an object in Google Cloud Storage.
         match self.query.iter().find(|(name, _)| *name == "generation") {
             Some((_, generation)) => format!("{scheme}://{}/{prefix}#{generation}", self.bucket),
             None => format!("{scheme}://{}/{prefix}", self.bucket_with_revision()),
@@ -203,7 +204,7 @@ impl Config {
 
     /// An id of the bucket that is unique across all kinds of stores. For OSS, the id is the bucket's name.
     ///
-    /// Nodes with the same id compute the same checksums of blocks.
+    /// The id begins with the provider's prefix, so nodes with the same id use the same checksum algorithm for blocks.
     #[must_use]
     pub fn bucket_id(&self) -> String {
         // The id of a directory omits its path, because nodes may mount the same network share at different paths.

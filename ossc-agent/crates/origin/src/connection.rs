@@ -4,10 +4,10 @@
 //! the request head and parses the response head without an HTTP library, so that the body can go straight from the
 //! socket into a reusable buffer (`body`).
 //!
-//! `get` makes one attempt. It resends the request only after a fault that it can correct, and only once for each
-//! fault. These faults are an idle connection that the server has closed, clock skew, a wrong region, expired keys and
-//! an expired presigned address. After any other failure, the connection is closed, and the next `get` opens a new
-//! connection.
+//! `get` leaves retries to its caller. It resends the request only after a fault that it can correct itself, and only
+//! once for each fault. These faults are an idle connection that the server has closed, clock skew, a wrong region,
+//! expired keys and an expired presigned address. After any other failure, the connection is closed, and the next `get`
+//! opens a new connection.
 //!
 //! A *hub* is a model registry such as Hugging Face. It redirects the request for a file to a presigned address in its
 //! *storage*, and that address becomes the file's *route*. *Xet* is the storage system of Hugging Face, which serves a
@@ -45,8 +45,9 @@ use ossc_http::with_timeout;
 /// The hub's storage responds with status 400 for files of about 400 GB and more
 /// (github.com/huggingface/huggingface_hub/issues/4330).
 const MAX_HUB_HTTP_BYTES: u64 = 50_000_000_000;
-/// Size in bytes of the largest object that is downloaded anew for each range, if the server ignores the `Range`
-/// header.
+/// Maximum size in bytes of an object that can be read in ranges from a server that ignores `Range`.
+///
+/// Such a server sends the whole object in response to every request, which is affordable only for a small object.
 const MAX_REPEATED_BYTES: u64 = 4 << 20;
 /// Maximum number of bytes to read of an error document. The error documents of OSS have about 1 KiB.
 const MAX_ERROR_BODY: u64 = 64 << 10;
@@ -57,6 +58,7 @@ pub struct Connection {
     sources: Sources,
     /// The source of the object that was requested last.
     source: SourceId,
+    /// The network interface to connect from, if the caller chose one.
     nic: Option<Nic>,
     /// The open socket between two requests. `None` during a request.
     idle: Option<Stream>,
@@ -69,6 +71,9 @@ pub struct Connection {
     /// See [`Self::accept_term`].
     accepts_term: bool,
     /// Whether `idle` and `server` currently belong to requests for Xet terms, rather than to plain requests.
+    ///
+    /// The connection keeps a socket for each of these two kinds of request. The socket of the kind that is not in use
+    /// waits in `other_idle`.
     is_for_terms: bool,
     /// The idle socket for the other kind of request.
     other_idle: Option<Stream>,
@@ -86,9 +91,12 @@ struct Get<'a> {
     range: ByteRange,
     /// URL of the object, for messages.
     target: &'a str,
+    /// Whether the request asks for the whole object, and which extra headers it carries.
     form: Form,
     recovery: AuthRecovery,
+    /// Number of redirects that were followed so far.
     redirects: u32,
+    /// Whether the request was already resent because a presigned address was refused.
     has_renewed_route: bool,
     accepts_whole: bool,
 }
@@ -103,6 +111,7 @@ impl Connection {
     /// whether connecting succeeded.
     pub async fn open(&mut self, object: &Object) -> bool {
         let Ok(located) = source_of(&self.sources, object) else { return false };
+        // A source without a session is a directory, which needs no connection.
         let Some(session) = located.session() else { return true };
         let to = session.endpoint.authority();
         self.idle = session.dialer.connect_anew(to, self.nic.as_ref()).await.ok();
@@ -114,9 +123,11 @@ impl Connection {
 
     /// Gives the idle socket to the shared pool if other requests need it. Returns whether the socket was given away.
     ///
-    /// This happens only while connections are scarce, as they are behind a NAT that is full. Other requests need the
-    /// socket if an attempt to connect is overdue, or if `is_sharing` is true. The caller sets `is_sharing` if it
-    /// shares the network path with requests that it cannot see.
+    /// The socket is given away only while new connections are hard to open, for example behind a NAT whose table is
+    /// full. An overdue attempt to connect then shows that another request needs the socket.
+    ///
+    /// The caller sets `is_sharing` if it shares the network path with requests whose attempts it cannot see. Those
+    /// requests are assumed to need the socket.
     pub fn release_if_scarce(&mut self, is_sharing: bool) -> bool {
         let session = self.sources.get(usize::from(self.source.0)).and_then(|located| located.session());
         let (Some(session), Some(to)) = (session, self.server.as_ref()) else { return false };
@@ -156,9 +167,9 @@ impl Connection {
 
     /// Requests `range` of `object` at its listed version.
     ///
-    /// Returns as soon as the response head has arrived and its start, end, total size and ETag are verified. This
-    /// function makes one attempt, apart from the faults that it corrects (see the header of this file). If the future
-    /// is dropped, the connection is closed, and the next call opens a new connection.
+    /// Returns as soon as the response head has arrived and is verified: the range, the object's size and the ETag must
+    /// be as expected. This function makes one attempt, apart from the faults that it corrects (see the header of this
+    /// file). If the future is dropped, the connection is closed, and the next call opens a new connection.
     ///
     /// If the file is stored in Xet, the body may end before the range does.
     pub async fn get<'a>(&'a mut self, object: &Object, range: ByteRange) -> Result<Body<'a>> {
@@ -225,6 +236,7 @@ impl Connection {
         };
 
         let response = self.attempt_with_recovery(&mut get).await?;
+        // The form has changed only if the store rejected the headers that ask for checksums.
         if get.form != form {
             source.on_refused_headers();
         }
@@ -237,6 +249,7 @@ impl Connection {
         loop {
             let error = match self.attempt(get).await {
                 Ok(Some(response)) => return Ok(response),
+                // The route has changed, so send the request to the new address.
                 Ok(None) => continue,
                 Err(error) => error,
             };
@@ -282,6 +295,7 @@ impl Connection {
         };
 
         if !source.needs_digest_request() {
+            // This source sends the digest with the response to any ranged GET, so request only the first byte.
             return match self.get(object, ByteRange::new(0, 1)).await {
                 Err(Error::NoRanges { .. }) => Ok(None),
                 body => Ok(body?.object_digest().cloned()),
@@ -313,6 +327,8 @@ impl Connection {
         if current.etag != get.object.etag {
             return Err(get.session.changed(get.object, &current));
         }
+        // The comparison above ignores weakness and letter case, while this one compares the exact text. If the request
+        // already carried that text, resending it cannot help.
         if self.signed_head.as_ref().is_none_or(|sent| sent.etag.as_str() == current.etag.as_str()) {
             return Err(error);
         }
@@ -351,6 +367,7 @@ impl Connection {
         let (head, body, mut observed) = self.finish_error_response(response, session.request_timeout).await;
         let mut error = get.parse_error(&head, body, route.as_deref(), is_signed);
 
+        // Only a request that has a route, and so goes to a hub or a registry, follows redirects.
         if let (Some(route), Some(location), 300..400) = (&route, &head.location, head.status) {
             get.follow_redirect(route, location.expose())?;
             if get.redirects <= MAX_REDIRECTS {
@@ -443,6 +460,7 @@ impl Connection {
 
         self.server = Some(to.clone());
         let mut observed = session.dialer.observer.start(info);
+        // For a connection to a hub's storage, also tell the dialer which hub the storage belongs to.
         let hub = match route {
             Some(route) if !route.is_at_hub => Some(session.endpoint.authority()),
             _ => None,
@@ -529,8 +547,9 @@ impl Get<'_> {
             return true;
         }
 
-        // The hub has only just issued this address, so the refusal counts as an outage. The exceptions are a refusal
-        // by the proxy, and a 401 from the hub itself, which means that the token must be renewed.
+        // This is the second refusal. The hub has only just issued this address, so the address cannot have expired,
+        // and the refusal counts as an outage. There are two exceptions: a refusal by the proxy, and a 401 from the hub
+        // itself. That 401 means that the token must be renewed.
         let is_token_rejected = !is_in_storage && error.status == 401;
         error.is_outage = !is_token_rejected && !error.is_from_proxy();
         false
@@ -550,6 +569,7 @@ impl Get<'_> {
         if !head.is_chunked() && stream.received.len() as u64 > length {
             return Err(Error::protocol(target, "the response is longer than the requested range"));
         }
+        // If the body is exactly the range, there is nothing to skip. Otherwise the body is the whole object.
         if length == range.len() {
             return Ok(());
         }

@@ -1,7 +1,7 @@
 //! Server, addressing style and region of a bucket or repository.
 //!
 //! Each kind of source converts the user's endpoint setting into an [`Endpoint`] before anything is sent. If a response
-//! shows that the address or the region is wrong, each can be corrected once. This module does no I/O.
+//! shows that the address or the region is wrong, the client can correct each of them once. This module does no I/O.
 
 use std::sync::{Arc, OnceLock};
 
@@ -43,6 +43,7 @@ pub(crate) struct Endpoint {
     pub(crate) may_use_path_style: bool,
     /// Returns the host name for another region, if the name contains the region.
     pub(crate) host_in_region: fn(host: &str, region: &str) -> Option<String>,
+    /// The address that follows from the settings.
     address: Address,
     /// The corrected address, which replaces `address` once the client has found that `address` is wrong.
     found_address: OnceLock<Address>,
@@ -127,11 +128,14 @@ impl Endpoint {
             return false;
         }
 
+        // The first region goes into `region`, and a later, different region goes into `corrected_region`. `set` fails
+        // if the cell already has a value.
         let had_region = self.region.set(region.to_owned()).is_err();
         if had_region && self.region() != Some(region) {
             self.corrected_region.get_or_init(|| region.to_owned());
         }
 
+        // If the host name contains the region, as at AWS, also switch to the host of the new region.
         let style = self.address.style;
         if style != AddressingStyle::Cname
             && let Some(host) = (self.host_in_region)(&self.server.host, region)

@@ -109,7 +109,8 @@ impl Error {
         Self::Protocol { target: target.to_owned(), reason: reason.into() }
     }
 
-    /// Builds the error for a response with another ETag. `looks_same` means that size and time match the listing.
+    /// Builds the error for a response with another ETag. `looks_same` means that the object's size and modification
+    /// time still match the listing.
     pub(super) fn changed(target: &str, expected: &ETag, found: &ETag, looks_same: bool) -> Self {
         let (cause, advice) = if looks_same {
             let cause = "its size and time are unchanged, so the store or a cache in front of it sends other ETags \
@@ -220,6 +221,7 @@ fn hint(target: &str) -> &'static str {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("no credentials from {origin}: {reason}")]
 pub struct CredentialsError {
+    /// The name of the credential source that failed.
     origin: String,
     pub(crate) reason: String,
     reaction: Reaction,
@@ -239,13 +241,16 @@ impl CredentialsError {
         Self::new(Reaction::Refuse, reason)
     }
 
-    /// Sets the name of the credential source. If the error already names a source on which this source depends, that
-    /// name is kept.
+    /// Sets the name of the credential source. If the error already has a name, that name is kept. This happens if one
+    /// source takes its keys from another source, and that other source has failed.
     pub(crate) fn with_origin(self, origin: String) -> Self {
         if self.origin.is_empty() { Self { origin, ..self } } else { self }
     }
 
-    /// Marks a temporary failure as an outage of the server `store`. This is for stores that issue their own tokens.
+    /// Marks a temporary failure as an outage of the server `store`.
+    ///
+    /// A container registry issues its own tokens. If the request for a token fails temporarily, the registry is down,
+    /// and the credentials are not at fault.
     pub(crate) fn blame_store(self, store: String) -> Self {
         if self.reaction == Reaction::Retry {
             Self { origin: store, is_store_down: true, ..self }

@@ -28,8 +28,8 @@ const CRC64_HEADERS: [&str; 2] = ["x-oss-hash-crc64ecma", "x-cos-hash-crc64ecma"
 pub(crate) const OBJECT_TYPE_HEADER: &str = "x-oss-object-type";
 /// The object type of a symbolic link.
 ///
-/// The size, version and storage class in such a response describe the link's target. All other headers describe the
-/// link itself (help.aliyun.com "HeadObject"), so the checksum cannot verify the target's bytes.
+/// In the response for a link, the size, version and storage class describe the link's target. All other headers
+/// describe the link itself (help.aliyun.com "HeadObject"), so the checksum cannot verify the target's bytes.
 pub(crate) const SYMLINK: &str = "Symlink";
 
 /// Finds the value of a response header by its name in lower case.
@@ -38,8 +38,10 @@ pub(crate) type HeaderLookup<'a> = &'a dyn Fn(&str) -> Option<&'a str>;
 /// Which parts of a multipart upload to query for their sizes. Each part takes one request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ask {
-    /// Query the first and the last part. Query the other parts only if these two show that the parts differ in size.
+    /// Query the first and the last part. Query the other parts only if the object's size shows that they cannot all
+    /// have the size of the first part.
     FirstAndLast,
+    /// Query every part.
     All,
 }
 
@@ -68,12 +70,13 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
     /// Lists the objects at the prefix of the session, in key order.
     async fn list(&self, filter: &ObjectFilter) -> Result<Selection>;
 
-    /// What the last listing has pinned, for [`Self::restore_version`] of another client.
+    /// Returns what identifies the version that was last listed, such as a commit. Another client can pass the result
+    /// to [`Self::restore_version`].
     fn save_version(&self) -> SavedVersion {
         SavedVersion::ETags
     }
 
-    /// Pins the version that another client has listed.
+    /// Makes all later requests use the version that another client has listed.
     fn restore_version(&self, _: SavedVersion) {}
 
     /// Fails if the last listing showed that this source only adds files to a base model that is stored elsewhere.
@@ -100,7 +103,8 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
     /// Called if a GET of a whole object succeeded only without the headers from `get_headers`.
     fn on_refused_headers(&self) {}
 
-    /// Whether digests come only with a HEAD, or with a GET that has no range.
+    /// Whether the response to a ranged GET lacks the digest. The digest then requires a HEAD, or a GET without a
+    /// range.
     fn needs_digest_request(&self) -> bool {
         false
     }
@@ -136,8 +140,9 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
         Ok(None)
     }
 
-    /// Returns the Xet storage (of Hugging Face) that holds an object. While the object's route is unknown, returns the
-    /// storage that holds other objects of this source.
+    /// Returns the Xet storage (of Hugging Face) that holds an object. Before the hub was asked for the object's
+    /// address, it is unknown whether the object is in Xet. This function then returns the storage if other objects of
+    /// this source are in it.
     fn xet(&self, _: &Object) -> Option<Arc<Xet>> {
         None
     }

@@ -1,4 +1,7 @@
 //! A source whose region and addressing style are discovered once, before its first request.
+//!
+//! This discovery is called *locating* the source. The addressing style says whether a request names the bucket in the
+//! host name or in the path.
 
 use std::sync::Arc;
 
@@ -21,6 +24,7 @@ pub(crate) struct LocatedSource {
     pub(crate) prefix: String,
     /// Selects the objects to list.
     pub(crate) filter: ObjectFilter,
+    /// This cell is filled once the discovery has succeeded. Concurrent callers wait on it for the same discovery.
     is_located: OnceCell<()>,
 }
 
@@ -38,12 +42,12 @@ impl LocatedSource {
         })
     }
 
-    /// The session with its server, if it has one.
+    /// Returns the session with the source's server, or `None` if the source is a directory.
     pub(crate) fn session(&self) -> Option<&Session> {
         Some(self.source.http()?.session())
     }
 
-    /// What the requests so far have found out about the source.
+    /// Returns what this client has learned about the source so far, such as its region and its listed version.
     pub(crate) fn save(&self) -> SavedSource {
         let source = match &self.source {
             Source::Http(source) => source,

@@ -11,8 +11,8 @@ pub(crate) struct Provider {
     pub(crate) name: &'static str,
     /// Scheme of the URLs of its objects.
     pub(crate) scheme: &'static str,
-    /// The prefix of the bucket ids that peers and manifests compare. Released versions use these ids, so the prefix
-    /// must never change.
+    /// The text that `Config::bucket_id` puts in front of a bucket's name. Other nodes and stored manifests use these
+    /// ids to recognize the bucket. Released versions use them too, so the prefix must never change.
     pub(crate) id_prefix: &'static str,
     /// The polynomial for the checksums of blocks. If the provider computes a CRC-64 of its objects, this is the same
     /// polynomial.

@@ -30,14 +30,14 @@ pub(super) struct ResponseHead {
     pub(super) keep_alive: bool,
     /// `Transfer-Encoding`.
     transfer_encoding: Option<String>,
-    /// The object is stored with gzip encoding. With status 200, this means that the store decompressed it
-    /// (cloud.google.com "Transcoding of gzip-compressed files").
+    /// Whether Google Cloud Storage stores the object with gzip encoding. If it does and the status is 200, the store
+    /// has decompressed the object (cloud.google.com "Transcoding of gzip-compressed files").
     is_stored_as_gzip: bool,
     content_range: Option<String>,
     etag: Option<String>,
     /// The `Location` header, which says where a model hub stores the file. A presigned address is a secret.
     pub(super) location: Option<Secret>,
-    /// The body is compressed.
+    /// Whether the response has a `Content-Encoding` other than `identity`, such as gzip.
     is_encoded: bool,
 }
 
@@ -103,6 +103,7 @@ impl ResponseHead {
             }
             "connection" => {
                 let has = |token: &str| value.split(',').any(|part| part.trim().eq_ignore_ascii_case(token));
+                // `keep_alive` starts as the protocol's default: true for HTTP/1.1, and false for HTTP/1.0.
                 self.keep_alive = !has("close") && (self.keep_alive || has("keep-alive"));
             }
             "content-range" => self.content_range = Some(value.to_owned()),
@@ -125,7 +126,8 @@ impl ResponseHead {
         self.others.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
     }
 
-    /// Whether the body is the whole object. Some servers send a range with status 200 (`rclone serve s3`).
+    /// Whether the body is the whole object. Status 200 alone does not prove this, because some servers (`rclone serve
+    /// s3`) send a range with status 200 and a `Content-Range`.
     pub(super) fn is_whole(&self) -> bool {
         self.status == 200 && self.content_range.is_none()
     }
@@ -166,8 +168,9 @@ impl ResponseHead {
     /// A `Content-Encoding` is accepted, because it is only metadata that was stored with the object. The range, the
     /// size and the version prove that the bytes are the stored bytes.
     ///
-    /// For a file on a model hub, the ETag is compared with `pin`, which holds the ETag of the first response. For such
-    /// a file, a response without an ETag is accepted, because mirrors send none, and the URL identifies the version.
+    /// For a file on a model hub, the ETag is compared with `pin`, which holds the ETag of the first response. Such a
+    /// response may also lack an ETag, as the responses of mirrors do. This is safe, because the URL already identifies
+    /// the version.
     ///
     /// A server that ignores `Range` sends the whole object. Such a response is checked against the whole object
     /// instead of the range.

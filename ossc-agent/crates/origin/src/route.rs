@@ -19,7 +19,8 @@ use ossc_http::uri;
 pub(crate) const MAX_REDIRECTS: u32 = 5;
 /// How long a signed address is used if it does not say when it expires.
 const DEFAULT_LIFETIME: Duration = Duration::from_secs(10 * 60);
-/// Minimum time for which an address is used. It prevents constant requests for new addresses if a clock is wrong.
+/// Minimum time for which an address is used. If a clock is wrong, every new address may seem to have expired already.
+/// Without this minimum, each request would then ask for a new address.
 const MIN_LIFETIME: Duration = Duration::from_secs(10);
 
 /// Where to request the bytes of a file.
@@ -35,7 +36,8 @@ pub(crate) struct Route {
     pub(crate) is_from_redirect: bool,
     /// When to stop using the address. If this is `None`, the address is used until the server refuses it.
     until: Option<Instant>,
-    /// The ETag of the first response, which later responses must match. It differs from the ETag in the listing.
+    /// The ETag of the first response, which "pins" the version: later responses must have the same ETag. The listing's
+    /// ETag cannot be used for this check, because the responses carry a different ETag.
     pub(crate) pin: Arc<OnceLock<ETag>>,
 }
 
@@ -52,8 +54,8 @@ impl Route {
         }
     }
 
-    /// Parses the `Location` header of a response from the server `from`. An error does not quote the header, which may
-    /// be secret.
+    /// Parses the `Location` header of a response from the server `from`. `hub` is the hub's own server. An error does
+    /// not quote the header, which may be secret.
     pub(crate) fn parse(
         location: &str,
         from: &Authority,
@@ -116,7 +118,7 @@ pub(crate) struct Routes {
     files: Mutex<HashMap<String, Arc<FileRoute>>>,
 }
 
-/// Where a file is, as far as it is known.
+/// The current address of one file, and what else the hub has revealed about the file.
 #[derive(Debug, Default)]
 pub(crate) struct FileRoute {
     current: Mutex<Option<Arc<Route>>>,
@@ -143,7 +145,9 @@ impl FileRoute {
         lock(&self.current).clone().filter(|route| !route.has_expired())
     }
 
+    /// Makes `route` the file's current address, and returns it.
     pub(crate) fn set(&self, route: Route) -> Arc<Route> {
+        // If the file may change, all its addresses share one pinned ETag. Otherwise each address pins its own.
         let route = Route { pin: self.pin.clone().unwrap_or_default(), ..route };
         Arc::clone(lock(&self.current).insert(route.into()))
     }

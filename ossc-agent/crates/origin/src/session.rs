@@ -1,7 +1,8 @@
 //! Signed requests to one source, for listings and metadata, with their retries.
 //!
 //! All connections to a source share its session. `AuthRecovery` corrects clock skew and a wrong region, and renews
-//! rejected credentials, each once per request. Requests for object data use `AuthRecovery` too.
+//! rejected credentials. It makes each correction at most once before the request counts as failed. Requests for object
+//! data use `AuthRecovery` too.
 //!
 //! A *hub* is a model registry such as Hugging Face, which may redirect a request to its *storage*.
 
@@ -61,7 +62,7 @@ pub(crate) trait Signer: Debug + Send + Sync {
         Ok(target.to_owned())
     }
 
-    /// Returns hints about the settings that probably cause this error, and what to write instead.
+    /// Returns hints for this error. Each hint names a setting that is probably wrong, and says how to correct it.
     fn wrong_settings(&self, _: &Endpoint, _: &ServiceError, _is_signed: bool) -> Vec<String> {
         Vec::new()
     }
@@ -73,6 +74,7 @@ pub(crate) struct Session {
     pub(crate) endpoint: Endpoint,
     /// The proxy from the settings, as opposed to a proxy from the environment variables.
     pub(crate) proxy: Option<Arc<Proxy>>,
+    /// The part of the source's URL that selects its objects: a common prefix of their keys, or the key of one object.
     pub(crate) prefix: String,
     /// Query parameters that are added to every request.
     pub(crate) query: Vec<(&'static str, String)>,
@@ -169,6 +171,8 @@ impl Session {
 
         // Azure also uses status 409 and `ResourceNotFound` to refuse an anonymous request.
         let is_private = matches!(error.status, 401 | 403 | 409) || error.code == "ResourceNotFound";
+        // `keys` names the settings that hold this provider's credentials. An error from the proxy says nothing about
+        // these credentials, so it receives no further advice.
         let advice = match self.endpoint.provider.keys {
             _ if error.is_from_proxy() => return error,
             Some(keys) if !is_signed && is_private => format!("the request was anonymous: set {keys}"),
@@ -183,12 +187,16 @@ impl Session {
 
     /// Builds the error for an object whose ETag changed.
     pub(crate) fn changed(&self, listed: &Object, current: &Object) -> Error {
+        // With the same size and modification time, only the ETag suggests that the object has changed.
         let looks_same = listed.size == current.size && is_same_second(listed.modified, current.modified);
         Error::changed(&self.object_url(&listed.key), &listed.etag, &current.etag, looks_same)
     }
 
     /// Returns the name of an object relative to the prefix. If the prefix is the object's own key, returns the last
     /// component of the key.
+    ///
+    /// For example, the key `m/a/b.bin` has the name `a/b.bin` under the prefix `m` or `m/`, and the name `b.bin` under
+    /// the prefix `m/a/b.bin`.
     pub(crate) fn name<'a>(&self, key: &'a str) -> &'a str {
         let prefix = self.prefix.as_str();
         let below = key.strip_prefix(prefix);
@@ -214,6 +222,8 @@ impl Session {
         let unusable = |reason| format!("it redirects to an unusable address: {reason}");
         let mut route =
             Route::parse(location, from, self.endpoint.authority(), self.clock.now()).map_err(unusable)?;
+        // A proxy from the settings applies to every server. Without one, the environment variables decide separately
+        // for each host, so the storage may need another proxy than the hub.
         if self.proxy.is_none() && !route.is_at_hub {
             route.server = self.dialer.proxies.apply(route.server);
         }
@@ -234,6 +244,7 @@ impl Session {
                  hint: with a token, the server allows more requests"
             );
         }
+        // Never shorten a pause that is already in effect.
         *until = (*until).max(Some(now + wait));
     }
 
@@ -242,7 +253,7 @@ impl Session {
         let until = *lock(&self.paused_until);
         let wait = until.map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()));
         if !wait.is_zero() {
-            // Add jitter, because other requests wait for the same moment.
+            // Wait up to 10 % longer at random, so that the waiting requests do not all resume at the same moment.
             tokio::time::sleep(wait.mul_f64(1.0 + fastrand::f64() / 10.0)).await;
         }
     }
@@ -283,13 +294,13 @@ impl Session {
                 "a listing or metadata request failed; retrying"
             );
             tokio::time::sleep(wait).await;
-            // Allow the next attempt to recover again. Otherwise a single server with a wrong clock could make all
-            // later attempts fail.
+            // Allow the next attempt to make its corrections again. Otherwise, if one of the store's servers had a
+            // wrong clock, the session would keep that server's time, and all later attempts could fail.
             recovery = AuthRecovery::default();
         }
     }
 
-    /// Sends a request once.
+    /// Sends a request once. `attempt` is the number of this attempt for the audit log, counted from 1.
     pub(crate) async fn attempt(
         &self,
         request: &ControlRequest<'_>,
@@ -426,13 +437,15 @@ impl ControlRequest<'_> {
     }
 }
 
-/// Corrects clock skew and a wrong region, and renews rejected credentials. Each correction is made at most once per
-/// attempt of a request.
+/// Corrects clock skew and a wrong region, and renews rejected credentials.
+///
+/// One value of this type makes each correction at most once. A caller that retries after a delay starts with a new
+/// value.
 #[derive(Debug, Default)]
 pub(crate) struct AuthRecovery {
     /// Credentials of the last attempt.
     pub(crate) last_credentials: Option<Arc<Credentials>>,
-    /// Number of rate-limit responses from a hub.
+    /// How often the request has already waited for a hub's rate limit.
     waits: u32,
     has_corrected_clock: bool,
     has_corrected_region: bool,
@@ -493,8 +506,10 @@ impl AuthRecovery {
     }
 }
 
-/// The delays after transport errors and 5xx statuses. As in the OSS SDKs v2, they start at 0.2 s and double up to 20
-/// s, with full jitter.
+/// The delays after transport errors and 5xx statuses.
+///
+/// As in the OSS SDKs v2, each delay is a random time between zero and a limit. The limit starts at 0.2 s, and doubles
+/// with each retry until it reaches 20 s.
 const TRANSIENT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(20));
 /// Maximum number of retries after transport errors and 5xx statuses. The OSS SDKs retry only twice, but here the whole
 /// download depends on the listing.

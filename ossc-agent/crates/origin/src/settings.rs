@@ -1,4 +1,4 @@
-//! Variables and settings from which a kind of source chooses its endpoint and credentials.
+//! The environment variables and settings that determine a source's endpoint and credentials.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,10 +22,10 @@ pub trait Variables {
     /// Returns the variable's value without quotes and comments, or `None` if the value is empty.
     fn get(&self, name: &str) -> Option<&str>;
 
-    /// Converts `given`, the value that the user wrote for the setting `name`, into the path that the user means.
+    /// Interprets `given` as a path. `given` is the value that the user wrote for the setting `name`.
     fn path(&self, name: &'static str, given: &Path) -> Result<PathBuf, SettingError>;
 
-    /// The variable as a truth value.
+    /// Parses the variable as a boolean. Returns `None` if the variable is not set, or is not a boolean.
     fn get_bool(&self, name: &str) -> Option<bool> {
         self.get(name).and_then(parse_bool)
     }
@@ -47,12 +47,12 @@ pub enum SettingError {
 }
 
 impl SettingError {
-    /// The error for a chosen source of credentials whose environment variables are not set.
+    /// Builds the error for the case that `--credentials` selects a source, but the variables `env` are not set.
     pub(crate) fn no_credentials(what: &'static str, env: &'static str) -> Self {
         Self::Missing { what, flag: "--credentials with another source", env, key: "credentials" }
     }
 
-    /// A wrong `value` of the setting `name`, and what to write instead.
+    /// Builds the error for a wrong `value` of the setting `name`. `wanted` says what to write instead.
     pub fn invalid(name: &'static str, value: &str, wanted: impl Into<String>) -> Self {
         Self::InvalidValue { name, value: value.to_owned(), wanted: wanted.into() }
     }
@@ -116,6 +116,7 @@ impl<'a> Settings<'a> {
         let find = |name: &str| {
             [name.to_ascii_lowercase(), name.to_owned()].into_iter().find(|name| env.get_raw(name).is_some())
         };
+        // Returns the variable's value, and the spelling of its name that was found.
         let value = |name: &str| find(name).and_then(|name| Some((env.get(&name)?, name)));
 
         let [http, https] = ["HTTP_PROXY", "HTTPS_PROXY"].map(|name| {

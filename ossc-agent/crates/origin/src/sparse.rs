@@ -11,7 +11,7 @@ use std::ops::Range;
 
 use tar::{Entry, EntryType};
 
-/// In version 1.0, the map of data regions is padded to a multiple of this size.
+/// Size of a tar block. In version 1.0, the map of data regions is padded to a multiple of this size.
 const RECORD_BYTES: u64 = 512;
 /// Maximum number of data regions in one file. The map of the regions is kept in memory, where this many regions take
 /// 16 MiB.
@@ -32,7 +32,7 @@ pub struct SparseFile {
 }
 
 impl SparseFile {
-    /// The sparse file that an entry stands for, if any. Reads none of its data.
+    /// Returns the sparse file that an entry describes, or `None` for any other entry. Reads none of the entry's data.
     ///
     /// # Errors
     /// If its records are damaged, or of an unknown version.
@@ -46,8 +46,8 @@ impl SparseFile {
         let mut map = Vec::new();
         let mut is_sparse = false;
         let mut version = (0, 0);
-        // Skip records that the crate `tar` cannot parse. It fails on a record that contains a line break, as an
-        // extended attribute may.
+        // The first `flatten` handles an entry without PAX records. The second skips records that the crate `tar`
+        // cannot parse. That crate fails on a record with a line break, which an extended attribute may contain.
         for record in entry.pax_extensions()?.into_iter().flatten().flatten() {
             let Some(key) = record.key_bytes().strip_prefix(b"GNU.sparse.") else { continue };
             let value = record.value_bytes();
@@ -57,6 +57,8 @@ impl SparseFile {
                 b"size" | b"realsize" => size = Some(number(value)?),
                 b"major" => version.0 = number(value)?,
                 b"minor" => version.1 = number(value)?,
+                // Version 0.0 has one record for each offset and each length. Version 0.1 has a single record with all
+                // these numbers, separated by commas.
                 b"offset" | b"numbytes" | b"map" if !value.is_empty() => {
                     for digits in value.split(|byte| *byte == b',') {
                         map.push(number(digits)?);
@@ -89,8 +91,8 @@ impl SparseFile {
     /// Returns a reader of the whole file, with zeros for its holes. `data` reads the entry's contents, which are
     /// `stored` bytes long.
     ///
-    /// # Errors
-    /// If the map does not fit the size of the file, or that of the entry.
+    /// # Errors If the regions overlap or extend beyond the file's size, or if their lengths do not add up to the
+    /// entry's data.
     pub fn expand(self, data: impl Read, stored: u64) -> io::Result<impl Read> {
         let mut data = data.take(stored);
         let map = match self.map {
@@ -100,6 +102,7 @@ impl SparseFile {
 
         let (pairs, rest) = map.as_chunks();
         let mut regions = Vec::new();
+        // The end of the previous region. The next region must not begin before it.
         let mut end = 0;
         for &[offset, length] in pairs {
             let stop = offset.checked_add(length).filter(|stop| offset >= end && *stop <= self.size);
@@ -107,6 +110,7 @@ impl SparseFile {
             regions.push(offset..end);
         }
 
+        // `data.limit()` is the number of bytes that the entry has left, all of which must belong to a region.
         let mapped_bytes = regions.iter().map(|region| region.end - region.start).sum::<u64>();
         if !rest.is_empty() || mapped_bytes != data.limit() {
             return Err(invalid("has a map that does not fit its data"));
@@ -129,6 +133,7 @@ impl<R: Read> Read for Expanded<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         // Discard the regions that were read completely.
         while self.regions.pop_if(|region| region.end <= self.position).is_some() {}
+        // Inside a region, read the stored data. Inside a hole, produce zeros up to the next region or the file's end.
         let count = match self.regions.last() {
             Some(region) if region.start <= self.position => {
                 self.data.by_ref().take(region.end - self.position).read(buffer)?

@@ -4,9 +4,10 @@
 //! *terms*, and each term is a run of chunks of up to 64 MiB within one xorb. A *reconstruction* is Xet's response to a
 //! query, and lists the terms of a range of a file.
 //!
-//! Xet reports where each term begins, but not where its chunks begin, so a term can only be read from its start. The
-//! crate `fetch` therefore decides which requests read a whole term. All other requests use plain HTTP. After a request
-//! to Xet fails, all requests fall back to plain HTTP for a while.
+//! Xet reports where each term begins, but not where its chunks begin, so a term can only be read from its start. A
+//! request to Xet is therefore efficient only if it reads a whole term, and the crate `fetch` decides which requests do
+//! so. All other requests use plain HTTP, which here means the hub's ordinary download address. After a request to Xet
+//! fails, all requests fall back to plain HTTP for a while.
 //!
 //! If the hub refuses to serve a file over plain HTTP, the file is read only from Xet. Each request must then receive
 //! and discard the bytes between the start of the term and the start of its range.
@@ -33,8 +34,10 @@ use ossc_http::exchange::Response;
 use ossc_http::secret::Secret;
 use ossc_http::uri;
 
-/// Maximum length of the file range that one query covers, as the protocol recommends. For comparison, Hugging Face's
-/// client hf_xet queries 256 MB to 8 GB.
+/// Maximum length of the file range that one query covers, as the protocol recommends.
+///
+/// A file is divided into *sections* of this size, and a query never crosses the end of a section. For comparison,
+/// Hugging Face's client hf_xet queries 256 MB to 8 GB.
 const QUERY_BYTES: u64 = 10 << 30;
 /// Maximum size in bytes of one reconstruction, and also of all cached reconstructions together. In a reconstruction, a
 /// xorb takes about 1 KiB, and a term takes 130 bytes.
@@ -43,7 +46,7 @@ const MAX_RECONSTRUCTION_BYTES: usize = 8 << 20;
 const TOKEN_MARGIN: u64 = 30;
 /// Minimum size of a term for which a separate request is worthwhile.
 const MIN_TERM_BYTES: u64 = 4 << 20;
-/// Minimum saving by compression for which a separate request for a term is worthwhile, as a divisor: 20 means 5 %.
+/// A term is worth a separate request only if compression saves at least its size divided by this number (5 %).
 const MIN_SAVING_DIVISOR: u64 = 20;
 /// How long all requests use plain HTTP after Xet has failed.
 const PAUSE: Duration = Duration::from_secs(300);
@@ -61,6 +64,7 @@ pub struct Xet {
     /// The token for Xet. It stays locked during a query, so that only one query runs at a time.
     token: tokio::sync::Mutex<Option<Token>>,
     state: Mutex<State>,
+    /// Whether a failure was already logged.
     has_reported: AtomicBool,
 }
 
@@ -70,6 +74,7 @@ struct State {
     reconstructions: VecDeque<Reconstruction>,
     /// When the current background query started, if a query is running.
     querying_since: Option<Instant>,
+    /// When Xet last failed. Requests avoid Xet for the time `PAUSE` after that.
     failed_at: Option<Instant>,
     /// Keys of the files that must be read from Xet, because the hub refuses to serve them over plain HTTP.
     required: HashSet<String>,
@@ -98,9 +103,11 @@ impl State {
     fn terms(&self, object: &Object, offset: u64) -> Option<&[Term]> {
         let mut newest_first =
             self.reconstructions.iter().rev().filter(|reconstruction| reconstruction.key == object.key);
+        // Use the newest reconstruction of the section that contains `offset`.
         let terms = &newest_first
             .find(|reconstruction| reconstruction.range.start() / QUERY_BYTES == offset / QUERY_BYTES)?
             .terms;
+        // Skip the terms that end at or before `offset`.
         let terms = &terms[terms.partition_point(|term| term.in_file.end() <= offset)..];
         if terms.first()?.address.has_expired() { None } else { Some(terms) }
     }
@@ -110,6 +117,7 @@ impl State {
     }
 }
 
+/// Whether a term is large enough, and compressed well enough, to request it from Xet rather than with plain HTTP.
 fn is_worth_a_request(term: &Term) -> bool {
     let size = term.in_file.len();
     size >= MIN_TERM_BYTES && term.in_xorb.len() <= size - size / MIN_SAVING_DIVISOR
@@ -130,7 +138,8 @@ impl Xet {
     /// Starts a background query for the terms of a file from `offset` on, unless they are known or Xet has recently
     /// failed.
     ///
-    /// If the caller has to wait for the terms, returns the time at which the running query started.
+    /// No query starts if the rest of the file is too short for a worthwhile term. If the caller has to wait for the
+    /// terms, this function returns the time at which the running query started.
     pub fn prepare(self: &Arc<Self>, object: &Object, offset: u64) -> Option<Instant> {
         let mut state = lock(&self.state);
         if state.is_paused() || object.size < offset + MIN_TERM_BYTES || state.terms(object, offset).is_some()
@@ -154,6 +163,7 @@ impl Xet {
 
     /// Asks the hub whether the file is stored in Xet. If it is, queries Xet for the file's terms.
     async fn look_up(self: &Arc<Self>, object: &Object, offset: u64) -> Result<()> {
+        // Asking for the file's route also stores the file's Xet hash, if the hub's response contains one.
         self.repository.route(object, &format!("{}/{}", self.files_target, uri::path(&object.key))).await?;
         if self.repository.session.routes.for_file(&object.key).xet_hash.get().is_some() {
             self.term_at(object, offset).await?;
@@ -174,10 +184,11 @@ impl Xet {
         (term.in_file.start() <= offset && is_worth_a_request(term)).then_some(term.in_file)
     }
 
-    /// Finds the first term that begins in `range` and is worth a separate request. Returns the term and its file
-    /// range, without any bytes before `range`.
+    /// Finds the first term that begins in `range` and is worth a separate request. Returns the term, and the file
+    /// range to read from it. That file range never starts before `range`.
     ///
-    /// The term may begin up to one chunk before `range`, because a query's first term begins at a chunk boundary.
+    /// A term that begins less than one chunk before `range` is accepted too. Xet rounds the start of a query down to a
+    /// chunk boundary, so the query's first term usually begins slightly early.
     pub(crate) fn compressed_term(&self, object: &Object, range: ByteRange) -> Option<(Term, ByteRange)> {
         let state = lock(&self.state);
         let terms = state.terms(object, range.start())?;
@@ -251,11 +262,15 @@ impl Xet {
             }
             Ok::<_, Error>(known_term(&this, &owned))
         });
+        // If the task panicked or was cancelled, treat the term as not found.
         let term = found.await.unwrap_or(Ok(None))?;
         term.ok_or_else(|| self.invalid(object, "the query was interrupted"))
     }
 
-    /// Queries the terms at `offset`, and caches them. After a failure, the next query fetches a new token.
+    /// Queries the terms at `offset`, and caches them.
+    ///
+    /// This function takes the token out of `kept_token`, and puts it back only on success. After a failure, the next
+    /// query therefore fetches a new token.
     async fn query(&self, kept_token: &mut Option<Token>, object: &Object, offset: u64) -> Result<()> {
         let session = &self.repository.session;
         let now = session.clock.now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
@@ -288,8 +303,9 @@ impl Xet {
         let terms = terms.map_err(|reason| self.invalid(object, &reason))?;
 
         if is_first && let Some(term) = terms.first() {
-            // Test the connection to the server of the xorbs once. A firewall may block only that server, and all
-            // connections would then wait for it.
+            // Test the connection to the server that stores the xorbs, once at the first query and again after a
+            // failure. A firewall may block only that server. Without this test, every connection would have to wait
+            // for its own timeout.
             let dialed =
                 session.dialer.connect(&term.address.server, Some(hub), session.dialer.next_source()).await;
             dialed.map_err(|error| Error::transport(&term.address.server.host, "connecting", error))?;
@@ -300,6 +316,7 @@ impl Xet {
 
         let kept = &mut lock(&self.state).reconstructions;
         kept.push_back(Reconstruction { key: object.key.clone(), range, terms, response_bytes: body.len() });
+        // Evict the oldest reconstructions until the cache is within its limit.
         while kept.iter().map(|reconstruction| reconstruction.response_bytes).sum::<usize>()
             > MAX_RECONSTRUCTION_BYTES
         {

@@ -22,6 +22,7 @@ const SIGNATURE_TTL: Duration = Duration::from_secs(5 * 60);
 pub(super) struct Form {
     /// Whether the request asks for the whole object, and so has no `Range` header.
     pub(super) is_whole: bool,
+    /// The extra headers that the source wants, such as a header that asks for checksums.
     pub(super) headers: Headers,
 }
 
@@ -62,9 +63,9 @@ impl SignedHead {
             None => (session.endpoint.authority(), &*session.target(&object.key, &[], signing_credentials)?),
         };
 
-        // Omit `If-Match` for a file with a route, because the ETag in a hub's listing differs from the ETag in its
-        // storage, and caches respond to `If-Match` with the whole file. The ETag of the response is checked in any
-        // case.
+        // Omit `If-Match` for a file of a hub or a registry, for two reasons. The ETag in a hub's listing differs from
+        // the ETag in its storage, and caches respond to `If-Match` with the whole file. Also omit the header for a
+        // weak ETag, which never satisfies `If-Match`. The ETag of the response is checked in any case.
         let if_match =
             if route.is_some() || etag.is_weak() { String::new() } else { format!("if-match: {etag}\r\n") };
         let path = to.request_target(path);
@@ -105,6 +106,7 @@ impl SignedHead {
         })
     }
 
+    /// Whether this head can be reused: it must be recent, and must have been signed for the same arguments.
     pub(super) fn is_valid_for(
         &self,
         object: &Object,

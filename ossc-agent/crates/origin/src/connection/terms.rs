@@ -18,20 +18,22 @@ use ossc_base::{ByteRange, Object};
 
 /// Maximum number of attempts for a range before Xet is treated as failed.
 ///
-/// The caller abandons a stalled request without an error, so only the number of attempts reveals a server that does
-/// not respond.
+/// If a request stalls, the caller abandons it and tries again, and this module never sees an error. A growing number
+/// of attempts is therefore the only sign that Xet's server does not respond.
 const MAX_ATTEMPTS: u32 = 2;
 
 impl Connection {
-    /// Returns the Xet storage that may hold this object. The storage becomes known with the first request for any
-    /// object that it holds.
+    /// Returns the Xet storage that may hold this object. The result is `None` until the hub has reported, for any file
+    /// of the repository, that the file is in Xet.
     #[must_use]
     pub fn xet(&self, object: &Object) -> Option<Arc<Xet>> {
         source_of(&self.sources, object).ok()?.source.http()?.xet(object)
     }
 
-    /// Lets the next request use a compressed term that begins within its range. The body of that request then ends
-    /// early, either where the term begins or where it ends.
+    /// Lets the next request use a compressed term that begins within its range.
+    ///
+    /// The body of that request may then end before the range does. If the range starts before the term, the body ends
+    /// where the term begins. If the range starts with the term, the body ends at the latest where the term ends.
     pub fn accept_term(&mut self) {
         self.accepts_term = true;
     }
@@ -73,6 +75,8 @@ impl Connection {
 
         let is_for_terms = false;
         self.select_socket(is_for_terms);
+        // Status 400 means that the hub refuses to serve the file over plain HTTP. If the file is in Xet, read it from
+        // there.
         match self.request_plain(source, target, object, range).await {
             Err(Error::Service(refusal))
                 if refusal.status == 400
@@ -85,6 +89,8 @@ impl Connection {
         }
     }
 
+    /// Requests the first term of `range` for a file that can be read only from Xet. There is no fallback to plain
+    /// HTTP.
     async fn request_required(
         &mut self,
         session: &Session,

@@ -22,7 +22,8 @@ use ossc_http::dial::Dialer;
 const MIN_REMAINING_LIFETIME: Duration = Duration::from_secs(180);
 /// Keys are renewed after this percentage of their lifetime has passed.
 const RENEW_AT_PERCENT: u32 = 80;
-/// Shortest time between two renewals, in case the source keeps returning old keys.
+/// Shortest time between two scheduled renewals. Without it, a source that keeps returning nearly expired keys would be
+/// queried for every request.
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The keys to sign with, or `None` if requests are anonymous.
@@ -84,6 +85,7 @@ impl CredentialCache {
         }
 
         let started_at = Instant::now();
+        // Keys count as usable until `renew_at` even if they seem to have expired (see `CachedCredentials::new`).
         let usable = || {
             self.cached().filter(|cached| {
                 let is_expired = self.is_past(cached.renew_at) && self.is_past(cached.expires);
@@ -91,7 +93,8 @@ impl CredentialCache {
             })
         };
         if let Some(cached) = usable() {
-            // If the lock is taken, another caller is renewing the keys.
+            // Renew the keys if that is due. If the lock is taken, another caller is already renewing them, and this
+            // caller continues with the old keys.
             if self.is_past(cached.renew_at)
                 && let Ok(mut last) = self.last_attempt.try_lock()
             {
@@ -122,6 +125,7 @@ impl CredentialCache {
         if is_replaced() {
             return true;
         }
+        // A query ended while this caller waited for the lock, and produced no other keys. Do not repeat that query.
         if last.ended >= Some(started_at) {
             return false;
         }
@@ -146,6 +150,7 @@ impl CredentialCache {
 
         let now = self.clock.now();
         let old = self.cached();
+        // Log the source only after the first successful query.
         if let (Ok(found), None) = (&result, &old) {
             let source = if found.is_some() { &self.source } else { &CredentialSource::Anonymous };
             tracing::info!(event = "credentials_found", source = source.name(), "using credentials");
@@ -168,6 +173,7 @@ impl CredentialCache {
         Ok(next.credentials)
     }
 
+    /// Whether `time` has been reached on the store's clock. `None` means never.
     fn is_past(&self, time: Option<SystemTime>) -> bool {
         time.is_some_and(|time| time <= self.clock.now())
     }

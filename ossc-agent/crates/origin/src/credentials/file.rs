@@ -31,7 +31,8 @@ const MAX_FILE_BYTES: u64 = 64 << 10;
 const SECTIONS: [&str; 3] = ["default", "credentials", ""];
 /// Prefixes that are stripped from field names. Shell variables and the options of ossfs 2 have such prefixes.
 const KEY_NAME_PREFIXES: [&str; 4] = ["alibabacloud", "oss", "aliyun", "aws"];
-/// Values of `type` and `mode` in the tools' files that mean an access key.
+/// Values of `type` and `mode` in the tools' files that mean an access key. They are written as `normalize_key` returns
+/// them, and the empty string stands for a file without such a field.
 const ACCESS_KEY_TYPES: [&str; 5] = ["", "accesskey", "ak", "sts", "ststoken"];
 
 /// Reads a file that may contain secrets.
@@ -50,6 +51,7 @@ pub(crate) async fn read_text(
 
 /// Detects the format and parses it. The error never quotes a value that may be secret.
 pub(crate) fn parse(text: &str) -> Result<Credentials, String> {
+    // A JSON file begins with a brace, or with the slash of a comment.
     if text.trim_start().starts_with(['{', '/']) {
         let json =
             Json::parse_foreign(text).map_err(|error| format!("the file is not valid JSON: {error}"))?;
@@ -62,6 +64,7 @@ pub(crate) fn parse(text: &str) -> Result<Credentials, String> {
 /// Fields of one access key in a file.
 #[derive(Default)]
 struct ParsedKeys {
+    /// The value of the field `type` or `mode`. It is empty if the file has neither.
     kind: String,
     id: Option<String>,
     secret: Option<Secret>,
@@ -135,6 +138,7 @@ fn parse_json(json: &Json) -> Result<Credentials, String> {
 
     let mut parsed = ParsedKeys::default();
     if let Json::Object(entries) = keys {
+        // Reject a field that occurs in two spellings, such as `AccessKeyId` and `access_key_id`.
         let mut spellings = HashMap::new();
         for (name, value) in entries {
             let is_field = parsed.set_field(name, value.as_str().unwrap_or_default())?;
@@ -155,6 +159,7 @@ fn parse_json(json: &Json) -> Result<Credentials, String> {
 
 /// Parses an ini file, such as `[default]` followed by `access_key_id = ...`. Comments may appear anywhere.
 fn parse_ini(text: &str) -> Result<Credentials, String> {
+    // The first section has an empty name, and collects the lines before any `[section]` header.
     let mut sections = vec![(String::new(), ParsedKeys::default())];
     for line in text.split(['\n', '\r']).map(unquote) {
         let line = line.strip_prefix("export ").unwrap_or(line).trim_start_matches("--");
@@ -182,6 +187,7 @@ fn parse_ini(text: &str) -> Result<Credentials, String> {
                         .to_owned(),
                 );
             }
+            // If the line has a second colon, `name` is the bucket. Otherwise `name` is the id.
             let (id, secret) = value.split_once(':').unwrap_or((name, value));
             found.set_field("access_key_id", id)?;
             found.set_field("access_key_secret", secret)?;
@@ -221,6 +227,7 @@ pub(crate) fn strip_comment(value: &str) -> &str {
         return inside;
     }
 
+    // `#` and `;` start a comment only at the beginning of a word.
     let begins_word = |at: &usize| {
         value.get(..*at).is_some_and(|before| before.is_empty() || before.ends_with(char::is_whitespace))
     };

@@ -24,7 +24,9 @@ pub struct MetadataService {
     role: &'static str,
     /// The address of the service, which is the same on all instances of the cloud.
     url: &'static str,
+    /// The path that lists the instance's roles. The keys of a role are at this path followed by the role's name.
     roles_path: &'static str,
+    /// The request header that carries the session token.
     token_header: &'static str,
 }
 
@@ -45,9 +47,10 @@ pub(crate) static AWS: MetadataService = MetadataService {
 /// Path of the region on Alibaba Cloud.
 const REGION_PATH: &str = "/latest/meta-data/region-id";
 const TOKEN_PATH: &str = "/latest/api/token";
+/// The lifetime to request for a session token: 6 hours.
 const TOKEN_TTL_SECONDS: &str = "21600";
-/// Timeout of each request. It is short because the service runs on the same host and responds within milliseconds.
-/// Outside of the cloud, no response ever arrives.
+/// Timeout of each request. It is short because the service runs on the same host and responds within milliseconds. On
+/// a machine outside the cloud, no response ever arrives, so a longer timeout would only delay the error.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The role of this instance.

@@ -28,7 +28,8 @@ use ossc_http::uri;
 
 /// Global address of Alibaba Cloud's STS. Each region also has its own addresses, `sts[-vpc].<region>.aliyuncs.com`.
 const STS_URL: &str = "https://sts.aliyuncs.com";
-/// The parameter for the lifetime of the keys, in seconds. By default, a role allows no longer session.
+/// The parameter for the lifetime of the keys, in seconds. One hour is the longest session that a role allows by
+/// default.
 pub(crate) const DURATION: (&str, &str) = ("DurationSeconds", "3600");
 /// Version of the protocol of AWS's STS.
 pub(crate) const AWS_VERSION: (&str, &str) = ("Version", "2011-06-15");
@@ -63,8 +64,8 @@ impl Default for Oidc {
     }
 }
 
-/// The XML response of AWS's STS. It contains a result or an error, and each of these has some of the fields of
-/// [`StsResponse`].
+/// The XML response of AWS's STS. It contains either a result or an error. Both are parsed as a [`StsResponse`], in
+/// which a result fills the keys, and an error fills the code and the message.
 #[derive(Debug, Deserialize)]
 struct AwsStsResponse {
     #[serde(rename = "AssumeRoleWithWebIdentityResult", alias = "AssumeRoleResult", alias = "Error")]

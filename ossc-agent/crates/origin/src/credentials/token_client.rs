@@ -29,8 +29,8 @@ pub(crate) const FORM: (&str, &str) = ("content-type", "application/x-www-form-u
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
 /// The lifetime, in seconds, that is assumed for a token without a stated expiry.
 ///
-/// Azure's `az` command before version 2.54 states the expiry only in local time. It renews a token 5 minutes before
-/// the expiry, so its tokens are valid for at least that long.
+/// Azure's `az` command before version 2.54 states the expiry only in local time, which this module does not parse.
+/// That command renews a token 5 minutes before the expiry, so its tokens are valid for at least that long.
 const DEFAULT_LIFETIME_SECONDS: u64 = 300;
 
 /// Client of the services that issue keys and tokens.
@@ -113,8 +113,9 @@ impl<'a> TokenClient<'a> {
             let reason = format!("the token service answered {}: {text}", response.status);
             match response.status {
                 429 => CredentialsError::new(Reaction::SlowDown, reason),
-                // Only these statuses are permanent. In particular, Azure's metadata service responds with 404 and 410
-                // while it is being updated ("How to use managed identities", "Error handling").
+                // Only the statuses 400 to 403 are permanent errors. Statuses such as 404 and 410 are retried, because
+                // Azure's metadata service responds with them while it is being updated ("How to use managed
+                // identities", "Error handling").
                 400..=403 => CredentialsError::permanent(reason),
                 _ => reason.into(),
             }

@@ -17,8 +17,10 @@ const MAX_FILE_BYTES: u64 = 16 << 20;
 /// Write permission of group and others (inode(7)).
 const WRITABLE_BY_OTHERS: u32 = 0o022;
 
-/// The text of a file, and its author. Both are read through the same descriptor, because the owner of a home directory
-/// can replace the file at any moment.
+/// The text of a file, and its author.
+///
+/// The owner of a home directory can replace the file at any moment. The text and the owner are therefore read through
+/// the same descriptor, so that they describe the same file.
 pub(crate) struct UserFile {
     path: PathBuf,
     pub(crate) text: Zeroizing<String>,
@@ -31,8 +33,9 @@ impl UserFile {
         let file = user_path::open(path)?;
         let metadata = file.metadata()?;
 
-        // Distrust a file that is reached through a link of a user who does not own the file. The link could lead to a
-        // file that belongs to root but contains text from that user, such as a log.
+        // Distrust the file if the path leads through a link that belongs to someone other than the file's owner. A
+        // user could otherwise link to a file that belongs to root but contains that user's text, such as a log. The
+        // text would then count as written by root.
         let is_direct = user_path::redirecting_user(path, &file)
             .is_ok_and(|user| user.is_none_or(|user| user == metadata.uid()));
         let only_owner_can_write = metadata.mode() & WRITABLE_BY_OTHERS == 0;
@@ -47,6 +50,9 @@ impl UserFile {
     }
 
     /// Like [`Self::user`], for the case that other files have already selected the user `chosen`.
+    ///
+    /// A file from root or from `chosen` leaves the choice as it is. If `chosen` is root, a file from another user
+    /// makes the program run as that user. Any other combination is an error.
     pub(crate) fn user_after(&self, chosen: Uid) -> Result<Uid, String> {
         match self.author {
             Some(author) if author.is_root() || author == chosen => Ok(chosen),

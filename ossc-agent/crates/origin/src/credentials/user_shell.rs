@@ -1,8 +1,8 @@
 //! Runs a program that prints credentials, as the user who configured that program.
 //!
 //! A root process cannot switch users after it has dropped its capabilities, but keys must still be renewed after that
-//! point. The first run for another user therefore starts a long-lived shell as that user. The shell runs each line
-//! that it reads, and exits when the agent exits.
+//! point. When the program first runs for another user, this module therefore starts a long-lived shell as that user.
+//! The shell runs each line that it reads, and exits when the agent exits.
 
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::process::CommandExt as _;
@@ -23,7 +23,13 @@ const REPORT_AFTER: Duration = Duration::from_secs(3);
 /// The script of the shell. For each command that it reads, it prints the command's output, a NUL byte, and a line with
 /// the exit status.
 ///
-/// The loop runs in the background, so that it is not a child process for which the agent would wait.
+/// The final `&` runs the loop in a background process, and the shell that the agent started exits at once. The purpose
+/// is to detach the loop: it runs as long as the agent does, so the agent must not wait for it as it waits for its
+/// other child processes.
+///
+/// A background process normally reads from `/dev/null`. The script therefore first copies the agent's pipe to
+/// descriptor 3 (`exec 3<&0`), and the loop reads from there (`<&3`). Each command runs without that pipe (`</dev/null
+/// 3<&-`), so that it cannot consume the lines of later commands.
 const SCRIPT: &str = r#"exec 3<&0; while IFS= read -r line; do /bin/sh -c "$line" </dev/null 3<&-; printf '\0%s\n' $?; done <&3 &"#;
 
 /// The long-lived shell that runs as another user, once it has been started. Clones share the shell.
@@ -60,7 +66,8 @@ impl UserShell {
         let command = command.to_owned();
         let run = move || {
             let printed = shell.run(&command)?;
-            // Keep only the shell of another user, which could not be started again later.
+            // Keep the shell only if it runs as another user, because the agent may later lack the right to start it
+            // again.
             *lock(&this.0) = if user == geteuid() { None } else { Some(shell) };
             Ok(printed)
         };
@@ -84,6 +91,7 @@ impl Shell {
     fn start(user: Uid) -> io::Result<Self> {
         let mut command = Command::new("/bin/sh");
         // A shell for the current user runs only one command and is not kept, so it need not run in the background.
+        // Removing the script's final `&` runs the same loop in the foreground.
         let script = if user == geteuid() { SCRIPT.trim_end_matches('&') } else { SCRIPT };
         command.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped());
 

@@ -13,7 +13,8 @@ use ossc_sys::procfs::fd_path;
 
 /// The user and group (`nobody`) that read directories on behalf of pods.
 ///
-/// The CSI driver does not learn a pod's own user and group. NFS maps root to the same ids (exports(5), `root_squash`).
+/// The CSI driver cannot use a pod's own user and group, because it is not told them. NFS maps root to `nobody` too
+/// (exports(5), `root_squash`).
 const NOBODY: (u32, u32) = (65534, 65534);
 
 /// Limits which files a source directory on this machine may expose.
@@ -28,6 +29,7 @@ pub struct DirectoryAccess {
 }
 
 impl DirectoryAccess {
+    /// Determines who reads the directory `source`. Fails if it is read for a pod and is outside the allowed roots.
     pub(crate) fn of(source: &Path, env: &dyn Variables) -> Result<Self, SettingError> {
         let roots: Option<Vec<_>> = env
             .get_raw(env_vars::internal::OSSC_VOLUME_ROOTS)
@@ -44,6 +46,7 @@ impl DirectoryAccess {
 
         let id = |name| env.get(name)?.parse().ok();
         let user = if roots.is_some() { Some(NOBODY) } else { id("SUDO_UID").zip(id("SUDO_GID")) };
+        // Only root can switch to another user. Any other process reads as itself.
         Ok(Self { user: user.filter(|_| nix::unistd::geteuid().is_root()), roots, written: Vec::new() })
     }
 
@@ -59,8 +62,9 @@ impl DirectoryAccess {
 
     /// Checks that the file is below an allowed root, and then calls `action`.
     ///
-    /// `action` receives a path through the open descriptor, so that nobody can swap a link between the check and the
-    /// use. If there are no roots, `action` receives `path` itself.
+    /// This function opens the file first, and passes the descriptor's path in `/proc` to `action`. That path always
+    /// leads to the file that was checked, even if someone replaces a link in the meantime. If there are no roots,
+    /// `action` receives `path` itself.
     pub(super) fn with<T>(&self, path: &Path, action: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
         let Some(roots) = &self.roots else { return action(path) };
         let file = open_with_flags(path, OFlag::O_PATH)?;

@@ -1,8 +1,9 @@
 //! Reads a file in pieces, and checks each piece against the listed version.
 //!
-//! Reads bypass the page cache, so that the model does not occupy memory twice. A write updates a file's timestamps
-//! before it changes the bytes. A piece is therefore valid if the file server still reports the listed timestamps after
-//! the read.
+//! Reads bypass the page cache, so that the model does not occupy memory twice.
+//!
+//! Another program may write to the file during a read. A write updates the file's timestamps before it changes the
+//! bytes. A piece is therefore valid if the file server still reports the listed timestamps after the read.
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -41,6 +42,7 @@ pub(crate) struct FileReader {
     file: Option<Arc<File>>,
     /// End of the range.
     end: u64,
+    /// The read in progress. It is stored here so that the next call can resume waiting if a future is dropped.
     reading: Option<JobHandle<Piece>>,
 }
 
@@ -96,6 +98,7 @@ impl FileReader {
                 let deadline = Instant::now() + Duration::from_secs_f64(buffer.len() as f64 / MIN_SPEED);
                 let file = file.ok_or(io::ErrorKind::NotFound)?;
                 let piece = read_piece(&file, range, buffer);
+                // Use large pieces for later reads only if this read has reached `MIN_SPEED`.
                 let min_piece = if Instant::now() < deadline { MIN_PIECE } else { 0 };
                 shared.min_piece.store(min_piece, Ordering::Relaxed);
                 piece
@@ -126,6 +129,10 @@ impl Drop for FileReader {
     }
 }
 
+/// Reads the beginning of `range` into `buffer`.
+///
+/// `O_DIRECT` requires an aligned offset and length, so the read may include bytes before and after `range`. The range
+/// in the result excludes these bytes.
 fn read_piece(file: &File, range: ByteRange, mut buffer: PooledBuffer) -> io::Result<Piece> {
     let skipped = usize::try_from(range.start() % ALIGNMENT as u64).map_err(io::Error::other)?;
     let start = range.start() - skipped as u64;

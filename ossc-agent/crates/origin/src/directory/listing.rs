@@ -39,8 +39,8 @@ const SYSTEM_FOLDERS: [&str; 4] = [".snapshot", ".snapshots", ".zfs", "lost+foun
 /// Suffixes of log files, to which a training run only appends. TensorBoard's logs are recognized by `.tfevents.` in
 /// their names instead.
 const LOGS: [&str; 3] = [".log", ".out", ".wandb"];
-/// The start of 2015, in seconds since the epoch. An earlier modification time is not real, but a constant of a
-/// reproducible build, such as 1 in the Nix store.
+/// The start of 2015, in seconds since the epoch. An earlier modification time is assumed to be artificial.
+/// Reproducible builds set a constant time: the Nix store, for example, uses 1.
 const EARLIEST_WRITE: i64 = 1_420_070_400;
 
 pub(crate) static PROVIDER: Provider = Provider {
@@ -61,8 +61,8 @@ pub(crate) struct Directory {
     /// The path of the source's parent directory. `prefix` is the name of the source within that directory.
     bucket: String,
     prefix: String,
-    /// The resolved folder that the first listing used. Keeping it pins the target of a symbolic link, and the snapshot
-    /// in a hub's cache.
+    /// The resolved folder that the first listing used. All later reads use this folder, even if a symbolic link is
+    /// switched to another folder, or a hub's cache moves on to another snapshot.
     root: Mutex<Option<PathBuf>>,
     /// The keys of the files that their owner may execute.
     pub(crate) executables: Mutex<HashSet<String>>,
@@ -115,7 +115,8 @@ impl Directory {
         walked.select(self, filter)
     }
 
-    /// What the last listing has pinned, for [`Self::restore_version`] of another client.
+    /// Returns the folder and the executables that the last listing found. Another client can pass the result to
+    /// [`Self::restore_version`], in order to read the same version.
     pub(crate) fn save_version(&self) -> SavedVersion {
         let root = lock(&self.root).clone().map(PathBuf::into_os_string);
         SavedVersion::Directory { root, executables: lock(&self.executables).clone() }
@@ -129,6 +130,7 @@ impl Directory {
         }
     }
 
+    /// Returns the current version of a listed file. A log file that has only grown counts as unchanged.
     pub(crate) async fn head(self: &Arc<Self>, object: &Object) -> Result<Object> {
         let directory = self.clone();
         let key = object.key.clone();
@@ -159,7 +161,7 @@ impl Directory {
 
     /// Classifies an I/O error. A share that hangs or has lost its server counts as an outage, which is retried.
     ///
-    /// In that case, a soft NFS mount returns `EIO` or `ETIMEDOUT` (nfs(5)), and a FUSE mount whose daemon exits
+    /// Without its server, a soft NFS mount returns `EIO` or `ETIMEDOUT` (nfs(5)), and a FUSE mount whose daemon exits
     /// returns `ECONNABORTED`. `EAGAIN` means that another program holds a lease on the file.
     fn error(&self, key: &str, step: &'static str, source: io::Error) -> Error {
         use Errno::{EAGAIN, ECONNABORTED, EHOSTDOWN, EIO, ENOTCONN, ESHUTDOWN, ESTALE};
@@ -173,6 +175,7 @@ impl Directory {
             return Error::Transport { target, step, source };
         }
 
+        // If permission was denied, say as which user the file was read. `roots` is set only when reading for a pod.
         let advice = match self.access.user {
             _ if source.kind() != io::ErrorKind::PermissionDenied => String::new(),
             _ if self.access.roots.is_some() => " as user 65534 (used for all pods)".to_owned(),
@@ -238,16 +241,18 @@ impl Directory {
 
     /// Computes an ETag that identifies the version of a file, from its size and timestamps.
     ///
-    /// The ctime also changes with ln(1) and chown(1) (inode(7)), so it is normally ignored. It is included only if a
-    /// program such as tar has set the mtime, because all versions of the file may then have the same mtime. Device and
-    /// inode numbers are not included, because they differ among nodes.
+    /// The ETag normally uses the mtime but not the ctime, because ln(1) and chown(1) change the ctime too (inode(7)).
+    /// But if a program such as tar has set the mtime, all versions of the file may have the same mtime. In that case,
+    /// the ETag also includes the ctime. Device and inode numbers are not included, because they differ among nodes.
     ///
-    /// Lustre and mounted buckets report only whole seconds, which cannot tell the files of two folders apart. The ETag
-    /// then also includes a hash of the path.
+    /// Lustre and mounted buckets report times only in whole seconds. Different files in two folders may then have the
+    /// same size and times, so the ETag also includes a hash of the path of the source's parent directory.
     pub(super) fn etag_of(&self, metadata: &Metadata) -> ETag {
         let mut place = Crc64::new(PROVIDER.polynomial);
         place.update(self.bucket.as_bytes());
         let place = if metadata.ctime_nsec() == 0 { format!("-{:x}", place.value()) } else { String::new() };
+        // No program can set the ctime, so a ctime without nanoseconds indicates a file system that stores whole
+        // seconds. On other file systems, an mtime without nanoseconds indicates that a program has set it.
         let has_precise_times = place.is_empty();
         let is_mtime_set_by_program =
             metadata.mtime_nsec() == 0 && (has_precise_times || metadata.mtime() < EARLIEST_WRITE);
@@ -269,8 +274,8 @@ impl Directory {
         if !metadata.is_file() {
             return refuse("it is a FIFO, a socket or a device; hint: skip it with --exclude");
         }
-        // In a hub's cache, the name of a large blob is its SHA-256. Small blobs are named after their git hashes,
-        // which are not used here because users edit those files.
+        // In a hub's cache, the name of a large blob is its SHA-256. Small blobs are named after their git hashes.
+        // Those hashes are not used as digests, because users edit small files in place.
         let blob = fs::read_link(path)
             .ok()
             .filter(|target| target.parent().is_some_and(|folder| folder.ends_with("blobs")));
@@ -290,8 +295,8 @@ impl Directory {
     }
 }
 
-/// Whether the listed file is a log that has at most grown, now that it has `size` bytes. Such a log is assumed to
-/// still begin with the listed bytes.
+/// Whether the listed file is a log file that has not shrunk. `size` is the file's current size. Such a log is assumed
+/// to still begin with the listed bytes.
 pub(super) fn is_grown_log(listed: &Object, size: u64) -> bool {
     size >= listed.size
         && (LOGS.iter().any(|end| listed.key.ends_with(end)) || listed.key.contains(".tfevents."))
@@ -337,12 +342,13 @@ impl Directory {
         }
 
         let inode = |metadata: &Metadata| (metadata.dev(), metadata.ino());
-        // The folders that remain to be visited. Each has its key, and its own and its ancestors' inodes for detecting
-        // cycles.
+        // The folders that remain to be visited. Each entry holds the folder's path, its key, and the inodes of the
+        // folder and its ancestors. These inodes reveal a link that would lead into a cycle.
         let mut folders = vec![(root, prefix.clone(), vec![inode(&metadata)])];
         let mut entry_count = 0;
         while let Some((folder, above, ancestor_inodes)) = folders.pop() {
             let entries = match access.with(&folder, Path::read_dir) {
+                // Only record the error of a subfolder, because the patterns may exclude that subfolder.
                 Err(error) if above != *prefix => {
                     walked.add(format!("{above}/*"), Err(error));
                     continue;
@@ -404,6 +410,8 @@ impl Directory {
 }
 
 impl Walked {
+    /// Adds an entry. If `object` is an error, lists an empty object instead, so that the patterns can still select or
+    /// exclude the entry.
     fn add(&mut self, key: String, object: io::Result<Object>) {
         let name = key.split_once('/').map_or(key.as_str(), |(_, name)| name).to_owned();
         let object = object.unwrap_or_else(|error| {
@@ -417,6 +425,9 @@ impl Walked {
         });
     }
 
+    /// Applies the patterns, and fails if a selected entry cannot be an object.
+    ///
+    /// A broken link is only skipped with a warning, unless its name is that of a weight file or a JSON file.
     fn select(mut self, directory: &Directory, filter: &ObjectFilter) -> Result<Selection> {
         let refuse = |reason| Error::Listing { target: directory.url(&directory.prefix), reason };
         let (mut chosen, mut excluded) = select_some(self.listed, filter).map_err(refuse)?;

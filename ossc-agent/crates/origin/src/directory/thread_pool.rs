@@ -48,8 +48,8 @@ impl ThreadPool {
         // capabilities.
         let dispatch = move || {
             let start = || {
-                // For a pod, switch only the effective ids. Other programs also run as the user `nobody`,
-                // and they must not be able to signal the agent.
+                // For a pod, the threads read as the user `nobody`, and switch only their effective ids. If they also
+                // switched their real ids, any other program that runs as `nobody` could send signals to the agent.
                 if let Some((user, group)) = reader {
                     let all_ids = !is_for_pod;
                     privileges::access_files_as(user, group, all_ids)?;
@@ -59,6 +59,7 @@ impl ThreadPool {
                 let is_root = reader.is_none_or(|(user, _)| user == 0);
                 privileges::retain_capabilities(if is_root { &root_capabilities } else { &[] });
 
+                // The runtime serves only as a pool of threads that grows on demand.
                 let threads = ossc_sys::processors::scaled(2 * MAX_PARALLEL_READS) as usize;
                 Builder::new_current_thread().max_blocking_threads(threads).thread_name("ossc-share").build()
             };
@@ -123,6 +124,7 @@ impl<T> JobHandle<T> {
             let answers = self.answers.load(Ordering::Relaxed);
             match tokio::time::timeout(timeout, &mut self.result).await {
                 Ok(result) => return result.map_err(io::Error::other)?,
+                // The share has answered other calls in the meantime, so it is slow rather than hung. Keep waiting.
                 Err(_) if self.answers.load(Ordering::Relaxed) != answers => {}
                 Err(_) => {
                     let secs = timeout.as_secs();

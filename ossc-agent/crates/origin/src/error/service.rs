@@ -55,8 +55,8 @@ pub struct ServiceError {
     pub(crate) date: Option<String>,
     /// Hints about settings that are probably wrong, and what to write instead.
     pub(crate) wrong_settings: Vec<String>,
-    /// Whether a server to which the source redirected has rejected a valid address. This is a fault of that server,
-    /// and says nothing about the credentials.
+    /// Whether the source redirected the request to another server, and that server rejected the address although it
+    /// was valid. This is a fault of that server, and says nothing about the credentials.
     pub(crate) is_outage: bool,
     /// The region of the bucket, if the response names it.
     pub(crate) region: Option<String>,
@@ -78,7 +78,7 @@ pub(crate) struct ErrorResponse<'a> {
     pub(crate) ec: Option<&'a str>,
     /// See `RETRY_HEADERS`.
     pub(crate) retry_after: Option<&'a str>,
-    /// `x-oss-err`.
+    /// The header `x-oss-err`, in which OSS sends the error document in base64 if the response has no body.
     pub(crate) err: Option<&'a str>,
     /// `Date`.
     pub(crate) date: Option<&'a str>,
@@ -173,6 +173,8 @@ impl ServiceError {
 
         let provider = response.provider;
         let mut ec = response.ec;
+        // Without an error document, find the code elsewhere. A hub or registry (`is_web_api`) may send it in a header.
+        // Otherwise the provider's table may have a code for this status.
         if document.code.is_empty() && (provider.is_web_api || text.is_empty()) {
             let status_row = provider.status_codes.iter().find(|(status, _)| *status == response.status);
             let header_code = if provider.is_web_api { ec.take() } else { None };
@@ -193,7 +195,8 @@ impl ServiceError {
             ec: header_or(ec, document.ec),
             proxy: proxy.map(|proxy| sanitize_for_log(&proxy.to_string())),
             date: response.date.map(str::to_owned),
-            // Only status 429 asks for a wait. Hugging Face sends the `RateLimit` header with every response.
+            // Use the header only with status 429. Hugging Face sends `RateLimit` with every response, so the header
+            // alone does not mean that the client must wait.
             retry_after: if response.status == 429 {
                 response.retry_after.and_then(parse_wait)
             } else {
@@ -247,7 +250,7 @@ impl ServiceError {
         self.string_to_sign.as_ref().map(|text| text.lines().map(masked).collect::<Vec<_>>().join("\n"))
     }
 
-    /// What to do, for frequent codes.
+    /// Returns the hint for the user, or an empty string if there is none for this error.
     fn advice(&self) -> &'static str {
         if self.proxy.is_some() {
             return proxy::advice(self.status).trim_start_matches("; hint: ");

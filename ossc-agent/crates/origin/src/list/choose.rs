@@ -1,10 +1,12 @@
 //! Selects the objects of the model from a bucket listing.
 //!
 //! The selection skips folder markers, files that tools left behind, and objects whose names are not valid file names.
-//! This module does no I/O, except that it logs the skipped objects.
+//! A *folder marker* is an empty object that only stands for a folder, because a bucket has no real folders. This
+//! module does no I/O, except that it logs the skipped objects.
 //!
 //! An object that cannot be stored as a file is normally skipped. If its name suggests that it contains weights, it is
-//! kept instead, so that the crate `modeldir` fails with the object's name and the reason.
+//! kept instead, because the model would be incomplete without it. The crate `modeldir` then fails with the object's
+//! name and the reason.
 //!
 //! Empty files such as `.keep` are treated like any other file. They cost nothing, and a copy without them would differ
 //! from the bucket.
@@ -42,6 +44,7 @@ const MAX_LOGGED_NAMES: usize = 5;
 /// Objects that are left out for the same reason.
 #[derive(Debug, Default)]
 pub(crate) struct SkippedObjects {
+    /// The names of the first objects, for the log.
     names: Vec<String>,
     pub(crate) objects: usize,
     pub(crate) bytes: u64,
@@ -148,6 +151,7 @@ pub(crate) fn select_some(listed: Vec<ListedObject>, patterns: &ObjectFilter) ->
 /// Selects the objects of the model, and also returns the objects that the patterns excluded. `listed` must be sorted
 /// by key.
 fn select_model_objects(listed: Vec<ListedObject>, patterns: &ObjectFilter) -> Selection {
+    // These two checks search the whole listing, so make them before the loop below consumes the listing.
     let roles: Vec<_> = listed
         .iter()
         .map(|entry| (has_children(&listed, &entry.object.name), is_hadoop_marker(&listed, entry)))
@@ -161,11 +165,13 @@ fn select_model_objects(listed: Vec<ListedObject>, patterns: &ObjectFilter) -> S
         if is_hadoop_marker {
             continue;
         }
+        // The remaining markers of Hadoop stand for empty folders. Rename `NAME_$folder$` to the usual `NAME/`.
         if entry.is_empty()
             && let Some(folder) = entry.object.name.strip_suffix(HADOOP_MARKER)
         {
             entry.object.name = format!("{folder}/");
         }
+        // An empty object with the name of a folder only marks that folder.
         if entry.is_empty() && is_parent {
             skipped.folders.add(&entry);
             continue;

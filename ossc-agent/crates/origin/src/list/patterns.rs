@@ -81,12 +81,13 @@ pub(crate) struct ObjectFilter {
 /// Patterns of one setting.
 #[derive(Debug, Clone)]
 struct GlobList {
+    /// The patterns as the user wrote them.
     texts: Vec<String>,
     /// Two globs per pattern: for the name, and for everything below it.
     set: GlobSet,
 }
 
-/// Which patterns have matched a name.
+/// For each pattern, whether it has matched any name so far.
 #[derive(Debug)]
 pub(crate) struct MatchedPatterns {
     include: Vec<bool>,
@@ -97,10 +98,12 @@ impl ObjectFilter {
     /// Checks and compiles the user's patterns.
     pub(crate) fn new(include: &[String], exclude: &[String]) -> Result<Self> {
         let is_everything = |pattern: &String| MATCH_ALL.contains(&pattern.as_str());
-        // `aws s3 cp` users write `--exclude '*' --include '*.safetensors'` to select only those files. So a pattern
-        // that excludes everything only turns the include patterns into an allowlist.
+        // `aws s3 cp` users write `--exclude '*' --include '*.safetensors'` to select only those files. A pattern that
+        // excludes everything is therefore not applied. It only means that a name must match an include pattern.
         let (everything, exclude): (Vec<_>, Vec<_>) = exclude.iter().cloned().partition(is_everything);
         Ok(Self {
+            // An include pattern that names a file of a tool, such as `.gitattributes`, only adds that file to the
+            // model. Any other include pattern restricts the model to the matching names.
             is_allowlist: !everything.is_empty()
                 || include.iter().any(|pattern| !is_default_excluded(pattern)),
             include: GlobList::new("include", include.to_vec())?,
@@ -113,7 +116,7 @@ impl ObjectFilter {
         !self.is_allowlist && self.include.texts.is_empty() && self.exclude.texts.is_empty()
     }
 
-    /// Initial state for [`Self::classify`].
+    /// Returns the initial state for [`Self::classify`], in which no pattern has matched yet.
     pub(crate) fn no_matches(&self) -> MatchedPatterns {
         MatchedPatterns {
             include: vec![false; self.include.texts.len()],

@@ -17,7 +17,7 @@ use crate::credentials::Credentials;
 use crate::error::Result;
 use ossc_http::secret::Secret;
 
-/// The query parameters that are signed, as far as the agent sends them.
+/// The query parameters that V1 signs. Only the parameters that the agent sends are listed.
 ///
 /// The full list is `_subresource_key_set` in `oss2`. It does not contain `prefix`, `max-keys`, `list-type` or
 /// `encoding-type`.

@@ -38,8 +38,8 @@ pub(crate) struct Scheme<'a> {
     payload_hash: &'a str,
     date_header: &'static str,
     token_header: &'static str,
-    /// Whether the path, the query and the host are signed as they are sent, and the request lists its signed headers.
-    /// This is how S3 differs from OSS.
+    /// True for S3, which signs the path, the query and the host exactly as they are sent, and which requires a list of
+    /// the signed headers. False for OSS, which signs `/BUCKET/KEY` and needs no such list.
     is_as_sent: bool,
 }
 
@@ -105,6 +105,7 @@ impl<'a> Scope<'a> {
     }
 }
 
+/// Signs a request, and returns the headers to add to it.
 pub(crate) fn sign(
     scheme: &Scheme<'_>,
     request: &Request<'_>,

@@ -50,6 +50,7 @@ fn parse_url(text: &str) -> Option<Parsed> {
                 Err("write file:///PATH with three slashes, or only the path")
             }
         }
+        // Without a scheme, the text is a path only if its first component is empty (as in `/a`), `.` or `..`.
         None if matches!(text.split('/').next(), Some("" | "." | "..")) && !text.is_empty() => {
             Ok(text.to_owned())
         }

@@ -141,6 +141,7 @@ pub(crate) fn expand(path: &str, env: &dyn Variables, home: Option<&Path>) -> Pa
     let mut parts = path.split('$');
     let mut path = parts.next().unwrap_or_default().to_owned();
     for part in parts {
+        // Each part follows a `$`, so it begins with `NAME` or `{NAME}`. A variable that is not set stays as it is.
         let end = part.find(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
         let in_braces = part.strip_prefix('{').and_then(|part| part.split_once('}'));
         let (name, rest) = in_braces.unwrap_or_else(|| part.split_at(end.unwrap_or(part.len())));

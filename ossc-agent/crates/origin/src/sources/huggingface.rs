@@ -79,6 +79,7 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
     hub::configure(config, settings, endpoint, file)
 }
 
+/// Returns the repository's folder in the cache of huggingface_hub.
 fn folder(repository: &str, env: &dyn Variables, home: Option<&Path>) -> Option<PathBuf> {
     let named = ["HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE"].into_iter().find_map(|name| env.get(name));
     let cache =
@@ -149,6 +150,7 @@ impl HuggingFace {
         format!("{}/api/models/{name}/revision/{revision}", self.repository.base())
     }
 
+    /// Returns the commit that all requests use. The first call asks the hub to resolve the revision to a commit.
     async fn pinned(&self) -> Result<&Commit> {
         let find = || async {
             let response = self.ask_for_commit().await?;
@@ -160,8 +162,8 @@ impl HuggingFace {
 
     /// Sends the first request, and retries anonymously if the stored token is rejected.
     ///
-    /// The token that `hf auth login` stores expires unless Hugging Face's client renews it. A public model can be read
-    /// without any token.
+    /// `hf auth login` stores a token that expires unless Hugging Face's client renews it. An expired token should not
+    /// prevent the download of a public model, which can be read without any token.
     async fn ask_for_commit(&self) -> Result<Response> {
         let target = self.first_target();
         let ask = || self.repository.get(&target, &[]);
@@ -225,6 +227,7 @@ impl HttpSource for HuggingFace {
             let response = self.repository.get(&target, &[]).await?;
             let page =
                 parse_page(&response.body, *time).map_err(|reason| self.repository.bad_listing(&reason))?;
+            // For a gated model, the hub replaces the ids of the files with asterisks.
             if page.iter().any(|file| file.etag.as_str().starts_with("\"****")) {
                 return Err(self.gated());
             }
@@ -244,7 +247,7 @@ impl HttpSource for HuggingFace {
 
     fn restore_version(&self, version: SavedVersion) {
         if let SavedVersion::Commit(commit) = version {
-            // A commit that is pinned already stays.
+            // `set` fails if a commit is pinned already, and that commit then stays in use.
             self.commit.set(commit).ok();
         }
     }
@@ -268,6 +271,8 @@ impl HttpSource for HuggingFace {
         let file = self.session().routes.for_file(&object.key);
         let base = self.repository.base();
         if file.xet_hash.get().is_none() {
+            // If the hub was not asked for this file's address yet, the file may still turn out to be in Xet. If the
+            // address is known and came without a Xet hash, the file is not in Xet.
             return match xet.get() {
                 Some(xet) if file.get().is_none() => Some(Arc::clone(xet)),
                 _ => None,

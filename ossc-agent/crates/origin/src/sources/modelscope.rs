@@ -68,8 +68,8 @@ fn parse_url(text: &str) -> Option<Parsed> {
     Some(url::parse(text, &["ms", "modelscope"], &hosts)?.and_then(with_organization))
 }
 
-/// Chooses the endpoint and the token, and how to find the region of this machine. If the hub knows the region, it
-/// serves files from its storage in that region.
+/// Chooses the endpoint and the token, and how to find the region of this machine. If a request states that region, the
+/// hub serves the files from its storage in the same region.
 fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
     let env = settings.env;
     let first_of = |names: [&str; 2]| names.into_iter().find_map(|name| env.get(name));
@@ -90,9 +90,9 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
 
 /// Returns the folder in which ModelScope's client caches a repository.
 ///
-/// Clients before 1.38 store the files in `models/ORG/NAME`, by default below `hub`. Later clients keep using that
-/// folder if it is not empty (`_find_legacy_repo_dir` of modelscope-hub). Otherwise they use `models/ORG--NAME`, which
-/// contains snapshots.
+/// Clients before 1.38 store the files in `models/ORG/NAME`, by default below `hub`. Later clients keep using the old
+/// folder if it contains anything (`_find_legacy_repo_dir` of modelscope-hub). Otherwise the later clients use
+/// `models/ORG--NAME`, which contains snapshots.
 fn folder(repository: &str, env: &dyn Variables, home: Option<&Path>) -> Option<PathBuf> {
     let named = env.get("MODELSCOPE_CACHE").map(|path| expand(path, env, home));
     let cache = named.clone().or_else(|| Some(home?.join(".cache/modelscope")))?;
@@ -116,6 +116,8 @@ fn has_earlier_client(env: &dyn Variables, home: Option<&Path>) -> bool {
         version.split('.').next()?.parse::<u32>().ok()
     };
 
+    // For each `PREFIX/bin` in `PATH`, look for `PREFIX/lib/python3*/site-packages/modelscope-1.MINOR.*`, and likewise
+    // in `dist-packages`.
     let programs = std::env::split_paths(env.get_raw("PATH").unwrap_or_default());
     let prefixes =
         programs.filter_map(|bin| Some(bin.parent()?.to_owned())).chain(home.map(|home| home.join(".local")));
@@ -193,6 +195,7 @@ fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source> {
 }
 
 impl ModelScope {
+    /// Builds the path and query of a request to the repository's API, for the configured revision.
     fn target(&self, path: &str) -> String {
         let Repository { name, revision, .. } = &*self.repository;
         format!("{}/api/v1/models/{name}/{path}?Revision={revision}", self.repository.base())
@@ -207,6 +210,7 @@ impl HttpSource for ModelScope {
 
     async fn list(&self, filter: &ObjectFilter) -> Result<Selection> {
         let response = self.repository.get(&(self.target("repo/files") + "&Recursive=True"), &[]).await?;
+        // A parse error is ignored here, because `parse_page` below reports it.
         let entries = parse_json::<Page>(&response.body).map(|page| page.data.files).unwrap_or_default();
         *lock(&self.last_commits) =
             entries.into_iter().filter_map(|entry| Some((entry.path, entry.revision?))).collect();

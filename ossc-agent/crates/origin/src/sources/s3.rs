@@ -71,6 +71,7 @@ fn parse_url(text: &str) -> Option<Parsed> {
     Some(checked(location, check_bucket))
 }
 
+/// Parses the ARN of a bucket, `arn:PARTITION:s3:::BUCKET/PREFIX`. The sixth field holds the bucket and the prefix.
 fn in_arn(text: &str) -> Parsed {
     match text.splitn(6, ':').nth(5) {
         Some(resource) if text.to_ascii_lowercase().contains(":s3:::") => Ok(Location::in_bucket(resource)),
@@ -81,8 +82,8 @@ fn in_arn(text: &str) -> Parsed {
 /// Splits `PROFILE@BUCKET`.
 fn with_profile(location: Location) -> Location {
     match location.bucket.split_once('@') {
-        // Text with a colon is a pair of keys, not a profile. Keys do not belong in a URL, so the bucket check rejects
-        // it later.
+        // Text with a colon is `ID:SECRET` rather than a profile. Keys do not belong in a URL, so leave the text in the
+        // bucket's name, where `check_bucket` rejects it later.
         Some((profile, bucket)) if !profile.contains(':') => {
             Location { profile: Some(profile.to_owned()), bucket: bucket.to_owned(), ..location }
         }

@@ -18,6 +18,7 @@ thread_local! {
     static SCRATCH: RefCell<Vec<u8>> = RefCell::new(vec![0; MAX_CHUNK_BYTES]);
 }
 
+/// The header of a chunk. `packed` and `unpacked` are the chunk's sizes in bytes.
 #[derive(Clone, Copy)]
 struct Header {
     packed: usize,
@@ -29,15 +30,19 @@ struct Header {
 pub(crate) struct Decoder {
     /// For each chunk, this buffer first holds the header, then the packed chunk, and finally the unpacked chunk.
     buffer: Vec<u8>,
+    /// Number of bytes of the current header or packed chunk that have arrived in `buffer`.
     filled: usize,
-    /// Header of the chunk that is arriving.
+    /// Header of the chunk that is arriving. `None` while the header itself is arriving.
     header: Option<Header>,
     /// Unpacked bytes in the buffer that were not taken yet.
     output: Range<usize>,
     /// The indexes of the term's remaining chunks, where index 0 is the next chunk of the response.
+    ///
+    /// For example, `2..5` means that two chunks must be discarded, and that the following three belong to the term.
     chunks: Range<u32>,
-    /// Number of bytes of the term that remain to be unpacked. `skip` says how many of the next bytes to discard.
+    /// Number of bytes of the term that remain to be unpacked.
     unpacked_left: u64,
+    /// Number of unpacked bytes that must still be discarded, because they precede the requested offset.
     skip: u64,
     /// Bytes of the response that are still to come.
     pub(crate) packed_left: u64,
@@ -63,6 +68,7 @@ impl Decoder {
 
     /// The next unpacked bytes, at most `max`. `None` if more of the response is needed.
     pub(crate) fn take(&mut self, max: usize) -> Option<&[u8]> {
+        // This is the slice method `chunks`: its first item is the first `max` bytes, or `None` if there is no output.
         let bytes = self.buffer[self.output.clone()].chunks(max.max(1)).next()?;
         self.output.start += bytes.len();
         self.pending = 0;
@@ -85,6 +91,7 @@ impl Decoder {
         }
 
         self.filled = 0;
+        // The buffer now holds either a complete header, or the complete chunk that the previous header announced.
         match self.header.take() {
             None => self.header = Some(parse_header(&self.buffer).ok_or("a chunk has an invalid header")?),
             Some(header) => self.finish_chunk(header)?,
@@ -95,6 +102,7 @@ impl Decoder {
         Ok(())
     }
 
+    /// Handles a chunk that has arrived completely. Unpacks it only if it contains requested bytes.
     fn finish_chunk(&mut self, header: Header) -> Result<(), &'static str> {
         let is_before_term = self.chunks.start > 0;
         self.chunks = self.chunks.start.saturating_sub(1)..self.chunks.end.saturating_sub(1);
@@ -120,7 +128,8 @@ impl Decoder {
 }
 
 fn parse_header(bytes: &[u8]) -> Option<Header> {
-    // The header has the version 0, three bytes of packed size, the compression, and three bytes of unpacked size.
+    // The header consists of the version (always 0), the packed size (`p0` to `p2`), the compression type, and the
+    // unpacked size (`u0` to `u2`). Both sizes are little-endian.
     let &[0, p0, p1, p2, compression, u0, u1, u2, ..] = bytes else { return None };
     let size = |bytes| {
         let size = u32::from_le_bytes(bytes) as usize;
@@ -164,6 +173,8 @@ fn decompress_frame(frame: &[u8], output: &mut [u8]) -> Option<()> {
 
     let mut filled = 0;
     loop {
+        // Each block begins with its size in 4 bytes, whose highest bit marks an uncompressed block. Size 0 ends the
+        // frame.
         let (size, after) = rest.split_first_chunk()?;
         let size = u32::from_le_bytes(*size);
         if size == 0 {
@@ -171,6 +182,7 @@ fn decompress_frame(frame: &[u8], output: &mut [u8]) -> Option<()> {
         }
 
         let (block, after) = after.split_at_checked((size & !IS_UNCOMPRESSED) as usize)?;
+        // A compressed block may refer to the output of earlier blocks, so that output serves as its dictionary.
         let (earlier, room) = output.split_at_mut(filled);
         filled += if size & IS_UNCOMPRESSED == 0 {
             lz4_flex::block::decompress_into_with_dict(block, room, earlier).ok()?
@@ -182,10 +194,14 @@ fn decompress_frame(frame: &[u8], output: &mut [u8]) -> Option<()> {
     }
 }
 
-/// Undoes byte grouping. Grouping stores the first byte of every 4-byte word first, then the second byte of every word,
-/// and so on.
+/// Undoes byte grouping.
+///
+/// Grouping stores the first byte of every 4-byte word, then the second byte of every word, and so on. For example,
+/// `abcdABCD` is stored as `aAbBcCdD`.
 fn ungroup(output: &mut [u8], mut grouped: &[u8]) {
-    // Split the input into four groups. If the length is not a multiple of 4, the first groups have one more byte.
+    // Split the input into four groups. If the length is not a multiple of 4, the first groups have one more byte. Each
+    // group therefore takes the remaining length divided by the number of remaining groups, rounded up: 10 bytes are
+    // split into 3, 3, 2 and 2.
     let groups =
         [4, 3, 2, 1].map(|left| grouped.split_off(..grouped.len().div_ceil(left)).unwrap_or_default());
     let [a, b, c, d] = groups;
@@ -195,6 +211,7 @@ fn ungroup(output: &mut [u8], mut grouped: &[u8]) {
         *word =
             (u32::from(*a) | u32::from(*b) << 8 | u32::from(*c) << 16 | u32::from(*d) << 24).to_le_bytes();
     }
+    // The bytes after the last whole word are the extra bytes at the ends of the first groups.
     for (byte, group) in tail.iter_mut().zip(groups) {
         *byte = group[words.len()];
     }

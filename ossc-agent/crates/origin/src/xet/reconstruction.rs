@@ -11,12 +11,15 @@ use serde::Deserialize;
 use super::xorb::{HEADER_BYTES, MAX_CHUNK_BYTES, MAX_XORB_BYTES};
 use ossc_base::ByteRange;
 
-/// A run of consecutive chunks in one xorb, which unpack to consecutive bytes of a file.
+/// A run of consecutive chunks in one xorb, which unpack to consecutive bytes of a file. `A` is the type of a parsed
+/// address.
 #[derive(Debug, Clone)]
 pub(crate) struct Term<A> {
+    /// The bytes of the file that the term unpacks to.
     pub(crate) in_file: ByteRange,
     /// The presigned address of the xorb. It is valid only for the byte range `in_xorb`.
     pub(crate) address: A,
+    /// The bytes of the xorb to request. They contain the term's chunks, and possibly other chunks around them.
     pub(crate) in_xorb: ByteRange,
     /// The indexes of the term's chunks, counted from the start of `in_xorb`. Other terms may use the same range.
     pub(crate) chunks: Range<u32>,
@@ -24,12 +27,15 @@ pub(crate) struct Term<A> {
 
 #[derive(Deserialize)]
 struct Document<'a> {
+    /// Number of bytes of the first term that precede the queried range.
     offset_into_first_range: u64,
     #[serde(borrow)]
     terms: Vec<ListedTerm<'a>>,
+    /// The addresses of each xorb, by the xorb's hash.
     xorbs: HashMap<&'a str, Box<[Fetch]>>,
 }
 
+/// A term as Xet lists it. `hash` identifies its xorb, and `range` holds the indexes of its chunks in that xorb.
 #[derive(Deserialize)]
 struct ListedTerm<'a> {
     hash: &'a str,
@@ -37,12 +43,14 @@ struct ListedTerm<'a> {
     range: Range<u32>,
 }
 
+/// A presigned address of a xorb, with the parts of the xorb that the address grants access to.
 #[derive(Deserialize)]
 struct Fetch {
     url: String,
     ranges: Box<[SignedRange]>,
 }
 
+/// A part of a xorb, given both as chunk indexes and as byte offsets.
 #[derive(Deserialize)]
 struct SignedRange {
     chunks: Range<u32>,
@@ -61,6 +69,7 @@ pub(crate) fn parse<A: Clone>(
     // Discard the parser's message, because it may quote a presigned address.
     let document: Document<'_> = serde_json::from_slice(body).map_err(|_| "it is not a reconstruction")?;
 
+    // Index the signed ranges and their addresses by the xorb's hash and the range's first chunk.
     let mut signed_ranges = BTreeMap::new();
     for (hash, fetches) in &document.xorbs {
         for Fetch { url, ranges } in fetches {
@@ -70,6 +79,7 @@ pub(crate) fn parse<A: Clone>(
         }
     }
 
+    // `end` is the file offset at which the next term begins. The closure below advances it past each term.
     let mut end = wanted.start().checked_sub(document.offset_into_first_range).ok_or(WRONG)?;
     let term = |ListedTerm { hash, unpacked_length, range }: &ListedTerm<'_>| {
         // Find the last signed range of this xorb that begins at or before the term's first chunk.
@@ -79,7 +89,8 @@ pub(crate) fn parse<A: Clone>(
         let in_file = ByteRange::at(end, (*unpacked_length).into());
         end = in_file.end();
 
-        // The signed range must contain the term, and both lengths must be possible for their numbers of chunks.
+        // The signed range must contain the term's chunks. The term must not be empty, and must not be longer than its
+        // chunks can be. The signed range must have room for the headers of its chunks, and must fit into a xorb.
         let is_valid = range.end <= chunks.end
             && (1..=range.len() * MAX_CHUNK_BYTES).contains(&(*unpacked_length as usize))
             && ((chunks.len() * HEADER_BYTES) as u64..=MAX_XORB_BYTES).contains(&packed);
@@ -92,6 +103,7 @@ pub(crate) fn parse<A: Clone>(
     };
 
     let terms: Vec<_> = document.terms.iter().map(term).collect::<Option<_>>().ok_or(WRONG)?;
+    // The terms must cover all of `wanted`, and must not extend beyond the file.
     if !(wanted.end()..=size).contains(&end) {
         return Err(WRONG.into());
     }

@@ -22,6 +22,7 @@ use crate::settings::{SettingError, Settings, Variables, has_firmware_entry};
 use ossc_http::secret::Secret;
 use ossc_http::uri;
 
+/// The service for which the tokens are requested: Azure Storage.
 const RESOURCE: &str = "https://storage.azure.com";
 const CLIENT_ID: &str = "AZURE_CLIENT_ID";
 /// The next three environment variables each authenticate a service principal.
@@ -73,12 +74,14 @@ impl Selection {
         }
     }
 
+    /// Whether this selection permits an identity of the given kind.
     pub(super) fn allows(self, kind: Self) -> bool {
         let is_allowed_in_production = self == Self::Production && kind != Self::Login;
         self == kind || self == Self::All || is_allowed_in_production
     }
 }
 
+/// A service principal, which is the identity of an application.
 #[derive(Debug)]
 struct Principal {
     token_url: String,
@@ -185,6 +188,8 @@ impl CredentialProvider for Principal {
         let mut form =
             vec![("grant_type", "client_credentials"), ("client_id", &self.client_id), ("scope", &scope)];
 
+        // Without a secret, `proof` is the path of a file. A token file already contains the assertion (a signed JWT)
+        // that proves the identity. With a certificate file, the assertion is signed here with the file's key.
         let mut assertion;
         if self.variable == SECRET {
             form.push(("client_secret", proof));
@@ -219,8 +224,8 @@ impl CredentialProvider for Machine {
         if let Some(IdentityService { url, header: (name, value), has_client_id }) = &self.service {
             let response = client.local().get(url, &[(name, value.expose())]).await?;
             match client.token(&response) {
-                // The machine has either no identity or several identities. Continue without one, because public
-                // containers can still be read.
+                // The machine has either no identity or several identities. Continue without a managed identity,
+                // because public containers can still be read.
                 Err(error) if response.status == 400 && !has_client_id => tracing::warn!(
                     event = "managed_identity_unavailable",
                     error = error.reason,

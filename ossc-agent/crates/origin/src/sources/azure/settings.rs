@@ -59,6 +59,7 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
 
     let bucket = config.bucket.clone();
     let endpoint = config.endpoint.clone();
+    // The bucket is `CONTAINER` or `CONTAINER@ACCOUNT`.
     let mut parts = bucket.split('@');
     let container = parts.next().unwrap_or_default();
     let mut connection = ConnectionString(settings.env.get(CONNECTION).unwrap_or_default());
@@ -123,6 +124,7 @@ fn choose_credentials(
     };
 
     let selection = if choice == "auto" { Selection::of(settings) } else { Selection::All };
+    // Find the first variable that is set and that can authenticate a service principal of an allowed kind.
     let proof = [
         (SECRET, Selection::Principal),
         (CERTIFICATE, Selection::Principal),
@@ -138,8 +140,8 @@ fn choose_credentials(
         ("env", ..) => principal(settings, SECRET)?,
         ("oidc", ..) => principal(settings, TOKEN_FILE)?,
         ("instance", ..) => machine_identity(settings, Selection::Managed),
-        // A token grants access to all accounts of its identity. So never send a token to a server outside Azure that
-        // only the URL names.
+        // A token grants access to every account that its identity may use, so a foreign server could misuse it. Use a
+        // token outside Azure only if the endpoint comes from the settings rather than from the URL.
         ("auto", _, Some((proof, _))) if is_azure || !settings.has_endpoint_in_url => {
             principal(settings, proof)?
         }
@@ -156,8 +158,8 @@ fn choose_credentials(
     Ok(credentials)
 }
 
-/// Finds a SAS or an account key. `are_usable` says whether the variables that contain only a SAS or a key belong to
-/// this account.
+/// Finds a SAS or an account key. `are_usable` is false if the environment names another account. The variables that
+/// contain only a SAS or a key are then assumed to belong to that account, and are ignored.
 fn keys(
     settings: &Settings<'_>,
     connection: &ConnectionString<'_>,

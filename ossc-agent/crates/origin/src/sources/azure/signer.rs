@@ -35,6 +35,7 @@ const VALIDITY: Duration = Duration::from_secs(20 * 60);
 pub(super) struct AzureSigner(pub(super) String);
 
 impl AzureSigner {
+    /// Signs a SAS with the account key. The SAS permits reading and listing (`rl`) of the container (`c`).
     fn create_sas(&self, keys: &Credentials, now: SystemTime) -> Result<String> {
         let key = STANDARD.decode(keys.access_key_secret.expose()).map(Zeroizing::new);
         let key = key.map_err(|_| Error::Signing {
@@ -44,6 +45,7 @@ impl AzureSigner {
         let [start, end] = [now - VALIDITY, now + VALIDITY].map(format_time);
         let account = &keys.access_key_id;
         let container = &self.0;
+        // The text to sign has one line for each field that a SAS can have. The empty lines are the unused fields.
         let text =
             format!("rl\n{start}\n{end}\n/blob/{account}/{container}\n\n\n\n{VERSION}\nc\n\n\n\n\n\n\n");
         let signature = STANDARD.encode(mac::<Hmac<Sha256>>(&key, text.as_bytes())?);
@@ -74,6 +76,8 @@ impl Signer for AzureSigner {
     fn sign_target(&self, target: &str, keys: Option<&Credentials>, now: SystemTime) -> Result<String> {
         // The path of a container must not end in a slash.
         let target = target.replace("/?", "?");
+        // The credentials are an account key, a SAS that is stored as a token, or a real token. A real token is sent in
+        // a header instead (see `sign`).
         let sas = match keys.map(|keys| (keys, keys.bearer_token())) {
             Some((keys, None)) => self.create_sas(keys, now)?,
             Some((_, Some(sas))) if is_sas(sas) => sas.to_owned(),

@@ -15,6 +15,7 @@ const DOMAINS: [&str; 4] = [
 
 /// Parses a URL. Returns `None` if it is not an Azure URL.
 pub(super) fn parse(text: &str) -> Option<Parsed> {
+    // Split off the query only if it is a shared access signature. Otherwise both values are `None`.
     let (url, sas) = text.split_once('?').filter(|(_, query)| is_sas(query)).unzip();
     let (scheme, rest) = url.unwrap_or(text).split_once(':')?;
 

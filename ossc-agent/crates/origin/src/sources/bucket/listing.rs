@@ -24,6 +24,7 @@ const SYMLINK_CONCURRENCY: usize = 32;
 
 /// A bucket that can be listed.
 pub(crate) trait Bucket: HttpSource {
+    /// The variant of the listing protocol that the store speaks.
     const PAGING: Paging;
 
     /// Fetches the metadata of one object, with its digest. Follows a symbolic link.
@@ -63,7 +64,7 @@ pub(crate) trait Bucket: HttpSource {
 /// Lists the objects at the session's prefix.
 ///
 /// A prefix without a trailing slash may name either a single object or a folder. If both an empty object and a folder
-/// have that name, the object is only the folder's marker.
+/// have that name, the object only marks the folder, so the folder is listed.
 pub(crate) async fn list(bucket: &impl Bucket, filter: &ObjectFilter) -> Result<Selection> {
     let session = bucket.session();
     let prefix = session.prefix.as_str();
@@ -150,7 +151,8 @@ async fn list_all_pages<B: Bucket>(bucket: &B, prefix: &str) -> Result<Vec<Liste
             Some(Cursor::Token(token)) => Some(format!("token {token}")),
             _ => None,
         };
-        // `insert` records each mark, and returns false if an earlier page had the same mark.
+        // The first key and the token are the page's "marks". The page is a repetition if an earlier page had one of
+        // the same marks.
         let mut is_repeated = false;
         for mark in first.into_iter().chain(token) {
             let is_new = seen_marks.insert(mark);
@@ -160,6 +162,8 @@ async fn list_all_pages<B: Bucket>(bucket: &B, prefix: &str) -> Result<Vec<Liste
             }
         }
         if is_repeated {
+            // If an S3-compatible store's tokens do not work, fall back to the older kind of paging, which continues
+            // after a given key.
             match (cursor, objects.last()) {
                 (Some(Cursor::Token(_)), Some(last)) if is_plain => {
                     cursor = Some(Cursor::Marker(last.object.key.clone()));
@@ -189,8 +193,8 @@ async fn list_all_pages<B: Bucket>(bucket: &B, prefix: &str) -> Result<Vec<Liste
 
 /// Sends a HEAD for each symbolic link, to give the link the size and version of its target.
 ///
-/// A link without a readable target is skipped, unless it is a weight file. Archived objects in S3 also get a HEAD,
-/// because S3's listing does not show whether they are restored.
+/// A link without a readable target is skipped, unless it is a weight file. This function also sends a HEAD for each
+/// archived object in S3, because S3's listing does not show whether the object has been restored.
 async fn resolve_symlinks<B: Bucket>(bucket: &B, listed: Vec<ListedObject>) -> Result<Vec<ListedObject>> {
     let listing_hides_restores = B::PAGING == Paging::Plain;
     let needs_head = |entry: &ListedObject| entry.is_symlink || (entry.is_archived && listing_hides_restores);

@@ -1,7 +1,8 @@
 //! Parses pages of a bucket's listing into checked objects.
 //!
 //! A page with any invalid part is rejected as a whole, because a model with a missing file is worse than no model.
-//! Examples are an impossible size, a key that is not UTF-8, and a missing continuation token. This module does no I/O.
+//! Invalid parts include an impossible size, a key that is not UTF-8, and a missing continuation token. This module
+//! does no I/O.
 //!
 //! Formats: help.aliyun.com "ListObjectsV2 (GetBucketV2)", docs.aws.amazon.com "ListObjectsV2" and "ListObjects".
 
@@ -126,8 +127,8 @@ fn parse_document(body: &[u8], base: &str, paging: Paging, polynomial: Polynomia
     Ok(Page { objects, next })
 }
 
-/// Escapes the carriage returns in keys, as in macOS's `Icon\r`. The store Garage sends them unescaped, and an XML
-/// parser would turn them into line feeds (XML 1.0, 2.11).
+/// Escapes the carriage returns in keys, such as the one in the name of macOS's file `Icon\r`. The store Garage sends
+/// them unescaped, and an XML parser would turn them into line feeds (XML 1.0, 2.11).
 fn keep_carriage_returns(text: &str) -> Cow<'_, str> {
     if !text.contains('\r') {
         return text.into();

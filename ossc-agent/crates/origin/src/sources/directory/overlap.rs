@@ -21,8 +21,8 @@ impl Config {
         let check = move || {
             let source = resolve(&source);
             let written = resolve(&written);
-            // A source that is a single file overlaps only if it lies directly in `written`. It may lie in a
-            // subdirectory.
+            // A source that is a single file overlaps only if it lies directly in `written`, not if it lies in a
+            // subdirectory. So check only two levels: the file and its parent. `usize::MAX` checks all ancestors.
             let levels = if source.is_file() { 2 } else { usize::MAX };
             let overlaps = is_within(&written, &source, usize::MAX) || is_within(&source, &written, levels);
             (!overlaps, written)

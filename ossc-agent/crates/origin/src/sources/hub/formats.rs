@@ -26,9 +26,10 @@ const OTHER_SUFFIXES: [&str; 11] = [
     ".nemo",
     ".pdparams",
 ];
-/// Suffixes of weight files that PyTorch itself writes. The name must also contain one of `WEIGHT_WORDS`, because a
-/// file such as `training_args.bin` contains no weights.
+/// Suffixes of the files that PyTorch itself writes.
 const PYTORCH_SUFFIXES: [&str; 5] = [".bin", ".bin.index.json", ".pt", ".pth", ".ckpt"];
+/// Words that mark a PyTorch file as a weight file. The suffix alone is not enough, because a file such as
+/// `training_args.bin` contains no weights.
 const WEIGHT_WORDS: [&str; 2] = ["model", "consolidated"];
 
 /// The format of a weight file. Earlier variants are preferred.
@@ -65,6 +66,7 @@ impl Format {
 pub(super) fn split_off_copies(listed: Vec<ListedObject>) -> (Vec<ListedObject>, Vec<Object>) {
     let folder = |name: &str| name.rsplit_once('/').map_or("", |(folder, _)| folder).to_owned();
 
+    // Collect which formats each folder contains, apart from `Other`.
     let mut preferred_formats = HashSet::new();
     for entry in &listed {
         let name = entry.object.name.as_str();

@@ -36,6 +36,7 @@ pub(crate) struct Repository {
     /// The configured branch, tag or commit, percent-encoded.
     pub(crate) revision: String,
     pub(super) headers: HubHeaders,
+    /// True for a model hub, and false for a container registry.
     pub(super) is_hub: bool,
 }
 
@@ -98,6 +99,7 @@ impl Repository {
         route: &Route,
         headers: &[(&'static str, &str)],
     ) -> Result<Response> {
+        // Add the header with this machine's region, if the hub has such a header and the region is known.
         let region = self.headers.region.zip(self.session.endpoint.region());
         let headers = &[headers, region.as_slice()].concat();
         self.session.send(&ControlRequest { method, key, query: &[], headers, route: Some(route) }).await

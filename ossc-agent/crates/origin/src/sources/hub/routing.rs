@@ -41,6 +41,8 @@ impl Repository {
         let this = Arc::clone(self);
         let owned = object.clone();
         let route = self.at_hub(target);
+        // Look the address up in a separate task, which survives if this caller gives up. If an earlier caller has left
+        // such a task behind, wait for that task instead.
         let found = search
             .get_or_insert_with(|| tokio::spawn(async move { this.find_route(&owned, route).await }))
             .await;
@@ -96,10 +98,11 @@ impl Repository {
         Err(Error::protocol(&url, "too many redirects"))
     }
 
-    /// Reads a small file of a branch, and compares its contents with the SHA-256 in the listing.
+    /// Reads a small file, and compares its contents with the SHA-256 in the listing. Does nothing if the hub serves
+    /// the file by commit, because the file then cannot change.
     ///
-    /// This detects a branch that has moved since the listing. The ETag of the response is then pinned, so that all
-    /// later responses must have the same ETag.
+    /// This detects a branch that has moved since the listing. If the contents match, the ETag of the response is
+    /// recorded ("pinned"), and all later responses must have the same ETag.
     async fn pin_contents(&self, url: &str, object: &Object, route: &Route) -> Result<()> {
         let Some(pin) = &self.session.routes.for_file(&object.key).pin else { return Ok(()) };
         let response = self.ask(Method::GET, &object.key, route, &[]).await?;

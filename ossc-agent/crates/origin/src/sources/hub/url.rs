@@ -60,6 +60,7 @@ fn parse_page(path: &str) -> Parsed {
     let mut parts = path.split('/');
     let repository = [parts.next(), parts.next()].into_iter().flatten().collect::<Vec<_>>().join("/");
 
+    // `tab` is the component after the repository, which selects the view of the web page, such as `tree`.
     let mut tab = parts.next().unwrap_or_default();
     if tab == "file" {
         // ModelScope: `file/view/REVISION/PATH`.
@@ -76,6 +77,7 @@ fn parse_page(path: &str) -> Parsed {
     checked(&repository, revision, &below)
 }
 
+/// Fails if the path names something other than a model, such as a dataset.
 fn refuse_other_kinds(path: &str) -> Result<(), &'static str> {
     match path.split('/').next() {
         Some("datasets" | "spaces" | "buckets" | "studios" | "collections") => {
@@ -85,6 +87,7 @@ fn refuse_other_kinds(path: &str) -> Result<(), &'static str> {
     }
 }
 
+/// Validates the parts of a URL, and builds the location from them.
 fn checked(repository: &str, revision: Option<String>, path: &str) -> Parsed {
     if repository.contains(':') {
         return Err(

@@ -25,9 +25,11 @@ pub(super) const REFRESH_TOKEN: &str = "<token>";
 /// What a configuration contains for one repository.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Entry {
+    /// The credentials of the entry that matches the repository best.
     keys: Option<Credentials>,
     /// The first credentials in the configuration that are for another namespace on the same host.
     other_namespace: Option<Credentials>,
+    /// The name of the credential helper, which is the program `docker-credential-NAME`.
     pub(crate) helper: Option<String>,
     /// Whether the configuration contains credentials for the repository, or lists the registry for a credential
     /// helper. A general `credsStore` alone does not count.
@@ -70,8 +72,10 @@ pub(super) fn has_login(path: &Path, repository: &str) -> bool {
             .is_ok_and(|file| parse(&file.text, repository).is_ok_and(|entry| entry.has_login))
 }
 
-/// Finds the credentials for `HOST[:PORT]/NAME`. A credential helper runs only if a file names it. It never runs for an
-/// environment variable, because a pod's secret may set that variable.
+/// Finds the credentials for `HOST[:PORT]/NAME`.
+///
+/// A credential helper runs only if the configuration comes from a file. If the configuration comes from an environment
+/// variable, a pod's secret may have supplied it, and must not be able to start a program.
 pub(super) async fn find(
     source: &CredentialSource,
     repository: &str,
@@ -93,6 +97,7 @@ pub(super) async fn find(
     let answer: Value = serde_json::from_slice(&output).unwrap_or_default();
     match (answer["Username"].as_str(), answer["Secret"].as_str()) {
         (Some(user), Some(secret)) if !secret.is_empty() => Ok(Keys::Own(user_credentials(user, secret))),
+        // The helper works, but has no keys for this server. Fall back to the keys in the configuration.
         _ if status == "0" || output.starts_with(b"credentials not found") => Ok(entry.stored_keys()),
         _ => Err(format!("docker-credential-{helper} failed with status {status}")),
     }
@@ -157,9 +162,13 @@ fn keys_of_other_namespace(config: &Json, repository: &str) -> Option<Credential
 ///
 /// The longest matching namespace wins, as in Podman. A `*` matches one label of the host name, as in the kubelet
 /// (`matchImages` in kubernetes.io "Kubelet Configuration"). A host with a `*` ranks below the exact host name.
+///
+/// The rank consists of whether the host matches exactly, and the length of the matching namespace. A greater rank is a
+/// better match.
 fn closeness(key: &str, repository: &str) -> Option<(bool, usize)> {
     let (pattern, namespace) = split(key);
     let (host, name) = split(repository);
+    // A `*` does not match a label with a port, such as `io:5000`.
     let fits = |(wanted, label): (&str, &str)| wanted == label || (wanted == "*" && !label.contains(':'));
     let has_same_label_count = pattern.split('.').count() == host.split('.').count();
     let matches_host = has_same_label_count && pattern.split('.').zip(host.split('.')).all(fits);
@@ -168,6 +177,7 @@ fn closeness(key: &str, repository: &str) -> Option<(bool, usize)> {
     }
 
     let is_exact = pattern == host;
+    // `Path` compares whole components, so the namespace `team` matches `team/model` but not `teammate/model`.
     if Path::new(name).starts_with(namespace) {
         return Some((is_exact, namespace.len()));
     }

@@ -58,6 +58,7 @@ impl Login {
             status @ (429 | 500..) => {
                 return Err(format!("the registry answered {status}; hint: try again later").into());
             }
+            // The registry does not ask for authorization.
             _ => return Ok(None),
         };
 
@@ -101,10 +102,13 @@ impl Login {
     /// `keys`. For the scheme `Basic`, it is `keys` itself.
     async fn answer(&self, client: TokenClient<'_>, challenge: &str, keys: Option<Credentials>) -> Fetched {
         let host = self.server.host_header();
+        // A challenge looks like `Bearer realm="URL",service="NAME"`. The realm is the URL of the token service.
         let parameter = |name: &str| challenge.split_once(&format!("{name}=\""))?.1.split('"').next();
         let is_bearer = challenge.to_ascii_lowercase().starts_with("bearer");
         let realm = match parameter("realm") {
             Some(realm) if is_bearer => realm,
+            // There is no token service, so send the keys themselves. A refresh token is of no use without such a
+            // service.
             _ => return Ok(keys.filter(|keys| keys.access_key_id != REFRESH_TOKEN)),
         };
 

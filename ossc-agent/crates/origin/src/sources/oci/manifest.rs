@@ -21,13 +21,16 @@ use ossc_base::{ByteSize, Digest, Object};
 /// list.
 pub(super) const MEDIA_TYPES: &str = "application/vnd.oci.image.manifest.v1+json, application/vnd.oci.image.index.v1+json, \
     application/vnd.docker.distribution.manifest.v2+json, application/vnd.docker.distribution.manifest.list.v2+json";
-/// Maximum number of layers. About this many layers fit into 4 MiB, which is the largest manifest that registries must
-/// accept.
+/// Maximum number of layers. Registries must accept manifests of up to 4 MiB, and a manifest of that size lists about
+/// this many layers.
 const MAX_LAYERS: usize = 20_000;
 /// Maximum size of a compressed layer that is treated as part of the base image. For comparison, the layer of Red Hat's
 /// base image ubi9 has 80 MB.
+///
+/// `may_be_weights` uses the same limit: any larger file may contain weights, whatever its name.
 const MAX_BASE_BYTES: u64 = 256 << 20;
-/// Extensions of the files that accompany weights: configuration, tokenizer, code and documentation.
+/// Extensions of the files that accompany weights: configuration, tokenizer, code and documentation. The empty string
+/// stands for a file without an extension, such as `LICENSE`.
 const COMPANION_EXTENSIONS: [&str; 12] =
     ["", "json", "yaml", "yml", "txt", "model", "tiktoken", "jinja", "py", "md", "png", "jpg"];
 /// Annotations with the name of a layer's file.
@@ -64,6 +67,7 @@ pub(crate) struct Manifest {
     annotations: Value,
 }
 
+/// A manifest's reference to a layer, to its configuration, or to another manifest.
 #[derive(Debug, Deserialize, Default)]
 #[serde(default, rename_all = "camelCase")]
 struct Descriptor {
@@ -213,6 +217,7 @@ impl Manifest {
         self.layers.iter().enumerate().filter(|(_, layer)| !layer.is_model_card()).map(layer).collect()
     }
 
+    /// Determines how the layer at position `index` of the manifest stores its files.
     fn packing(&self, index: usize, layer: &Descriptor, is_image: bool) -> Result<Packing, String> {
         let kind = &layer.media_type;
         let name = layer.name();
@@ -232,13 +237,15 @@ impl Manifest {
         }
     }
 
-    /// Derives a file name from the media type of an unnamed layer. Layers of the same type are numbered.
+    /// Derives a file name from the media type of an unnamed layer. Layers of the same type are numbered, as in
+    /// `model-00001-of-00002.gguf`.
     fn name_by_role(&self, index: usize, kind: &str) -> Result<String, String> {
         let license = kind.ends_with(".license").then_some(("", "LICENSE", ""));
         let role = ROLES.into_iter().find(|(end, ..)| kind.ends_with(end)).or(license);
         let (_, stem, extension) =
             role.ok_or("has no file name; Ollama's models load only if they are GGUF files")?;
 
+        // Counts the layers of this media type among the first `layers` layers of the manifest.
         let count_in_first =
             |layers: usize| self.layers.iter().take(layers).filter(|layer| layer.media_type == kind).count();
         let number = count_in_first(index + 1);

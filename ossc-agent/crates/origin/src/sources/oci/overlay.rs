@@ -16,9 +16,17 @@ const MAX_LINKS: usize = 40;
 #[derive(Debug, Clone)]
 pub(super) enum Change {
     File(Object),
-    HardLink { name: String, target: String },
-    Symlink { name: String, target: String },
+    HardLink {
+        name: String,
+        target: String,
+    },
+    Symlink {
+        name: String,
+        target: String,
+    },
+    /// Removes this file or folder of the lower layers.
     Whiteout(String),
+    /// Removes what the lower layers put into this folder.
     Opaque(String),
 }
 
@@ -32,7 +40,7 @@ enum Node {
 #[derive(Debug, Default)]
 pub(super) struct Overlay {
     nodes: BTreeMap<String, Node>,
-    /// The first name that a later entry replaced.
+    /// The name of the first entry that replaced an earlier entry. `None` if nothing was replaced.
     pub(super) replaced: Option<String>,
 }
 
@@ -73,8 +81,8 @@ impl Overlay {
         self.nodes.extract_if(format!("{folder}/")..format!("{folder}0"), |_, _| true).count() > 0
     }
 
-    /// Adds a node. It replaces a file or folder of the same name, and any file that is in the place of one of its
-    /// parent folders.
+    /// Adds a node. It replaces a file or folder of the same name, and any file that has the name of a parent folder.
+    /// For example, adding `a/b` removes a file named `a`.
     fn insert(&mut self, name: String, node: Node) {
         let mut has_replaced = self.remove_below(&name);
         for (end, _) in name.match_indices('/') {
@@ -88,7 +96,7 @@ impl Overlay {
         }
     }
 
-    /// The files, in the order of their keys.
+    /// Returns the files in the order of their keys. Resolves symbolic links, and fails if a link leads to no file.
     pub(super) fn files(&self) -> Result<Vec<Object>, String> {
         let resolve = |name: &String| {
             let mut target = name;

@@ -31,6 +31,7 @@ pub(crate) fn parse(text: &str) -> Option<Parsed> {
             && word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
     };
 
+    // In the default registry, a name without a namespace is short for `library/NAME`.
     let library = if host == default && !name.contains('/') { "library/" } else { "" };
     let bucket = format!("{}/{library}{name}", host.to_ascii_lowercase());
     let endpoint = Some(endpoint(&bucket));

@@ -8,8 +8,9 @@
 //! `layer`). This applies if range requests would be useless, as with a compressed layer. It also applies if the
 //! registry redirects to an address without TLS, because such bytes must not be used before their digest is checked.
 //!
-//! In a container image, all layers are streamed as soon as one layer must be streamed or one file is replaced. The
-//! reason is that a tar archive can only be verified together with all of its files.
+//! In a container image, all layers are streamed as soon as one layer must be streamed or one file is replaced. A file
+//! that a later layer replaces would not be downloaded by ranges. But the digest of its tar archive covers all files in
+//! the archive, so the other files could then not be verified.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};
@@ -60,6 +61,7 @@ struct Registry {
     manifests: Mutex<BTreeMap<String, Vec<u8>>>,
     /// Whether the registry uses TLS, but redirects to storage that does not.
     redirects_to_http: OnceCell<bool>,
+    /// Gives access to the entries of the layers that were already unpacked. The caller sets it.
     indexes: Mutex<Option<Arc<dyn LayerIndexes>>>,
     /// The tar archive that verifies each file, by the file's key.
     archives: Mutex<HashMap<String, Arc<Archive>>>,
@@ -80,6 +82,7 @@ struct Image {
 #[derive(Debug)]
 struct ImageLayer {
     layer: Layer,
+    /// The same layer, as the caller needs it for downloading and unpacking it whole.
     packed: PackedLayer,
     /// The layer's files, if they can be read by ranges. The cell contains `None` if the layer must be streamed.
     ranged: OnceCell<Option<Vec<Object>>>,
@@ -99,6 +102,7 @@ struct Contents {
     overlay: Overlay,
     /// The layers that have yet to be unpacked.
     packed: Vec<Object>,
+    /// Whether any of the layers is streamed, including layers that are unpacked already.
     has_streams: bool,
 }
 
@@ -114,6 +118,7 @@ pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<So
         };
     }
 
+    // `bucket` has the form `HOST/NAME`.
     let name = config.bucket.split_once('/').unwrap_or_default().1.to_owned();
     let path = format!("{}/v2/{name}", session.endpoint.base);
     let reference = config.revision.clone().unwrap_or_default();
@@ -170,7 +175,7 @@ impl Registry {
         Ok(response.body.to_vec())
     }
 
-    /// Builds the object for a file of the model.
+    /// Builds the object for a file of the model. `id` becomes the object's ETag.
     fn object(
         &self,
         image: &Image,
@@ -204,6 +209,8 @@ impl Registry {
             return Ok(None);
         }
 
+        // The manifest may state the digest of a single file. That digest applies only if the archive has just one
+        // file.
         let single_file_digest = if members.len() == 1 { single_file_digest.clone() } else { None };
         let mut files = Vec::new();
         for member in members {
@@ -212,6 +219,8 @@ impl Registry {
             files.push(self.object(image, &member.name, member.range.len(), &id, file_digest)?);
         }
 
+        // `parts` is `None` if an unread file is outside the model's folder. That file is never downloaded, so the
+        // archive's digest cannot be computed. The archive is also not needed if the single file has its own digest.
         let parts: Option<_> = unread.into_iter().map(|(before, name)| Some((before, name?))).collect();
         if let (Some(parts), None) = (parts, single_file_digest) {
             let archive = Arc::new(Archive { digest: digest.clone(), size: *size, parts, tail });
@@ -292,8 +301,9 @@ impl Registry {
         while let Some(range) = index.next_range(size) {
             let header = format!("bytes={}-{}", range.start(), range.end() - 1);
             let headers = [("range", header.as_str())];
-            // Fetch the range twice and compare the responses. The files are later verified together with these bytes,
-            // so downloading a file again could not repair an error in them.
+            // Fetch the range twice and compare the responses. These bytes are kept, and are later hashed together with
+            // the files to verify the layer's digest. If they were corrupt, that check would fail however often the
+            // files were downloaded again.
             let get = || self.repository.get(&blob, &headers);
             let (response, again) = match tokio::try_join!(get(), get()) {
                 // The range is far smaller than the limit for responses, so the server must have sent the whole layer.
@@ -317,6 +327,7 @@ impl Registry {
             }
         }
 
+        // If no file was left unread, `tail` holds the whole layer, so the layer can be verified right away.
         if !index.needs_stream && index.unread.is_empty() && *Sha256::digest(&index.tail) != *digest.value() {
             return Err(invalid("it does not match its digest"));
         }
@@ -338,6 +349,7 @@ impl Registry {
 
     async fn read_image(&self) -> Result<Image> {
         let (mut manifest, version) = self.manifest(&self.reference).await?;
+        // If the manifest is an index of other manifests, continue with the manifest that was chosen from the index.
         if let Some(digest) = manifest.in_index() {
             manifest = self.manifest(&format!("sha256:{digest}")).await?.0;
         }
@@ -349,6 +361,7 @@ impl Registry {
                     (Some(folder), if folder.is_empty() { "tar" } else { "image" })
                 }
             };
+            // The same blob yields different files depending on how it is unpacked, so the id includes the way.
             let id = format!("{}_{way}", layer.digest);
             let name = format!("layer sha256:{:.12}", layer.digest.to_string());
             let etag = format!("{id}{}", Object::LAYER_MARK);
@@ -400,6 +413,8 @@ impl Registry {
         let must_stream = is_image && has_compressed;
         let mut contents = self.contents(image, must_stream).await?;
 
+        // The first attempt skipped the base image, and read the layers by ranges where possible. Start over and stream
+        // all layers if a layer had to be streamed, if a file was replaced, or if the weights may be in the base image.
         if is_image && !has_compressed {
             let has_weights = || {
                 contents
@@ -416,6 +431,7 @@ impl Registry {
 
         let Contents { overlay, mut packed, .. } = contents;
         if !packed.is_empty() {
+            // A dangling link is no error yet, because its target may be in a layer that is still packed.
             packed.extend(overlay.files().unwrap_or_default());
             return Ok(packed);
         }
@@ -507,6 +523,7 @@ impl HttpSource for Registry {
 
     fn in_blob(&self, object: &Object) -> Option<(u64, u64)> {
         let etag = object.etag.as_str().trim_matches('"');
+        // The ETag of a file in a tar archive is `DIGEST-OFFSET-SIZE`, where `SIZE` is the size of the layer.
         let (_digest, position) = etag.split_once('-')?;
         let (offset, size) = position.split_once('-')?;
         offset.parse().ok().zip(size.parse().ok())
@@ -519,8 +536,9 @@ impl HttpSource for Registry {
         lock(&self.archives).get(&object.key).cloned()
     }
 
-    /// Returns the blob's address at the registry, and leaves any redirect to the GET. It sends no HEAD, because public
-    /// ECR rejects that (github.com/distribution/distribution/issues/4383).
+    /// Returns the blob's address at the registry. If the registry redirects, the GET follows the redirect. This
+    /// function sends no HEAD, because Amazon's public registry (ECR) rejects HEAD requests for blobs
+    /// (github.com/distribution/distribution/issues/4383).
     async fn route(&self, object: &Object) -> Result<Option<Arc<Route>>> {
         if object.is_unpacked() {
             let reason = format!(
@@ -530,6 +548,7 @@ impl HttpSource for Registry {
             return Err(self.repository.bad_listing(&reason));
         }
 
+        // The first 64 characters of the ETag are the layer's SHA-256.
         let blob = format!("{}/blobs/sha256:{:.64}", self.path, object.etag.as_str().trim_matches('"'));
         let file = self.session().routes.for_file(&object.key);
         Ok(Some(file.get().unwrap_or_else(|| file.set(self.repository.at_hub(&blob)))))

@@ -16,16 +16,21 @@ use ossc_base::{Algorithm, ByteRange, Digest};
 const WINDOW_BYTES: u64 = 128 << 10;
 /// Headers and contents are padded to a multiple of this size (tar(5)).
 const RECORD_BYTES: u64 = 512;
-/// Maximum number of entries in a layer. `MAX_KEPT_BYTES` limits the bytes that stay in memory in order to verify the
-/// layer's digest.
+/// Maximum number of entries in a layer.
 const MAX_ENTRIES: usize = 100_000;
+/// Maximum number of a layer's bytes that stay in memory, where they are needed to verify the layer's digest.
+///
+/// These bytes are the headers and the contents of small files. Contents are kept only until half of this limit is
+/// used, which leaves the rest for headers.
 const MAX_KEPT_BYTES: usize = 64 << 20;
 /// Number of short steps after which a layer of up to 1 GiB is downloaded whole instead.
 ///
 /// A step is short if a range advances the position by less than 1 MiB. Many short steps mean many small files, for
 /// which one large request is faster.
 const MAX_SHORT_STEPS: u32 = 4;
+/// A step is short if it advances the position by less than this many bytes.
 const SHORT_STEP_BYTES: u64 = 1 << 20;
+/// Size of the largest layer that is downloaded whole because of its many small files.
 const MAX_STREAMED_BYTES: u64 = 1 << 30;
 
 /// A file in a layer.
@@ -37,7 +42,10 @@ pub(crate) struct Member {
     pub(crate) digest: Option<Digest>,
 }
 
-/// The state of the search in one layer.
+/// The files that were found so far in one layer.
+///
+/// The index also keeps every byte of the layer that is not part of an unread file. Together with the downloaded files,
+/// these bytes make up the whole layer, so that its digest can be verified.
 #[derive(Debug, Default)]
 pub(crate) struct TarIndex {
     /// The files in the folder of the model.
@@ -85,16 +93,20 @@ impl TarIndex {
         self.entries > MAX_ENTRIES || self.kept_bytes > MAX_KEPT_BYTES
     }
 
+    /// Indexes the entries whose headers are in `window`. The window holds the layer's bytes from `self.position` on.
     fn add_entries(&mut self, window: &[u8], size: u64, folder: &str) -> Result<(), String> {
         let start = self.position;
         let end = self.position + window.len() as u64;
+        // The window may begin with the padding after the previous file. The first header follows that padding.
         let first = start.next_multiple_of(RECORD_BYTES);
+        // Returns the bytes between two offsets of the layer, as far as they are in the window.
         let window_slice = |from: u64, to: u64| {
             let index = |offset: u64| usize::try_from(offset.min(end) - start).unwrap_or(usize::MAX);
             window.get(index(from)..index(to)).unwrap_or_default()
         };
 
         let mut archive = tar::Archive::new(Cursor::new(window_slice(first, end)));
+        // This stays true if the window contains no entry, which means that it begins with the archive's end marker.
         let mut is_at_end = true;
         for entry in archive.entries_with_seek().map_err(|error| error.to_string())? {
             let mut entry = match entry {
@@ -126,6 +138,8 @@ impl TarIndex {
                 }
             };
 
+            // Keep the file's contents if they are entirely in the window and there is room. Otherwise keep only its
+            // headers.
             let is_read = data_end <= end && self.kept_bytes < MAX_KEPT_BYTES / 2;
             let kept = window_slice(self.position, if is_read { data_end } else { data_start });
             self.tail.extend(kept);
@@ -135,6 +149,7 @@ impl TarIndex {
             if self.exceeds_limits() {
                 return Err(format!(
                     "it has more than {MAX_ENTRIES} entries, or {} MiB of headers",
+                    // This is half of the limit, in MiB.
                     MAX_KEPT_BYTES >> 21
                 ));
             }

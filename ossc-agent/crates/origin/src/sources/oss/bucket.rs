@@ -111,6 +111,7 @@ impl HttpSource for OssBucket {
         }
 
         let is_signed = matches!(session.credentials.get(&session.dialer).await, Ok(Some(_)));
+        // Only signatures need the region, so anonymous access can do without it.
         !is_signed || discover_region(session).await
     }
 
@@ -136,6 +137,7 @@ impl Bucket for OssBucket {
 }
 
 impl OssBucket {
+    /// Fetches an object's metadata with a single HEAD. For a symbolic link, the result has no digest.
     async fn stat_itself(&self, key: &str) -> Result<ListedObject> {
         let response = self.session.request(Method::HEAD, key, &[], &[]).await?;
         let mut found = head::parse(&self.session, key, &response)?;
@@ -160,7 +162,7 @@ async fn discover_style(session: &Session) {
     if let Some(path_style) = session.endpoint.path_style_candidate()
             && !resolves(session, session.endpoint.authority()).await
             && resolves(session, path_style).await
-            // Repeat the first lookup, because the network may have come up between the two lookups above.
+            // Repeat the first lookup. It may have failed only because the network was not up yet.
             && !resolves(session, session.endpoint.authority()).await
     {
         tracing::info!(
@@ -174,6 +176,7 @@ async fn discover_style(session: &Session) {
     }
 }
 
+/// Whether the name lookup for a server, or for its proxy if it has one, succeeds.
 async fn resolves(session: &Session, authority: &Authority) -> bool {
     let lookup = tokio::net::lookup_host(authority.next_hop());
     with_timeout(session.request_timeout, lookup).await.is_ok_and(|mut found| found.next().is_some())

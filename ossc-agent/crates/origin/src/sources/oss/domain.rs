@@ -25,7 +25,8 @@ const CITIES: [&str; 14] = [
     "wulanchabu",
     "zhangjiakou",
 ];
-/// The first words of region ids. They distinguish a region id from a host name without dots.
+/// The first words of region ids. They distinguish a region id such as `cn-beijing` from a host name without dots, such
+/// as `my-server`.
 const REGION_PREFIXES: [&str; 8] = ["cn", "ap", "us", "eu", "me", "sa", "na", "af"];
 
 /// The parts of an endpoint's domain name.
@@ -46,12 +47,13 @@ impl AliyunEndpoint {
         let host = host.to_ascii_lowercase();
         let labels: Vec<&str> = host.strip_suffix(DOMAIN)?.split('.').collect();
         let (before, service, region) = match labels[..] {
-            // Dual-stack endpoints and regional accelerators.
+            // Dual-stack endpoints (`REGION.oss`) and regional accelerators (`REGION.oss-data-acc`).
             [ref before @ .., region, service @ ("oss" | "oss-data-acc")] => {
                 (before, format!("{region}.{service}"), region)
             }
             [ref before @ .., service] => {
-                // `vpc100-oss-cn-hangzhou` is an old form of VPC endpoints.
+                // The usual form is `oss-REGION`, and `vpc100-oss-REGION` is an old form of VPC endpoints. In both
+                // forms, the region follows the four characters `oss-`.
                 let at = service.find("oss-").filter(|at| *at == 0 || service.starts_with("vpc"))?;
                 (before, service.to_owned(), service.get(at + 4..)?)
             }

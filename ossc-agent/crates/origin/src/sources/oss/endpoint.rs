@@ -18,8 +18,10 @@ use ossc_http::uri;
 /// The detailed error code (`EC`) of OSS for a request that was signed for the wrong region. help.aliyun.com has a page
 /// for each code.
 const WRONG_REGION_EC: &str = "0002-00000226";
-/// Error codes that a server may send if a request names the bucket twice, either in the host name alone or in both the
-/// host name and the path.
+/// Error codes that a server may send if a request names the bucket twice.
+///
+/// This happens if the configured endpoint already begins with the bucket's name. The client then adds the name again,
+/// in the host name or in the path.
 const WRONG_BUCKET_CODES: [&str; 4] =
     ["InvalidBucketName", "NoSuchBucket", "NoSuchKey", "SignatureDoesNotMatch"];
 
@@ -37,6 +39,8 @@ pub(crate) fn resolve(
 
     let mut authority =
         parse_endpoint(text, bucket).map_err(|reason| Error::setting("endpoint", text, reason))?;
+    // `official` is set if the host is one of Alibaba Cloud's own endpoints. Such a host may already begin with the
+    // bucket's name, which is removed here because each request adds it again.
     let official = AliyunEndpoint::parse(&authority.host);
     if let Some(official) = &official
         && style != Some(AddressingStyle::Cname)
@@ -58,7 +62,7 @@ pub(crate) fn resolve(
     let style =
         style.unwrap_or(if is_address { AddressingStyle::Path } else { AddressingStyle::VirtualHost });
     let mut endpoint = Endpoint::new(&PROVIDER, authority, bucket, style, region);
-    // Only other servers may need the fallback, because OSS itself does not accept path style.
+    // Allow a later fallback to path style only for other servers, because OSS itself does not accept path style.
     endpoint.may_use_path_style = style == AddressingStyle::VirtualHost && !is_official;
     Ok(endpoint)
 }

@@ -53,6 +53,7 @@ pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<So
 
 /// Opens the bucket at a resolved endpoint.
 pub(crate) fn at(endpoint: Endpoint, config: &Config, observer: Arc<RequestObserver>) -> Result<Source> {
+    // Only stores with S3's own checksums (`Nvme`) need to be asked. The others send a CRC-64/XZ with every response.
     let asks_for_checksum = AtomicBool::new(endpoint.provider.polynomial == Polynomial::Nvme);
     let session = config.session(endpoint, S3Signer { is_requester_pays: config.request_payer }, observer)?;
     let session = Arc::new(session);
@@ -108,7 +109,8 @@ impl HttpSource for S3Bucket {
         self.asks_for_checksum.store(false, Ordering::Relaxed);
     }
 
-    /// The checksum in a ranged response cannot be used, because it might cover only one part of the object.
+    /// This is true for stores with S3's own checksums. Their checksum in a ranged response cannot be used, because it
+    /// might cover only one part of the object.
     fn needs_digest_request(&self) -> bool {
         self.session.endpoint.provider.polynomial == Polynomial::Nvme
     }
@@ -123,6 +125,7 @@ impl HttpSource for S3Bucket {
 
         match offered(header) {
             Some(Offered::Whole(digest)) => (Some(digest), true),
+            // A composite checksum is usable only with the sizes of the parts, which take further requests.
             Some(Offered::Composite(..)) => (None, false),
             None => (None, true),
         }
@@ -142,8 +145,8 @@ impl Bucket for S3Bucket {
             return found;
         }
 
-        // The response to a HEAD carries no error code. Send a GET, whose error lets the session correct a wrong clock
-        // or region, and then repeat the HEAD.
+        // The response to a HEAD carries no error code. Send a GET for a listing, only so that the session sees the
+        // error code and can correct a wrong clock or region. Then repeat the HEAD.
         listing::list_one(self, key).await;
         self.stat(key).await
     }

@@ -31,6 +31,7 @@ pub(super) enum Offered {
 /// Finds the checksum in the response to a HEAD, or to a GET without a range.
 pub(super) fn offered(header: HeaderLookup<'_>) -> Option<Offered> {
     let etag = header("etag")?.trim_start_matches("W/").trim_matches('"');
+    // For a multipart upload, a checksum or an ETag ends with the number of parts, as in `VALUE-12`.
     let parts_in = |text: &str| text.rsplit_once('-')?.1.parse::<u32>().ok().filter(|parts| *parts > 0);
 
     let s3_checksum = |(name, algorithm): (&str, Algorithm)| {

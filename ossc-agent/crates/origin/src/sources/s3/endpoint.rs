@@ -49,6 +49,7 @@ pub(crate) fn resolve(
         ));
     }
 
+    // If the host of a known store begins with the bucket's name, remove that name. Each request adds the bucket again.
     let store = Store::at(server);
     if store.is_known()
         && style != Some(AddressingStyle::Cname)

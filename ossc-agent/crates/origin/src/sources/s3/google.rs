@@ -23,8 +23,10 @@ use crate::settings::{SettingError, Settings};
 const TOKEN_PATH: &str = "/computeMetadata/v1/instance/service-accounts/default/token";
 /// Environment variable with the path of a key file.
 const KEY_FILE: &str = "GOOGLE_APPLICATION_CREDENTIALS";
-/// Minimum number of digits in a generation, which identifies an object's version by a time in microseconds. A shorter
-/// number after a `#` is part of the object's name.
+/// Minimum number of digits in a generation.
+///
+/// A generation identifies a version of an object. It is a time in microseconds, so it has at least this many digits. A
+/// shorter number after a `#` is treated as part of the object's name.
 const GENERATION_DIGITS: usize = 16;
 
 /// Whether Google runs the server at this endpoint.
@@ -81,8 +83,10 @@ pub(super) fn configure(
     Ok(key.map(CredentialSource::provider))
 }
 
-/// Whether the profile was only inherited from the shell's environment for AWS, and so is not meant for this `gs://`
-/// URL.
+/// Whether the URL is a `gs://` URL, and the profile is meant for AWS instead.
+///
+/// This is assumed if only an environment variable such as `AWS_PROFILE` selects the profile, and the profile has no
+/// key for Google.
 pub(super) fn is_profile_for_aws(settings: &Settings<'_>, profile: Section<'_>) -> bool {
     let shell_profile = settings.env.get("AWS_PROFILE").or(settings.env.get("AWS_DEFAULT_PROFILE"));
     let is_given =

@@ -54,6 +54,8 @@ impl PartRequests {
         let first = first.filter(|first| *first < object.size)?;
         let last = last?;
 
+        // The parts between probably have the size of the first part if that assumption adds up to the object's size,
+        // and the last part is no larger. With only two parts, there is nothing to infer.
         let may_be_equal = count > 2
             && (1..=first).contains(&last)
             && first.checked_mul(u64::from(count - 1)) == Some(object.size - last);
@@ -90,7 +92,8 @@ impl PartRequests {
 /// Completes the composite checksum `digest` by guessing the part size. The guess is a usual part size that divides
 /// `size` bytes into `count` parts.
 ///
-/// The guess counts as certain if no other whole number of MiB or MB gives the same number of parts.
+/// The guess counts as certain if no other whole number of MiB or MB gives the same number of parts. It is enough to
+/// test the nearest such sizes below and above the guess.
 ///
 /// This function guesses only for an MD5. With an MD5, a wrong guess merely causes one more download of the file. With
 /// any other checksum, a wrong guess would make the file fail.

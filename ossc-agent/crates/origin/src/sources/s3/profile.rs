@@ -70,8 +70,10 @@ enum ProfileKeys {
     Process(Zeroizing<String>, Uid),
     /// The command that prints the keys of `aws login`, and the user as whom it runs.
     Login(String, Uid),
-    /// A role of IAM Identity Center. The option holds the command that renews the login and the user as whom it runs.
-    /// It is `None` if the files have no single trusted author.
+    /// A role of IAM Identity Center.
+    ///
+    /// The second field holds the command that renews the login, and the user as whom that command runs. The field is
+    /// `None` if the files were not written by one trusted user, in which case no command may run.
     Sso(SsoRole, Option<(String, Uid)>),
 }
 
@@ -79,6 +81,8 @@ impl Section<'_> {
     /// Returns the sections that may define the profile, each with its file, in order of precedence.
     fn candidates(&self) -> impl Iterator<Item = (&UserFile, Vec<&str>)> {
         let [credentials, config] = self.files;
+        // The credentials file calls the section `[NAME]`, and the config file calls it `[profile NAME]`. The config
+        // file may also call the default profile just `[default]`.
         let plain = (self.name == "default").then(|| (config, vec![self.name]));
         let all =
             [(credentials, vec![self.name]), (config, vec!["profile", self.name])].into_iter().chain(plain);
@@ -95,6 +99,8 @@ impl Section<'_> {
     }
 
     /// Returns a setting from another section, `[KIND NAME]`, where NAME is the value of the profile's key `link`.
+    ///
+    /// For example, `sso_session = work` in the profile links to the section `[sso-session work]`.
     fn get_linked(&self, kind: &str, link: &str, key: &str) -> Option<String> {
         let [_, config] = self.files;
         ini::find(&config.as_ref().ok()?.text, &[kind, &self.get(link)?], key)
@@ -180,6 +186,7 @@ impl AwsProfile {
         let mut name = self.name.clone();
         let mut roles = Vec::new();
 
+        // Follow `source_profile` from profile to profile, and collect their roles, until a profile provides keys.
         let keys = loop {
             let section = Section { name: &name, files };
             let Some(role_arn) = section.get("role_arn") else { break self.keys(section) };
@@ -198,6 +205,7 @@ impl AwsProfile {
             match (section.get("source_profile"), section.get("credential_source")) {
                 (Some(source), _) => {
                     roles.push(self.role(section, role_arn));
+                    // A profile may name itself as the source. Its own keys are then used to assume its role.
                     if source == name {
                         break self.keys(section);
                     }
@@ -216,6 +224,7 @@ impl AwsProfile {
             }
         };
 
+        // The role that was found last is closest to the keys, so it must be assumed first.
         roles.reverse();
         let in_source =
             |reason| if name == self.name { reason } else { format!("source_profile {name}: {reason}") };

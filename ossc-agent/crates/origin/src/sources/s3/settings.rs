@@ -1,9 +1,9 @@
 //! Chooses endpoint, region and credentials for S3, from the settings of AWS's own clients.
 //!
 //! `--credentials auto` takes the first credentials that exist, in the same order as AWS's clients: a key pair, a web
-//! identity, the shared files, the container's role, and the instance's role (AWS SDK reference, "Standardized
-//! credential providers"). The instance's role is used only for endpoints of the instance's own cloud, because its keys
-//! are useless elsewhere.
+//! identity, the shared files (`~/.aws/credentials` and `~/.aws/config`), the container's role, and the instance's role
+//! (AWS SDK reference, "Standardized credential providers"). The instance's role is used only for endpoints of the
+//! instance's own cloud, because its keys are useless elsewhere.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -26,7 +26,7 @@ use ossc_sys::{small_file, user_path};
 
 /// Environment variables of a key pair.
 const KEY_PAIR: [&str; 3] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"];
-/// Environment variable that disables all endpoints that other variables and profiles specify.
+/// Environment variable that makes clients ignore any endpoint in other variables or in a profile.
 const IGNORE_ENDPOINTS: &str = "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS";
 /// Maximum size of a JSON credentials file, in bytes.
 const MAX_JSON_BYTES: u64 = 64 << 10;
@@ -91,7 +91,7 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
     Ok(())
 }
 
-/// Fills in from the profile whatever no other setting specifies.
+/// Takes the region, the endpoint and the addressing style from the profile, unless another setting specifies them.
 fn apply_profile(config: &mut Config, section: Section<'_>, env: &dyn Variables) {
     let is_on =
         |variable, key| env.get_bool(variable).or_else(|| parse_bool(&section.get(key)?)) == Some(true);
@@ -116,6 +116,8 @@ fn apply_profile(config: &mut Config, section: Section<'_>, env: &dyn Variables)
     });
 }
 
+/// Chooses the source of the credentials according to `--credentials`. `has_keys` means that the profile says where its
+/// keys come from.
 fn credentials(
     settings: &Settings<'_>,
     config: &Config,
@@ -126,6 +128,7 @@ fn credentials(
     let sts_url = profile.sts_url.clone().unwrap_or_else(|| Oidc::aws_sts_url(config.region.as_deref()));
     let oidc = oidc(env, sts_url);
 
+    // These are the values that a profile's `credential_source` may have.
     let named = [
         ("Environment", settings.key_pair(KEY_PAIR).ok().flatten()),
         ("EcsContainer", container(env)),
@@ -133,8 +136,8 @@ fn credentials(
     ];
     profile.named_sources = named.into_iter().filter_map(|(name, source)| Some((name, source?))).collect();
 
-    // The credentials file may be JSON instead of AWS's ini format, as are a systemd unit's credential and other files
-    // for OSS.
+    // The credentials file may be JSON instead of AWS's ini format. For example, the credential that a systemd unit
+    // passes in is JSON, and so are other files for OSS.
     let is_json = is_json(&profile.credentials_file);
     let shared = if is_json {
         CredentialSource::File(profile.credentials_file)
@@ -165,6 +168,7 @@ fn credentials(
         }
         "instance" => Ok(instance(env)),
         "auto" if settings.is_profile_flag && has_keys => Ok(shared),
+        // A key id that is set to the empty string asks for anonymous access.
         "auto" if settings.is_set_empty(KEY_PAIR[0]) => Ok(CredentialSource::Anonymous),
         "auto" => {
             let is_named = settings.profile.is_some() || settings.credentials_file.is_some() || is_json;

@@ -209,6 +209,7 @@ impl Store {
         if self.region.is_some() || !self.is_known() {
             return self.region.map(str::to_owned);
         }
+        // The region follows the service after a dot or a hyphen, as in `s3.eu-west-1` and `s3-eu-west-1`.
         let (_, rest) = host.split_once(self.service)?;
         rest.split('.').find_map(|label| region_id(label.trim_start_matches('-')))
     }

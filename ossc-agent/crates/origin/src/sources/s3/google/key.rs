@@ -23,6 +23,7 @@ use ossc_http::uri;
 /// Environment variable with the text of a key file. The crate object_store reads the same variable.
 pub(crate) const KEY_TEXT: &str = "GOOGLE_SERVICE_ACCOUNT_KEY";
 const TOKEN_URL: &str = "https://oauth2.googleapis.com/token";
+/// The field of a key file that holds the URL at which a token is exchanged for the token of a service account.
 const IMPERSONATION_URL: &str = "service_account_impersonation_url";
 const LOGIN_ADVICE: &str =
     "run `gcloud auth application-default login`, or set --credentials anonymous for a public bucket";
@@ -155,6 +156,8 @@ impl CredentialProvider for Key {
         let own_key = if source.is_object() { source } else { &key };
         let mut token = Self::own_token(client, own_key, &scope).await?;
 
+        // Both the nested key and the outer key may impersonate a service account. Each such step exchanges the current
+        // token for that account's token.
         for key in [source, &key] {
             let Some(url) = key[IMPERSONATION_URL].as_str() else { continue };
             let bearer = format!("Bearer {}", token.access_key_secret.expose());
