@@ -385,24 +385,29 @@ fn connect_ahead(located: &Arc<LocatedSource>, connections: u32) {
     }
 }
 
-/// Lists a source. Meanwhile, opens `near` connections to it, or `distant` connections if it turns out to be distant.
-async fn list_source(located: &Arc<LocatedSource>, near: u32, distant: u32) -> Result<Selection> {
+/// Lists a source. Meanwhile, opens `near_connections` connections to it, or `distant_connections` if it turns out to
+/// be distant.
+async fn list_source(
+    located: &Arc<LocatedSource>,
+    near_connections: u32,
+    distant_connections: u32,
+) -> Result<Selection> {
     let server = || located.session().map(|session| session.endpoint.authority());
-    let assumed = server();
-    connect_ahead(located, near);
+    let assumed_server = server();
+    connect_ahead(located, near_connections);
 
     // Dropping `timer` at the end of the listing cancels this task.
     let mut timer = JoinSet::new();
     let shared = Arc::clone(located);
     timer.spawn(async move {
         tokio::time::sleep(DISTANT_FROM).await;
-        connect_ahead(&shared, distant.saturating_sub(near));
+        connect_ahead(&shared, distant_connections.saturating_sub(near_connections));
     });
 
     located.locate_once().await;
     // If the source turned out to be at another server, the connections that were opened above are useless.
-    if server() != assumed {
-        connect_ahead(located, distant);
+    if server() != assumed_server {
+        connect_ahead(located, distant_connections);
     }
 
     let (listed, excluded) = located.source.list(&located.filter).await?;

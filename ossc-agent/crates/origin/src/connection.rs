@@ -113,10 +113,10 @@ impl Connection {
         let Ok(located) = source_of(&self.sources, object) else { return false };
         // A source without a session is a directory, which needs no connection.
         let Some(session) = located.session() else { return true };
-        let to = session.endpoint.authority();
-        self.idle = session.dialer.connect_anew(to, self.nic.as_ref()).await.ok();
+        let server = session.endpoint.authority();
+        self.idle = session.dialer.connect_anew(server, self.nic.as_ref()).await.ok();
         self.source = object.source;
-        self.server = Some(to.clone());
+        self.server = Some(server.clone());
         self.signed_head = None;
         self.idle.is_some()
     }
@@ -130,10 +130,10 @@ impl Connection {
     /// requests are assumed to need the socket.
     pub fn release_if_scarce(&mut self, is_sharing: bool) -> bool {
         let session = self.sources.get(usize::from(self.source.0)).and_then(|located| located.session());
-        let (Some(session), Some(to)) = (session, self.server.as_ref()) else { return false };
+        let (Some(session), Some(server)) = (session, self.server.as_ref()) else { return false };
 
-        let dials = &session.dialer.stats;
-        let is_needed = (is_sharing || dials.overdue() > 0) && dials.is_scarce();
+        let dial_stats = &session.dialer.stats;
+        let is_needed = (is_sharing || dial_stats.overdue() > 0) && dial_stats.is_scarce();
         if !is_needed {
             return false;
         }
@@ -141,7 +141,7 @@ impl Connection {
         // Also close the socket for the other kind of request.
         self.other_idle = None;
         let Some(stream) = self.idle.take_if(|idle| idle.received.is_empty()) else { return false };
-        session.dialer.keep(to, self.nic.as_ref(), stream);
+        session.dialer.keep(server, self.nic.as_ref(), stream);
         true
     }
 
@@ -431,10 +431,10 @@ impl Connection {
     ) -> Result<Response> {
         let timeout = session.request_timeout;
         let route = self.signed_head.as_ref().and_then(|head| head.route.as_deref());
-        let to = route.map_or_else(|| session.endpoint.authority(), |route| &route.server);
+        let server = route.map_or_else(|| session.endpoint.authority(), |route| &route.server);
 
         if let Some(mut stream) = self.idle.take()
-            && self.server.as_ref() == Some(to)
+            && self.server.as_ref() == Some(server)
             && stream.is_reusable().await
         {
             let mut observed = session.dialer.observer.start(info);
@@ -458,14 +458,14 @@ impl Connection {
             }
         }
 
-        self.server = Some(to.clone());
+        self.server = Some(server.clone());
         let mut observed = session.dialer.observer.start(info);
         // For a connection to a hub's storage, also tell the dialer which hub the storage belongs to.
         let hub = match route {
             Some(route) if !route.is_at_hub => Some(session.endpoint.authority()),
             _ => None,
         };
-        let connected = session.dialer.connect(to, hub, self.nic.as_ref()).await;
+        let connected = session.dialer.connect(server, hub, self.nic.as_ref()).await;
         let mut stream =
             connected.map_err(|error| observed.fail(Error::transport(target, "connecting", error)))?;
         observed.on_connected(stream.local_address(), self.nic.as_ref());

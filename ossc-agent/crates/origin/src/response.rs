@@ -126,8 +126,10 @@ impl ResponseHead {
         self.others.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
     }
 
-    /// Whether the body is the whole object. Status 200 alone does not prove this, because some servers (`rclone serve
-    /// s3`) send a range with status 200 and a `Content-Range`.
+    /// Whether the body is the whole object.
+    ///
+    /// Status 200 alone does not prove this, because some servers (`rclone serve s3`) send a range with status 200 and
+    /// a `Content-Range`.
     pub(super) fn is_whole(&self) -> bool {
         self.status == 200 && self.content_range.is_none()
     }

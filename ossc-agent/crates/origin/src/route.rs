@@ -165,12 +165,12 @@ impl FileRoute {
 /// (`X-Amz-Expires=3600`).
 fn lifetime(target: &str, now: SystemTime) -> Duration {
     let parameters = target.split(['?', '&']).filter_map(|pair| pair.split_once('='));
-    let ends = parameters.filter(|(name, _)| name.to_ascii_lowercase().ends_with("expires"));
+    let expiry_parameters = parameters.filter(|(name, _)| name.to_ascii_lowercase().ends_with("expires"));
     let now = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
     // A number above one billion is a Unix time, and a smaller number is a duration.
-    let seconds = ends.filter_map(|(_, value)| value.parse::<u64>().ok()).map(|end| {
-        let is_unix_time = end > 1_000_000_000;
-        if is_unix_time { end.saturating_sub(now) } else { end }
+    let seconds = expiry_parameters.filter_map(|(_, value)| value.parse::<u64>().ok()).map(|expiry| {
+        let is_unix_time = expiry > 1_000_000_000;
+        if is_unix_time { expiry.saturating_sub(now) } else { expiry }
     });
     let lifetime = seconds.min().map_or(DEFAULT_LIFETIME, Duration::from_secs);
     (lifetime / 10 * 9).clamp(MIN_LIFETIME, Duration::from_secs(24 * 3600))

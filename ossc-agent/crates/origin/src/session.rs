@@ -170,12 +170,12 @@ impl Session {
         error.wrong_settings = self.signer.wrong_settings(&self.endpoint, &error, is_signed);
 
         // Azure also uses status 409 and `ResourceNotFound` to refuse an anonymous request.
-        let is_private = matches!(error.status, 401 | 403 | 409) || error.code == "ResourceNotFound";
+        let is_access_denied = matches!(error.status, 401 | 403 | 409) || error.code == "ResourceNotFound";
         // `keys` names the settings that hold this provider's credentials. An error from the proxy says nothing about
         // these credentials, so it receives no further advice.
         let advice = match self.endpoint.provider.keys {
             _ if error.is_from_proxy() => return error,
-            Some(keys) if !is_signed && is_private => format!("the request was anonymous: set {keys}"),
+            Some(keys) if !is_signed && is_access_denied => format!("the request was anonymous: set {keys}"),
             _ if is_signed && (error.is_about_keys() || error.status == 401) => {
                 format!("the credentials come from {}", self.credentials.source.name())
             }
@@ -199,9 +199,10 @@ impl Session {
     /// the prefix `m/a/b.bin`.
     pub(crate) fn name<'a>(&self, key: &'a str) -> &'a str {
         let prefix = self.prefix.as_str();
-        let below = key.strip_prefix(prefix);
+        let after_prefix = key.strip_prefix(prefix);
         let is_directory = prefix.is_empty() || prefix.ends_with('/');
-        let name = if is_directory { below } else { below.and_then(|rest| rest.strip_prefix('/')) };
+        let name =
+            if is_directory { after_prefix } else { after_prefix.and_then(|rest| rest.strip_prefix('/')) };
         name.unwrap_or_else(|| key.rsplit('/').next().unwrap_or(key))
     }
 

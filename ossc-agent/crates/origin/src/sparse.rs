@@ -100,7 +100,7 @@ impl SparseFile {
             None => read_map(&mut data)?,
         };
 
-        let (pairs, rest) = map.as_chunks();
+        let (pairs, unpaired) = map.as_chunks();
         let mut regions = Vec::new();
         // The end of the previous region. The next region must not begin before it.
         let mut end = 0;
@@ -112,7 +112,7 @@ impl SparseFile {
 
         // `data.limit()` is the number of bytes that the entry has left, all of which must belong to a region.
         let mapped_bytes = regions.iter().map(|region| region.end - region.start).sum::<u64>();
-        if !rest.is_empty() || mapped_bytes != data.limit() {
+        if !unpaired.is_empty() || mapped_bytes != data.limit() {
             return Err(invalid("has a map that does not fit its data"));
         }
         regions.reverse();

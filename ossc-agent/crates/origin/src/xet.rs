@@ -254,16 +254,16 @@ impl Xet {
         }
 
         let this = Arc::clone(self);
-        let owned = object.clone();
-        let found = tokio::spawn(async move {
+        let task_object = object.clone();
+        let query_task = tokio::spawn(async move {
             let mut token = this.token.lock().await;
-            if known_term(&this, &owned).is_none() {
-                this.query(&mut token, &owned, offset).await?;
+            if known_term(&this, &task_object).is_none() {
+                this.query(&mut token, &task_object, offset).await?;
             }
-            Ok::<_, Error>(known_term(&this, &owned))
+            Ok::<_, Error>(known_term(&this, &task_object))
         });
         // If the task panicked or was cancelled, treat the term as not found.
-        let term = found.await.unwrap_or(Ok(None))?;
+        let term = query_task.await.unwrap_or(Ok(None))?;
         term.ok_or_else(|| self.invalid(object, "the query was interrupted"))
     }
 
@@ -293,8 +293,8 @@ impl Xet {
         let route = parse_url(&format!("{}/v2/reconstructions/{hash}", token.service.trim_end_matches('/')));
         let route = route.map_err(|reason| self.invalid(object, &reason))?;
 
-        let bytes = format!("bytes={start}-{}", range.end() - 1);
-        let headers = [("authorization", token.authorization.expose()), ("range", &bytes)];
+        let range_header = format!("bytes={start}-{}", range.end() - 1);
+        let headers = [("authorization", token.authorization.expose()), ("range", &range_header)];
         let body = self.ask(object, &route, &headers).await?.body;
         if body.len() > MAX_RECONSTRUCTION_BYTES {
             return Err(self.invalid(object, "the reconstruction is too long"));
@@ -314,13 +314,18 @@ impl Xet {
         *kept_token = Some(token);
         tracing::debug!(event = "xet_queried", object = object.key, %range, terms = terms.len(), "Xet listed terms");
 
-        let kept = &mut lock(&self.state).reconstructions;
-        kept.push_back(Reconstruction { key: object.key.clone(), range, terms, response_bytes: body.len() });
+        let cached = &mut lock(&self.state).reconstructions;
+        cached.push_back(Reconstruction {
+            key: object.key.clone(),
+            range,
+            terms,
+            response_bytes: body.len(),
+        });
         // Evict the oldest reconstructions until the cache is within its limit.
-        while kept.iter().map(|reconstruction| reconstruction.response_bytes).sum::<usize>()
+        while cached.iter().map(|reconstruction| reconstruction.response_bytes).sum::<usize>()
             > MAX_RECONSTRUCTION_BYTES
         {
-            kept.pop_front();
+            cached.pop_front();
         }
         Ok(())
     }

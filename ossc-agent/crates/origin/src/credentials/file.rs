@@ -172,16 +172,16 @@ fn parse_ini(text: &str) -> Result<Credentials, String> {
             continue;
         }
 
-        let Some((_, found)) = sections.last_mut() else { continue };
+        let Some((_, keys)) = sections.last_mut() else { continue };
         if let Some((name, value)) = line.split_once('=') {
-            found.set_field(unquote(name), strip_comment(value))?;
+            keys.set_field(unquote(name), strip_comment(value))?;
         } else if let Some((name, value)) = line.split_once(':') {
-            let is_known_field = found.set_field(name, strip_comment(value))?;
+            let is_known_field = keys.set_field(name, strip_comment(value))?;
             if is_known_field || line.contains(char::is_whitespace) {
                 continue;
             }
             // This is a line of ossfs 1's `passwd_file`: `[BUCKET:]ID:SECRET`.
-            if found.id.is_some() {
+            if keys.id.is_some() {
                 return Err(
                     "the file contains keys for several buckets; hint: keep only the line for your bucket"
                         .to_owned(),
@@ -189,22 +189,22 @@ fn parse_ini(text: &str) -> Result<Credentials, String> {
             }
             // If the line has a second colon, `name` is the bucket. Otherwise `name` is the id.
             let (id, secret) = value.split_once(':').unwrap_or((name, value));
-            found.set_field("access_key_id", id)?;
-            found.set_field("access_key_secret", secret)?;
+            keys.set_field("access_key_id", id)?;
+            keys.set_field("access_key_secret", secret)?;
         }
     }
 
     let position_with_keys = |wanted: &str| {
-        sections.iter().position(|(name, found)| name.eq_ignore_ascii_case(wanted) && !found.is_empty())
+        sections.iter().position(|(name, keys)| name.eq_ignore_ascii_case(wanted) && !keys.is_empty())
     };
     let chosen_section = SECTIONS.iter().find_map(|name| position_with_keys(name));
     if let Some(index) = chosen_section {
-        let (name, found) = sections.swap_remove(index);
+        let (name, keys) = sections.swap_remove(index);
         let place = if name.is_empty() { "in the file".to_owned() } else { format!("in section [{name}]") };
-        return found.into_credentials(&place);
+        return keys.into_credentials(&place);
     }
 
-    sections.retain(|(_, found)| !found.is_empty());
+    sections.retain(|(_, keys)| !keys.is_empty());
     let names: Vec<String> =
         sections.iter().map(|(name, _)| format!("[{}]", sanitize_for_log(name))).collect();
     if names.is_empty() {

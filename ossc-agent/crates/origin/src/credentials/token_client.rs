@@ -165,8 +165,9 @@ pub(crate) fn parse_token(body: &[u8], now: SystemTime) -> Result<Credentials, S
     // Azure writes some numbers as strings.
     let seconds =
         |name: &str| document[name].to_string().trim_matches('"').parse::<u32>().ok().map(u64::from);
-    let end = seconds("expires_on").map(|end| SystemTime::UNIX_EPOCH + Duration::from_secs(end));
-    let end = end.or_else(|| parse_time(text(&["/expireTime"])?));
+    let expires_at =
+        seconds("expires_on").map(|expires_at| SystemTime::UNIX_EPOCH + Duration::from_secs(expires_at));
+    let expires_at = expires_at.or_else(|| parse_time(text(&["/expireTime"])?));
     let lifetime = Duration::from_secs(seconds("expires_in").unwrap_or(DEFAULT_LIFETIME_SECONDS));
-    Ok(Credentials { expiration: end.or(now.checked_add(lifetime)), ..Credentials::bearer(token) })
+    Ok(Credentials { expiration: expires_at.or(now.checked_add(lifetime)), ..Credentials::bearer(token) })
 }

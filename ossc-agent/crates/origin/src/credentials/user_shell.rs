@@ -28,8 +28,9 @@ const REPORT_AFTER: Duration = Duration::from_secs(3);
 /// other child processes.
 ///
 /// A background process normally reads from `/dev/null`. The script therefore first copies the agent's pipe to
-/// descriptor 3 (`exec 3<&0`), and the loop reads from there (`<&3`). Each command runs without that pipe (`</dev/null
-/// 3<&-`), so that it cannot consume the lines of later commands.
+/// descriptor 3 (`exec 3<&0`), and the loop reads from there (`<&3`).
+///
+/// Each command runs without that pipe (`</dev/null 3<&-`), so that it cannot consume the lines of later commands.
 const SCRIPT: &str = r#"exec 3<&0; while IFS= read -r line; do /bin/sh -c "$line" </dev/null 3<&-; printf '\0%s\n' $?; done <&3 &"#;
 
 /// The long-lived shell that runs as another user, once it has been started. Clones share the shell.

@@ -134,18 +134,18 @@ impl Drop for FileReader {
 /// `O_DIRECT` requires an aligned offset and length, so the read may include bytes before and after `range`. The range
 /// in the result excludes these bytes.
 fn read_piece(file: &File, range: ByteRange, mut buffer: PooledBuffer) -> io::Result<Piece> {
-    let skipped = usize::try_from(range.start() % ALIGNMENT as u64).map_err(io::Error::other)?;
-    let start = range.start() - skipped as u64;
-    let end = usize::try_from(range.end() - start).unwrap_or(usize::MAX).min(buffer.len());
+    let alignment_bytes = usize::try_from(range.start() % ALIGNMENT as u64).map_err(io::Error::other)?;
+    let aligned_start = range.start() - alignment_bytes as u64;
+    let end = usize::try_from(range.end() - aligned_start).unwrap_or(usize::MAX).min(buffer.len());
     let bytes = buffer.get_mut(..end.next_multiple_of(ALIGNMENT)).unwrap_or_default();
 
-    let count = match file.read_at(bytes, start) {
+    let count = match file.read_at(bytes, aligned_start) {
         // The file system requires a different alignment (open(2), `O_DIRECT`), so fall back to a buffered read.
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
             fcntl(file, FcntlArg::F_SETFL(OFlag::empty()))?;
-            file.read_at(bytes, start)?
+            file.read_at(bytes, aligned_start)?
         }
         count => count?,
     };
-    Ok((buffer, skipped..count.min(end), current_metadata(file)?))
+    Ok((buffer, alignment_bytes..count.min(end), current_metadata(file)?))
 }

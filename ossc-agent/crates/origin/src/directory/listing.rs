@@ -248,21 +248,22 @@ impl Directory {
     /// Lustre and mounted buckets report times only in whole seconds. Different files in two folders may then have the
     /// same size and times, so the ETag also includes a hash of the path of the source's parent directory.
     pub(super) fn etag_of(&self, metadata: &Metadata) -> ETag {
-        let mut place = Crc64::new(PROVIDER.polynomial);
-        place.update(self.bucket.as_bytes());
-        let place = if metadata.ctime_nsec() == 0 { format!("-{:x}", place.value()) } else { String::new() };
+        let mut path_hash = Crc64::new(PROVIDER.polynomial);
+        path_hash.update(self.bucket.as_bytes());
+        let path_hash =
+            if metadata.ctime_nsec() == 0 { format!("-{:x}", path_hash.value()) } else { String::new() };
         // No program can set the ctime, so a ctime without nanoseconds indicates a file system that stores whole
         // seconds. On other file systems, an mtime without nanoseconds indicates that a program has set it.
-        let has_precise_times = place.is_empty();
+        let has_precise_times = path_hash.is_empty();
         let is_mtime_set_by_program =
             metadata.mtime_nsec() == 0 && (has_precise_times || metadata.mtime() < EARLIEST_WRITE);
-        let changed = if is_mtime_set_by_program {
+        let ctime = if is_mtime_set_by_program {
             &format!("{}.{:09}", metadata.ctime(), metadata.ctime_nsec())
         } else {
             ETag::ANY_TIME
         };
         ETag::new(&format!(
-            "{}-{}.{:09}-{changed}{place}",
+            "{}-{}.{:09}-{ctime}{path_hash}",
             metadata.len(),
             metadata.mtime(),
             metadata.mtime_nsec()
@@ -332,7 +333,8 @@ impl Directory {
     fn walk(&self) -> io::Result<Walked> {
         let Self { prefix, access, pool, .. } = self;
         let root = self.root()?;
-        let is_written = |real: PathBuf| access.written.iter().any(|written| real.starts_with(written));
+        let is_in_model_directory =
+            |real: PathBuf| access.written.iter().any(|written| real.starts_with(written));
         let mut walked = Walked { root: root.clone(), listed: Vec::new(), errors: HashMap::new() };
 
         let metadata = access.metadata(&root)?;
@@ -346,11 +348,11 @@ impl Directory {
         // folder and its ancestors. These inodes reveal a link that would lead into a cycle.
         let mut folders = vec![(root, prefix.clone(), vec![inode(&metadata)])];
         let mut entry_count = 0;
-        while let Some((folder, above, ancestor_inodes)) = folders.pop() {
+        while let Some((folder, folder_key, ancestor_inodes)) = folders.pop() {
             let entries = match access.with(&folder, Path::read_dir) {
                 // Only record the error of a subfolder, because the patterns may exclude that subfolder.
-                Err(error) if above != *prefix => {
-                    walked.add(format!("{above}/*"), Err(error));
+                Err(error) if folder_key != *prefix => {
+                    walked.add(format!("{folder_key}/*"), Err(error));
                     continue;
                 }
                 entries => entries?,
@@ -358,7 +360,7 @@ impl Directory {
 
             let mut entries = entries.peekable();
             if entries.peek().is_none() {
-                walked.add(format!("{above}/"), Ok(empty_object(format!("{above}/"))));
+                walked.add(format!("{folder_key}/"), Ok(empty_object(format!("{folder_key}/"))));
             }
             for entry in entries {
                 let entry = entry?;
@@ -376,7 +378,7 @@ impl Directory {
                 }
 
                 let path = folder.join(entry.file_name());
-                let key = format!("{above}/{name}");
+                let key = format!("{folder_key}/{name}");
                 let object = match access.metadata(&path) {
                     _ if entry.file_name().to_str().is_none() => {
                         refuse("its name is not UTF-8; hint: skip it with --exclude")
@@ -384,7 +386,10 @@ impl Directory {
                     Ok(metadata) if ancestor_inodes.contains(&inode(&metadata)) => {
                         refuse("it is a link to a folder above it; hint: skip it with --exclude")
                     }
-                    Ok(_) if entry.file_type()?.is_symlink() && path.canonicalize().is_ok_and(is_written) => {
+                    Ok(_)
+                        if entry.file_type()?.is_symlink()
+                            && path.canonicalize().is_ok_and(is_in_model_directory) =>
+                    {
                         refuse("it is a link into the model directory; hint: use another model directory")
                     }
                     Ok(metadata) if metadata.is_dir() => {

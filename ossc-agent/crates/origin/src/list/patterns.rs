@@ -189,11 +189,11 @@ impl GlobList {
         }
 
         // Each pattern has two consecutive globs in the set.
-        let found = self.set.matches(name).into_iter().map(|glob| glob / 2);
+        let found = self.set.matches(name).into_iter().map(|glob_index| glob_index / 2);
         found
-            .filter_map(|at| {
-                *used.get_mut(at)? = true;
-                self.texts.get(at).map(String::as_str)
+            .filter_map(|pattern_index| {
+                *used.get_mut(pattern_index)? = true;
+                self.texts.get(pattern_index).map(String::as_str)
             })
             .collect()
     }

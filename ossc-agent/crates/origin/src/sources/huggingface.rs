@@ -68,15 +68,15 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
     let home = settings.engine_home.as_deref();
 
     let named = env.get("HF_TOKEN_PATH").map(|path| expand(path, env, home));
-    let mut file = named.or_else(|| Some(client_home(env, home)?.join("token")));
+    let mut token_file = named.or_else(|| Some(client_home(env, home)?.join("token")));
     if env.get_bool("HF_HUB_DISABLE_IMPLICIT_TOKEN") == Some(true) {
-        file = None;
+        token_file = None;
     }
 
     config.region = None;
     config.uses_xet = env.get_bool("HF_HUB_DISABLE_XET") != Some(true);
     let endpoint = env.get("HF_ENDPOINT").unwrap_or("https://huggingface.co");
-    hub::configure(config, settings, endpoint, file)
+    hub::configure(config, settings, endpoint, token_file)
 }
 
 /// Returns the repository's folder in the cache of huggingface_hub.

@@ -118,9 +118,10 @@ fn has_earlier_client(env: &dyn Variables, home: Option<&Path>) -> bool {
 
     // For each `PREFIX/bin` in `PATH`, look for `PREFIX/lib/python3*/site-packages/modelscope-1.MINOR.*`, and likewise
     // in `dist-packages`.
-    let programs = std::env::split_paths(env.get_raw("PATH").unwrap_or_default());
-    let prefixes =
-        programs.filter_map(|bin| Some(bin.parent()?.to_owned())).chain(home.map(|home| home.join(".local")));
+    let bin_folders = std::env::split_paths(env.get_raw("PATH").unwrap_or_default());
+    let prefixes = bin_folders
+        .filter_map(|bin| Some(bin.parent()?.to_owned()))
+        .chain(home.map(|home| home.join(".local")));
     prefixes
         .flat_map(|prefix| entries(&prefix.join("lib")))
         .filter(|python| {

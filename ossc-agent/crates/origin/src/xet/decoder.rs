@@ -167,9 +167,9 @@ fn decompress_frame(frame: &[u8], output: &mut [u8]) -> Option<()> {
     const IS_UNCOMPRESSED: u32 = 1 << 31;
 
     let [flags, _block_size, rest @ ..] = frame.strip_prefix(&MAGIC.to_le_bytes())? else { return None };
-    let optional = |flag: u8, bytes: usize| if flags & flag == 0 { 0 } else { bytes };
+    let length_if_set = |flag: u8, bytes: usize| if flags & flag == 0 { 0 } else { bytes };
     // Skip the optional content size (8 bytes) and the checksum of the header (1 byte).
-    let mut rest = rest.get(optional(HAS_CONTENT_SIZE, 8) + 1..)?;
+    let mut rest = rest.get(length_if_set(HAS_CONTENT_SIZE, 8) + 1..)?;
 
     let mut filled = 0;
     loop {
@@ -190,7 +190,7 @@ fn decompress_frame(frame: &[u8], output: &mut [u8]) -> Option<()> {
             room.get_mut(..block.len())?.copy_from_slice(block);
             block.len()
         };
-        rest = after.get(optional(HAS_BLOCK_CHECKSUMS, 4)..)?;
+        rest = after.get(length_if_set(HAS_BLOCK_CHECKSUMS, 4)..)?;
     }
 }
 
@@ -202,8 +202,8 @@ fn ungroup(output: &mut [u8], mut grouped: &[u8]) {
     // Split the input into four groups. If the length is not a multiple of 4, the first groups have one more byte. Each
     // group therefore takes the remaining length divided by the number of remaining groups, rounded up: 10 bytes are
     // split into 3, 3, 2 and 2.
-    let groups =
-        [4, 3, 2, 1].map(|left| grouped.split_off(..grouped.len().div_ceil(left)).unwrap_or_default());
+    let groups = [4, 3, 2, 1]
+        .map(|groups_left| grouped.split_off(..grouped.len().div_ceil(groups_left)).unwrap_or_default());
     let [a, b, c, d] = groups;
     let (words, tail) = output.as_chunks_mut();
 

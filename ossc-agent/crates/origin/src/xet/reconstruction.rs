@@ -81,11 +81,11 @@ pub(crate) fn parse<A: Clone>(
 
     // `end` is the file offset at which the next term begins. The closure below advances it past each term.
     let mut end = wanted.start().checked_sub(document.offset_into_first_range).ok_or(WRONG)?;
-    let term = |ListedTerm { hash, unpacked_length, range }: &ListedTerm<'_>| {
+    let resolve_term = |ListedTerm { hash, unpacked_length, range }: &ListedTerm<'_>| {
         // Find the last signed range of this xorb that begins at or before the term's first chunk.
         let (_, (address, SignedRange { chunks, bytes })) =
             signed_ranges.range((*hash, 0)..=(*hash, range.start)).next_back()?;
-        let packed = u64::from(bytes.end().checked_sub(*bytes.start())?) + 1;
+        let packed_bytes = u64::from(bytes.end().checked_sub(*bytes.start())?) + 1;
         let in_file = ByteRange::at(end, (*unpacked_length).into());
         end = in_file.end();
 
@@ -93,16 +93,16 @@ pub(crate) fn parse<A: Clone>(
         // chunks can be. The signed range must have room for the headers of its chunks, and must fit into a xorb.
         let is_valid = range.end <= chunks.end
             && (1..=range.len() * MAX_CHUNK_BYTES).contains(&(*unpacked_length as usize))
-            && ((chunks.len() * HEADER_BYTES) as u64..=MAX_XORB_BYTES).contains(&packed);
+            && ((chunks.len() * HEADER_BYTES) as u64..=MAX_XORB_BYTES).contains(&packed_bytes);
         is_valid.then(|| Term {
             in_file,
             address: address.clone(),
-            in_xorb: ByteRange::at((*bytes.start()).into(), packed),
+            in_xorb: ByteRange::at((*bytes.start()).into(), packed_bytes),
             chunks: range.start - chunks.start..range.end - chunks.start,
         })
     };
 
-    let terms: Vec<_> = document.terms.iter().map(term).collect::<Option<_>>().ok_or(WRONG)?;
+    let terms: Vec<_> = document.terms.iter().map(resolve_term).collect::<Option<_>>().ok_or(WRONG)?;
     // The terms must cover all of `wanted`, and must not extend beyond the file.
     if !(wanted.end()..=size).contains(&end) {
         return Err(WRONG.into());

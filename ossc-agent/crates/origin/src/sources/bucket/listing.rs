@@ -133,7 +133,7 @@ async fn list_folder<B: Bucket>(bucket: &B, prefix: &str, filter: &ObjectFilter)
 /// Lists all objects below a prefix, in key order.
 async fn list_all_pages<B: Bucket>(bucket: &B, prefix: &str) -> Result<Vec<ListedObject>> {
     let refuse = |reason: String| bucket.session().bad_listing(prefix, &reason);
-    let is_plain = B::PAGING == Paging::Plain;
+    let is_s3_compatible = B::PAGING == Paging::Plain;
     let mut objects: Vec<ListedObject> = Vec::new();
     let mut cursor: Option<Cursor> = None;
     let mut seen_marks = HashSet::new();
@@ -144,7 +144,7 @@ async fn list_all_pages<B: Bucket>(bucket: &B, prefix: &str) -> Result<Vec<Liste
         // Detect a loop by the page's first key as well as by its token, because some S3-compatible stores return the
         // same pages repeatedly with new tokens.
         let first = match page.objects.first() {
-            Some(first) if is_plain => Some(first.object.key.clone()),
+            Some(first) if is_s3_compatible => Some(first.object.key.clone()),
             _ => None,
         };
         let token = match &page.next {
@@ -165,7 +165,7 @@ async fn list_all_pages<B: Bucket>(bucket: &B, prefix: &str) -> Result<Vec<Liste
             // If an S3-compatible store's tokens do not work, fall back to the older kind of paging, which continues
             // after a given key.
             match (cursor, objects.last()) {
-                (Some(Cursor::Token(_)), Some(last)) if is_plain => {
+                (Some(Cursor::Token(_)), Some(last)) if is_s3_compatible => {
                     cursor = Some(Cursor::Marker(last.object.key.clone()));
                     continue;
                 }

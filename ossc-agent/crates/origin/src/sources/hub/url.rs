@@ -72,9 +72,9 @@ fn parse_page(path: &str) -> Parsed {
         Some(revision) if names_revision => Some(decode(revision)?),
         _ => None,
     };
-    let below = parts.collect::<Vec<_>>().join("/");
-    let below = if revision.is_some() && tab != "commit" { decode(&below)? } else { String::new() };
-    checked(&repository, revision, &below)
+    let file_path = parts.collect::<Vec<_>>().join("/");
+    let file_path = if revision.is_some() && tab != "commit" { decode(&file_path)? } else { String::new() };
+    checked(&repository, revision, &file_path)
 }
 
 /// Fails if the path names something other than a model, such as a dataset.

@@ -169,9 +169,10 @@ fn closeness(key: &str, repository: &str) -> Option<(bool, usize)> {
     let (pattern, namespace) = split(key);
     let (host, name) = split(repository);
     // A `*` does not match a label with a port, such as `io:5000`.
-    let fits = |(wanted, label): (&str, &str)| wanted == label || (wanted == "*" && !label.contains(':'));
+    let label_matches =
+        |(wanted, label): (&str, &str)| wanted == label || (wanted == "*" && !label.contains(':'));
     let has_same_label_count = pattern.split('.').count() == host.split('.').count();
-    let matches_host = has_same_label_count && pattern.split('.').zip(host.split('.')).all(fits);
+    let matches_host = has_same_label_count && pattern.split('.').zip(host.split('.')).all(label_matches);
     if !matches_host {
         return None;
     }

@@ -305,13 +305,13 @@ impl Registry {
             // the files to verify the layer's digest. If they were corrupt, that check would fail however often the
             // files were downloaded again.
             let get = || self.repository.get(&blob, &headers);
-            let (response, again) = match tokio::try_join!(get(), get()) {
+            let (response, second_response) = match tokio::try_join!(get(), get()) {
                 // The range is far smaller than the limit for responses, so the server must have sent the whole layer.
                 Err(Error::ResponseTooLarge { .. }) => return Err(Error::NoRanges { target }),
                 responses => responses?,
             };
 
-            if response.body != again.body {
+            if response.body != second_response.body {
                 return Err(invalid("two responses for one range differ"));
             }
             if response.body.len() as u64 != range.len() {
@@ -354,7 +354,7 @@ impl Registry {
             manifest = self.manifest(&format!("sha256:{digest}")).await?.0;
         }
 
-        let with_stream = |layer: Layer| {
+        let to_image_layer = |layer: Layer| {
             let (folder, way) = match layer.packing {
                 Packing::Raw(_) => (None, "file"),
                 Packing::Tar { folder, .. } => {
@@ -368,7 +368,7 @@ impl Registry {
             let object = file(name, layer.size, Some(&etag), Some(layer.digest.clone()), manifest.created())?;
             Ok(ImageLayer { layer, packed: PackedLayer { id, object, folder }, ranged: OnceCell::new() })
         };
-        let layers = manifest.layers().and_then(|layers| layers.into_iter().map(with_stream).collect());
+        let layers = manifest.layers().and_then(|layers| layers.into_iter().map(to_image_layer).collect());
 
         Ok(Image {
             version,

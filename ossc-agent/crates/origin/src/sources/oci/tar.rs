@@ -95,25 +95,26 @@ impl TarIndex {
 
     /// Indexes the entries whose headers are in `window`. The window holds the layer's bytes from `self.position` on.
     fn add_entries(&mut self, window: &[u8], size: u64, folder: &str) -> Result<(), String> {
-        let start = self.position;
-        let end = self.position + window.len() as u64;
+        let window_start = self.position;
+        let window_end = self.position + window.len() as u64;
         // The window may begin with the padding after the previous file. The first header follows that padding.
-        let first = start.next_multiple_of(RECORD_BYTES);
+        let first_header = window_start.next_multiple_of(RECORD_BYTES);
         // Returns the bytes between two offsets of the layer, as far as they are in the window.
         let window_slice = |from: u64, to: u64| {
-            let index = |offset: u64| usize::try_from(offset.min(end) - start).unwrap_or(usize::MAX);
+            let index =
+                |offset: u64| usize::try_from(offset.min(window_end) - window_start).unwrap_or(usize::MAX);
             window.get(index(from)..index(to)).unwrap_or_default()
         };
 
-        let mut archive = tar::Archive::new(Cursor::new(window_slice(first, end)));
+        let mut archive = tar::Archive::new(Cursor::new(window_slice(first_header, window_end)));
         // This stays true if the window contains no entry, which means that it begins with the archive's end marker.
         let mut is_at_end = true;
         for entry in archive.entries_with_seek().map_err(|error| error.to_string())? {
             let mut entry = match entry {
                 Ok(entry) => entry,
                 // The range may end within the headers of this entry. The next range will begin with them.
-                Err(_) if self.position > start => return Ok(()),
-                Err(error) => return Err(format!("it is not a tar archive at byte {first}: {error}")),
+                Err(_) if self.position > window_start => return Ok(()),
+                Err(error) => return Err(format!("it is not a tar archive at byte {first_header}: {error}")),
             };
 
             // The size of a sparse entry includes its holes, so the size does not tell where the next entry begins.
@@ -123,7 +124,7 @@ impl TarIndex {
             }
 
             let sparse = SparseFile::of(&mut entry).map_err(|error| error.to_string())?;
-            let data_start = first + entry.raw_file_position();
+            let data_start = first_header + entry.raw_file_position();
             let data_end = data_start
                 .checked_add(entry.size())
                 .filter(|data_end| *data_end <= size)
@@ -140,7 +141,7 @@ impl TarIndex {
 
             // Keep the file's contents if they are entirely in the window and there is room. Otherwise keep only its
             // headers.
-            let is_read = data_end <= end && self.kept_bytes < MAX_KEPT_BYTES / 2;
+            let is_read = data_end <= window_end && self.kept_bytes < MAX_KEPT_BYTES / 2;
             let kept = window_slice(self.position, if is_read { data_end } else { data_start });
             self.tail.extend(kept);
             self.position = data_end;
@@ -165,13 +166,13 @@ impl TarIndex {
             is_at_end = false;
         }
 
-        let has_read_rest_of_layer = end == size && self.position <= end;
+        let has_read_rest_of_layer = window_end == size && self.position <= window_end;
         if is_at_end || has_read_rest_of_layer {
-            if end < size {
+            if window_end < size {
                 return Err("it has more data after the end of its archive".to_owned());
             }
-            self.tail.extend(window_slice(self.position, end));
-            self.position = end;
+            self.tail.extend(window_slice(self.position, window_end));
+            self.position = window_end;
         }
         Ok(())
     }

@@ -105,8 +105,8 @@ pub(crate) fn region_for_city(text: &str) -> Option<String> {
 pub(crate) fn endpoint_for_region(text: &str) -> Option<String> {
     let text = text.to_ascii_lowercase();
     let name = text.strip_prefix("oss-").unwrap_or(&text);
-    let is_plain = REGION_PREFIXES.iter().any(|area| name.split('-').next() == Some(area));
-    let is_region = is_plain && !text.contains('.') && region_id(&text).is_some();
+    let has_region_prefix = REGION_PREFIXES.iter().any(|area| name.split('-').next() == Some(area));
+    let is_region = has_region_prefix && !text.contains('.') && region_id(&text).is_some();
     is_region.then(|| format!("oss-{name}{DOMAIN}"))
 }
 

@@ -62,10 +62,11 @@ pub(crate) fn resolve(
     let region = store.region_of(&authority.host).or_else(|| region.map(str::to_owned));
     // Put the bucket in the host name only if it is a single DNS label. The provider's certificate does not cover names
     // with additional dots.
-    let is_label = bucket.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-');
-    let is_in_host = store.is_virtual_host && is_label && authority.host.parse::<IpAddr>().is_err();
+    let is_dns_label = bucket.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-');
+    let is_bucket_in_host =
+        store.is_virtual_host && is_dns_label && authority.host.parse::<IpAddr>().is_err();
     let style =
-        style.unwrap_or(if is_in_host { AddressingStyle::VirtualHost } else { AddressingStyle::Path });
+        style.unwrap_or(if is_bucket_in_host { AddressingStyle::VirtualHost } else { AddressingStyle::Path });
 
     let mut endpoint = Endpoint::new(&store.provider, authority, bucket, style, region);
     endpoint.base = base.to_owned();

@@ -119,9 +119,9 @@ fn find_key(settings: &Settings<'_>, is_at_google: bool) -> Result<Option<Key>, 
     let choice = settings.credentials.to_ascii_lowercase();
     let has_hmac_key = env.get_raw("AWS_ACCESS_KEY_ID").is_some_and(|id| !is_aws_key(id));
 
-    let named = settings.given_file()?;
+    let named_file = settings.given_file()?;
     let is_auto = choice == "auto" && !has_hmac_key;
-    if let Some(path) = &named
+    if let Some(path) = &named_file
         && (is_auto || choice == "file")
     {
         // Ignore the error: a file in another format is assumed to contain an HMAC key, which the caller reads later.

@@ -56,11 +56,11 @@ impl PartRequests {
 
         // The parts between probably have the size of the first part if that assumption adds up to the object's size,
         // and the last part is no larger. With only two parts, there is nothing to infer.
-        let may_be_equal = count > 2
+        let parts_may_be_equal = count > 2
             && (1..=first).contains(&last)
             && first.checked_mul(u64::from(count - 1)) == Some(object.size - last);
         let inferred = match NonZeroU64::new(first) {
-            Some(size) if may_be_equal => Some(digest.clone().by_parts(size, Certainty::Inferred)),
+            Some(size) if parts_may_be_equal => Some(digest.clone().by_parts(size, Certainty::Inferred)),
             _ => None,
         };
         if inferred.is_some() && ask == Ask::FirstAndLast {

@@ -36,10 +36,11 @@ const MAX_JSON_BYTES: u64 = 64 << 10;
 /// Variables for the endpoint and the region are ignored if the URL already determines them. A `gs://` URL implies
 /// Google's endpoint, and a profile in the URL has its own endpoint.
 pub(super) fn ignores(variable: &str, location: &Location, env: &dyn Variables) -> bool {
-    let is_named = location.endpoint.is_some() || location.profile.is_some();
+    let url_determines_endpoint = location.endpoint.is_some() || location.profile.is_some();
     let is_endpoint = variable.starts_with("AWS_ENDPOINT_URL");
-    let is_ignored_endpoint = is_endpoint && (is_named || env.get_bool(IGNORE_ENDPOINTS) == Some(true));
-    let is_ignored_region = is_named && variable.ends_with("_REGION");
+    let is_ignored_endpoint =
+        is_endpoint && (url_determines_endpoint || env.get_bool(IGNORE_ENDPOINTS) == Some(true));
+    let is_ignored_region = url_determines_endpoint && variable.ends_with("_REGION");
     is_ignored_endpoint || is_ignored_region
 }
 
@@ -139,7 +140,7 @@ fn credentials(
     // The credentials file may be JSON instead of AWS's ini format. For example, the credential that a systemd unit
     // passes in is JSON, and so are other files for OSS.
     let is_json = is_json(&profile.credentials_file);
-    let shared = if is_json {
+    let shared_files = if is_json {
         CredentialSource::File(profile.credentials_file)
     } else {
         CredentialSource::provider(profile)
@@ -151,7 +152,7 @@ fn credentials(
         "env" => settings
             .key_pair(KEY_PAIR)?
             .ok_or(missing("access key", "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")),
-        "file" => Ok(shared),
+        "file" => Ok(shared_files),
         "oidc" => {
             oidc.ok_or(missing("role with a web identity", "AWS_ROLE_ARN and AWS_WEB_IDENTITY_TOKEN_FILE"))
         }
@@ -167,18 +168,19 @@ fn credentials(
             Err(SettingError::invalid("credentials", settings.credentials, wanted))
         }
         "instance" => Ok(instance(env)),
-        "auto" if settings.is_profile_flag && has_keys => Ok(shared),
+        "auto" if settings.is_profile_flag && has_keys => Ok(shared_files),
         // A key id that is set to the empty string asks for anonymous access.
         "auto" if settings.is_set_empty(KEY_PAIR[0]) => Ok(CredentialSource::Anonymous),
         "auto" => {
-            let is_named = settings.profile.is_some() || settings.credentials_file.is_some() || is_json;
+            let are_files_requested =
+                settings.profile.is_some() || settings.credentials_file.is_some() || is_json;
             let found = if settings.has_endpoint_in_url {
                 // Use the shared files only if the user asked for them, so that keys for AWS are not sent to Google.
-                if is_named { Some(shared) } else { google_machine_account(config, env) }
+                if are_files_requested { Some(shared_files) } else { google_machine_account(config, env) }
             } else if oidc.is_some() {
                 oidc
-            } else if is_named || has_keys {
-                Some(shared)
+            } else if are_files_requested || has_keys {
+                Some(shared_files)
             } else {
                 aws_machine_role(config, env)
             };
