@@ -30,8 +30,10 @@ const BEARER: &str = "Bearer";
 /// An access key, permanent or temporary, or a bearer token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Credentials {
-    /// The public id of the access key. If the secret is sent directly instead of signing requests, this is the scheme
-    /// of the `Authorization` header, such as `Bearer`.
+    /// The public id of the access key.
+    ///
+    /// Some credentials do not sign requests. Their secret is sent directly, as `Authorization: SCHEME SECRET`. This
+    /// field then holds the scheme, such as `Bearer`.
     pub access_key_id: String,
     /// Signing key, or the bearer token.
     pub access_key_secret: Secret,
@@ -108,7 +110,7 @@ impl CredentialsDocument {
     }
 }
 
-/// Returns `None` for an empty text.
+/// Parses the time at which keys expire. Returns `None` for an empty text.
 fn parse_expiration(text: &str) -> Result<Option<SystemTime>, &'static str> {
     if text.is_empty() {
         return Ok(None);

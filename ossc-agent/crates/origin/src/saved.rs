@@ -15,8 +15,10 @@ use serde::{Deserialize, Serialize};
 pub struct SavedClient(pub(crate) Vec<SavedSource>);
 
 impl SavedClient {
-    /// Whether a client that restores this state must still call the listing. This is the case for a container
-    /// registry, whose files are derived from the saved manifests and from the layers that were already unpacked.
+    /// Whether a client that restores this state must still list its sources.
+    ///
+    /// This is the case for a container registry, whose files are derived from the saved manifests and from the layers
+    /// that were already unpacked.
     #[must_use]
     pub fn needs_listing(&self) -> bool {
         self.0.iter().any(|source| matches!(source.version, SavedVersion::Manifests(_)))
@@ -35,7 +37,7 @@ pub(crate) struct SavedSource {
     pub(crate) version: SavedVersion,
 }
 
-/// What ties the later requests of a source to the listed version.
+/// The information that a client needs in order to request the same version that was listed.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) enum SavedVersion {
     /// The ETags of the objects are enough, as in a bucket.

@@ -14,6 +14,8 @@ pub(crate) struct ListedObject {
 }
 
 impl ListedObject {
+    /// Whether the object has no content. A link never counts as empty, because the size of its target is not known
+    /// yet.
     pub(crate) fn is_empty(&self) -> bool {
         self.object.size == 0 && !self.is_symlink
     }

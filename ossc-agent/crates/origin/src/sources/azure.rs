@@ -46,8 +46,8 @@ pub static AZURE: Kind = Kind {
         "AZURE_TENANT_ID",
     ],
     endpoint_variables: &[settings::ACCOUNT[0], settings::ACCOUNT[1], settings::SUFFIX],
-    // One identity may have roles in many accounts. Account keys are still safe, because `settings` never uses the keys
-    // of one account for another account.
+    // One identity may have roles in many accounts, so its credentials count as global. An account key is not global,
+    // but is not at risk, because `settings` never uses the keys of one account for another account.
     has_global_keys: true,
     hub: None,
     configure: settings::configure,

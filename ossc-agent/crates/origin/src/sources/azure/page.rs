@@ -1,7 +1,8 @@
 //! Parses a page of a container's listing into checked objects.
 //!
-//! A page may be short or even empty without being the last page. Only an empty marker indicates the last page. The
-//! format is described at learn.microsoft.com "List Blobs". This module does no I/O.
+//! A page may be short or even empty without being the last page. Each page ends with a marker for requesting the next
+//! page, and only on the last page is that marker empty. The format is described at learn.microsoft.com "List Blobs".
+//! This module does no I/O.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -62,6 +63,7 @@ struct Properties {
 
 #[derive(Deserialize)]
 struct Metadata {
+    /// This is `true` for a blob that only marks a folder.
     #[serde(alias = "Hdi_isfolder")]
     hdi_isfolder: Option<String>,
 }
@@ -97,8 +99,8 @@ pub(crate) fn parse(body: &[u8], base: &str) -> Result<Page, String> {
     Ok(Page { objects, next: document.next_marker.filter(|marker| !marker.is_empty()).map(Cursor::Token) })
 }
 
-/// Returns the MD5 that was stored with the upload, if any. Only the MD5 of a block blob is used, because other blob
-/// types keep a stale MD5 after a write.
+/// Returns the MD5 that was stored with the upload, if any. Only the MD5 of a block blob (Azure's ordinary type of
+/// blob) is used. Blobs of other types can be modified in place, and then keep their old MD5.
 pub(super) fn md5(blob_type: &str, base64: &str) -> Option<Digest> {
     let digest = Digest::new(Algorithm::Md5, &STANDARD.decode(base64).ok()?);
     if blob_type == "BlockBlob" { digest } else { None }

@@ -56,6 +56,6 @@ pub(crate) fn parse(session: &Session, key: &str, response: &Response) -> Result
     let is_symlink = response.header(OBJECT_TYPE_HEADER) == Some(SYMLINK);
     let class = response.any_header(&["x-oss-storage-class", "x-amz-storage-class"]).unwrap_or_default();
     let restore = response.any_header(&["x-oss-restore", "x-amz-restore"]);
-    // The response does not say whether a link's target is restored.
+    // The response does not say whether a link's target has been restored, so never report a link as archived.
     Ok(ListedObject { object, is_symlink, is_archived: !is_symlink && is_archived(class, restore) })
 }

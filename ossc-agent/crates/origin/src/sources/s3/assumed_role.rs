@@ -78,8 +78,8 @@ impl AssumedRole {
         keys.map_err(|error| error.with_origin(format!("role {}", self.role_arn)))
     }
 
-    /// Returns the region for which the request is signed. AWS accepts only the region in the host name of its STS. For
-    /// other servers, the profile's region is used.
+    /// Returns the region for which the request is signed. At AWS, this must be the region that the STS endpoint's host
+    /// name contains. For other servers, the profile's region is used.
     fn signing_region(&self, host: &str) -> String {
         let is_aws = AWS_DOMAINS.iter().any(|domain| host.contains(domain));
         let region = if is_aws { host.split('.').find_map(region_id) } else { self.region.clone() };

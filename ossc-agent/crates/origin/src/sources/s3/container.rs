@@ -31,7 +31,8 @@ pub(crate) struct ContainerRole {
     pub(crate) url: String,
     /// Value of the `Authorization` header.
     pub(crate) token: Option<Secret>,
-    /// A file that contains the value of that header. Kubernetes rotates the file's contents.
+    /// A file that contains the value of the `Authorization` header. It takes precedence over `token`. Kubernetes
+    /// rotates the file's contents.
     pub(crate) token_file: Option<PathBuf>,
 }
 

@@ -21,7 +21,8 @@ use ossc_http::uri;
 /// A role that a login gives access to.
 #[derive(Debug)]
 pub(super) struct SsoRole {
-    /// The name of the SSO session. For a profile without a session, this is the start URL.
+    /// The name of the SSO session. For a profile without a session, this is the start URL. The file with the cached
+    /// token is named after the SHA-1 of this text.
     pub(super) login: String,
     pub(super) portal_url: String,
     pub(super) account_id: String,
