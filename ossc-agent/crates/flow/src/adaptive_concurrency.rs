@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use ossc_base::lock;
 
-/// Initial limit on the number of reads. It is raised to the number of threads, and lowered to the maximum. High
-/// latency never reduces the limit below its initial value.
+/// Initial limit on the number of reads. If there are more threads, their number is used instead. The limit never
+/// exceeds the caller's maximum. High latency never reduces the limit below its initial value.
 const INITIAL_LIMIT: u32 = 8;
 /// How long the throughput is measured. The period covers several reads of each thread.
 const PERIOD: Duration = Duration::from_millis(300);
@@ -122,7 +122,7 @@ impl ConcurrencyLimit {
             state.set_best(throughput);
 
             // Double only if the gain came from more reads. A gain without more reads means that the disk or its load
-            // has changed, and is left to the next probe.
+            // has changed, and is left to the next probe. `next_probe_at` is `None` only during the initial growth.
             let should_double = was_raised && state.next_probe_at.is_none();
             return if should_double { (limit * 2).min(self.max) } else { limit };
         }

@@ -11,7 +11,9 @@ use ossc_base::Backoff;
 pub struct CircuitBreaker {
     cooldown: Backoff,
     max_failures: u32,
+    /// Number of consecutive failures.
     failures: u32,
+    /// End of the current pause.
     open_until: Option<Instant>,
     /// Whether the target answers, but far too slowly. A mere reply then does not close the breaker. Only a complete
     /// request does.

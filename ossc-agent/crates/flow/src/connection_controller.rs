@@ -1,7 +1,7 @@
 //! Chooses the number of connections to a store, and the duration of their requests.
 //!
-//! The controller measures latency and the speed of response bodies separately. A measurement therefore takes only
-//! 100 ms, however long the requests are.
+//! The controller measures latency and the speed of response bodies separately, and computes the throughput from the
+//! two. It therefore need not wait for requests to finish, and a measurement takes only 100 ms.
 //!
 //! The controller adds connections for as long as the throughput grows with them. When the throughput stops growing,
 //! the link is full. The controller then keeps a few more connections than it takes to fill the link. These
@@ -11,9 +11,9 @@
 //! network path that changes. When the store throttles requests, the controller reduces the number of connections.
 //!
 //! On a *far* path, where a round trip takes milliseconds, `congestion` detects a full link or a lossy path sooner
-//! than the probes do. Its advice takes precedence. It measures in *rounds* of a few round trips. On a full link it
-//! *sheds* connections, which means that it lowers the limit. A shed connection may be *preempted*, which means that
-//! it aborts its request at once.
+//! than the probes do. The advice of `congestion` takes precedence over the probes. That module measures in *rounds*
+//! of a few round trips. On a full link it *sheds* connections, which means that it lowers the limit. A shed
+//! connection may be *preempted*, which means that it aborts its request at once.
 //!
 //! The controller does no I/O and reads no clock. The crate `fetch` reports the requests, and its test module
 //! `simulation` runs the controller over many paths.
@@ -33,14 +33,15 @@ use self::congestion::{Advice, CongestionDetector};
 use self::measurement::{Latency, Sample, Window, count};
 use ossc_base::TcpSample;
 
-/// Number of connections at the start, unless there are more threads. A near store needs no more connections than
-/// this.
+/// Number of connections at the start. If there are more threads than this, each thread starts with one connection. A
+/// near store needs no more connections than this.
 const INITIAL_LIMIT: u32 = 8;
 /// Number of connections after a late first response, which suggests a distant store. Growing to this number step by
 /// step would cost four latencies for each step.
 const DISTANT_LIMIT: u32 = 32;
-/// Number of bytes that should be requested at once from a distant store. With small objects, a late first response
-/// raises the limit until it reaches this number, but at most to four times `DISTANT_LIMIT`.
+/// Number of bytes that should be requested at once from a distant store. With small objects, `DISTANT_LIMIT`
+/// connections request fewer bytes than this. A late first response then raises the limit further, up to four times
+/// `DISTANT_LIMIT`.
 const DISTANT_BYTES: u64 = 32 << 20;
 
 /// Duration of a measurement that may add connections.
@@ -65,12 +66,13 @@ const STEP_LOAD_TIME: Duration = Duration::from_secs(30);
 const MIN_LOAD_TIME_TO_SHRINK: Duration = Duration::from_secs(60);
 /// How long a probe has an effect, as a number of requests of one connection.
 const PROBE_REQUESTS: f64 = 4.0;
-/// Share of their possible gain in throughput that new connections must bring for the growth to continue.
+/// Share of the ideal gain that new connections must bring for the growth to continue. For example, twice as many
+/// connections would ideally add 100 % to the throughput, and must add 60 %.
 const LINEAR_GAIN: f64 = 0.6;
 /// Smallest ratio of two throughputs that counts as a gain. A ratio below this value is noise.
 const MIN_GAIN: f64 = 1.1;
-/// Number of connections that are kept for each connection that it takes to fill the link. It is also the factor by
-/// which a later probe raises the limit.
+/// Safety margin on a full link: if n connections fill the link, n times this factor are kept. This is also the
+/// factor by which a later probe raises the limit.
 const HEADROOM: f64 = 1.75;
 /// Factor that replaces `HEADROOM` if fewer connections may be enough to fill the link. It is also the factor of each
 /// step of growth after throttling.
@@ -100,8 +102,8 @@ const LOSSY_REQUEST_TIME: RequestTime = RequestTime { latencies: 16, max: Durati
 /// Duration of a request if all connections together do not fill the link. Requests are long in that case, because
 /// each wait for a response is lost time.
 const LONG_REQUEST_TIME: RequestTime = RequestTime { latencies: 100, max: Duration::from_secs(20) };
-/// Lowest maximum of connections with which `LONG_REQUEST_TIME` can apply. With fewer connections, readers of the
-/// model would have to wait for the long requests to finish.
+/// `LONG_REQUEST_TIME` applies only if at least this many connections are allowed. With fewer connections, readers of
+/// the model would have to wait for the long requests to finish.
 const MIN_LIMIT_FOR_LONG_REQUESTS: u32 = 256;
 
 /// Fewest connections that are kept on a full link. While one connection waits for a response or recovers from a
@@ -131,6 +133,7 @@ pub struct ConnectionController {
     initial: u32,
     max: u32,
     phase: Phase,
+    /// The measurement in progress.
     window: Option<Window>,
     latency: Latency,
     congestion: CongestionDetector,
@@ -144,14 +147,15 @@ pub struct ConnectionController {
     remaining: u64,
     /// Whether the limit was raised because of a late first response, and no quick response has followed.
     is_presumed_distant: bool,
-    /// The limit for a distant store, while it is not applied yet. The first rounds on a far path must show that the
-    /// link has room for that many connections.
+    /// The higher limit for a distant store, if applying it was postponed. The first rounds on a far path must show
+    /// that the link has room for that many connections.
     deferred_limit: Option<u32>,
     /// Whether the last probe showed that more connections bring no more throughput.
     is_link_full: bool,
     /// Fewest connections that are kept on a full link.
     min_congested_limit: u32,
     was_throttled: bool,
+    /// When the limit was last lowered because requests were throttled or connections failed.
     last_reduced: Option<Instant>,
     /// Time before which no connections are added, because the store or the network has refused connections or
     /// requests.
@@ -165,7 +169,7 @@ enum Phase {
     /// Keeps the limit up to the time `until`. Then measures the throughput, and starts the probe `next`.
     Steady { until: Option<Instant>, next: Probe },
     /// Compares the throughput of more connections with `base`, and returns to the limit `fallback` if they bring no
-    /// gain.
+    /// gain. `is_confirming` is set during the second, longer measurement that must confirm the lack of a gain.
     Growing { base: Sample, fallback: u32, is_confirming: bool },
     /// Compares the throughput of fewer connections with `base`, which was measured with the limit `before`.
     Shrinking { base: Sample, before: u32 },
@@ -173,8 +177,11 @@ enum Phase {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Probe {
+    /// The growth at the start of the load.
     First,
+    /// Tries more connections.
     More,
+    /// Tries half as many connections.
     Fewer,
 }
 
@@ -341,6 +348,7 @@ impl ConnectionController {
 
     /// Records a request for `bytes`. The load has `remaining` bytes left to request.
     pub fn on_request(&mut self, bytes: u64, remaining: u64) {
+        // The average covers about one request of each connection. The first request sets the average.
         let weight = if self.request_bytes > 0.0 { 1.0 / f64::from(self.limit) } else { 1.0 };
         self.request_bytes += (bytes as f64 - self.request_bytes) * weight;
         self.remaining = remaining;
@@ -385,8 +393,8 @@ impl ConnectionController {
         }
     }
 
-    /// Records `bytes` that arrived since `began`, in bodies that took `time` for them. `busy` is the number of open
-    /// connections that have a request.
+    /// Records `bytes` that arrived since `began`. `time` is how long the response bodies took to deliver these
+    /// bytes. `busy` is the number of open connections that have a request.
     pub fn on_bytes(&mut self, bytes: u64, time: Duration, began: Instant, busy: u32, now: Instant) {
         self.recent_bytes = self.recent_bytes * RECENT_DECAY + bytes as f64;
         self.recent_seconds = self.recent_seconds * RECENT_DECAY + time.as_secs_f64();
@@ -415,6 +423,7 @@ impl ConnectionController {
     pub fn on_tcp_sample(&mut self, sample: TcpSample, busy: u32, now: Instant) {
         let advice = self.congestion.record(sample, busy, self.limit, now);
 
+        // While the higher limit for a distant store is postponed, follow the advice only if the link is saturated.
         if let Some(limit) = self.deferred_limit
             && !self.congestion.is_saturated()
         {
@@ -479,8 +488,8 @@ impl ConnectionController {
         self.limit < self.max && self.no_growth_until.is_none_or(|until| now >= until)
     }
 
-    /// Records that `count` attempts to connect timed out without an answer. `is_repeated` means that one of these
-    /// attempts was retried.
+    /// Records that some connection attempts timed out without an answer. `count` is their number. `is_repeated`
+    /// means that one of these attempts was retried.
     ///
     /// Such timeouts indicate a NAT or firewall that accepts no more connections than the `busy` connections. The new
     /// limit is a little lower than `busy`, which leaves some connections for readers of the model and for other
@@ -573,6 +582,8 @@ impl ConnectionController {
             self.grow(sample, self.growth_factor(sample), HEADROOM, now);
         } else if is_confirming {
             self.is_link_full = true;
+            // At their earlier speed, `base.connections * gain` connections would fill the link. Without a gain, the
+            // 0 leaves the choice to `fallback`.
             let kept = if gain >= MIN_GAIN { count(base.connections * gain * HEADROOM) } else { 0 };
             self.settle(kept.max(fallback).min(limit), Probe::Fewer, now);
         } else {
@@ -582,6 +593,7 @@ impl ConnectionController {
 
     /// Chooses the limit after a probe with fewer connections than `before`.
     fn judge_shrinking(&mut self, sample: Sample, base: Sample, before: u32, now: Instant) {
+        // This is the gain of the earlier, larger number of connections over the current number.
         let gain = base.gain_over(sample, self.request_bytes, self.latency());
         let lost_throughput = gain >= MIN_GAIN;
 
@@ -611,6 +623,7 @@ impl ConnectionController {
     /// and the connections are so fast that a waiting reader can afford to share the link with more of them. After
     /// packet loss the factor is always 2, because the loss may come from a full link.
     fn growth_factor(&self, sample: Sample) -> f64 {
+        // Each of these four values is an upper bound for the factor.
         let by_latency = 2.0 + self.latency().div_duration_f64(STEP_LATENCY).powi(2);
         let by_load = self.seconds_left(sample) / STEP_LOAD_TIME.as_secs_f64();
         let by_loss = if self.congestion.has_loss() { 2.0 } else { f64::MAX };
@@ -623,9 +636,10 @@ impl ConnectionController {
         self.remaining as f64 / sample.throughput(self.request_bytes, self.latency())
     }
 
-    /// Tries `growth` times as many connections as now. If they bring no gain, `fallback_factor` times as many as now
-    /// remain.
+    /// Multiplies the limit by `growth`, as a trial. If the added connections bring no gain, the limit falls back to
+    /// the current limit times `fallback_factor`.
     fn grow(&mut self, base: Sample, growth: f64, fallback_factor: f64, now: Instant) {
+        // If the connections are very slow and loss does not explain it, use fewer connections instead of more.
         if base.speed < MIN_SPEED && !self.is_lossy() {
             let halved_limit = (self.limit / 2).max(self.initial).min(self.limit);
             self.settle(halved_limit, Probe::More, now);

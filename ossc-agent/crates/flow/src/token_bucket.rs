@@ -1,6 +1,7 @@
 //! Token bucket whose tokens are time.
 //!
-//! A request takes as much time from the bucket as its bytes need at the limited rate.
+//! A request takes as much time from the bucket as its bytes need at the limited rate. For example, 1 MB at a limit
+//! of 10 MB/s takes 100 ms. The bucket refills as real time passes.
 
 use std::time::{Duration, Instant};
 
@@ -9,6 +10,7 @@ use std::time::{Duration, Instant};
 pub struct TokenBucket {
     /// How much unused time the bucket can hold.
     capacity: Duration,
+    /// When the bucket will be full again. Taking time from the bucket moves this moment into the future.
     full_at: Instant,
 }
 

@@ -1,4 +1,4 @@
-//! Tells a full link from a lossy path by queueing delay and packet loss.
+//! Distinguishes a full link from a lossy path, using delay and packet loss.
 //!
 //! The detector adds up TCP's signals over *rounds* of a few round trips. A *queue* is a queue of packets on the
 //! network path, which shows as a delay. A queue is *standing* if it delays most bytes of a round. Loss is measured
@@ -7,8 +7,9 @@
 //!
 //! The signals of each round give one of three results:
 //!
-//! - **The link is full**: there is a queue, and either loss or a queue longer than the round trip. The advice is to
-//!   shed the connections that only fill the queue, as TCP Vegas does with its window.
+//! - **The link is full**: packets wait in a standing queue. In addition, packets are lost, or they wait for longer
+//!   than a round trip takes. The advice is to shed the connections that only fill the queue, as TCP Vegas does with
+//!   its window.
 //! - **Loss limits each connection**: there is loss, but no queue. The advice is to add connections.
 //! - **The store limits each connection**: there is neither. There is no advice, and the controller's probes decide.
 //!
@@ -30,10 +31,11 @@ const MIN_ROUND: Duration = Duration::from_millis(150);
 /// Number of rounds over which the median is taken. The median hides the pause that BBR makes for one or two rounds
 /// every 10 s (`bbr_min_rtt_win_sec`).
 const MEDIAN_ROUNDS: usize = 5;
-/// Number of rounds at the start for which the detector waits while a queue comes and goes. A queue does that after
-/// the losses of TCP's slow start.
+/// Length of the start of a load, in rounds. During the start, the losses of TCP's slow start can make a queue appear
+/// and disappear. If that happens, the detector advises the controller to wait.
 const START_ROUNDS: u32 = 10;
-/// Number of rounds that the initial connections need to fill a slow link.
+/// Number of rounds for which the controller defers its higher limit for a distant store. The initial connections
+/// need this long to fill a slow link, so only then does an empty queue show that the link has room.
 const DEFERRED_ROUNDS: u32 = 2;
 /// Replaces `DEFERRED_ROUNDS` if there is a queue. What looks like a queue may only be the time that the store takes
 /// for a response.
@@ -57,16 +59,19 @@ const STANDING_QUEUE: f64 = 0.8;
 const STANDING_QUEUE_UNDER_HEAVY_LOSS: f64 = 0.6;
 /// Share of delayed bytes below which the queue counts as empty, so that the link has room.
 const EMPTY_QUEUE: f64 = 0.25;
-/// Delay from which a queue counts even without loss (bufferbloat), provided that the delay also exceeds the round
-/// trip.
+/// Shortest delay of a *long* queue (bufferbloat). The delay must also be at least one round trip. A long queue shows
+/// that the link is full even if no packet is lost.
 const LONG_QUEUE: Duration = Duration::from_millis(50);
 
-/// Share of out-of-order bytes from which a path counts as having loss.
+/// A path counts as having loss if at least this share of the bytes arrives out of order.
 const LOSS: f64 = 0.04;
-/// Share of out-of-order bytes from which loss limits the speed of a connection. Reno's window is 1.22/√p segments at
-/// a loss rate of p (Mathis et al., 1997), so this share corresponds to p = 0.4 %.
+/// Loss limits the speed of a connection if at least this share of the bytes arrives out of order.
+///
+/// At a loss rate of p, Reno's window is 1.22/√p segments (Mathis et al., 1997). Each loss puts about one window out
+/// of order, so the share is p × 1.22/√p. A share of 8 % thus corresponds to p = 0.4 %.
 const STEADY_LOSS: f64 = 0.08;
-/// Share of out-of-order bytes from which most responses lose a segment in their last round trips.
+/// If at least this share of the bytes arrives out of order, most responses lose a segment in their last round trips.
+/// Such a response has a *slow tail*, because it must wait for the retransmission.
 const SLOW_TAILS: f64 = 0.15;
 /// Share of out-of-order bytes under overload, where each connection loses a segment in each round trip. BBR does not
 /// slow down for such loss, so the length of the queue understates how many connections are too many.
@@ -76,19 +81,21 @@ const HEAVY_LOSS: f64 = 0.6;
 const MAX_KEPT: f64 = 0.8;
 /// Largest share of the connections that remains after a round with a queue and heavy loss.
 const MAX_KEPT_UNDER_OVERLOAD: f64 = 0.5;
-/// Number of bytes in flight for which one connection is kept.
+/// Bytes in flight per connection that shedding aims not to exceed. For example, 5 MB on the wire keep at least five
+/// connections.
 ///
-/// A sender buffers the bytes of two round trips while it retransmits a lost segment. By default, Linux allows it
-/// about 2.5 MB (`tcp_wmem`, 4 MiB including overhead). With more bytes in flight, a sender could therefore not take
-/// over the share of a connection that pauses.
+/// When one connection pauses, the others must send more to keep the link full. Their send buffers limit how much
+/// more. By default, Linux allows a sender about 2.5 MB (`tcp_wmem`, 4 MiB including overhead). While the sender
+/// retransmits a lost segment, that buffer must hold the bytes of two round trips. A connection with more than about
+/// 1 MB in flight therefore cannot speed up.
 const BYTES_IN_FLIGHT: f64 = 1e6;
 /// Maximum number of connections that are kept because of `BYTES_IN_FLIGHT`. More connections add loss and hardly any
 /// throughput (`bench --tcp`).
 const MAX_FOR_BYTES_IN_FLIGHT: u32 = 12;
-/// Number of connections that are kept for each connection that it is known to take to fill the link.
+/// Safety margin for shedding. If n connections are known to fill the link, n times this factor are kept.
 const HEADROOM: f64 = 1.1;
-/// Factor by which the link must be faster than an earlier throughput for that throughput to count as having left
-/// room on the link.
+/// Smallest ratio of the link's throughput to a baseline's throughput that shows that the baseline did not fill the
+/// link.
 const MIN_ROOM: f64 = 1.12;
 
 /// Smallest ratio of the throughputs of two consecutive rounds that shows that connections are still in slow start.
@@ -129,7 +136,7 @@ struct Baseline {
     /// Whether hardly any segment was lost. In that case the store limited each connection, so no connection can take
     /// over the share of another.
     is_store_limited: bool,
-    /// The round up to which the baseline is valid.
+    /// Number of the round at which the baseline expires.
     until: u32,
 }
 
@@ -154,7 +161,7 @@ pub(super) struct CongestionDetector {
     /// Number of all rounds so far. It is the clock for the fields that name a round.
     rounds: u32,
     streak: LimitStreak,
-    /// Best throughput, in bytes per second.
+    /// The best throughput so far, in bytes per second. It serves as the estimate of the link's capacity.
     capacity: f64,
     pub(super) window: ReceiveWindow,
     baseline: Option<Baseline>,
@@ -187,12 +194,13 @@ impl CongestionDetector {
         self.history.last().and_then(|last| Duration::try_from_secs_f64(last.queue).ok()).unwrap_or_default()
     }
 
-    /// Bytes per second of the last round, if the load's own connections kept a standing queue in that round.
+    /// Bytes per second of the last round, if that round found the link full.
     pub(super) fn congested_rate(&self) -> Option<f64> {
         if self.is_full { self.last_rate() } else { None }
     }
 
-    /// Bytes per second of the last round, if the path has a queue.
+    /// Bytes per second of the last round, if the path has any queue. This needs less evidence than
+    /// [`Self::congested_rate`]: the queue need not be standing, and no packet need be lost.
     pub(super) fn queued_rate(&self) -> Option<f64> {
         if self.has_queue() { self.last_rate() } else { None }
     }
@@ -212,8 +220,8 @@ impl CongestionDetector {
     }
 
     /// Whether the load would end before a new connection reaches its speed, so that the load would wait for that
-    /// connection. This is only assumed of a link that was full, and is judged by its current rate and the
-    /// `remaining` bytes.
+    /// connection. The estimate compares the `remaining` bytes with the current throughput. The result is always
+    /// false if the link was never full.
     pub(super) fn is_ending(&self, remaining: f64) -> bool {
         let slow_start = self.rtt().unwrap_or_default() * SLOW_START_RTTS;
         let bytes_during_slow_start = self.last_rate().unwrap_or(0.0) * slow_start.as_secs_f64();
@@ -229,16 +237,17 @@ impl CongestionDetector {
         let Some(last) = self.history.last() else { return false };
 
         if last.queued < EMPTY_QUEUE {
+            // Loss without a queue indicates a lossy path and not a full link, so there is no need to wait longer.
             last.out_of_order >= LOSS || self.rounds >= DEFERRED_ROUNDS
         } else {
             self.rounds >= DEFERRED_ROUNDS_WITH_QUEUE
         }
     }
 
-    /// Whether the last round had a queue that jitter cannot explain. That is a long queue, a deep queue with loss,
-    /// or a queue with heavy loss.
+    /// Whether the last round had a queue that jitter cannot explain. There are three such cases: the queue is long
+    /// (see `LONG_QUEUE`), it comes with heavy loss, or it has overflowed so that the receive windows are limited.
     pub(super) fn is_saturated(&self) -> bool {
-        // The receive window is limited only after a deep queue has overflowed.
+        // Only the presence of a limit matters here, and not its size, so any number of connections will do.
         let is_window_limited = self.window.per_connection(1).is_some();
         let is_queue_long = self.is_full && self.history.last().is_some_and(|last| has_long_queue(*last));
 
@@ -273,6 +282,9 @@ impl CongestionDetector {
 
         // A connection that is opened during a standing queue never sees the round trip without that queue, so its
         // minimum round trip is too long. Count the excess as queueing delay.
+        //
+        // `sample.min_rtt` is the minimum of this connection, and `rtt` is the minimum of all connections. The
+        // corrected value lies between the two, and the correction is at most the longest queue seen so far.
         let min_rtt = sample.min_rtt.saturating_sub(self.longest_queue).max(rtt);
         let queueing_delay = sample.queueing_delay + sample.min_rtt.saturating_sub(min_rtt);
         let sample = TcpSample { min_rtt, queueing_delay, ..sample };
@@ -291,8 +303,10 @@ impl CongestionDetector {
         advice
     }
 
-    /// Forgets the best throughput and any trial of added connections, because the connections that they depend on
-    /// are not available.
+    /// Forgets the best throughput, the baseline and any trial of added connections.
+    ///
+    /// This is called when the number of connections cannot or should not be as high as before. The measurements that
+    /// were made with more connections then no longer apply.
     pub(super) fn on_limited(&mut self) {
         self.capacity = 0.0;
         self.baseline = None;
@@ -345,8 +359,9 @@ impl CongestionDetector {
 
     /// Decides whether the link is full and whether the path is lossy, after `signals` was added to the history.
     fn classify_path(&mut self, signals: Signals) {
-        // Overload at the best throughput is caused by the load's own connections. If queues are being ignored, a
-        // pause of BBR was mistaken for a queue of other traffic, so stop ignoring them.
+        // `grow` starts to ignore queues when the throughput is low despite a queue, because it blames other traffic.
+        // A pause of BBR looks the same, however. Heavy loss at the best throughput shows that the load's own
+        // connections cause the queue, so stop ignoring queues.
         if self.has_heavy_loss(OVERLOAD_ROUNDS) && signals.rate >= self.capacity * TARGET_UTILIZATION {
             self.ignores_queue_until = 0;
         }
@@ -439,6 +454,8 @@ impl CongestionDetector {
 
     /// Advises more connections if the link has room for them. `rate` is the median throughput of the steady rounds.
     fn grow(&mut self, last: Signals, rate: f64, is_utilized: bool, limit: u32) -> Option<Advice> {
+        // `step` is the factor by which the connections grow. `to_capacity` is the factor that would restore the best
+        // throughput, if each connection kept its speed.
         let to_capacity = (self.capacity / rate).clamp(MIN_STEP, MAX_STEP);
 
         let step = if self.is_full && !self.is_overloaded(1) {
@@ -447,14 +464,19 @@ impl CongestionDetector {
             self.was_full = false;
             to_capacity
         } else if self.has_queue() {
+            // More connections would only lengthen the queue.
             return if self.may_be_filling() { Some(Advice::Wait) } else { None };
         } else if !is_utilized && (self.was_full || self.has_plateau) {
+            // The link has a known capacity, and the throughput is well below it.
             to_capacity
         } else if self.rounds < self.no_growth_until {
+            // A recent trial of more connections gained too little.
             return None;
         } else if self.was_full && rate.max(last.rate) < self.capacity * TARGET_UTILIZATION {
+            // The queue is gone, and the throughput is a little below the best throughput.
             MIN_STEP
         } else if self.has_steady_loss() && !self.was_full && !self.has_plateau {
+            // Loss limits each connection, and nothing has shown a limit of the link yet.
             MAX_STEP
         } else {
             return None;
@@ -492,9 +514,11 @@ impl CongestionDetector {
 
     /// Advises to shed connections from a full link.
     ///
-    /// The share of the connections that is kept equals the share of the bytes that are on the wire and not in the
-    /// queue. If a smaller number of connections left room on the link earlier, at least as many are kept as would
-    /// fill the link at the speed that each had then.
+    /// Bytes in flight are either on the wire or in the queue, and only the bytes on the wire are useful. For
+    /// example, with a round trip of 60 ms and a queue of 40 ms, 60 % of the connections are kept.
+    ///
+    /// The baseline may set a lower bound. If each connection reached only 10 MB/s while the link had room, a link of
+    /// 100 MB/s needs at least ten connections.
     fn shed(&mut self, last: Signals, limit: u32) -> Option<Advice> {
         let has_loss = last.out_of_order >= LOSS;
         if self.streak.busy_rounds == 0 && !has_loss && !has_long_queue(last) {
@@ -519,6 +543,7 @@ impl CongestionDetector {
         // still finishing their requests.
         let needed = count(last.connections * kept_share).max(floor).max(for_buffers);
 
+        // If the baseline shows that all connections are needed, a queue without loss is no reason to give advice.
         if floor < limit || has_loss { Some(Advice::Shed(needed.min(limit))) } else { None }
     }
 

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 /// A store is near if any response arrives faster than this. A store on the same machine or switch answers within a
 /// millisecond.
 pub(super) const NEAR: Duration = Duration::from_millis(5);
-/// A store is distant if no response arrives faster than this. From this latency on, requests are longer than
-/// requests to a near store.
+/// A store is distant if no response arrives faster than this. At this latency or more, each request is made to last
+/// longer than a request to a near store.
 const DISTANT: Duration = Duration::from_millis(20);
 /// A store is presumed distant if the first response or the listing takes longer than this. The value covers three
 /// latencies of a store in the same data center, one each for TCP, TLS and the request.
@@ -19,8 +19,8 @@ pub(super) const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_millis(25);
 const MIN_RESPONSES: u32 = 8;
 /// Number of round trips that the first request of a connection takes: TCP, TLS 1.3 and the request itself.
 const FIRST_ROUND_TRIPS: u32 = 3;
-/// Number of bytes per connection that a [`Window`] must contain, unless it contains a response for each connection.
-/// This is the smallest amount that a connection reports.
+/// A [`Window`] has enough data once it contains this many bytes per connection, or one response per connection. A
+/// connection reports its bytes in amounts of at least this size.
 const MIN_BYTES: u64 = 128 << 10;
 
 /// Time from a request to its response.
@@ -38,6 +38,7 @@ impl Latency {
     pub(super) fn record(&mut self, latency: Duration, is_new_connection: bool) -> Duration {
         self.min = Some(self.min.map_or(latency, |min| min.min(latency)));
         if is_new_connection {
+            // This latency includes the handshakes. It is used only as a first estimate, if there is no average yet.
             return *self.average.get_or_insert(latency / FIRST_ROUND_TRIPS);
         }
 
@@ -45,6 +46,7 @@ impl Latency {
         let counted = latency.min(average.saturating_mul(4).saturating_add(NEAR));
 
         self.responses = self.responses.saturating_add(1);
+        // This is a plain average of the first responses, and a moving average after `MIN_RESPONSES`.
         let weight = self.responses.min(MIN_RESPONSES);
         self.average = Some(average - average / weight + counted / weight);
         counted
@@ -69,8 +71,8 @@ impl Latency {
 
     /// Whether the store is known to be distant.
     ///
-    /// The result is false until enough responses have arrived. It is also false if the latencies scatter widely, as
-    /// they do when the cause is only that this machine is busy.
+    /// The result is false until enough responses have arrived. It is also false if the shortest latency is less than
+    /// a quarter of the average. Latencies scatter that widely when they are long only because this machine is busy.
     pub(super) fn is_distant(&self) -> bool {
         self.responses >= MIN_RESPONSES && self.min.is_some_and(|min| min >= DISTANT.max(self.average() / 4))
     }

@@ -1,5 +1,7 @@
 //! Limits the receive windows while the senders overflow a deep queue.
 //!
+//! A queue of packets is *deep* if its delay is between `MIN_QUEUE` and `MAX_QUEUE` round trips.
+//!
 //! The congestion control BBR does not slow down for packet loss. Each pause between two requests of one connection
 //! makes the other connections overestimate their share of the link. Even four connections therefore keep the queue
 //! in front of the link full. The receiver's window bounds their bytes in flight, as in rLEDBAT (RFC 9840).
@@ -16,8 +18,8 @@ const MIN_QUEUE: f64 = 0.75;
 /// Longest queue for which the windows are limited, in round trips.
 ///
 /// BBR keeps about two bandwidth-delay products in flight, so a deeper queue overflows only under a sender that does
-/// slow down for loss. A limit would gain little with such a sender, and the short segments that a limit causes cost
-/// 0.7 % of a slow link.
+/// slow down for loss. With such a sender, a limit would gain little. It would also cause short segments, which cost
+/// 0.7 % of the throughput of a slow link.
 const MAX_QUEUE: f64 = 4.0;
 /// Smallest window of a connection, in bytes. It holds a few segments of the largest size.
 const MIN_WINDOW: f64 = 32_768.0;
@@ -45,7 +47,7 @@ impl ReceiveWindow {
         }
     }
 
-    /// Lifts the limit, because the load does not fill the link.
+    /// Removes the limit, because the load does not fill the link.
     ///
     /// If there is a queue nevertheless (`has_queue`), other traffic causes the queue. No limit is set for a while in
     /// that case, because a limit would only give way to that traffic.

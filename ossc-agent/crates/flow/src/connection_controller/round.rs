@@ -9,7 +9,7 @@ use ossc_base::TcpSample;
 /// Smallest delay that counts as a queue. Smaller delays cannot be measured reliably, because a receiver uses TCP
 /// timestamps, whose resolution is 1 ms (`TCP_TS_HZ`).
 const MIN_QUEUE: Duration = Duration::from_millis(4);
-/// To count as a queue, a delay must also be at least the round trip divided by this number.
+/// To count as a queue, a delay must also be at least the round trip divided by this number (4 % of the round trip).
 const MIN_QUEUE_DIVISOR: u32 = 25;
 
 /// A round in progress.
@@ -57,7 +57,7 @@ impl Round {
         sums.connections += f64::from(busy) * bytes;
     }
 
-    /// The result, if the round has lasted for `duration` and has bytes.
+    /// The averages of the round. `None` until the round has lasted for `duration` and some bytes have arrived.
     pub(super) fn signals(&self, duration: Duration, now: Instant) -> Option<Signals> {
         let Self { began, bytes, sums } = *self;
         let elapsed = now.saturating_duration_since(began);
