@@ -17,7 +17,7 @@ const CHUNK_SIZE: u64 = 256 << 10;
 /// Number of bytes that a fast connection with a large buffer receives and writes in one step.
 ///
 /// With this size, the page cache consists of huge pages, which are cheaper than small pages. For a model in memory,
-/// the kernel would also zero the rest of a huge page that is not written at once.
+/// smaller writes have another cost: if a write fills only part of a huge page, the kernel zeroes the rest.
 const MAX_CHUNK_SIZE: u64 = ossc_sys::pages::PIECE_SIZE;
 
 /// Number of large buffers, before it is [`scaled`]: 32 MiB of the 128 MiB that the agent may use.

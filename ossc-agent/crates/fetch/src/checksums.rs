@@ -16,17 +16,19 @@ use super::sync::Lock;
 use ossc_base::{Digest, FileId};
 use ossc_modeldir::File;
 
-/// Maximum number of concurrent checksum requests, in addition to the requests for blocks. If a file exceeds this
-/// limit, its checksum is requested only when the file is full.
+/// Maximum number of concurrent checksum requests, in addition to the requests for blocks. If this limit is reached
+/// when a file starts to load, the file's checksum is requested only when the file is full.
 const MAX_REQUESTS: usize = 32;
 
 // The states of a file's checksum. A state only ever increases.
 const UNKNOWN: u8 = 0;
 const ASKED: u8 = 1;
+/// The origin has sent the checksum, or has said that there is none.
 const ANSWERED: u8 = 2;
 /// The file does not match a composite checksum (a checksum over the parts of an upload) whose part sizes were
 /// inferred. The origin must therefore be asked for the real sizes of all parts.
 const DOUBTED: u8 = 3;
+/// The origin has answered the request for the real sizes of all parts.
 const EXACT: u8 = 4;
 
 /// State of the checksum of each file.
@@ -61,8 +63,8 @@ impl Checksums {
         !self.is_doubted(file) && (file.has_object_digest() || self.state(file) >= ANSWERED)
     }
 
-    /// Marks the file, so that the origin is asked for all parts of the file's checksum. Returns false if the file
-    /// was marked before.
+    /// Marks the file's composite checksum as doubtful, so that the origin is asked for the real sizes of all parts.
+    /// Returns false if the file was marked before.
     pub(super) fn doubt(&self, file: &File) -> bool {
         let previous_state = self.advance(file, DOUBTED);
         previous_state < DOUBTED

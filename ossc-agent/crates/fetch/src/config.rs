@@ -13,7 +13,8 @@ use ossc_sys::processors::{self, scaled};
 /// Default number of connections per thread. Half of them request blocks from peers, which is enough to fill a link
 /// between nodes.
 const CONNECTIONS_PER_THREAD: u32 = 8;
-/// Default limit for the sum of the connections per thread. Each thread still keeps at least two connections.
+/// Default limit for the number of threads times the connections per thread. With many threads, it lowers
+/// `CONNECTIONS_PER_THREAD`. Each thread still keeps at least two connections.
 const MAX_CONNECTIONS_WITH_PEERS: u32 = 96;
 /// Maximum number of concurrent block requests to peers, before it is [`scaled`]. More requests would only delay each
 /// block.
@@ -29,8 +30,8 @@ pub(super) const MAX_CONNECTIONS: u32 = 1280;
 const TRIES: u32 = 8;
 /// Default time for which a reader waits while no request succeeds.
 ///
-/// It is longer than the default timeouts of inference engines and Kubernetes, which are 10 to 30 minutes. Their
-/// timeouts therefore decide whether the engine has failed to start.
+/// It is longer than the default timeouts of inference engines and Kubernetes, which are 10 to 30 minutes. Those
+/// timeouts therefore expire first, and decide whether the engine has failed to start.
 const READER_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Default pause before planned and background work retry a file that could not be fetched. The pause is long enough
 /// not to overload the object store, and short enough that a load continues by itself after an outage.

@@ -80,7 +80,8 @@ pub(super) trait Body {
         None
     }
 
-    /// Whether a response without a checksum proves that the origin has none.
+    /// Whether this response would contain the object's checksum if the origin had one. If so, a missing checksum
+    /// need not be requested separately.
     fn has_checksums(&self) -> bool {
         false
     }

@@ -21,8 +21,9 @@ pub(super) const MAX_THREADS: u32 = 16;
 /// Number of spare connections. They exist beyond the limit, and fetch only the parts that readers wait for. Model
 /// loaders read with up to 16 threads.
 const SPARE: u32 = 24;
-/// At most one connection in this many is reserved as a spare. The remaining spare connections exist only while the
-/// limit leaves room for them below the maximum.
+/// At most one connection in this many is *reserved*, which means that it is always a spare. For example, 8 of 256
+/// connections are reserved. The other, *unreserved* spare connections exist only while the active connections leave
+/// room for them below the maximum.
 const SPARE_RATIO: u32 = 32;
 
 /// What a connection may do.
@@ -191,7 +192,8 @@ impl Connections {
 
 impl Limit {
     fn role(self, number: u32, max: u32) -> Role {
-        // The unreserved spare connections are numbered directly after the active connections, and after the peak.
+        // There are two ranges of unreserved spare connections. One begins after the active connections. The other
+        // begins after the peak, because the connections below the peak may still be busy with long requests.
         let is_spare_after = |start: u32| (start..start.saturating_add(self.unreserved)).contains(&number);
         if self.is_paused {
             Role::Inactive

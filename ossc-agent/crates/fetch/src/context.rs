@@ -37,15 +37,15 @@ use ossc_modeldir::{File, ModelFiles};
 use ossc_peer::Peers;
 use ossc_sys::process;
 
-/// Connections take at most one in this many of the free file descriptors. The gate (the fanotify listener that
-/// blocks readers) leaves that share to the connections.
+/// Connections may use the free file descriptors divided by this number. The gate (the fanotify listener that blocks
+/// readers) leaves that share to the connections.
 pub const DESCRIPTOR_RATIO: u64 = 8;
 /// Log target for failed blocks and files. Earlier releases use this name, so it must not change.
 pub(super) const FAILURE_TARGET: &str = "ossc_fetch::worker::failure";
 /// Maximum number of blocks from peers that are buffered until they are verified. A block has up to 16 MiB.
 const BLOCK_BUFFERS: usize = 2;
-/// Longest wait for the bandwidth limit that does not distort measurements. After a longer wait, bytes arrive in
-/// bursts, which say nothing about the speed of their senders.
+/// Longest wait for the bandwidth limit that does not distort the measurement of the peers' speed. After a longer
+/// wait, bytes arrive in bursts, which say nothing about the speed of their senders.
 const MAX_BANDWIDTH_WAIT: Duration = Duration::from_millis(500);
 
 /// State that all connections share.
@@ -58,7 +58,7 @@ pub(super) struct FetchContext {
     pub(super) sources: Vec<Nic>,
     pub(super) stall_detector: StallDetector,
     pub(super) connections: Connections,
-    /// Requests are sized as if at least this many connections shared the work.
+    /// Lower bound for the number of connections among which the scheduler divides the work when it sizes requests.
     min_shares: u32,
     /// Number of connections that are active for peers, in addition to the connections for the object store.
     pub(super) peer_slots: u32,
@@ -98,8 +98,9 @@ pub(super) struct FetchContext {
     pub(super) unrecorded: Lock<Vec<Arc<File>>>,
     pub(super) buffers: Buffers,
     pub(super) peers: Option<Peers>,
-    /// If set, no block is fetched in parts. This is needed with a copy on disk, from which a block is written before
-    /// it is verified, and with a streamed file, which serves only whole blocks.
+    /// If set, no block is fetched in parts. This is needed in two cases. A block from a copy on disk is written
+    /// before it is verified, so it could overwrite slices that readers already read. A streamed file serves only
+    /// whole blocks.
     has_whole_blocks: bool,
     /// See [`Config::has_early_readers`].
     has_early_readers: bool,
@@ -284,14 +285,16 @@ impl FetchContext {
     pub(super) fn set_active_connections(&self, active: u32) {
         self.queue.with_scheduler(|scheduler| scheduler.set_connections(active.max(self.min_shares)));
         if let Some(peers) = &self.peers {
+            // The connections that are neither reserved as spares nor needed for requests to peers.
             let left_by_peers = self.connections.reserved().start.saturating_sub(self.peer_slots);
             peers.set_origin_slots(active.min(left_by_peers).min(self.max_origin_reads).max(1));
             self.queue.wake();
         }
     }
 
-    /// Maps a connection's number to the number that determines its role while this node has peers. The mapping makes
-    /// `peer_slots` additional connections active.
+    /// Maps a connection's number to the number that determines its role while this node has peers. A connection is
+    /// active if its number is below the limit. Subtracting `peer_slots` from each number therefore makes that many
+    /// additional connections active.
     pub(super) fn number_among_peers(&self, number: u32) -> u32 {
         let is_reserved = self.connections.reserved().contains(&number);
         if is_reserved { number } else { number.saturating_sub(self.peer_slots) }
@@ -314,6 +317,7 @@ impl FetchContext {
         is_awaited: impl Fn() -> bool,
     ) {
         let wait_start = self.peers.as_ref().map(|peers| (peers, Instant::now()));
+        // This node's own limit is not divided among nodes, so the share is 1.
         self.rate_limiter.acquire(bytes, || 1.0, &is_awaited).await;
         if let Some((peers, began)) = wait_start
             && began.elapsed() > MAX_BANDWIDTH_WAIT

@@ -130,8 +130,9 @@ impl ModelCopy {
             let removed_claims = lock(&self.claimed).extract_if(.., |claimed| *claimed == extent).count();
             let is_claimed = removed_claims > 0;
             if !is_claimed {
-                // `share_claimed_blocks` has returned the block to the queue. The queue counts only a block that it
-                // has handed out, so this block may have to be claimed again.
+                // `share_claimed_blocks` has returned the block to the queue. The queue accepts a block as ready only
+                // while that block is handed out, so it may have ignored this copy. Allow the block to be taken
+                // again.
                 lock(&self.begun).remove(&(extent.file, block));
             } else if !matches!(copied, Ok(Some(_))) {
                 queue.give_back(&extent);
@@ -166,7 +167,8 @@ impl ModelCopy {
     }
 }
 
-/// Gives the claimed blocks to connections that have nothing else to do, for as long as threads use the copy.
+/// Returns the blocks that are being copied to the queue whenever connections are idle, so that the connections can
+/// race the disk. Runs for as long as threads use the copy.
 fn share_claimed_blocks(copy: &Weak<ModelCopy>) {
     while let Some(copy) = copy.upgrade() {
         if copy.shared.queue.has_idle_connections() {
@@ -183,7 +185,8 @@ fn share_claimed_blocks(copy: &Weak<ModelCopy>) {
 }
 
 impl Drop for ModelCopy {
-    /// When no thread uses the copy any more, the object store may replace damaged blocks.
+    /// Resumes paused connections once no thread uses the copy. They then fetch the blocks that were damaged or
+    /// missing in the copy.
     fn drop(&mut self) {
         self.shared.connections.resume();
     }

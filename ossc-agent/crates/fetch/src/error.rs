@@ -139,8 +139,8 @@ impl FetchError {
         matches!(*self.0, Cause::ShuttingDown)
     }
 
-    /// Converts the failure into an error of the source at `target`, for a load that fails because of it. If the
-    /// store answered with an error, the result keeps the status and the code of that answer.
+    /// Converts this failure into the error that a failed load reports. `target` names the source of the model. If
+    /// the store answered with an error, the result keeps the status and the code of that answer.
     #[must_use]
     pub fn to_origin_error(&self, target: &str) -> OriginError {
         let target = target.to_owned();

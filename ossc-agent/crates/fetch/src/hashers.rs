@@ -64,10 +64,11 @@ impl Hashers {
 
         let mut jobs = lock(&self.state.jobs);
         let job = jobs.entry(file.id()).or_default();
-        // A new block adds at most one thread. A waiter means that all blocks have arrived, which adds all available
-        // threads.
+        // A new block adds at most one thread. If there is a waiter, all blocks have arrived, so all available
+        // threads are added.
         let available_threads = max_threads.saturating_sub(job.threads);
         let added_threads = if waiter.is_some() { available_threads } else { available_threads.min(1) };
+        // Tell the running threads, if any, to check for ready blocks once more before they exit.
         job.has_new_blocks = job.threads > 0;
         job.threads += added_threads;
         if waiter.is_some() {
@@ -133,6 +134,7 @@ impl State {
     fn hash_archive(&self, archive: &Archive, files: Vec<Arc<File>>) -> Result<Option<Digest>, Error> {
         let mut hasher = Hasher::new(&archive.digest, archive.size);
 
+        // `before` is the archive's own bytes in front of the file, such as its tar header.
         for ((before, _), file) in archive.parts.iter().zip(files) {
             hasher.update(before);
             for block in file.layout().blocks() {
@@ -151,6 +153,7 @@ impl State {
     /// Hashes the ready blocks of a file until none is left. The last thread to finish notifies the waiter.
     fn run(&self, file: &File) {
         while !self.is_stopped.load(Ordering::Relaxed) {
+            // `Ok(true)` means that a block was hashed, and `Ok(false)` that there was no block to hash.
             let outcome = file.hash_next_block();
             if matches!(outcome, Ok(true)) {
                 self.hashed_blocks.fetch_add(1, Ordering::Relaxed);

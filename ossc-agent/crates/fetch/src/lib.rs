@@ -134,8 +134,8 @@ impl Fetcher {
 
     /// Calls `done` once a full file is verified and its timestamps are set. Called by the gate.
     ///
-    /// The call does not wait for a digest that must be calculated over the bytes in order. If the file fails
-    /// ([`Event::Failed`]), `done` is never called.
+    /// If the file's digest must still be calculated over its bytes in order, `done` is called without waiting for
+    /// that digest. If the file fails ([`Event::Failed`]), `done` is never called.
     pub fn await_completion(&self, file: FileId, done: FetchCallback) {
         self.shared.await_completion(file, done);
     }

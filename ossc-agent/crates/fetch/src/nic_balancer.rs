@@ -132,6 +132,7 @@ impl NicBalancer {
     pub(super) fn is_faster(&self, other: usize, own: usize, since: &RxSnapshot) -> bool {
         let other_bytes = self.received(other, since).unwrap_or(0);
         let own_bytes = self.received(own, since).unwrap_or(0);
+        // Four fifths of `other_bytes` exceed `own_bytes` exactly if `other_bytes` is over a quarter more.
         let margin = other_bytes / 5;
         other_bytes - margin > own_bytes
     }
@@ -164,6 +165,7 @@ impl NicBalancer {
     /// spread over all NICs. A problem with one file therefore does not look like a problem with one NIC.
     pub(super) fn assign(&self, nth: u32, thread: u32, threads: u32) -> usize {
         self.nics.with(|nics| {
+            // Each thread starts at a different NIC, so that the first connections are spread over the NICs too.
             let offset = nics.len().div_ceil(threads.max(1) as usize);
             let at = (nth as usize + thread as usize * offset) % nics.len();
             add_connection(nics, at);
@@ -202,6 +204,7 @@ impl NicBalancer {
                 .any(|(at, _)| failure == NicFailure::Slow || self.last_rx(at) > own_last_rx);
 
             let Some(nic) = nics.get_mut(own) else { return false };
+            // If the NIC has received bytes since its last failure, this failure starts a new series.
             if failure == NicFailure::Broken && own_last_rx > self.nanos(nic.last_failure) {
                 nic.consecutive_failures = 0;
             }
@@ -229,13 +232,14 @@ impl NicBalancer {
         })
     }
 
-    /// Moves a connection to this other NIC.
+    /// Moves a connection from the NIC `own` to the NIC `to`.
     pub(super) fn move_to(&self, own: usize, to: usize) {
         self.nics.with(|nics| move_connection(nics, own, to));
     }
 
-    /// Moves a connection to a NIC whose breaker is half-open, and returns that NIC. For the other connections, the
-    /// breaker stays open until this connection's request fails or succeeds.
+    /// Moves a connection to a NIC whose breaker is half-open (the NIC is down, but due to be tried again), and
+    /// returns that NIC. For the other connections, the breaker stays open until this connection's request fails or
+    /// succeeds.
     pub(super) fn begin_trial(&self, own: usize, now: Instant) -> Option<usize> {
         if !self.has_several() {
             return None;

@@ -17,20 +17,19 @@ use ossc_base::{BlockIndex, BlockSize, ByteRange, Extent, FileId, Layout};
 
 /// If a near store sends a block within this time, the block is never fetched in parts.
 const MAX_BLOCK_TIME: Duration = Duration::from_millis(50);
-/// If a near store sends a block of up to 2 MiB within this time, the block is not hedged. Its bytes are then fetched
-/// only once.
+/// A block of up to 2 MiB is not hedged if a near store sends it within this time.
 const MAX_SMALL_BLOCK_TIME: Duration = Duration::from_secs(1);
 /// Smallest size of the parts into which a long read is divided.
 const MIN_PART_BYTES: u64 = 512 << 10;
-/// Maximum number of bytes that are hedged in a burst. One read takes at most a quarter of the remaining budget, so
-/// that some budget is left for short reads.
+/// Maximum number of bytes that are hedged in a burst. This is the budget for hedging. One read takes at most a
+/// quarter of the remaining budget, so that some budget is left for short reads.
 const HEDGE_BURST: u64 = 16 << 20;
 /// One byte in this many may be hedged in the long run.
 const HEDGE_RATIO: u64 = 100;
 
 /// Maximum number of retries per block. They apply to failed hedges, and to failed parts of the load's last blocks.
 const MAX_RETRIES: u32 = 4;
-/// Number of blocks that their parts may fail to complete. After that many blocks, requests are no longer preempted.
+/// Requests are no longer preempted once fetching in parts has failed for this many blocks.
 const MAX_FAILURES: u32 = 8;
 
 /// Adjacent slices of a block, fetched with one request.
@@ -80,6 +79,7 @@ impl PartPolicy {
 
         let may_hedge = path.is_distant || is_very_slow || (is_slow && block > BlockSize::MIN_AUTOMATIC);
         let has_parts = may_hedge || (is_slow && path.is_presumed_distant);
+        // A part should take at least one latency to arrive.
         let part_bytes = MIN_PART_BYTES.max(bytes_in(path.latency).unwrap_or(0));
         has_parts.then_some(Self { part_bytes, may_hedge })
     }
@@ -102,7 +102,8 @@ struct SplitBlock {
     rest: u128,
     /// Maximum size of a part that a reader waits for.
     part_bytes: u64,
-    /// Whether this is one of the last blocks of the load. `part_bytes` then applies to all its parts.
+    /// Whether this is one of the last blocks of the load, or the rest of a preempted block. `part_bytes` then
+    /// applies to all its parts.
     is_last: bool,
     /// Number of parts in flight.
     running: u32,
@@ -113,9 +114,9 @@ struct SplitBlock {
 #[derive(Debug, Default)]
 pub(super) struct Parts {
     blocks: Vec<SplitBlock>,
-    /// Number of bytes that have been used of the budget for hedging.
+    /// Used part of the budget for hedging, in bytes. Each block that arrives refills the budget a little.
     hedged: u64,
-    /// Number of blocks that their parts failed to complete. After the first such failure, the last blocks of the
+    /// Number of blocks for which fetching in parts has failed. After the first such failure, the last blocks of the
     /// load are no longer split.
     failures: u32,
     /// Blocks that peers (other nodes) are sending. A peer's bytes are written before they are verified, so no parts
@@ -146,6 +147,8 @@ impl Parts {
             split.claim();
         }
 
+        // Of the newly requested slices, those in `rest` are only moved ahead. The others are already in flight, so
+        // requesting them is a hedge, which uses up budget.
         let mut slices = layout.slices_of(block, range) & !split.asked;
         let hedged_bytes = u64::from((slices & !split.rest).count_ones()) * Layout::SLICE_BYTES;
         // The whole read must fit the budget, because a reader gains nothing from only some of its bytes.
@@ -278,8 +281,10 @@ impl Parts {
         true
     }
 
-    /// Records the end of a part. After a failure, no more parts of its block are handed out. Returns true if the
-    /// parts were responsible for the whole block, and will not complete it.
+    /// Records the end of a part. After a failure, no more parts of its block are handed out.
+    ///
+    /// Returns true if the caller must queue the block again. That is the case if only parts were fetching the block,
+    /// and its last part has ended without completing it.
     pub(super) fn end(&mut self, part: &Part, is_complete: bool) -> bool {
         let Some(at) = self.position(part.file, part.block) else { return false };
         let Some(split) = self.blocks.get_mut(at) else { return false };

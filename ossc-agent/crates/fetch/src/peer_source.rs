@@ -47,8 +47,9 @@ pub(super) async fn fetch_from_peers(transfer: &mut Transfer<'_>, priority: Prio
         transfer.choose_chunk_size(is_fast);
 
         // A peer's unverified bytes must not overwrite slices that readers can already read. A block of which parts
-        // were fetched separately is therefore buffered until it is verified. A part writes its slices before it
-        // ends, so one of the two checks finds every part.
+        // were fetched separately is therefore buffered until it is verified. The first check below finds parts that
+        // are still running. A part writes its slices before it ends, so the second check finds the parts that have
+        // ended.
         let has_running_parts = !shared.queue.begin_peer_block(file.id(), block);
         let has_parts = has_running_parts || file.ready().slices(block).is_some();
         let _permit = if has_parts { shared.block_buffers.acquire().await.ok() } else { None };

@@ -102,6 +102,7 @@ struct IdlePoller<'a> {
 #[derive(Default)]
 pub(super) struct Queue {
     state: Lock<State>,
+    /// Wakes active connections that wait for work.
     signal: Signal,
     /// Wakes inactive connections when a file is full.
     full_signal: Signal,
@@ -179,8 +180,8 @@ impl Queue {
         }
     }
 
-    /// Extends an extent by the missing blocks that follow it, up to block `end`. Returns false if no block was
-    /// added.
+    /// Extends an extent by the missing blocks that follow it, up to but not including block `end`. Returns false if
+    /// no block was added.
     pub(super) fn extend(&self, extent: &mut Extent, end: u64, priority: Priority) -> bool {
         self.state.with(|State { scheduler, counts, .. }| {
             let Extent { file, blocks } = extent;
@@ -283,7 +284,8 @@ impl Queue {
         work
     }
 
-    /// Takes the next work. If there is none, the error says when to check again without a wake-up.
+    /// Takes the next work. If there is none, the error is the time at which to check again, or `None` to wait until
+    /// the connection is woken.
     fn try_next(
         &self,
         request_bytes: u64,
@@ -337,6 +339,7 @@ impl Queue {
                     state.counts.requests += 1;
                     Ok(Work::Fetch(extent, priority))
                 }
+                // Without peers, new work appears unannounced only when a backoff ends.
                 None if mode.is_none() => Err(state.scheduler.next_retry_at(now)),
                 None if state.scheduler.has_missing() && !state.has_idle_poller => {
                     state.has_idle_poller = true;
@@ -373,8 +376,8 @@ impl Queue {
 
     /// Called when `ModelFiles` commits a block from the copy on disk.
     ///
-    /// The block counts only once, although two threads may copy it. That happens if one thread takes the block from
-    /// the queue, and another thread copies it because it is in flight.
+    /// Two threads may copy the same block, but the block counts only once. A block is copied twice if one thread
+    /// takes the block from the queue, and another thread copies it because it is in flight.
     pub(super) fn block_copied(&self, file: FileId, block: BlockIndex) -> AfterBlock {
         self.block_ready(file, block, BlockState::Copy)
     }

@@ -5,9 +5,9 @@
 //! share of that limit.
 //!
 //! Each connection reserves a time slot for one chunk at a time, in the order of the requests. If a blocked reader
-//! waits for a chunk, the chunk is received before its slot, and the slot stays unused. This keeps the mean rate.
-//! However, bytes may arrive at up to twice the rate for a moment, while chunks with earlier slots are still due.
-//! Also, the kernel's receive buffers fill once before the limit takes effect.
+//! waits for a chunk, the chunk is received before its slot. No other chunk takes over that slot, so the mean rate
+//! stays the same. However, bytes may arrive at up to twice the rate for a moment, while chunks with earlier slots
+//! are still due. Also, the kernel's receive buffers fill once before the limit takes effect.
 
 use std::num::NonZeroU64;
 use std::time::{Duration, Instant};
@@ -96,11 +96,12 @@ fn shared_transfer_time(bytes: u64, rate: NonZeroU64, share: f64) -> Duration {
 /// The store fills the socket of each request regardless of the limit. The number of requests is therefore chosen so
 /// that all sockets together buffer only what the limit allows in a few seconds.
 pub(super) fn max_reads(bytes_per_second: NonZeroU64, block_bytes: u64) -> u32 {
+    /// How many seconds' worth of bytes the sockets may buffer.
     const SECONDS: u64 = 4;
     /// About the largest receive window by default (`tcp_rmem`, tcp(7)).
     const WINDOW_BYTES: u64 = 4 << 20;
-    /// Lower limit for the result. With fewer reads, the nodes look so few blocks ahead that some nodes leave their
-    /// shares of the rate unused.
+    /// Lower limit for the result. With fewer reads, each node asks for only a few blocks at a time, and some nodes
+    /// leave their shares of the rate unused.
     const MIN_READS: u32 = 12;
 
     let reads = bytes_per_second.get().saturating_mul(SECONDS) / block_bytes.clamp(1, WINDOW_BYTES);

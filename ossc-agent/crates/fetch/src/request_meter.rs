@@ -19,7 +19,8 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(10);
 /// the round trip.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(25);
 const MAX_SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
-/// Number of bytes that end a comparison early. A connection that receives this many bytes is not trickling.
+/// Number of bytes that end a `Comparison` early. A connection that receives this many bytes is not *trickling*, that
+/// is, far slower than the other connections.
 const TRICKLE_BYTES: u64 = 256 << 10;
 /// Minimum duration of a comparison, in round trips.
 const TRICKLE_RTTS: u32 = 15;
@@ -37,6 +38,7 @@ struct Comparison {
 /// Measures one request for the controller.
 pub(super) struct RequestMeter<'a> {
     connections: &'a Connections,
+    /// Whether the connection is established, and is therefore counted in `Connections::busy`.
     is_open: bool,
     /// Bytes that are not reported yet.
     unreported_bytes: Cell<u64>,
@@ -149,6 +151,7 @@ impl<'a> RequestMeter<'a> {
         self.restart_comparison();
 
         let busy = self.connections.busy.load(Ordering::Relaxed).max(1);
+        // The comparison was just restarted, so its `all_before` is the current total of all connections.
         let mean_bytes = (self.comparison.get().all_before - all_before) / u64::from(busy);
         // At the end of a load, too few connections are left to compare with. So also compare with the bytes that the
         // connection would have received at the speed that was measured earlier.

@@ -18,8 +18,8 @@ const FAST_SPEED: f64 = (20 << 20) as f64;
 const MAX_GROWTH: f64 = 16.0;
 /// Highest speed that is assumed for a connection before it is measured.
 const MAX_FIRST_SPEED: f64 = (80 << 20) as f64;
-/// Minimum size of a connection's first request in blocks, before the random factor is applied. About half of these
-/// requests end up with one block, and the rest with two blocks.
+/// Minimum size of a connection's first request, in blocks. The size is then multiplied by a random factor and
+/// rounded down. About half of these requests end up with one block, and the rest with two blocks.
 const MIN_FIRST_BLOCKS: f64 = 1.75;
 /// Lowest latency at which the idle gaps between requests matter.
 const MIN_LATENCY: Duration = Duration::from_millis(5);
@@ -54,7 +54,7 @@ pub(super) fn last_part_bytes(path: &ConnectionController, block: BlockSize) -> 
 pub(super) fn part_bytes(path: &ConnectionController, speed: f64) -> u64 {
     let time = MIN_LAST_PART_TIME.max(path.latency().saturating_mul(LAST_PART_LATENCIES));
     // On a path that loses packets, the speed of a connection falls for seconds after TCP's slow start. So assume
-    // half the speed.
+    // half the speed, which is the same as halving the time.
     let time = if path.is_lossy() { time / 2 } else { time };
     ((speed * time.as_secs_f64()) as u64).max(Layout::SLICE_BYTES)
 }
@@ -73,6 +73,7 @@ impl RequestSizer {
     /// link would end together, and would leave the link idle for one latency.
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
     pub(super) fn next_request_bytes(&self, path: &ConnectionController, block: u64, random: f64) -> u64 {
+        // A connection is idle between its requests for one latency. These gaps matter only if they are long.
         let has_gaps = path.latency() >= MIN_LATENCY;
         let seconds = path.request_time().as_secs_f64();
 
@@ -85,6 +86,7 @@ impl RequestSizer {
             None => 0.0,
         };
 
+        // The random factor lies between 0.6 and 1.6.
         let jittered = if has_gaps { bytes * (0.6 + random) } else { bytes };
         jittered as u64
     }

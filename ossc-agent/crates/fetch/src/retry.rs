@@ -3,9 +3,10 @@
 //! The caller provides the kind of failure and the randomness.
 //!
 //! There are two schedules, as in Alibaba Cloud's OSS clients. After an ordinary failure (broken connection, 5xx,
-//! short body), the request waits with full jitter, as in the SDKs. The number of such failures is limited, but the
-//! count restarts from zero whenever the request has received another block. A throttled request (QPS and bandwidth
-//! limits) waits longer, and only the sum of its waits is limited, as in ossfs 2.
+//! short body), the request waits for a random time up to a growing maximum (full jitter), as in the SDKs. The number
+//! of such failures is limited, but the count restarts from zero whenever the request has received another block. A
+//! throttled request (QPS and bandwidth limits) waits longer, and only the sum of its waits is limited, as in ossfs
+//! 2.
 //!
 //! Blocked readers keep waiting after the last try (see `watchers`), and their bytes are requested again.
 
@@ -100,7 +101,8 @@ impl Refusals {
         Self { timeout, series: None }
     }
 
-    /// Records a refusal, and returns whether its readers keep waiting.
+    /// Records a refusal, and returns whether its readers keep waiting. They wait until the series has lasted for
+    /// `timeout`. A pause of `timeout` without a refusal starts a new series.
     pub(super) fn add(&mut self, now: Instant) -> bool {
         let first = match self.series {
             Some((first, last)) if now - last < self.timeout => first,

@@ -11,8 +11,8 @@
 //!   go first, in order of arrival. Whole files follow one after the other. A reader asks for a whole file by mapping
 //!   it, or by reading it from its start on, which is called a *stream*. The file that was asked for first receives
 //!   all connections until it has every block. Files that were asked for at the same moment go in the order of the
-//!   files. Whole files cannot starve: every block is fetched once, so only a finite amount of work can overtake
-//!   them.
+//!   files. Whole files cannot starve, although single ranges overtake them: every block is fetched only once, so the
+//!   single ranges come to an end.
 //! - Planned: first the ranges that readers are about to need, by the latest prediction of `order`, then other ranges
 //!   in the order in which they were given.
 //! - Background: all other blocks, files in order, and one file for each thread at a time.
@@ -47,7 +47,8 @@ const MAX_CLAIMED: usize = 64;
 /// Maximum number of requests that the spillover scans in a queue. It is also the maximum number of blocks per
 /// request that are offered to a `BlockPicker`.
 const MAX_SCANNED: usize = 512;
-/// A request of up to this many blocks, such as a header or a tokenizer, keeps its turn in the spillover.
+/// Largest number of blocks of a *short* request, such as a header or a tokenizer. The spillover reorders long
+/// requests, but keeps short requests in their order.
 const MAX_SHORT_BLOCKS: usize = 16;
 /// How far ahead of its reader the oldest stream is fetched, in requests per connection.
 const STREAM_AHEAD: u32 = 2;
@@ -64,14 +65,17 @@ pub(super) struct BlockScheduler {
     whole_files: VecDeque<Extent>,
     /// Files that are read from the start on, and have missing blocks.
     streams: Vec<FileId>,
+    /// Ranges that readers are predicted to need next.
     readahead: VecDeque<Extent>,
+    /// The other planned ranges, which are fetched after `readahead`.
     planned: VecDeque<Extent>,
     /// Whether blocks that nobody has requested are fetched, too.
     pub(super) background: bool,
     /// Counts the writers of each file.
     write_slots: Arc<WriteSlots>,
     threads: u32,
-    /// Set once any file has too many writers. Until then, no file's window is limited.
+    /// Set once any file has too many writers. From then on, each file has a *window*, which is the number of blocks
+    /// in flight above which the file counts as saturated.
     has_contention: bool,
     /// Index of the last file that a reader asked for as a whole.
     last_whole_file: Option<usize>,
@@ -257,7 +261,8 @@ impl BlockScheduler {
 
         let max_offered = self.threads.div_ceil(2) as usize;
         // Peers may lack the last blocks of the first files, in which case the requests to peers go to a later file.
-        // With peers, it is therefore not enough to watch the first request.
+        // With peers, it is therefore not enough to watch the first request. `thread` is `None` if blocks are shared
+        // with peers.
         let watched_requests = if thread.is_none() && self.whole_files.is_empty() { max_offered } else { 1 };
         if requests.clone().take(watched_requests).all(|entry| has_room(&entry)) {
             return Vec::new();
@@ -267,12 +272,15 @@ impl BlockScheduler {
             return Vec::new();
         }
 
+        // The most urgent request keeps the first place if its file has room.
         let first = requests.next().filter(has_room);
         let mut next: Vec<_> = requests.filter(has_room).take(max_offered).collect();
         // Also offer the saturated files, so that they share the remaining connections. These connections would
         // otherwise all queue for the first file.
         let saturated = background().filter(|entry| thread.is_some() && !has_room(entry));
         next.extend(saturated.take(max_offered));
+        // Put files with room first, and then sort by priority. Within a priority, short requests come first, because
+        // `None` is less than any `Some`. Long requests follow, the file with the most missing blocks first.
         next.sort_by_key(|entry @ (request, priority)| {
             let missing_if_long = match self.file(request.file) {
                 Some(file) if request.blocks.len() > MAX_SHORT_BLOCKS => Some(Reverse(file.missing())),
@@ -507,6 +515,7 @@ impl BlockScheduler {
         // model may be planned.
         let mut seen: Vec<Vec<bool>> = vec![Vec::new(); self.files.len()];
         let mut count = 0;
+        // This closure returns the running total, which includes the blocks that its earlier calls have counted.
         let mut add_to_count = |queues: [&VecDeque<Extent>; 2]| {
             let requests = queues.into_iter().flatten();
             for (file, block) in requests.flat_map(|request| missing_of(&self.files, request)) {
@@ -562,10 +571,11 @@ impl BlockScheduler {
         self.queue_whole_file(request);
     }
 
-    /// Extends the demands of waiting streams again, before blocks are handed out for a file that is needed later.
+    /// Extends the demands of waiting streams again (see [`Self::queue_whole_file`]). This must happen before blocks
+    /// are handed out for a file that is needed later.
     ///
-    /// This is necessary because the reader of the later file, or more connections, may have appeared since a
-    /// stream's last read.
+    /// A stream's demand is extended at each of its reads. Since the last read, however, a reader of a later file may
+    /// have appeared, or the number of connections may have grown.
     fn renew_streams(&mut self) {
         let files = &self.files;
         self.streams.retain(|file| files.get(file.index()).is_some_and(FileBlocks::is_awaited));
@@ -611,6 +621,7 @@ impl BlockScheduler {
                     && request.blocks.start <= other.blocks.end
             };
             if let Some(Extent { blocks, .. }) = self.whole_files.iter_mut().find(overlaps_or_adjoins) {
+                // If no block of the request is missing, `u32::MAX` leaves the start of the entry unchanged.
                 let first_missing =
                     stream.missing_in(request.blocks.clone()).next().map_or(u32::MAX, |block| block.0);
                 *blocks = blocks.start.min(first_missing)..blocks.end.max(request.blocks.end);
@@ -634,6 +645,8 @@ impl BlockScheduler {
         let (Some(file_blocks), Some(other_blocks)) = (self.file(file), self.file(other)) else {
             return false;
         };
+        // `is_needed_before_next` must be called on the file with the lower number. If that file is `other`, ask the
+        // opposite question and negate the answer.
         if file < other {
             file_blocks.is_needed_before_next(other_blocks)
         } else {

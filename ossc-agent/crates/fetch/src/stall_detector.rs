@@ -16,9 +16,10 @@
 //! chunk takes long on a narrow path that many connections share, and even longer after TCP loses a packet.
 //!
 //! After its timeout, a request counts as stalled only if other requests have overtaken it. The detector counts the
-//! waits of the same kind that have completed since the request began to wait. If they are more than were in flight
-//! at that time, a later request was served first. No request is overtaken when a shared limit slows all requests
-//! down, or when a server answers them one by one. There are two exceptions to this rule:
+//! waits of the same kind that have completed since the request began to wait. If that count exceeds the number of
+//! waits that were in flight at that time, at least one later request was served first. No request is overtaken when
+//! a shared limit slows all requests down, or when a server answers them one by one. There are two exceptions to this
+//! rule:
 //!
 //! - If its NIC receives nothing, a request is stalled after its first timeout.
 //! - If no connection receives anything, the server or this machine has probably stalled, and more requests would not
@@ -29,10 +30,10 @@
 //!
 //! The timeouts of the crate `origin` apply in any case.
 //!
-//! At the end of a load, too few waits are left to overtake a request by their number. If a request has had several
-//! timeouts without a byte, it is therefore enough that one later wait was served. Without this rule, dead
-//! connections would be replaced one at a time, because each new connection makes progress and so resets the count of
-//! silent timeouts of the others.
+//! At the end of a load, so few waits are left that this count may never become high enough. After several timeouts
+//! without a byte, a request therefore also counts as overtaken if just one later wait was served. Without this rule,
+//! dead connections would be replaced one at a time. Each replacement makes progress, and that progress would restart
+//! the count of timeouts for the other dead connections.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -44,7 +45,7 @@ pub(super) const STALL_TIMEOUT: Duration = Duration::from_millis(750);
 /// Number of timeouts in a row after which a request is stalled although no other connection makes progress. Two
 /// timeouts are enough if only one request is in flight, and three are enough if two requests are in flight.
 const MAX_GLOBAL_STALLS: u64 = 4;
-/// Speculative timeout, as a multiple of the average latency and of its deviation.
+/// The speculative timeout is this factor times the sum of the average latency and its deviation.
 const SPECULATIVE_TIMEOUT_FACTOR: u32 = 8;
 /// Number of latency samples that are required before the speculative timeout is used.
 const MIN_SAMPLES: u32 = 16;
@@ -53,7 +54,7 @@ const MIN_SAMPLES: u32 = 16;
 const STALL_TIMEOUT_LATENCY_FACTOR: u32 = 4;
 /// One request in this many may be retried speculatively.
 const RETRY_BUDGET_RATIO: u32 = 20;
-/// Size of the budget: four speculative retries may follow each other at once.
+/// Size of the budget for speculative retries. It allows a burst of four retries.
 const RETRY_BUDGET: u32 = 4 * RETRY_BUDGET_RATIO;
 
 /// Latencies and progress of all connections. In contrast, the minimum rates in the crates `origin` and `peer` judge
@@ -81,12 +82,12 @@ struct WaitStats {
     in_flight: AtomicU64,
     /// Waits that ended with a response or a chunk.
     completed: AtomicU64,
-    /// Number of waits that have begun. Each wait is numbered by this counter, from 1. `latest_completed` is the
-    /// highest number of a completed wait.
+    /// Number of waits that have begun. Each wait is numbered by this counter, from 1.
     begun: AtomicU64,
+    /// The highest number of a completed wait.
     latest_completed: AtomicU64,
-    /// Moving average of the durations of the waits, in nanoseconds. Two waits that end at the same time may count as
-    /// one.
+    /// Moving average of the durations of the waits, in nanoseconds. The update is not atomic, so one of two waits
+    /// that end at the same time may be left out.
     ewma_nanos: AtomicU64,
 }
 
@@ -119,6 +120,7 @@ impl StallDetector {
     pub(super) fn timeout(&self, consecutive_stalls: u32, is_new_connection: bool) -> Timeout {
         let slow_path_timeout =
             self.responses.ewma().saturating_mul(STALL_TIMEOUT_LATENCY_FACTOR).max(self.chunks.ewma());
+        // The timeout doubles with each stall.
         let backoff_factor = 1_u32.checked_shl(consecutive_stalls).unwrap_or(u32::MAX);
         let stall_timeout = self.stall_timeout.max(slow_path_timeout).saturating_mul(backoff_factor);
 
@@ -249,6 +251,7 @@ impl PendingWait<'_> {
             served > self.in_flight_before || (is_later_served && self.own_stalls >= MAX_GLOBAL_STALLS);
 
         let is_alone = in_flight == 1;
+        // The request is the last of the load: all earlier waits were served, and nothing else receives bytes.
         let is_left_over =
             is_alone && served > 0 && served == self.in_flight_before && self.global_stalls > 0;
 

@@ -9,7 +9,9 @@ use std::time::Duration;
 /// The progress of a request during a comparison.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Pace {
+    /// How long the comparison has lasted.
     pub(super) time: Duration,
+    /// Bytes that the request received in that time.
     pub(super) received: u64,
     /// Bytes that are missing.
     pub(super) left: u64,
@@ -48,7 +50,8 @@ pub(super) const TRICKLE: Thresholds =
 
 /// Whether a request is a straggler, given that another connection received `others` bytes in the same time.
 ///
-/// A caller can pass `u64::MAX` as `others` to learn whether it is worth measuring the other connections at all.
+/// Passing `u64::MAX` as `others` assumes infinitely fast connections. If the request is no straggler even then, the
+/// caller need not measure the other connections.
 pub(super) fn is_straggler(pace: Pace, others: u64, thresholds: &Thresholds) -> bool {
     let has_lasted = pace.time >= thresholds.min_time;
     let is_much_slower = pace.received < others / thresholds.min_speedup;

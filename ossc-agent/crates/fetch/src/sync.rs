@@ -20,7 +20,7 @@ impl<T> Lock<T> {
     }
 
     /// Runs `update` on the state. `update` must not block or run callbacks. The only other lock that `update` may
-    /// take is the lock of a `BlockPicker`, whose owner never takes this lock.
+    /// take is the lock of a `BlockPicker`. That cannot deadlock, because a `BlockPicker` never takes this lock.
     pub(super) fn with<R>(&self, update: impl FnOnce(&mut T) -> R) -> R {
         let mut state = ignore_poison(self.0.lock());
         update(&mut state)

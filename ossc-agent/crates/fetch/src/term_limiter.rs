@@ -13,13 +13,13 @@ use super::queue::Queue;
 use super::sync::Lock;
 use ossc_base::FileId;
 
-/// Number of seconds for which the link counts as full after packets were seen to queue on the path. A real proof
-/// that the link is full would take more connections, and all these connections would use plain requests.
+/// Number of seconds for which the link counts as full after packets were seen to queue on the path. A queue is only
+/// a hint. Proving that the link is full would take more connections, and all of them would use plain requests.
 const QUEUE_TRUST_SECONDS: f64 = 1.0;
 /// Second of the load after which a queue on the path no longer counts as a sign of a full link.
 const QUEUE_TRUST_UNTIL_SECOND: f64 = 10.0;
-/// One more term runs for each multiple of this many bytes in flight, so that the other terms can use the link while
-/// one term begins.
+/// Bytes in flight on the path for each additional term. For example, 1.2 MB in flight add two terms to `MIN_TERMS`.
+/// The additional terms use the link while another term is starting.
 const BYTES_IN_FLIGHT: f64 = 0.6e6;
 /// Minimum number of concurrent terms. It is enough for a near store.
 const MIN_TERMS: u32 = 2;
@@ -29,8 +29,8 @@ const MISSING_BYTES_PER_TERM: u64 = 512 << 20;
 const WINDOW_BYTES: f64 = 16e6;
 const MIN_WINDOW_SECONDS: f64 = 0.5;
 const MAX_WINDOW_SECONDS: f64 = 5.0;
-/// More terms run if the rate falls below this share of the best rate. If the rate is higher and packets queue on the
-/// path, one term fewer runs.
+/// Share of the best rate below which more terms are allowed. At a higher rate, the limit drops by one term if
+/// packets queue on the path.
 const MIN_UTILIZATION: f64 = 0.85;
 /// Largest factor by which the number of terms grows at once. New connections take some time to reach their speed.
 const MAX_GROWTH: f64 = 2.0;
@@ -38,8 +38,9 @@ const MAX_GROWTH: f64 = 2.0;
 /// Measures a load, and lets only as many terms run at a time as keep the link full.
 #[derive(Default)]
 pub(super) struct TermLimiter {
-    /// About how many bytes have crossed the link. `began` is when the first byte did.
+    /// About how many bytes have crossed the link.
     bytes: AtomicU64,
+    /// When the first byte arrived.
     began: OnceLock<Instant>,
     /// The file of each running term.
     pub(super) files: Arc<Lock<Vec<FileId>>>,
@@ -68,11 +69,15 @@ struct Limit {
 /// The state of a load and of its path.
 #[derive(Clone, Copy, Default)]
 struct Sample {
+    /// Seconds since the first byte of the load.
     seconds: f64,
     bytes: u64,
+    /// Number of running terms.
     running: u32,
+    /// Bytes that are neither ready nor in flight.
     missing: u64,
     rtt: Duration,
+    /// Bytes per second of the path, if packets queue on it.
     queued_rate: Option<f64>,
     is_link_full: bool,
 }

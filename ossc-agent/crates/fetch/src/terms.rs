@@ -3,11 +3,11 @@
 //! Xet is the storage of Hugging Face. A *term* is a compressed run of chunks of a file. A *plain request* fetches
 //! uncompressed bytes instead. An *extent* is a run of adjacent blocks.
 //!
-//! A term is smaller than its blocks, but one connection must read all of its 64 MiB in order. A term therefore saves
-//! time only on a full link. It costs time at the end of the load, when the file's hash has to catch up with the last
-//! terms. For these reasons, few terms run at a time (`term_limiter`), in different files if the order allows it, and
-//! a connection continues with the next term of its file. As soon as a term delays a blocked reader or the load, its
-//! blocks are returned to plain requests.
+//! A term has fewer bytes than the blocks that it contains, but one connection must read all of its 64 MiB in order.
+//! A term therefore saves time only if the link is the bottleneck. It costs time at the end of the load, when the
+//! file's hash has to catch up with the last terms. For these reasons, few terms run at a time (`term_limiter`), in
+//! different files if the order allows it, and a connection continues with the next term of its file. As soon as a
+//! term delays a blocked reader or the load, its blocks are returned to plain requests.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -36,7 +36,8 @@ const MAX_QUERY_WAIT: Duration = Duration::from_secs(1);
 /// Number of files after the current file whose terms are listed in advance.
 const PREPARED_FILES: usize = 2;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Seconds that the last terms may lose by leaving the link partly idle, beyond the time of one block.
+/// Seconds that may be lost because the last terms leave the link partly idle. The time that one block takes is added
+/// to this allowance. Beyond it, the terms are split.
 const MAX_LOST_TIME: f64 = 0.02;
 /// Seconds that the change from plain requests to terms may cost.
 const CHANGE_TIME: f64 = 0.5;
@@ -48,7 +49,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(150);
 
 /// How to fetch an extent.
 pub(super) enum Choice {
-    /// Fetch the extent as this term, or with a plain request if there is no term.
+    /// Fetch the extent now: as this term, or with a plain request if the value is `None`.
     Fetch(Option<TermRequest>),
     /// The extent is in the queue again, because a term may take it.
     GivenBack,
@@ -63,18 +64,19 @@ pub(super) struct TermRequest {
     pub(super) end: u64,
     /// If set, the request does not continue with the next term.
     pub(super) is_last: bool,
-    /// When the load last filled the link.
+    /// Start of the period over which `is_late` measures the time that is lost to an idle link.
     on_time_at: Instant,
     /// Bytes that the load had received at `on_time_at`.
     on_time_bytes: u64,
     file: FileId,
+    /// The list of `TermLimiter` that has one entry for each running term.
     running: Arc<Lock<Vec<FileId>>>,
 }
 
 /// Swaps a background extent for a block of a file with fewer running terms.
 ///
-/// The hashing of a file keeps up only with the first of the file's running terms. It has to catch up with the other
-/// terms later.
+/// A file is hashed in order, so the hash can follow only the first of the file's running terms. The bytes of the
+/// other terms must be hashed later, which takes additional time.
 pub(super) fn balance_files(shared: &FetchContext, extent: &mut Extent) {
     let running = shared.term_limiter.files.with(|files| files.clone());
     if !running.contains(&extent.file) || !shared.queue.has_no_peers() {
@@ -82,6 +84,8 @@ pub(super) fn balance_files(shared: &FetchContext, extent: &mut Extent) {
     }
 
     shared.queue.with_scheduler(|scheduler| {
+        // The lowest rank wins: the first file without a running term, or else the file with the fewest terms. Among
+        // files with equally many terms, the file with the most blocks left wins.
         let rank = |rest: &Extent| match running.iter().filter(|file| **file == rest.file).count() {
             0 => (0, Reverse(0)),
             terms => (terms, Reverse(rest.blocks.len())),
@@ -118,8 +122,8 @@ pub(super) async fn choose(
 
     let range = layout.range_of_blocks(extent.blocks.clone());
     if xet.is_required(object) {
-        // The next extent begins inside a term, and discards the bytes of that term that this extent has taken. These
-        // are less than a block.
+        // Extend the extent to the end of a term, rounded up to a whole block. The next extent then begins inside the
+        // following term, and must discard the first bytes of that term. It discards less than one block.
         let end = xet.term_end(object, (range.start() + TERM_BYTES).min(object.size - 1)).unwrap_or(0);
         queue.extend(extent, end.div_ceil(layout.block_size().bytes()), priority);
         return Choice::Fetch(None);
@@ -131,7 +135,8 @@ pub(super) async fn choose(
     let limiter = &shared.term_limiter;
     let is_at_limit =
         |requests: u32| limiter.limit(&shared.connections, queue).is_some_and(|terms| requests >= terms);
-    // Wait for the list of terms only if half of the busy requests are enough to use the link for a moment.
+    // While Xet lists the terms, this connection would be idle. Wait for the list only if the other connections can
+    // use the link meanwhile, which is assumed if they number at least half of the limit on terms.
     let is_query_due = |since: Instant| {
         since.elapsed() < MAX_QUERY_WAIT && is_at_limit(2 * shared.connections.busy.load(Ordering::Relaxed))
     };
@@ -217,6 +222,7 @@ fn prepare_next_files(shared: &FetchContext, source: &impl Connection, file: &Fi
 
 /// Whether terms shorten a load of `size` bytes over a full link of `rate` bytes per second.
 fn saves_time(size: u64, rate: f64, connections: u32, threads: u32) -> bool {
+    // At the end of the load, about half of the bytes of the last terms are not hashed yet.
     let unhashed = size.min(u64::from(connections) * TERM_BYTES) / 2;
     let saved_seconds = SAVING * size as f64 / rate;
     let added_seconds = unhashed as f64 / HASH_RATE + CHANGE_TIME;

@@ -44,8 +44,8 @@ const CHECKSUM_BYTES: usize = 256 << 10;
 /// Number of stalled requests in a row that counts as a failure.
 const MAX_CONSECUTIVE_STALLS: u32 = 6;
 
-/// The timeout of a part, as a multiple of the stall timeout. A part has a fixed timeout, because the stall detector
-/// cannot tell whether other requests overtake a part.
+/// The timeout of a part, as a multiple of the stall timeout. For whole blocks, the stall detector checks whether
+/// other requests overtake a request. It cannot do so for a part, so a part has a fixed timeout instead.
 const PART_TIMEOUTS: u32 = 2;
 
 /// The sender of a body.
@@ -84,6 +84,7 @@ pub(super) struct OriginRequest<'a> {
     sent_at: Instant,
     /// Offset of its first byte.
     start: u64,
+    /// The bytes that each NIC had received when the request was sent.
     rx_before: RxSnapshot,
     meter: RequestMeter<'a>,
 }
@@ -112,10 +113,11 @@ pub(super) struct Transfer<'a> {
     /// Number of all stalled requests. `consecutive_stalls` counts only the stalls since the last chunk arrived.
     stalls: u32,
     consecutive_stalls: u32,
-    /// Whether no byte has arrived since the last failed request. That request may have belonged to another transfer.
+    /// Whether the scheduler may have the block on record as failing. The next bytes that arrive clear that record.
+    /// The field starts as true, because a request of an earlier transfer may have failed for the same block.
     is_failing: bool,
-    /// Number of the connection. It is `None` if no other connection may continue the request. For example, a request
-    /// to a server without support for ranges would have to restart at byte 0.
+    /// Number of the connection. It is `None` if no other connection may continue the request. That is the case, for
+    /// example, if the server does not support ranges, because a second request would have to restart at byte 0.
     connection: Option<u32>,
     /// Set if the extent covers a whole Xet term.
     pub(super) term: Option<TermRequest>,
@@ -150,8 +152,8 @@ impl<'a> Transfer<'a> {
         }
     }
 
-    /// Chooses the size of the next chunks. A streamed file has no page cache, so it would not benefit from large
-    /// chunks.
+    /// Chooses the size of the next chunks. Large chunks are used only if the connection `is_fast`. A streamed file
+    /// never uses them, because it has no page cache and would not benefit.
     pub(super) fn choose_chunk_size(&mut self, is_fast: bool) {
         // Release the current buffer first, so that it can be acquired again.
         self.chunks = Chunks::UNBUFFERED;
@@ -270,12 +272,14 @@ impl<'a> Transfer<'a> {
 
         meter.on_response(&mut body);
         self.latency = sent_at.elapsed();
+        // Reporting 0 bytes records that the NIC works, without adding to its throughput.
         nics.on_bytes(nic, 0, Instant::now());
         if !is_new_connection {
             stall_detector.record_latency(self.latency);
         }
 
-        // Passing `true` (as for a new connection) turns off the speculative timeout for the chunks of the body.
+        // The chunks of the body use the plain stall timeout, and not the shorter speculative timeout. A new
+        // connection has the same rule, so pass `true` as if the connection were new.
         let timeout = stall_detector.timeout(self.consecutive_stalls, true);
         let request = OriginRequest { nic, timeout, sent_at, start: self.position, rx_before, meter };
         let result = self.receive(&mut body, Sender::Origin(request)).await;
@@ -304,8 +308,8 @@ impl<'a> Transfer<'a> {
 
         // These arguments select the plain stall timeout: no earlier stalls, and no speculative timeout.
         let limit = stall_detector.timeout(0, true).duration.saturating_mul(PART_TIMEOUTS);
-        // Do not measure a part from a near store, because the part is already in the kernel's buffer when it is
-        // timed.
+        // Only parts that no reader waits for are measured, and only on a far path, for which `rtt` is `Some`. From a
+        // near store, the whole part is already in the kernel's buffer when the timing begins.
         let is_measured = !part.is_awaited && connections.with(|path| path.rtt().is_some());
         let mut meter = RequestMeter::start(connections, is_new_connection || !is_measured);
 
@@ -391,15 +395,15 @@ impl<'a> Transfer<'a> {
         Ok(())
     }
 
-    /// Waits until the next block of a streamed file is requested, if the server does not support ranges. Such a
-    /// server would otherwise send more than the reader has requested, which would fill the memory.
+    /// Waits until the next block of a streamed file is requested. This applies only if the server does not support
+    /// ranges. Such a server would otherwise send more than the reader has requested, which would fill the memory.
     async fn wait_for_room(&self) {
         let file = self.file;
         let block = self.block();
 
         if self.connection.is_none() && file.is_streamed() {
-            // There is no need to wait in two cases. The bytes of a ready block are discarded, and a transfer of an
-            // earlier generation ends with this block.
+            // There is no need to wait in two cases. If the block is already ready, its bytes are discarded and take
+            // no memory. If the file's generation has changed, the transfer ends after this block anyway.
             let is_needless = || file.ready().is_ready(block) || file.generation() != self.generation;
             self.shared.queue.requested(file.id(), block, is_needless).await;
         }
@@ -495,6 +499,7 @@ impl<'a> Transfer<'a> {
         }
 
         let mut crc64 = self.crc64;
+        // Number of bytes of this chunk that are already included in `crc64`.
         let mut checked = 0;
         loop {
             let until = max.min(checked + CHECKSUM_BYTES);
@@ -643,6 +648,7 @@ impl<'a> Transfer<'a> {
             // to fetch them again.
             let has_progress = buffered > buffered_before || meter.arrived() > arrived_before;
             if has_progress {
+                // Record the progress without counting bytes. They are counted once they are taken from the body.
                 self.count_bytes(sender, 0);
                 last_progress = Instant::now();
             }

@@ -30,8 +30,9 @@ struct Waiter {
 
 /// Waiters of all files.
 ///
-/// All waiters of a file are scanned for each block that arrives. The scan costs little compared to the fetch. In
-/// return, a waiter for a whole file needs no more memory than any other waiter.
+/// All waiters of a file are scanned for each block that arrives. The scan costs little compared to the fetch. An
+/// index by block would avoid the scan, but a waiter for a whole file would then need an entry for each of its
+/// blocks.
 #[derive(Default)]
 pub(super) struct Waiters {
     by_file: Vec<Vec<Waiter>>,
@@ -85,8 +86,9 @@ impl Waiters {
         self.remove_if(file, |_| true)
     }
 
-    /// Removes the blocked readers that have waited without success since `deadline` or earlier, and returns their
-    /// callbacks by file. `stuck_since` returns the time since which the given blocks could not be fetched.
+    /// Removes the blocked readers that have timed out, and returns their callbacks by file. A reader has timed out
+    /// if it began to wait by `deadline`, and its blocks have been failing since then. `stuck_since` returns the time
+    /// since which the given blocks could not be fetched.
     pub(super) fn expire(
         &mut self,
         deadline: Instant,

@@ -22,8 +22,8 @@ const READERS_TARGET: &str = "ossc_fetch::reader_timeout";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long requests must keep failing before a warning is logged. Most faults are over sooner.
 const REPORT_AFTER: Duration = Duration::from_secs(10);
-/// Free space on the disk from which a retry is worthwhile. If the load lacks fewer bytes than this, space for those
-/// bytes is enough.
+/// A full disk must have at least this many free bytes again before a retry is worthwhile. If the load lacks fewer
+/// bytes than this, space for those bytes is enough.
 const MIN_FREE_BYTES: u64 = 64 << 20;
 /// Shortest time between two checks of the policy for parts. Each check searches the files.
 const POLICY_INTERVAL: Duration = Duration::from_millis(100);
@@ -32,8 +32,9 @@ const TICK: Duration = Duration::from_millis(1);
 
 /// Times out readers whose bytes do not arrive, and logs when requests keep failing.
 ///
-/// Only time without any success counts. While bytes arrive, a reader waits for its turn, however long that takes.
-/// The exception is a reader for whose own bytes the requests keep failing.
+/// The timeout runs only while nothing arrives at all. While bytes arrive, a reader waits for its turn, however long
+/// that takes. There is one exception: the timeout also runs while the requests for the reader's own bytes keep
+/// failing.
 pub(super) async fn readers(shared: Arc<FetchContext>, reader_timeout: Duration) {
     let mut known_progress = 0;
     let mut last_progress = Instant::now();
@@ -155,8 +156,8 @@ pub(super) async fn hedging(shared: Arc<FetchContext>) {
 pub(super) async fn first_response(shared: Arc<FetchContext>, dials: Option<DialStats>) {
     let was_listing_late = dials.as_ref().is_some_and(DialStats::was_listing_late);
 
-    // Count at most two ticks for each sleep. Time in which this thread is busy or waits for a CPU says nothing about
-    // the store.
+    // Wait in steps of one tick, and count at most two ticks for each step. A step takes longer only if this thread
+    // is busy or waits for a CPU, and such a delay must not make the store seem distant.
     let mut waited = Duration::ZERO;
     while !was_listing_late && waited < ConnectionController::FIRST_RESPONSE_TIMEOUT {
         let began = Instant::now();

@@ -66,10 +66,11 @@ enum OriginFetch {
 /// One connection's task.
 pub(super) struct Worker<C> {
     shared: Arc<FetchContext>,
+    /// The connection to the object store.
     source: C,
     connector: Connector<C>,
     idle: SharedConnections<C>,
-    /// Number of the NIC that the source uses.
+    /// Number of the NIC that `source` uses.
     nic: usize,
     /// Whether nothing has been received from `source` yet, so that it may have to connect first.
     is_new_connection: bool,
@@ -192,6 +193,7 @@ impl<C: Connection + 'static> Worker<C> {
                 self.source = (self.connector)(self.nic);
             }
 
+            // This future completes when the idle connection is given up, because connections are scarce.
             let released = idle::released(&mut self.source, self.shared.peers.is_some());
             if is_active {
                 let block_bytes =
@@ -250,9 +252,9 @@ impl<C: Connection + 'static> Worker<C> {
 
     /// Fetches a part, and reports the result to the queue.
     ///
-    /// A part is normally tried once. It is tried a few times if the path loses packets, if the part stalls while a
-    /// reader waits for it, or if its connection only trickles. After that, the whole block is fetched like any other
-    /// block, with all retries and reports.
+    /// A part is normally tried once. It is tried a few times in three cases: the path loses packets, the part stalls
+    /// while a reader waits for it, or its connection only trickles. If the last try fails, the whole block is
+    /// fetched like any other block, with all retries and reports.
     async fn fetch_part(&mut self, part: Part) {
         self.take_idle_connection();
         let shared = &*self.shared;
@@ -287,6 +289,7 @@ impl<C: Connection + 'static> Worker<C> {
         };
 
         let is_retried = may_retry && shared.queue.retry_part(&part);
+        // A part that is retried ends like a complete part, so that the other parts of its block continue.
         shared.queue.end_part(&part, is_retried);
         if is_retried {
             shared.queue.wake();
@@ -312,9 +315,12 @@ impl<C: Connection + 'static> Worker<C> {
 
         let mut transfer = Transfer::new(&shared, file, extent, Some(self.number));
         transfer.term = term;
-        // Peers may wait for these blocks as long as the lease is held.
+        // The lease tells peers that this node reads the blocks from the store. Peers may wait for these blocks as
+        // long as the lease is held.
         let PeerFetch::ReadOrigin(lease) = fetch_from_peers(&mut transfer, priority).await else { return };
 
+        // `is_stream` is set if the server turns out not to support ranges. `overtaken` completes when a peer can
+        // deliver the block instead, which cancels the request to the store.
         let is_stream = Cell::new(false);
         let overtaken = async {
             if let Some(lease) = &lease {
@@ -350,8 +356,8 @@ impl<C: Connection + 'static> Worker<C> {
 
     /// Reads the blocks of a transfer from the object store.
     ///
-    /// If the lease is only for a trial, a single request is tried first. If the store fails that request, the blocks
-    /// are left to peers.
+    /// A *trial* is a read that only measures the store, for blocks that peers already hold. If the lease is only for
+    /// a trial, a single request is tried first. If the store fails that request, the blocks are left to peers.
     async fn try_origin(
         &mut self,
         transfer: &mut Transfer<'_>,
@@ -411,8 +417,9 @@ impl<C: Connection + 'static> Worker<C> {
                 RequestError::Stalled { .. } | RequestError::Straggler { .. } if transfer.count_stall() => {
                     self.replace_connection(transfer, &error);
                 }
-                // The guard records that the server ignored a range, and matches only from the second time on. The
-                // first time is retried like any other error, because a single cache may be at fault.
+                // This arm matches only when the server ignores a range for the second time or later, because
+                // `replace` returns the flag's old value. The first time is retried like any other error, because a
+                // single cache may be at fault.
                 RequestError::Origin(OriginError::NoRanges { .. })
                     if std::mem::replace(&mut had_no_ranges, true) =>
                 {
@@ -427,6 +434,8 @@ impl<C: Connection + 'static> Worker<C> {
                     }
 
                     match error.action() {
+                        // A new connection has failed, and it is not the first failure. Tries that only moved the
+                        // request to another NIC do not count as failures.
                         RetryAction::TryAgain if tries > moves + 1 && self.is_new_connection => {
                             shared.connections.with(|path| path.on_refused(Instant::now()));
                         }

@@ -164,14 +164,15 @@ async fn supervise<C: Connection + 'static>(
         peers.register_thread();
     }
 
-    // Each thread runs the connections `thread`, `thread + threads`, and so on. This spreads the lowest numbers over
-    // all threads, and these are the active connections when only a few are active.
+    // Each thread runs the connections `thread`, `thread + threads`, and so on. The active connections are always
+    // those with the lowest numbers, so even a few of them are spread over all threads.
     let mut next = thread;
     let mut limit = 0;
     loop {
         tokio::select! {
             biased;
             () = shared.reached(ShutdownPhase::Halted) => return,
+            // `with_spare` is the number of connections that need a task, which includes the spare connections.
             (active, with_spare) = shared.connections.next_limit(limit), if !is_reserved_thread => {
                 limit = active;
                 if thread == 0 {

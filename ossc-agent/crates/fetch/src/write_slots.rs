@@ -15,9 +15,10 @@ use ossc_base::FileId;
 
 /// Number of concurrent writers per file.
 ///
-/// One writer writes, and the next writer waits in the kernel, which lets it in as soon as the first is done. A task
-/// that had to be woken first would come too late, and the file would be idle (docs/developers/data-path.md). More
-/// writers would only keep CPUs busy, because they spin in the kernel (`rwsem_optimistic_spin`).
+/// One writer writes, and the next writer waits in the kernel, which lets it in as soon as the first is done. If the
+/// next writer waited outside the kernel, waking it would take too long, and the file would be idle
+/// (docs/developers/data-path.md). More writers would only keep CPUs busy, because they spin in the kernel
+/// (`rwsem_optimistic_spin`).
 const SLOTS_PER_FILE: u32 = 2;
 /// One more slot is added per this many threads. The reason is that with many files, the thread of a woken task is
 /// often busy with a write to another file.
@@ -35,8 +36,9 @@ pub(super) struct WriteSlots {
 
 /// Slots of one file.
 ///
-/// A free slot goes to the first task that asks, and not to the task that has waited longest. The thread of that task
-/// may be busy with another connection, and the file would be idle in the meantime (a lock convoy).
+/// A free slot goes to the first task that asks, and not to the task that has waited longest. The thread of the
+/// longest-waiting task may be busy with another connection, and the file would be idle in the meantime (a lock
+/// convoy).
 #[derive(Debug, Default)]
 struct FileSlots {
     taken: AtomicU32,
@@ -86,8 +88,8 @@ impl WriteSlots {
         Some(permit)
     }
 
-    /// Number of tasks with a chunk for this file. It is reported as zero while the tasks queue only because the disk
-    /// is slow.
+    /// Number of tasks with a chunk for this file. While the tasks queue only because the disk is slow, the result is
+    /// zero, so that the scheduler does not direct requests to other files.
     pub(super) fn writers(&self, file: FileId) -> u32 {
         match self.files.get(file.index()) {
             Some(slots) if !self.is_throttled.load(Ordering::Relaxed) => {

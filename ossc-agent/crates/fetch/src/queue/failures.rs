@@ -12,8 +12,8 @@ use crate::progress::FileState;
 use crate::waiters::FetchCallback;
 use ossc_base::{BlockIndex, Extent, FileId, Priority};
 
-/// How long a file is not fetched even for its readers, after all tries of a request have failed. The pause frees the
-/// connections for readers of other files.
+/// Pause after all tries of a request have failed. During this pause, the file is not fetched even for its readers.
+/// The pause frees the connections for readers of other files.
 const DEMAND_PAUSE: Duration = Duration::from_secs(2);
 
 impl Queue {
@@ -151,6 +151,7 @@ impl Queue {
                 return state.waiters.fail_file(file);
             }
 
+            // Nobody waits for the missing blocks, so do not fetch them until the file is requested again.
             if state.waiters.for_file(file).next().is_none() {
                 state.scheduler.set_state(file, FileState::Evicted);
             }

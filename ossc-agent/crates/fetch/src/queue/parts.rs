@@ -15,11 +15,11 @@ use crate::parts::{Part, PartPolicy};
 use ossc_base::{BlockIndex, ByteRange, Extent, FileId, Layout, Priority, millis};
 use ossc_peer::PeerMode;
 
-/// How long a read counts as waiting for its parts, in milliseconds. This is 4 times the latency of the most distant
-/// store.
+/// How long a read counts as waiting for its parts, in milliseconds. This is four times the latency of the most
+/// distant store. During this time, transfers yield after each chunk, so that the tasks that fetch the parts can run.
 const DEMAND_MS: u64 = 1000;
-/// How long a part is left to the idle connections before a spare connection connects to fetch it. The time is
-/// limited because the thread of an idle connection may be blocked in a write.
+/// How long a part is left to the idle connections before a spare connection connects to fetch it. The wait must be
+/// short, because the thread of an idle connection may be blocked in a write.
 const IDLE_GRACE: Duration = Duration::from_millis(10);
 
 /// The time until which readers count as waiting for parts. It is lock-free, because connections check it after each
@@ -109,8 +109,8 @@ impl Queue {
                         state.scheduler.pending(file, block.0..block.0 + 1) > 0
                             && peers.try_hedge((file, block), u64::from(slices) * Layout::SLICE_BYTES)
                     }
-                    // If the read covers the whole file, a second request would skip no byte of the running request,
-                    // so it would gain nothing.
+                    // Do not hedge a read of the whole file. The hedge would have to fetch the same bytes as the
+                    // running request, so it would not finish sooner.
                     None => range.len() < layout.size() && state.scheduler.is_in_flight(file, block),
                 };
                 if is_claimed || (policy.may_hedge && try_hedge()) {
@@ -188,6 +188,7 @@ impl Queue {
     /// safe.
     pub(crate) async fn next_awaited_part(&self, is_open: bool) -> Part {
         let _idle = is_open.then(|| Idle::new(self, &self.idle.spare));
+        // If this connection is not open, it leaves a part to the idle connections until this time.
         let mut connect_at = None;
 
         let next = || {

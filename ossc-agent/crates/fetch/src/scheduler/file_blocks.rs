@@ -3,8 +3,8 @@
 //! This module does no I/O and reads no clock. `ModelFiles` knows which blocks are ready. A block is handed out to a
 //! connection once, and becomes missing again if it is given back or fails.
 //!
-//! After a failure, the file also backs off. The backoff is long for work that no reader waits for. It is short for
-//! the demands of blocked readers, and only lets other files be served in between.
+//! After a failure, the file also backs off. The backoff is long for work that no reader waits for. For the demands
+//! of blocked readers it is short, just long enough to let connections serve other files.
 //!
 //! A *stream* is a reader that reads a file sequentially from its start. `has_stream` and `claim_stream` mean
 //! something else: a single request for the rest of a file, to a server that does not support ranges.
@@ -27,10 +27,12 @@ const SHORT_READ: u64 = 16 << 10;
 /// Time within which requests for whole files count as simultaneous. The threads of a model loader start one after
 /// the other, in any order, but the loader uses the files in the order of their names.
 const SAME_MOMENT: Duration = Duration::from_millis(200);
-/// Number of writers that keeps a file busy although chunks arrive in bursts.
+/// Largest useful number of tasks that write to one file or wait to do so. This many writers keep the file busy,
+/// although chunks arrive in bursts.
 pub(super) const MAX_WRITERS: u32 = 8;
-/// Minimum number of blocks by which the window shrinks, when a block ends while the file has more than `MAX_WRITERS`
-/// writers. The window grows by one block if the file has at most one other writer.
+/// Smallest step by which `FileBlocks::window` shrinks, in blocks. The window shrinks each time that a block ends
+/// while the file has more than `MAX_WRITERS` writers. The window grows by one block if the file has at most one
+/// other writer.
 const WINDOW_DECREASE: f64 = 0.25;
 
 impl BlockState {
@@ -48,8 +50,8 @@ pub(crate) struct FileBlocks {
     missing: u32,
     /// Blocks in state `Missing` or `Fetching`.
     pending: u32,
-    /// Number of blocks in flight with which the writes to the file can keep up. Only one thread writes to a file at
-    /// a time.
+    /// Largest useful number of blocks in flight. Only one thread writes to a file at a time, so more blocks would
+    /// arrive faster than they can be written.
     ///
     /// The window follows the length of the queue of writers, just as the window of TCP Vegas follows the queue of a
     /// link. The queue alone would show too late that there are too many or too few requests.
@@ -64,7 +66,7 @@ pub(crate) struct FileBlocks {
     failed_blocks: BTreeSet<u32>,
     /// Blocks whose requests fail and are retried, with the time of the first failure.
     failing_since: BTreeMap<u32, Instant>,
-    /// Index of the first block that readers have not requested sequentially from the start of the file.
+    /// End of the blocks that readers have requested sequentially from the start of the file, as a block index.
     read_up_to: u32,
     /// When readers requested the first of the blocks before `read_up_to`.
     read_since: Option<Instant>,
@@ -115,7 +117,8 @@ impl FileBlocks {
         self.pending - before
     }
 
-    /// Lets each demand count as a single range, because the reader has no room for more blocks than it requests.
+    /// Stops treating the file's readers as streams, so that no blocks are fetched ahead of them. This is for a
+    /// reader that has no room for more blocks than it requests.
     pub(crate) fn forbid_readahead(&mut self) {
         self.has_readahead = false;
     }
@@ -167,7 +170,8 @@ impl FileBlocks {
             0 | 1 => self.window + 1.0,
             2..=MAX_WRITERS => self.window,
             _ => {
-                // At this rate, the surplus writers are gone after one round of blocks.
+                // Each block that ends removes its share of the surplus writers. The surplus is thus gone once all
+                // blocks that are now in flight have ended.
                 let decrease = WINDOW_DECREASE.max((f64::from(writers) - max_writers) / in_flight);
                 self.window.min(in_flight) - decrease
             }
@@ -351,6 +355,7 @@ impl FileBlocks {
             self.demand_retry_at = None;
         }
 
+        // A read is sequential if it skips no pending block. Blocks that are already ready do not count as a gap.
         let is_sequential =
             self.bytes(&blocks) <= SINGLE_RANGE && self.pending(self.read_up_to..blocks.start) == 0;
         if is_sequential {
@@ -386,6 +391,7 @@ impl FileBlocks {
         blocks.end <= self.read_up_to && self.is_behind_header(blocks)
     }
 
+    /// Whether these blocks reach past the header of a large file for which readahead is allowed.
     fn is_behind_header(&self, blocks: &Range<u32>) -> bool {
         let header_blocks = MAX_HEADER.div_ceil(self.layout.block_size().bytes());
         let is_large_file = self.layout.size() > SINGLE_RANGE;

@@ -8,9 +8,10 @@
 //! connection, which means that it lowered the limit on connections because the link is congested. In the second
 //! case, other connections are idle at the end of a load that does not fill the link (work stealing).
 //!
-//! The slices (pieces of a block) that are already written are kept. The bytes in flight are lost with the
-//! connection, so a request is preempted only if it would last many more round trips. A shed connection that cannot
-//! connect gives up its request whether the store is distant or near.
+//! A block consists of fixed-size *slices*. A *part* is a run of slices that is fetched with its own request. After a
+//! preemption, the slices that are already written are kept, and the rest of the block is fetched in parts. The bytes
+//! in flight are lost with the connection, so a request is preempted only if it would last many more round trips. A
+//! shed connection that cannot connect gives up its request whether the store is distant or near.
 
 use std::time::{Duration, Instant};
 
@@ -29,12 +30,13 @@ const MAX_STALLS_OF_STRAGGLER: u32 = 3;
 /// A request is preempted only if its rest would take at least this long, and at least this many round trips.
 const MIN_TIME_LEFT: Duration = Duration::from_secs(1);
 const MIN_RTTS_LEFT: u32 = 15;
-/// Target duration of each request for the rest of a shed connection's block. The duration is `SHED_PART_TIME` or
-/// `SHED_PART_RTTS` round trips, whichever is longer. Other connections use the link between these requests.
+/// How long the request for one part should take, after a connection was shed in the middle of a block. The target is
+/// `SHED_PART_TIME` or `SHED_PART_RTTS` round trips, whichever is longer. Other connections use the link between
+/// these requests.
 const SHED_PART_TIME: Duration = Duration::from_secs(2);
 const SHED_PART_RTTS: u32 = 20;
-/// Number of round trips that a load must still take for its initial connections to be shed at once. Shedding them
-/// costs about one round trip.
+/// The connections with which a load began are preempted only if the load will last at least this many more round
+/// trips. Preempting them costs about one round trip.
 const MIN_LOAD_LEFT: u32 = 50;
 /// Time by which a lost SYN is retransmitted and answered: the first timeout is 1 s (RFC 6298, 2.1).
 const SYN_RETRIED: Duration = Duration::from_secs(2);
@@ -48,7 +50,7 @@ struct PathSnapshot {
     congested_rate: Option<f64>,
     limit: u32,
     has_room: bool,
-    /// Size of a part at `speed`.
+    /// Size that a part should have on a connection of this `speed`.
     part_bytes: u64,
 }
 
@@ -85,8 +87,8 @@ impl Transfer<'_> {
         let left = self.end.saturating_sub(offset);
         let pace = Pace { time: request.sent_at.elapsed(), received, left };
 
-        // Every request that can meet the thresholds of `SLOW_NIC` can also meet those of `ENDGAME`, so one check
-        // rules out both.
+        // Return early if the request would be no straggler even beside infinitely fast connections. `ENDGAME` has
+        // the weaker thresholds, so a request that does not meet them does not meet those of `SLOW_NIC` either.
         if !is_straggler(pace, u64::MAX, &ENDGAME) {
             return Ok(());
         }
@@ -118,8 +120,9 @@ impl Transfer<'_> {
         Ok(())
     }
 
-    /// Reports that a new connection timed out without a response, while `pending` attempts to connect are
-    /// unanswered. If the controller has shed this connection, returns its extent to the queue and fails.
+    /// Tells the controller that a new connection has received no response in time. `pending` is the number of
+    /// connection attempts that are still unanswered. If the controller has shed this connection, returns its extent
+    /// to the queue and fails.
     pub(super) fn check_dial(&self, pending: u32, waited: Duration) -> Result<(), RequestError> {
         let connections = &self.shared.connections;
         let is_repeated = self.consecutive_stalls > 0 || waited >= SYN_RETRIED;
@@ -165,6 +168,8 @@ impl Transfer<'_> {
     /// the request continues.
     fn part_bytes_if_preempted(&self, request: &OriginRequest<'_>) -> Option<u64> {
         let number = self.connection?;
+        // Only requests to a distant store are preempted. A request for a Xet term (a compressed run of chunks in
+        // Hugging Face's storage) is never preempted here.
         if !request.meter.is_far() || self.term.is_some() {
             return None;
         }
@@ -197,6 +202,7 @@ impl Transfer<'_> {
         let shared = self.shared;
         let is_long_load =
             || shared.queue.missing_bytes() >= bytes_in(rate, path.rtt.saturating_mul(MIN_LOAD_LEFT));
+        // `take_preemption` uses up one of the few preemptions that each round allows, so it must come last.
         let is_shed = shared.connections.role(number) != Role::Active
             && (shared.connections.is_surplus(number) || is_long_load())
             && shared.connections.with(ConnectionController::take_preemption);

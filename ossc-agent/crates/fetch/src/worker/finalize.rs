@@ -81,9 +81,10 @@ impl<C: Connection + 'static> Worker<C> {
 
     /// Verifies a full file.
     ///
-    /// Readers were already allowed to read each block, because it arrived over a checked request. A mismatch is
-    /// therefore a fault of the network path or of the origin, and earlier readers have seen the wrong bytes. After a
-    /// mismatch, the file is fetched once more. It fails permanently after a second mismatch.
+    /// Readers were allowed to read each block as soon as it arrived, because its response had passed the checks of a
+    /// single request. A mismatch now means that the network path or the origin has corrupted bytes, and that earlier
+    /// readers may have seen these bytes. After a mismatch, the file is fetched once more. It fails permanently after
+    /// a second mismatch.
     pub(super) async fn finalize(&mut self, id: FileId) {
         // A streamed file is verified by its reader, and not here.
         let Some(file) = self.shared.model.file(id).filter(|file| !file.is_streamed()).cloned() else {

@@ -1,9 +1,9 @@
 //! Idle connections to the store, which the workers of one thread share in a cluster.
 //!
-//! Peers are other nodes that load the same model. Among peers, most workers fetch from other nodes, and take turns
-//! at reading from the store. If each worker kept its own connection to the store, a node with three concurrent reads
-//! would hold dozens of connections. It would use up NAT entries that other nodes need, and begin each block with
-//! TCP's slow start.
+//! Peers are other nodes that load the same model. In a cluster, most workers fetch from peers, and the workers take
+//! turns at reading from the store. If each worker kept its own connection to the store, a node with three concurrent
+//! reads would hold dozens of connections. The node would use up NAT entries that other nodes need, and would begin
+//! each block with TCP's slow start.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -42,7 +42,7 @@ impl<C: Connection + 'static> Worker<C> {
         }
     }
 
-    /// Leaves this worker's connection to the other workers, if there are peers.
+    /// Offers this worker's open connection to the other workers of the thread, if there are peers.
     ///
     /// A spare worker keeps its connection, so that it can serve a blocked reader at once. If connections are scarce
     /// (the network or the store accepts only a few), the requests of all threads take turns, with or without peers.
@@ -66,6 +66,7 @@ impl<C: Connection + 'static> Worker<C> {
 
 /// Closes the connections that became idle at `idle_since` or earlier, when their timeouts expire.
 async fn close_expired<C>(idle: SharedConnections<C>, idle_since: Instant) {
+    // There are two passes. `kept` is the number of the newest connections that a pass leaves open.
     for (timeout, kept) in [(SURPLUS_TIMEOUT, 1), (IDLE_TIMEOUT, 0)] {
         sleep_until(idle_since + timeout).await;
 

@@ -16,8 +16,8 @@ use ossc_origin::Archive;
 /// How often the task of a full file checks whether the archive's other files can still be fetched.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Finalizes a full file. The file becomes complete without verification if another file of its archive is filtered
-/// out or cannot be fetched.
+/// Finalizes a full file. If another file of its archive is filtered out or cannot be fetched, the archive's digest
+/// cannot be calculated. The file then becomes complete without verification.
 pub(super) async fn finalize(shared: Arc<FetchContext>, file: Arc<File>, archive: Arc<Archive>) {
     let Some(members) = find_members(&shared, &file, &archive) else {
         try_finalize(&shared, &file).await;

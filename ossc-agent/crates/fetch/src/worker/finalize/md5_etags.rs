@@ -46,6 +46,7 @@ pub(super) async fn decide(shared: &FetchContext, file: &File) -> bool {
     others.sort_by_key(|other| other.size());
     shared.checksums.undecided.with(|undecided| undecided.insert(file.id()));
 
+    // The sampled files whose download was already requested.
     let mut planned = Vec::new();
     let is_md5 = loop {
         let states = shared.queue.file_states();
@@ -89,7 +90,8 @@ fn can_serve_as_sample(shared: &FetchContext, file: &File, states: &[FileState])
 
 /// Stops comparing the ETags of `file` and of all files like it.
 fn ignore_all(shared: &FetchContext, file: &File) {
-    // Only the result for the first file decides whether to warn, so that concurrent callers warn once.
+    // `ignore_md5` returns true only for its first call on a file. Concurrent callers visit the files in the same
+    // order, so only one caller gets true for the first file. That caller logs the warning.
     let mut should_warn = None;
     for other in files_with_similar_etag(shared, file) {
         let is_first_call = other.ignore_md5();

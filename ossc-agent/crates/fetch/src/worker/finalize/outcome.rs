@@ -51,14 +51,19 @@ pub(super) fn fail_to_finalize(shared: &FetchContext, file: &File, source: BoxEr
 
 /// Handles a wrong checksum. The file is fetched again or fails, unless the expected checksum may itself be wrong.
 ///
-/// Returns false if the expected checksum was discarded, so that the file can be finalized without it.
+/// The result has the same meaning as the result of [`try_finalize`]: false tells the caller to finalize the file
+/// again. Here that happens when the expected checksum was discarded.
 async fn on_mismatch(shared: &Arc<FetchContext>, file: &Arc<File>, expected: Digest, found: Digest) -> bool {
     let id = file.id();
+    // The checksum of a multipart upload depends on the sizes of its parts. If these sizes were only inferred, mark
+    // the file so that the store is asked for the real sizes, and compare again. `doubt` sets that mark, and returns
+    // true only the first time.
     if expected.certainty() == Certainty::Inferred && shared.checksums.doubt(file) {
         shared.queue.retry_finalize(id);
         return true;
     }
 
+    // If peers (other nodes) sent some of the blocks, suspect those blocks before the store.
     let suspects = match &shared.peers {
         Some(peers) => peers.suspect_blocks(id).await,
         None => Vec::new(),
@@ -75,14 +80,18 @@ async fn on_mismatch(shared: &Arc<FetchContext>, file: &Arc<File>, expected: Dig
     let is_first = earlier.is_none();
     let is_repeated = earlier.as_ref() == Some(&found);
 
+    // If two downloads give the same bytes, the expected checksum may be wrong and not the file. There are two such
+    // cases. In the first, the store does not report the sizes of the parts, so they were guessed. In the second, the
+    // ETag was taken for an MD5, and other files must show whether it is an MD5. While another file already waits for
+    // that answer, this file waits too, even after its first mismatch.
     if expected.certainty() == Certainty::Guessed {
         if is_repeated {
             md5_etags::ignore_guess(file);
             return false;
         }
     } else if found.algorithm() == Algorithm::Md5
-        // Azure reports the MD5 in a separate property, so the MD5 is certain there. This condition excludes Azure,
-        // whose ETags are shorter than the 32 digits of an MD5.
+        // Azure reports the MD5 in a separate property, so the MD5 is certain there. The length excludes Azure, whose
+        // ETags are short. An ETag that holds an MD5 has 32 digits plus its quotes.
         && file.object().etag.as_str().len() > 32
         && (is_repeated || (is_first && md5_etags::is_undecided(shared, file)))
     {
@@ -114,6 +123,8 @@ pub(super) fn refetch_or_fail(
     let key = file.object().key.clone();
     let failure = FetchError::new(Cause::Checksum { key, expected: expected.clone(), found: found.clone() });
 
+    // After the second mismatch, mark the file as failed. The wrong bytes are discarded in either case, but the queue
+    // hands out no blocks of a failed file, so `refetch` then causes no download.
     let has_failed = !is_first && shared.queue.fail_file(id, &failure);
     file.invalidate();
     refetch(shared, file);
@@ -130,6 +141,7 @@ fn refetch(shared: &FetchContext, file: &File) {
     shared.queue.refetch(file.id(), |block| file.ready().is_ready(block));
 }
 
+/// Logs a wrong checksum. `what` describes the bytes that are fetched again, and completes the message.
 fn log_mismatch(file: &File, expected: &Digest, found: &Digest, blocks: Option<usize>, what: &str) {
     tracing::error!(
         event = "checksum_mismatched",
@@ -150,8 +162,9 @@ async fn write_ready_file(shared: Arc<FetchContext>, file: Arc<File>) {
     shared.unrecorded.with(|files| files.push(file));
     let Ok(_permit) = shared.ready_file_permit.acquire().await else { return };
 
-    // Write the ready files of all waiting files as a batch. Small objects complete faster than a busy thread can
-    // hand them over one by one.
+    // Write the ready files of all waiting files as a batch. A separate blocking task for each file would be too
+    // slow: this thread is busy with downloads, and small objects would complete faster than it could run such tasks
+    // one by one.
     let files = shared.unrecorded.with(std::mem::take);
     if !files.is_empty() {
         let record_all = move || {
