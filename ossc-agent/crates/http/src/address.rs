@@ -8,9 +8,9 @@ const HTTP_PORT: u16 = 80;
 const HTTPS_PORT: u16 = 443;
 /// The address of Alibaba Cloud's metadata service.
 ///
-/// The next constant is the IPv6 network of AWS's metadata service. Both lie outside the link-local ranges, so
-/// [`is_local`] must test for them separately.
+/// This address and `METADATA_V6` lie outside the link-local ranges, so [`is_local`] must test for them separately.
 const METADATA_V4: Ipv4Addr = Ipv4Addr::new(100, 100, 100, 200);
+/// The first two segments of the IPv6 network of AWS's metadata service.
 const METADATA_V6: [u16; 2] = [0xfd00, 0x0ec2];
 const NO_ADDRESS: &str = "expected [http://|https://]host[:port] without a path";
 

@@ -248,7 +248,8 @@ impl Queue {
 
 /// Appends `lines` to the file in batches. `lost` is the number of lines that were dropped before them.
 ///
-/// Returns the number of lost lines that the file does not report yet.
+/// Returns the number of lost lines that are not mentioned in the file yet. The next line that is written reports
+/// them.
 fn append_lines(file: &LogFile, lines: &[AuditRecord], mut lost: u64) -> u64 {
     for batch in lines.chunks(BATCH_RECORDS) {
         match file.append(&to_json_lines(batch, lost)) {

@@ -1,8 +1,9 @@
 //! Pools of receive buffers. Each thread has its own pool.
 //!
 //! A connection holds no buffer while it waits for bytes. When a piece of the body is ready in the kernel, the
-//! connection takes the most recently returned buffer, which is still in the CPU cache. A thread therefore uses a
-//! single cached buffer for any number of connections. It needs a second buffer only while a piece waits to be written.
+//! connection takes the most recently returned buffer, which is still in the CPU cache. A single buffer therefore
+//! usually serves all connections of a thread. The thread needs a second buffer only while a piece waits to be
+//! written.
 //!
 //! Used by `piece_buffer` and `tls_stream`. The memory is freed when the thread exits.
 

@@ -57,6 +57,8 @@ impl ChunkedDecoder {
     async fn next_size(&mut self, stream: &mut Stream) -> io::Result<u64> {
         let line_break: &[u8] = if self.is_started { b"\r\n" } else { b"" };
         loop {
+            // The received bytes must begin with the line break that ends the previous chunk. They may also be only
+            // the beginning of that line break, in which case more bytes are received below.
             let line = stream.received.strip_prefix(line_break);
             if line.is_none() && !line_break.starts_with(&stream.received) {
                 return Err(invalid("a chunk is longer than its size"));

@@ -93,8 +93,9 @@ impl Dialer {
 
     /// Returns a connection to the pool. No response may be outstanding on it.
     pub fn keep(&self, to: &Authority, source: Option<&Nic>, mut stream: Stream) {
-        // The code that received the last body may have limited the receive window and raised the low watermark. Reset
-        // both, because a control request that reuses this connection does not set them itself.
+        // The code that received the last body may have limited the receive window. It may also have raised the low
+        // watermark, which is the number of bytes that must arrive before the socket counts as readable. Reset both,
+        // because a control request that reuses this connection does not set them itself.
         stream.limit_window(None);
         if ossc_sys::socket::set_low_watermark(stream.io.socket(), 1).is_ok() {
             self.pool.put(to, source, stream, self.stats.is_scarce());
@@ -103,7 +104,7 @@ impl Dialer {
 
     /// Takes an idle connection from the pool, or else opens a new one, bound to `source` if given.
     ///
-    /// If a hub redirected the request to the server `to`, then `hub` is that hub. Only a hub on this machine may
+    /// `hub` is the hub that redirected the request to the server `to`, if any. Only a hub on this machine may
     /// redirect to a server on this machine.
     pub async fn connect(
         &self,
@@ -173,8 +174,9 @@ impl Dialer {
             let (stream, remote) = connected.map_err(|error| with_context(&context, &error))?;
             lock(tried).push(remote.address());
 
-            // `watch` records whether the address responds. A completed handshake never counts as a response, because a
-            // load balancer may complete the handshake for a server that does not respond.
+            // `watch` records whether the address responds, and its closure decides which results count as a
+            // response. A completed handshake never counts, because a load balancer may complete the handshake for a
+            // server that does not respond.
             let never_a_response = |_: &_| false;
             // The future is boxed, because the state of a handshake would otherwise enlarge the future of every
             // request.

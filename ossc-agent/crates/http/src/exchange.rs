@@ -129,12 +129,12 @@ pub async fn send(dialer: &Dialer, request: Request<'_>, limits: Limits) -> io::
         }
     };
 
-    // The future is large, so it is boxed. A data request may await several small requests, for example for
-    // credentials, and its own future would otherwise grow by this size for each of them.
+    // Box this large future. A request for object data may await several small requests, for example for credentials.
+    // Without the box, the future of that request would contain each of these futures.
     match with_timeout(limits.timeout, Box::pin(work)).await {
         Ok((Received { head, body, address: winner }, observed_hedge)) => {
-            // Some addresses received the request later than the address that won. They were not necessarily slower, so
-            // they must not count as unresponsive.
+            // An address that was tried after the winning address had less time to respond. Its silence proves
+            // nothing, so it must not count as unresponsive.
             let tried = lock(&exchange.tried);
             if let Some(winner) = winner
                 && let Some(position) = tried.iter().position(|address| *address == winner)
@@ -165,6 +165,7 @@ pub async fn send(dialer: &Dialer, request: Request<'_>, limits: Limits) -> io::
 struct Exchange<'a> {
     dialer: &'a Dialer,
     request: &'a Request<'a>,
+    /// The local network interface through which the request leaves.
     source: Option<&'a Nic>,
     max_body_bytes: usize,
     /// The addresses that the attempts connected to, in order.
@@ -314,6 +315,7 @@ pub async fn round_trip<Io: AsyncRead + AsyncWrite + Unpin>(
         }
     };
 
+    // Any `Connection` header other than `keep-alive` is taken to mean that the server closes the connection.
     let server_closes = head
         .headers
         .get(CONNECTION)
@@ -346,6 +348,7 @@ async fn read_body(head: &Parts, body: Incoming, limit: usize) -> io::Result<Byt
     }
 }
 
+/// Converts the error of a request that got no valid response head.
 fn missing_response(error: hyper::Error) -> io::Error {
     if !error.is_parse() {
         return io::Error::new(io::ErrorKind::ConnectionAborted, error);

@@ -69,7 +69,8 @@ impl PieceBuffer {
         let wanted = if is_aligned { wanted } else { wanted.min(to_page_end) };
 
         loop {
-            // Poll only once, so that an empty buffer can return to the pool before the wait.
+            // Poll the read once instead of awaiting it. Awaiting it would hold the buffer while no bytes are
+            // available, whereas an empty buffer should return to the pool for that time.
             let polled = {
                 let mut receive = pin!(stream.receive(self.room(wanted)));
                 poll_fn(|cx| Poll::Ready(receive.as_mut().poll(cx))).await
@@ -112,6 +113,7 @@ impl PieceBuffer {
         self.end = received.end;
     }
 
+    /// The next `wanted` free bytes of the buffer. Takes a buffer from the pool if none is held.
     fn room(&mut self, wanted: usize) -> &mut [u8] {
         let capacity = self.capacity();
         let buffer = self.buffer.get_or_insert_with(|| PooledBuffer::acquire(capacity));

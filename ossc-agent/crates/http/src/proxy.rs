@@ -1,9 +1,9 @@
 //! HTTP proxy support: address, authentication and CONNECT tunnels.
 //!
-//! For an http endpoint, each request goes to the proxy with the whole URL in its first line (`authority`, RFC 9112
-//! section 3.2.2). For an https endpoint, this module opens a tunnel (CONNECT, RFC 9110 section 9.3.6), which carries a
-//! TLS connection to the object store. In both cases, the `Host` header and the signature are the same as without a
-//! proxy.
+//! For an http endpoint, each request goes to the proxy with the whole URL in its first line (RFC 9112 section
+//! 3.2.2). The module `authority` builds that line. For an https endpoint, this module opens a tunnel (CONNECT, RFC
+//! 9110 section 9.3.6), which carries a TLS connection to the object store. In both cases, the `Host` header and the
+//! signature are the same as without a proxy.
 //!
 //! The module `dial` opens the tunnels. The module `proxy_variables` chooses a proxy from the environment variables.
 

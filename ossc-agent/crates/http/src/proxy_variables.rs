@@ -58,6 +58,7 @@ fn is_exception(entry: &str, server: &Authority) -> bool {
 
 /// Whether `host` is in `network/prefix_length`. False if either text is invalid.
 fn is_in_network(host: IpAddr, network: &str, prefix_length: &str) -> bool {
+    // The leading zeros of the XOR are the leading bits in which the two addresses agree.
     let common_bits = match (network.parse(), host) {
         (Ok(IpAddr::V4(network)), IpAddr::V4(host)) => (network.to_bits() ^ host.to_bits()).leading_zeros(),
         (Ok(IpAddr::V6(network)), IpAddr::V6(host)) => (network.to_bits() ^ host.to_bits()).leading_zeros(),

@@ -68,7 +68,7 @@ impl<'a> RequestInfo<'a> {
     }
 }
 
-/// The audit log and the trace. They record requests in addition to the metrics.
+/// The optional recorders of requests: the audit log and the trace. The metrics are always recorded.
 #[derive(Debug, Clone, Default)]
 pub struct Observers {
     /// Receives one line per request.

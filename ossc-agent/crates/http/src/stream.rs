@@ -57,8 +57,9 @@ impl MaybeTlsStream {
     /// Receives into `received` until `parse` finds a head at its start, and removes that head. The start of the body
     /// may remain. Returns `None` if the connection closed before the first byte.
     ///
-    /// This function reserves `room` bytes in `received`. The buffer grows further only if the head is longer. `parse`
-    /// must limit the head's length.
+    /// This function reserves `room` bytes in `received`. The buffer grows further only if the head is longer.
+    /// `parse` returns the head and its length in bytes, or `None` if the head is incomplete. It must limit the
+    /// head's length.
     ///
     /// # Errors
     /// If the connection fails or closes within the head. `InvalidData` if `parse` fails.

@@ -107,6 +107,7 @@ fn add_ca_file(roots: &mut RootCertStore, path: &Path) -> io::Result<Vec<Certifi
 /// OpenSSL accepts this too, and `openssl req -x509` creates such certificates.
 #[derive(Debug)]
 struct Verifier {
+    /// The standard verifier of rustls, which checks certificate chains.
     chains: Arc<WebPkiServerVerifier>,
     trusted: Vec<CertificateDer<'static>>,
 }
@@ -121,8 +122,9 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         match self.chains.verify_server_cert(end_entity, intermediates, name, ocsp, now) {
-            // The server presented a trusted root as its own certificate. Only the name remains to be checked, because
-            // webpki checks the validity period first (`check_issuer_independent_properties`).
+            // The server presented a trusted root as its own certificate. webpki reports this error only after it has
+            // checked the validity period (`check_issuer_independent_properties`), so only the name remains to be
+            // checked.
             Err(rustls::Error::InvalidCertificate(CertificateError::Other(cause)))
                 if format!("{cause:?}").contains("CaUsedAsEndEntity")
                     && self.trusted.iter().any(|root| **root == **end_entity) =>

@@ -34,7 +34,8 @@ mod tests;
 const MAX_RECEIVED: usize = 128 << 10;
 /// Minimum number of bytes to ask the kernel for with one system call: a whole record.
 const MIN_RECEIVED: usize = MAX_RECORD;
-/// Longest record, with its header (RFC 5246, section 6.2.3).
+/// Size of the longest record: a header of 5 bytes, 16 KiB of data, and up to 2048 bytes that encryption adds (RFC
+/// 5246, section 6.2.3).
 const MAX_RECORD: usize = 5 + (16 << 10) + 2048;
 /// Maximum length of an incomplete handshake message, which may span several records. rustls limits its own buffers to
 /// the same size.
@@ -185,7 +186,7 @@ impl TlsStream {
 }
 
 impl Records {
-    /// Receives and decrypts until `room` is full or the socket is drained.
+    /// Receives and decrypts until `room`, the caller's buffer, is full or the socket is drained.
     fn receive(&mut self, socket: &TcpStream, room: &mut ReadBuf<'_>) -> io::Result<()> {
         let decrypted = self.plaintext.len().min(room.remaining());
         room.put_slice(&self.plaintext.split_to(decrypted));
@@ -201,6 +202,7 @@ impl Records {
             let free_start = self.pending.len().next_multiple_of(ALIGNMENT);
             let start = free_start - self.pending.len();
             // Ask for slightly more than the caller has room for, because records are longer than their plaintext.
+            // The extra 1/512 is 32 bytes for each full record of 16 KiB.
             let wanted = room.remaining() + room.remaining() / 512;
             let end = free_start + wanted.clamp(MIN_RECEIVED, MAX_RECEIVED);
             let (head, free) =
@@ -241,6 +243,7 @@ impl Records {
 
     /// Encrypts a message.
     fn send(&mut self, message: Message<'_>) -> io::Result<()> {
+        // rustls must be given the unprocessed received bytes on every call, even if the call only sends.
         let mut pending = std::mem::take(&mut self.pending);
         let used = self.process(&mut pending, &mut ReadBuf::new(&mut []), Some(message))?;
         pending.drain(..used);
@@ -307,7 +310,7 @@ struct Output<'a, 'b> {
     is_closed: &'a mut bool,
 }
 
-/// [`Records::advance`] for a client or a server.
+/// Handles one state of rustls. This is the part of [`Records::advance`] that clients and servers share.
 fn step<Data>(
     status: UnbufferedStatus<'_, '_, Data>,
     Output { room, plaintext, outgoing, is_closed }: Output<'_, '_>,
@@ -348,7 +351,7 @@ fn step<Data>(
     Step { discard: status.discard, outcome: handle() }
 }
 
-/// Appends what `write` puts into a buffer of `room` bytes.
+/// Lets `write` append at most `room` bytes to `outgoing`. `write` returns the number of bytes that it wrote.
 fn append(
     outgoing: &mut BytesMut,
     room: usize,

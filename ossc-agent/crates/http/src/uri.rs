@@ -1,7 +1,8 @@
 //! Percent-encoding by the rules of OSS, for URLs and signatures alike.
 //!
-//! It encodes UTF-8 bytes, keeps the unreserved characters `A-Za-z0-9-._~`, and keeps `/` in paths only (Go SDK v2
-//! `escapePath`, Python SDK v2 `quote`). Pure. Used by requests, signers and the decoding of listings.
+//! The text is encoded as UTF-8. The unreserved characters `A-Za-z0-9-._~` stay as they are, and so does `/` in a
+//! path (Go SDK v2 `escapePath`, Python SDK v2 `quote`). Requests, signers and the decoding of listings use this
+//! module.
 
 use std::borrow::Cow;
 
@@ -22,13 +23,16 @@ pub fn component(raw: &str) -> String {
     utf8_percent_encode(raw, QUERY).to_string()
 }
 
-/// A query string, as sent and as in the V4 canonical request of OSS: sorted by encoded key, `k=v` joined with `&`, an
-/// empty value as `k` alone.
+/// Builds a query string, both for sending and for the V4 canonical request that OSS signs.
+///
+/// The pairs are sorted by encoded key, written as `k=v`, and joined with `&`. A key with an empty value is written
+/// as `k` alone.
 pub fn query(pairs: &[(&str, &str)]) -> String {
     query_with_empty_values(pairs, "")
 }
 
-/// Like [`query`], but appends `empty` to a key without a value. S3 signs `k=`.
+/// Like [`query`], but appends `empty` to a key without a value. For example, the signature of S3 needs `k=`, so
+/// `empty` is `=` there.
 pub fn query_with_empty_values(pairs: &[(&str, &str)], empty: &str) -> String {
     let mut encoded: Vec<(String, String)> =
         pairs.iter().map(|(key, value)| (component(key), component(value))).collect();

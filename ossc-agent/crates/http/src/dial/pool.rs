@@ -27,6 +27,7 @@ const MAX_IDLE_TIME: Duration = Duration::from_secs(15);
 /// A download takes the connections that it needs when it starts. The remaining connections would only occupy slots in
 /// a NAT.
 const SURPLUS_IDLE_TIME: Duration = Duration::from_secs(4);
+/// Number of the newest connections that stay in the pool until `MAX_IDLE_TIME`.
 const KEPT: usize = 2;
 /// Time after which an idle connection is closed while connections are scarce.
 ///
@@ -81,6 +82,8 @@ impl ConnectionPool {
                 let Some(pool) = pool.upgrade() else { return };
 
                 let mut pool = lock(&pool);
+                // `now` is when this task's connection entered the pool. That connection and all older connections
+                // have expired. If some of them are kept, the second sweep closes them.
                 let expired = pool.iter().take_while(|idle| idle.since <= now).count();
                 let to_close = expired.min(pool.len().saturating_sub(sweep.kept));
                 pool.drain(..to_close);

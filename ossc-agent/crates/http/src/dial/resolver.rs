@@ -19,8 +19,8 @@ use ossc_base::lock;
 /// How long an answer is cached. This is the shortest time to live that a cacheable DNS record can have (RFC 1035,
 /// 3.2.1).
 const MAX_AGE: Duration = Duration::from_secs(1);
-/// How many connections may use each address of an answer before the look-up is repeated. The limit does not apply if
-/// the answer contained no new address.
+/// How many connections may use each address of an answer before the look-up is repeated. If the answer contained no
+/// new address, repeating the look-up is unlikely to find more, so the limit does not apply.
 const CONNECTIONS_PER_ADDRESS: usize = 32;
 
 /// The latest answer for each host. Several threads, each with its own runtime, share one resolver.
@@ -34,6 +34,7 @@ type Latest = tokio::sync::Mutex<Option<Answer>>;
 #[derive(Debug)]
 struct Answer {
     addresses: Result<Vec<SocketAddr>, Arc<io::Error>>,
+    /// When the look-up ended.
     at: Instant,
     /// How many more connections may use this answer.
     uses_left: usize,

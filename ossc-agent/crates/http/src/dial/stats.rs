@@ -27,8 +27,10 @@ pub struct DialStats(Arc<Counters>);
 
 #[derive(Debug)]
 struct Counters {
+    /// Number of pending dials that have taken longer than `OVERDUE`.
     overdue: AtomicU32,
     was_listing_late: AtomicBool,
+    /// Duration of the quickest dial in microseconds, or `u32::MAX` if no dial was measured yet.
     min_micros: AtomicU32,
     scarce_until: Mutex<Option<Instant>>,
 }

@@ -19,8 +19,9 @@ use crate::stream::MaybeTlsStream;
 use ossc_base::TcpSample;
 use ossc_sys::socket::{Remote, TcpSampler};
 
-/// Smallest low watermark (SO_RCVLOWAT), in bytes, that is worth the system call to set it. If the watermark would be
-/// lower, the first byte ends the wait.
+/// Smallest low watermark that is worth the system call to set it, in bytes. The low watermark (SO_RCVLOWAT) is the
+/// number of bytes that must arrive before the socket counts as readable. If the watermark would be lower, the first
+/// byte ends the wait.
 const MIN_LOW_WATERMARK: usize = 128 << 10;
 
 /// Maximum time to wait for a whole piece. After this time, the caller receives the bytes that are available.
@@ -205,8 +206,8 @@ impl Stream {
             // Call recv(2) before waiting, because tokio's readiness ignores bytes that arrived before its last event.
             match receive(&mut self.io) {
                 Ok(count) => {
-                    // With TLS, more than `count` bytes have left the kernel's buffer, so the only safe lower bound is
-                    // 0.
+                    // With TLS, an unknown number of bytes has left the kernel's buffer, which may be more than
+                    // `count`. The only safe lower bound is then 0.
                     self.unread_bytes =
                         if self.is_plain() { self.unread_bytes.saturating_sub(count) } else { 0 };
                     return Ok(count);
@@ -231,8 +232,9 @@ pub(super) fn try_receive(io: &mut MaybeTlsStream, room: &mut [u8]) -> io::Resul
 
 /// Waits until `bytes` can be received, the kernel's buffer is full, or the connection has ended.
 async fn wait_low_watermark(socket: &TcpStream, bytes: usize) -> io::Result<()> {
-    // Clear the readiness that tokio remembers from the last event. Setting the watermark afterwards makes the kernel
-    // check its buffer again. `try_io` always fails here, which is how it clears the readiness.
+    // Clear the readiness that tokio remembers from the last event. tokio does so when the closure of `try_io`
+    // returns `WouldBlock`, so that error is expected. No event is lost, because setting the watermark afterwards
+    // makes the kernel check its buffer again.
     let clear_readiness = || Err::<(), _>(io::ErrorKind::WouldBlock.into());
     socket.try_io(Interest::READABLE, clear_readiness).unwrap_or_default();
 
