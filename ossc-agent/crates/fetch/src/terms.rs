@@ -137,12 +137,14 @@ pub(super) async fn choose(
         |requests: u32| limiter.limit(&shared.connections, queue).is_some_and(|terms| requests >= terms);
     // While Xet lists the terms, this connection would be idle. Wait for the list only if the other connections can
     // use the link meanwhile, which is assumed if they number at least half of the limit on terms.
-    let is_query_due = |since: Instant| {
+    let may_wait_for_list = |since: Instant| {
         since.elapsed() < MAX_QUERY_WAIT && is_at_limit(2 * shared.connections.busy.load(Ordering::Relaxed))
     };
     let must_wait = || match xet.compressed_term_at(object, range.end() - 1) {
         Some(_) => is_at_limit(limiter.running()),
-        None => source.xet(object).is_some() && xet.prepare(object, range.start()).is_some_and(is_query_due),
+        None => {
+            source.xet(object).is_some() && xet.prepare(object, range.start()).is_some_and(may_wait_for_list)
+        }
     };
 
     if must_wait() {

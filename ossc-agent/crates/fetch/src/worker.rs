@@ -260,7 +260,8 @@ impl<C: Connection + 'static> Worker<C> {
         let shared = &*self.shared;
         let Some(file) = shared.model.file(part.file) else { return };
 
-        self.source.set_purpose(Priority::Demand, 1);
+        let tries = 1;
+        self.source.set_purpose(Priority::Demand, tries);
         let transfer = Transfer::new(shared, file, part.extent(), None);
         let result = transfer.fetch_part(&mut self.source, &part, self.is_new_connection).await;
         self.is_new_connection = result.is_err();

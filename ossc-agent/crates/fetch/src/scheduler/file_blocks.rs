@@ -378,8 +378,7 @@ impl FileBlocks {
     /// unless the file is being fetched.
     pub(super) fn is_single_read(&self, range: ByteRange) -> bool {
         let blocks = self.layout.blocks_of(range);
-        let is_next_piece =
-            self.is_behind_header(&blocks) && self.pending(self.read_up_to..blocks.start) == 0;
+        let is_next_piece = self.is_past_header(&blocks) && self.pending(self.read_up_to..blocks.start) == 0;
         let is_single = self.bytes(&blocks) <= SINGLE_RANGE && (!is_next_piece || range.len() <= SHORT_READ);
 
         is_single && !self.is_paused() && !self.has_stream && self.failing_since(blocks).is_none()
@@ -388,11 +387,11 @@ impl FileBlocks {
     /// Whether these blocks continue a stream: readers have requested all earlier blocks, and are past the file's
     /// header.
     pub(super) fn is_next_piece(&self, blocks: &Range<u32>) -> bool {
-        blocks.end <= self.read_up_to && self.is_behind_header(blocks)
+        blocks.end <= self.read_up_to && self.is_past_header(blocks)
     }
 
     /// Whether these blocks reach past the header of a large file for which readahead is allowed.
-    fn is_behind_header(&self, blocks: &Range<u32>) -> bool {
+    fn is_past_header(&self, blocks: &Range<u32>) -> bool {
         let header_blocks = MAX_HEADER.div_ceil(self.layout.block_size().bytes());
         let is_large_file = self.layout.size() > SINGLE_RANGE;
         u64::from(blocks.end) > header_blocks && is_large_file && self.has_readahead
@@ -411,7 +410,7 @@ impl FileBlocks {
     }
 
     fn is_stream(&self) -> bool {
-        self.is_behind_header(&(0..self.read_up_to))
+        self.is_past_header(&(0..self.read_up_to))
     }
 
     /// Whether readers of whole files need this file before `other`, whose number is higher.

@@ -89,28 +89,30 @@ impl Transfer<'_> {
 
         // Return early if the request would be no straggler even beside infinitely fast connections. `ENDGAME` has
         // the weaker thresholds, so a request that does not meet them does not meet those of `SLOW_NIC` either.
-        if !is_straggler(pace, u64::MAX, &ENDGAME) {
+        let infinitely_fast = u64::MAX;
+        if !is_straggler(pace, infinitely_fast, &ENDGAME) {
             return Ok(());
         }
 
         // If a NIC that was down is due to be tried again, try it with this request. The next new request may be many
         // seconds away.
-        if is_straggler(pace, u64::MAX, &SLOW_NIC)
+        if is_straggler(pace, infinitely_fast, &SLOW_NIC)
             && let Some(nic) = nics.begin_trial(request.nic, Instant::now())
         {
             return Err(RequestError::Moved { nic });
         }
 
-        let Some((fastest, others)) = nics.fastest_other(request.nic, &request.rx_before) else {
+        let Some((fastest, bytes_per_connection)) = nics.fastest_other(request.nic, &request.rx_before)
+        else {
             return Ok(());
         };
-        if is_straggler(pace, others, &SLOW_NIC) {
+        if is_straggler(pace, bytes_per_connection, &SLOW_NIC) {
             return Err(RequestError::Straggler { blames_nic: true });
         }
 
         // Also require that the other NIC as a whole is faster. Among many connections, some are slow by chance. If
         // they all moved, they would leave an equally fast NIC idle.
-        if is_straggler(pace, others, &ENDGAME)
+        if is_straggler(pace, bytes_per_connection, &ENDGAME)
             && nics.is_faster(fastest, request.nic, &request.rx_before)
             && self.shared.queue.is_endgame()
         {

@@ -98,7 +98,8 @@ async fn on_mismatch(shared: &Arc<FetchContext>, file: &Arc<File>, expected: Dig
         let shared = Arc::clone(shared);
         let file = Arc::clone(file);
         tokio::task::spawn_local(async move {
-            if md5_etags::decide(&shared, &file).await {
+            let is_etag_md5 = md5_etags::decide(&shared, &file).await;
+            if is_etag_md5 {
                 refetch_or_fail(&shared, &file, expected, found, is_first);
             } else {
                 shared.queue.retry_finalize(id);
