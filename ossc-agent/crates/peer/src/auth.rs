@@ -1,7 +1,7 @@
 //! Authentication between two agents.
 //!
 //! All connections and messages go through [`Auth`]. It uses mutual TLS with the cluster's own certificate authority
-//! (`tls`), or a shared key (`psk`). If the user insists, it uses no authentication.
+//! (`tls`), or a pre-shared key (`psk`). The user can also turn authentication off explicitly.
 
 pub(super) mod psk;
 mod tls;
@@ -69,7 +69,8 @@ impl Auth {
         }
     }
 
-    /// Whether the other end of a connection is the node that it claims to be.
+    /// Whether the other end of a connection is the node that it claims to be. Only a certificate can prove a name,
+    /// so without TLS every claim is accepted.
     pub(super) fn is_node(&self, stream: &Stream, node: &Name) -> bool {
         match (self, stream) {
             (Self::Insecure | Self::Psk(_), _) => true,

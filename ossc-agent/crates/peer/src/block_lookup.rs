@@ -6,9 +6,11 @@
 //! *announcements*. The *fallback* (`origin_fallback`) reads blocks from the origin when the peers are too slow.
 //!
 //! A node asks a holder of the block, or else the owner. It follows at most two redirects, and then asks the owner's
-//! backups. The node reads the origin only if it is a backup itself, or after a long wait if its budget allows that.
-//! The owner reads the block from the origin. Before it does, it asks each backup whose announcement is stale whether
-//! that backup already holds the block.
+//! backups. A node that is not the owner reads the origin in two cases: it is a backup itself, or it has waited for
+//! long and its budget for such reads (`circuit_breaker`) is not used up.
+//!
+//! The owner reads the block from the origin. But a backup may have fetched the block since its last announcement, so
+//! the owner first asks each backup whose announcement is stale.
 
 use std::time::{Duration, Instant};
 
@@ -22,11 +24,12 @@ use ossc_base::Backoff;
 
 /// Longest pause before a new round of requests.
 const MAX_PAUSE: Duration = Duration::from_millis(500);
-/// Pause before a new round of requests, by the number of earlier rounds.
+/// Pause before a new round of requests. The pause grows with each round. Within one round, a lookup asks each node
+/// at most once.
 const PAUSE: Backoff = Backoff::new(Duration::from_millis(50), MAX_PAUSE);
 /// Number of busy peers after which a round ends. If all peers are busy, further requests only add to their load.
 const MAX_BUSY_PEERS: u32 = 2;
-/// Age from which an announcement no longer proves that a node lacks a block.
+/// An announcement that is older than this no longer proves that a node lacks a block.
 const AVAILABILITY_TTL: Duration = Duration::from_secs(1);
 /// How long to wait for a block from its owner, as a multiple of the time of one origin read. The owner may need to
 /// finish another read first.
@@ -34,22 +37,26 @@ const OWNER_READS: u32 = 4;
 /// Upper bound for the read time from which timeouts are computed. The measured time can be much longer if the origin
 /// has stalled.
 const MAX_READ_TIME: Duration = Duration::from_secs(30);
-/// Minimum timeout for a block from a peer during the fallback. It does not apply while this node uses at most half
-/// of its allowed origin reads.
+/// Minimum time that a peer gets to send a block before the fallback reads the block from the origin.
+///
+/// The minimum does not apply while at least half of this node's allowed origin reads are unused.
 const MIN_PEER_TIME: Duration = Duration::from_secs(1);
 
 /// State of the lookup of one block.
 #[derive(Debug)]
 pub struct BlockLookup {
+    /// The block that is looked up.
     at: BlockId,
     /// Whether a reader (a process that reads the model) is blocked until this block arrives.
     urgent: bool,
     began: Instant,
     /// Nodes that were asked in this round.
     tried: Vec<NodeIndex>,
-    /// Target of the last redirect, and number of redirects so far.
+    /// The node to ask next because of a redirect, and the number of redirects including that one.
     redirect: Option<(NodeIndex, u8)>,
+    /// Number of redirects that led to the latest request.
     hops: u8,
+    /// Number of earlier rounds of requests.
     rounds: u32,
     /// Whether a node that was asked in this round holds the block or is fetching it. A second read of the block
     /// would then only burden the origin.
@@ -216,6 +223,8 @@ impl PeerScheduler {
             return self.ask(lookup, owner, Role::Owner, 0);
         }
 
+        // The backups would read the block from the origin a second time. So ask them only if no node has said that
+        // the block is on its way, and the owner is not merely busy.
         let may_ask_backups =
             !lookup.is_available_soon && owner.is_none_or(|owner| !self.nodes[owner].is_busy(now));
         if may_ask_backups {
@@ -304,6 +313,8 @@ impl PeerScheduler {
         NextStep::Origin
     }
 
+    /// Records a request to `node`, and returns it as the next step. `hop` is the number of redirects that led to
+    /// `node`, so it is 0 for a node that this node chose itself.
     fn ask(&mut self, lookup: &mut BlockLookup, node: NodeIndex, role: Role, hop: u8) -> NextStep {
         lookup.tried.push(node);
         lookup.hops = hop;
@@ -325,6 +336,7 @@ impl PeerScheduler {
         lookup.urgent || self.in_flight.is_urgent(lookup.at)
     }
 
+    /// Whether the lookup has waited for peers so long that this node may read the block from the origin itself.
     fn has_timed_out(&self, lookup: &BlockLookup, now: Instant) -> bool {
         let read_time = self.origin_limit.read_time(self.files.len(lookup.at)).unwrap_or_default();
         let time_for_owner = read_time.min(MAX_READ_TIME) * OWNER_READS;

@@ -1,7 +1,8 @@
 //! A circuit breaker for each peer, and a budget for extra origin reads.
 //!
-//! The breaker decides whether a peer is worth asking. The budget limits how much a node reads from the origin (the
-//! store that the model comes from) in place of another node. This module reads no clock: the caller passes the time.
+//! The breaker decides whether a peer is worth asking: requests are sent while it is *closed*, and failures open it
+//! for a while. The budget limits how much a node reads from the origin (the store that the model comes from) in
+//! place of another node. This module reads no clock: the caller passes the time.
 
 use std::time::{Duration, Instant};
 
@@ -18,8 +19,8 @@ pub(super) const CLOSED_BREAKER: CircuitBreaker =
 
 /// Budget of bytes that a node may read from the origin in place of another node.
 ///
-/// The budget is 1 % of the load. Failures among N nodes therefore cost N % of the model in extra reads, and not N
-/// whole models. The budget refills slowly, so that a load always ends.
+/// The budget is 1 % of the load. Even if all N nodes use up their budgets, the extra reads are N % of the model, and
+/// not N whole models. The budget refills slowly, so that a load can finish even if no peer delivers anything.
 #[derive(Debug)]
 pub struct OriginFallbackBudget {
     capacity: u64,
@@ -38,7 +39,8 @@ impl OriginFallbackBudget {
 
     /// Takes `bytes` from the budget, if it has that many.
     pub fn try_acquire(&mut self, bytes: u64, now: Instant) -> bool {
-        // The bucket counts time. At `capacity` bytes per `REFILL`, this is the time that `bytes` are worth.
+        // The bucket counts time instead of bytes: the whole `capacity` is worth `REFILL`. So `bytes` cost `REFILL *
+        // bytes / capacity`.
         self.bucket.try_acquire(transfer_time(bytes * REFILL.as_secs(), self.capacity), now)
     }
 }

@@ -22,8 +22,11 @@ pub use super::id::{BlockId, NodeIndex};
 /// [`Settings::per_peer`] on a machine with up to 48 CPUs.
 pub(super) const PER_PEER: u32 = 4;
 
-/// [`Settings::per_peer`] on this machine. It is 40 with 192 CPUs, so that a single peer fills half of the link. The
-/// limits on uploads and on idle connections are multiples of this number.
+/// [`Settings::per_peer`] on this machine.
+///
+/// The value is 4 with up to 48 CPUs, and grows by 12 for every further 48 CPUs. That gives 40 with 192 CPUs, so that
+/// a single peer can fill half of the link. The limits on uploads and on idle connections are multiples of this
+/// number.
 pub(super) fn per_peer() -> u32 {
     ossc_sys::processors::scaled(3 * PER_PEER) - 2 * PER_PEER
 }
@@ -33,7 +36,7 @@ pub(super) fn per_peer() -> u32 {
 /// Other limits are constants next to the code that they apply to. The values of all limits come from simulations.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// Maximum number of concurrent origin reads. It follows the limit of the connection controller.
+    /// Maximum number of concurrent origin reads. The crate `fetch` keeps adapting this number to the network.
     pub origin_slots: u32,
     /// Maximum number of blocks requested from peers at a time.
     pub peer_slots: u32,
@@ -47,7 +50,7 @@ pub struct Settings {
     /// zone.
     pub zone: Option<Name>,
     /// Whether blocks are requested from any node that holds them. If false, a block is requested only from the node
-    /// that is responsible for it, in order to measure how much worse that is.
+    /// that is responsible for it. That mode exists only for comparison in measurements.
     pub any_holder: bool,
 }
 

@@ -20,8 +20,8 @@ pub const DEFAULT_PORT: u16 = 7600;
 pub struct Config {
     /// Address on which this node serves its peers.
     pub listen: SocketAddr,
-    /// Whether the node detects its own address. In that case, only the port of `listen` is used, and only if that
-    /// port is free.
+    /// Whether the node detects its own address. In that case, the IP address of `listen` is ignored. Its port is
+    /// used if it is free, and otherwise the node falls back to another port.
     pub is_automatic: bool,
     /// Seeds: addresses or host names, with ports, of the first peers. This node may be among them.
     pub seeds: Vec<String>,
@@ -45,7 +45,7 @@ pub struct Config {
     pub serve_slots: NonZeroU32,
     /// How long a node keeps serving its peers before it exits at the end of its load.
     pub linger: Duration,
-    /// NICs that send and receive blocks.
+    /// The local network interfaces (NICs) through which this node sends and receives blocks.
     pub sources: Vec<Nic>,
     /// Manifest that blocks from peers must match.
     pub manifest: Option<ManifestFiles>,

@@ -31,7 +31,7 @@ impl Name {
         let host: String = host.chars().map(sanitize).collect();
         let host = host.trim_matches('-').replace("--", "-x-");
 
-        // Keep the end of a long host name, because it says more about the node than the beginning does.
+        // If the host name is too long, cut off its beginning, because its end says more about the node.
         let max_host_len = MAX_NAME - port.len();
         let excess = host.len().saturating_sub(max_host_len);
         let host = host.get(excess..).unwrap_or_default();
@@ -67,8 +67,8 @@ impl fmt::Display for Name {
 
 /// Id of one version of an object with one block size.
 ///
-/// Two nodes compute the same id only if their block numbers mean the same bytes. The id consists of 128 bits of the
-/// SHA-256 over bucket, key, size, ETag and block size.
+/// The id consists of 128 bits of the SHA-256 over bucket, key, size, ETag and block size. So if two nodes compute
+/// the same id, each block number refers to the same bytes on both nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ObjectId(u128);
 

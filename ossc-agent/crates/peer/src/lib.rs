@@ -94,12 +94,12 @@ const MAX_THREADS: u32 = 4;
 /// How long shutdown waits for running uploads.
 const UPLOAD_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a complete download waits for its peers to finish.
+/// How long a node that has finished its download keeps serving peers that still lack blocks.
 const LAST_BLOCKS_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a complete download checks whether its peers have finished.
+/// How often that node checks whether its peers have finished.
 const LAST_BLOCKS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long a seeder waits for the preceding load to release the port.
+/// How long a seeder waits for its port. The process that loaded the model may still be listening on that port.
 const PORT_WAIT: Duration = Duration::from_secs(1);
 /// A seeder uploads at its link's speed divided by this number. The rest of the link is left to the program that uses
 /// the model.
@@ -111,7 +111,7 @@ const BYTES_PER_MEGABIT: u64 = 125_000;
 pub enum PeerMode {
     /// Blocks are chosen as if there were no peers.
     NoPeers,
-    /// No blocks are chosen while the first polls of the seeds are in flight.
+    /// No blocks are chosen, because the first polls of the seeds have not returned yet.
     Starting,
     /// Only blocks that readers wait for are chosen, until a peer is known or discovery ends.
     Discovering,
@@ -419,8 +419,10 @@ impl Peers {
         self.inner.scheduler().drain();
     }
 
-    /// Serves the peers for a moment longer, unless they have all blocks. Nodes that started together with this node
-    /// would otherwise read its last blocks from the origin again.
+    /// Keeps serving the peers for up to `LAST_BLOCKS_TIMEOUT`, or until they have all blocks.
+    ///
+    /// If this node stopped at once, the other nodes would have to read this node's last blocks from the origin
+    /// again.
     pub async fn serve_last_blocks(&self) {
         let deadline = Instant::now() + LAST_BLOCKS_TIMEOUT;
         while Instant::now() < deadline && self.inner.scheduler().nodes.has_incomplete_peer(Instant::now()) {
@@ -449,8 +451,8 @@ impl PeerRuntime {
         let runtime = Builder::new_multi_thread()
             .worker_threads(processors::threads(MAX_THREADS) as usize)
             .thread_name("ossc-peer")
-            // The threads need these capabilities to reload changed keys and certificates. All other files are open
-            // already.
+            // The threads keep the Linux capability to read files of other users, because they reload changed keys
+            // and certificates. All other files are open already.
             .on_thread_start(|| privileges::retain_capabilities(privileges::FETCH))
             .enable_all()
             .build()
@@ -458,6 +460,7 @@ impl PeerRuntime {
         Ok(Self(Some(runtime)))
     }
 
+    /// Converts a listener for use with this runtime.
     fn register(&self, listener: std::net::TcpListener) -> std::io::Result<TcpListener> {
         let _context = self.0.as_ref().map(Runtime::enter);
         TcpListener::from_std(listener)

@@ -36,7 +36,8 @@ pub const PUBLIC_KEY: &str = "manifest-public.pem";
 const MAGIC: &str = "ossc-manifest-1 ";
 /// A prefix that is signed together with the JSON, so that a signature made for another purpose is not valid here.
 const CONTEXT: &[u8] = b"ossc manifest 1\n";
-/// Bytes before the 32 bytes of an Ed25519 key in a SubjectPublicKeyInfo (RFC 8410 section 4).
+/// The fixed prefix of an Ed25519 public key in DER (a SubjectPublicKeyInfo, RFC 8410 section 4). The 32 bytes of the
+/// key follow it.
 const SPKI: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
 /// Maximum size of a key file, in bytes.
 const MAX_KEY_BYTES: u64 = 64 << 10;
@@ -126,7 +127,7 @@ impl Manifest {
         create_file(path, &[MAGIC.as_bytes(), signature.as_bytes(), b"\n", &json].concat(), 0o644)
     }
 
-    /// Reads a manifest that was signed with the private half of the key in `public_key`.
+    /// Reads a manifest, and verifies its signature with the key in the file `public_key`.
     ///
     /// # Errors
     /// If a file cannot be read, or the signature does not match.

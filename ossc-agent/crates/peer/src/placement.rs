@@ -6,12 +6,14 @@
 //! does no I/O.
 //!
 //! A node's score for a block is `-weight / ln(u)`, where `u` is a hash of the node and the block, mapped to (0, 1].
-//! The highest score wins. The scores derive from exponentially distributed values, so a node of twice the weight
-//! wins twice as many blocks (Schindelhauer and Schomaker, "Weighted distributed hash tables", SPAA 2005).
+//! The highest score wins. With this formula, a node's chance to win is proportional to its weight, so a node of
+//! twice the weight owns twice as many blocks (Schindelhauer and Schomaker, "Weighted distributed hash tables", SPAA
+//! 2005).
 //!
 //! With a small model, one node would by chance own far more blocks than the others, and all nodes would wait for it.
-//! For a small model, each node's load is therefore *bounded*: a node that has reached its share passes further
-//! blocks on (Mirrokni, Thorup and Zadimoghaddam, "Consistent hashing with bounded loads", SODA 2018).
+//! For a small model, the number of blocks of each node (its load) is therefore *bounded*. Once a node owns its
+//! share, further blocks go to the next node in rank (Mirrokni, Thorup and Zadimoghaddam, "Consistent hashing with
+//! bounded loads", SODA 2018).
 
 use std::collections::BTreeMap;
 
@@ -23,8 +25,8 @@ use ossc_base::BlockIndex;
 /// Number of ranks for each block: the owner and two backups.
 pub(super) const RANKS: usize = 3;
 
-/// Largest number of blocks per node for which the loads are bounded. With more blocks, a node rarely exceeds its
-/// share by an eighth.
+/// Largest number of blocks per node for which the loads are bounded. With more blocks, chance evens out: a node
+/// rarely owns an eighth more than its share.
 const MAX_BOUNDED_SHARE: usize = 256;
 /// Largest number of nodes for which the loads are bounded.
 ///
@@ -69,7 +71,8 @@ pub(super) fn ranks(candidates: &[Candidate], object: ObjectId, block: BlockInde
     for candidate in candidates.iter().filter(|candidate| candidate.weight > 0.0) {
         // Equal scores are all but impossible. The key breaks a tie in the same way on every node.
         let mut next = Some((candidate.score(&id), candidate.key, candidate.node));
-        // Insert the candidate into the sorted array. Each entry that it displaces moves down by one rank.
+        // Insert the candidate into the sorted array. Each entry that it displaces moves down by one rank. An empty
+        // slot is `None`, which compares as less than any candidate.
         for slot in &mut best {
             if next > *slot {
                 std::mem::swap(&mut next, slot);
@@ -100,9 +103,12 @@ pub(super) fn bounded_ranks(candidates: &[Candidate], files: &[(ObjectId, u32)])
     let mut place = |object, block| {
         let mut best = ranks(candidates, object, block);
         let has_room = |node: &NodeIndex| room.get(node).is_some_and(|room| *room > 0.0);
+        // The owner is the best of the ranked nodes that has room. If all of them are full, it is the best of all
+        // nodes that have room.
         let owner = best.into_iter().flatten().find(has_room).or_else(|| ranks(&with_room, object, block)[0]);
 
-        // The nodes that rank above the owner become its backups.
+        // Move the owner to the front. The nodes that ranked above the owner become its backups: with the owner `C`,
+        // the ranks `A B C` become `C A B`. An owner from outside of the ranks displaces the last node.
         let owner_rank = best.iter().position(|node| *node == owner).unwrap_or(RANKS - 1);
         if let Some(node) = owner
             && let Some(room) = room.get_mut(&node)

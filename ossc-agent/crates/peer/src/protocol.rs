@@ -1,7 +1,8 @@
 //! Message format of the peer protocol: HTTP/1.1 heads and `have` replies.
 //!
-//! A `have` reply lists the blocks that a node has. This module checks the form and size of all input. It refuses
-//! malformed input with a reason instead of guessing what was meant. It does no I/O.
+//! A *head* is the first line and the headers of a request or reply. A `have` reply lists the blocks that a node has.
+//! This module checks the form and size of all input. It refuses malformed input with a reason instead of guessing
+//! what was meant. It does no I/O.
 
 use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
@@ -20,8 +21,8 @@ const MAX_HEAD: usize = 8 << 10;
 const MAX_HEADERS: usize = 32;
 /// Maximum number of a peer's NICs that are used. Machines with eight GPUs have up to 32.
 const MAX_NICS: usize = 32;
-/// Maximum number of members in a reply, so that even IPv6 addresses fit into the head. A partial list is enough,
-/// because each member names further members.
+/// Maximum number of cluster members that a reply names. This many addresses fit into a head, even with IPv6. A
+/// partial list is enough, because each member names further members.
 pub(super) const MAX_MEMBERS: usize = 100;
 /// Maximum size of a body that is kept in memory. It is enough for the bitmaps of 100 million blocks, or for a gossip
 /// message.
@@ -62,20 +63,32 @@ pub(super) struct RequestHead {
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct ResponseHead {
     pub(super) status: u16,
+    /// Length of the body in bytes.
     pub(super) length: u64,
+    /// Checksum of the block in the body.
     pub(super) crc64: Option<u64>,
+    /// The node that read the block from the store.
     pub(super) fetched_by: Option<Name>,
+    /// Length of the peer's upload queue, in blocks.
     pub(super) queue: Option<u32>,
+    /// In a redirect, the node to ask instead.
     pub(super) holder: Option<Name>,
+    /// How long to wait before asking again.
     pub(super) retry: Option<Duration>,
+    /// The peer's name.
     pub(super) node: Option<Name>,
     /// A random number that identifies the sender's process.
     pub(super) instance: Option<u64>,
+    /// The peer's network speed, which determines its share of the reads from the store.
     pub(super) weight: Option<f64>,
+    /// Time since the peer's load began.
     pub(super) age: Option<Duration>,
+    /// Whether the peer only serves blocks, and no longer reads blocks from the store for other nodes.
     pub(super) draining: bool,
+    /// Whether the peer avoids this node as a slow sender.
     pub(super) avoided: bool,
     pub(super) zone: Option<Name>,
+    /// What the peer reads from the store, and the cluster's limit on such reads.
     pub(super) origin: Option<OriginReport>,
     /// Addresses at which the peer sends blocks, all with the same port.
     pub(super) nics: Vec<IpAddr>,
@@ -126,8 +139,8 @@ pub(super) fn request_headers(cluster: &Name, from: &Name) -> Headers {
     ]
 }
 
-/// Fields that a signature covers: the request line or the status, and all headers of this protocol except the
-/// signature.
+/// Returns the fields that a signature covers. They are `start`, which is the request line or the status, then
+/// `content-length` and the `x-ossc-` headers. The header that carries the signature itself is left out.
 pub(super) fn signed_fields<N: AsRef<str>, V: Display>(start: &str, headers: &[(N, V)]) -> Vec<String> {
     let is_covered =
         |name: &str| name == "content-length" || (name.starts_with("x-ossc-") && name != "x-ossc-proof");
@@ -381,8 +394,8 @@ pub(super) fn encode_announcement<'a>(haves: impl Iterator<Item = (ObjectId, u32
         }
     }
 
-    // An entry with zero blocks ends the list: 16 bytes of id and 4 bytes of count. Earlier releases send a second
-    // list after it.
+    // End the list with an entry of zero blocks. It has 20 bytes: 16 for the id and 4 for the count. The marker is
+    // needed because earlier releases send a second list after the first.
     body.extend([0; 20]);
     body
 }

@@ -69,7 +69,8 @@ impl Refusal {
         }
     }
 
-    /// The refusal behind a failed connection or request, or `None` if the network or the peer itself failed.
+    /// The refusal that caused a connection or request to fail. Returns `None` for any other failure, such as a
+    /// network error.
     pub(super) fn from_io_error(error: &io::Error) -> Option<Self> {
         let inner = error.get_ref()?;
         match inner.downcast_ref::<rustls::Error>() {
@@ -92,7 +93,7 @@ impl From<Refusal> for io::Error {
 /// A record of the refusals that were already logged.
 #[derive(Debug, Default)]
 pub(super) struct RefusalLog {
-    /// Reasons for which peers refuse this node.
+    /// The kinds of reasons for which peers have refused this node. Each kind was logged once.
     reported: Mutex<HashSet<Discriminant<Refusal>>>,
     refused: Mutex<RefusedRequests>,
 }

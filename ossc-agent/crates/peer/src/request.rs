@@ -70,6 +70,8 @@ pub const MAX_POLLS_PER_ROUND: usize = 8;
 /// does not cause timeouts, because its host refuses connections at once.
 pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Time after which a block that no peer delivers may be read from the origin, as far as the budget for such reads
-/// allows. If eight times the average duration of a block is longer, that time applies instead.
+/// Minimum time that a node waits for peers before it reads a block from the origin itself.
+///
+/// The node reads the block only if its budget for such reads allows that. On a slow network, the wait grows to eight
+/// times the average duration of a block.
 pub(super) const FALLBACK_TIMEOUT: Duration = Duration::from_secs(5);

@@ -17,12 +17,15 @@ use super::request::{BlockRequest, MAX_HOPS, Role};
 use super::scheduler::PeerScheduler;
 use ossc_base::FileId;
 
-/// Length of the upload queue from which requests are refused, as a multiple of the requests that one peer sends at a
-/// time. A request for which a blocked reader waits is not refused.
+/// Limit of the upload queue, as a multiple of the number of requests that one peer sends at a time.
 ///
-/// After a refusal, the nodes that already hold the block pass it on. Without refusals, a block that all nodes want
-/// would leave this node one copy at a time, while the other nodes have nothing to send. The limit is higher than one
-/// peer's share in `upload_slots`, so that a peer that reads nothing cannot lock out the other peers.
+/// When the queue reaches the limit, further requests are refused, unless a blocked reader waits for the block.
+///
+/// A refused peer gets the block from other nodes that have received it meanwhile. Without refusals, this node would
+/// send every copy of a popular block itself, while the uplinks of the other nodes stay idle.
+///
+/// The limit is higher than the number of uploads that `upload_slots` allows one peer. So a single peer that never
+/// reads its responses cannot fill the queue, and lock out the other peers.
 pub(super) const REJECT_QUEUE_PEERS: u32 = 3;
 
 /// Decision about a request.
@@ -65,6 +68,7 @@ impl PeerScheduler {
 
         if is_ready(file) {
             let per_peer = self.settings.per_peer;
+            // If this node's queue is long, redirect the peer to another holder whose queue is short.
             if queue > per_peer
                 && request.hop < MAX_HOPS
                 && let Some(other) = self.pick_holder(at, |node| Some(node) == asker, now)
@@ -79,8 +83,9 @@ impl PeerScheduler {
 
         let waits_for_asker = asker.is_some_and(|asker| self.in_flight.waits_for(at, asker));
         match self.in_flight.source(at) {
-            // Two nodes that both consider themselves the owner ask each other before they read the block. The guard
-            // keeps them from waiting for each other.
+            // Two nodes that both consider themselves the owner ask each other, as possible holders, before they read
+            // the block. If both let the other wait, neither would ever read it. So a peer whose answer this node
+            // awaits may wait here only if that peer asks this node as the owner.
             Some(BlockSource::Origin) if !waits_for_asker || request.role == Role::Owner => {
                 return Decision::WaitForOrigin(file);
             }
@@ -90,6 +95,8 @@ impl PeerScheduler {
             None => {}
         }
 
+        // Nobody is fetching the block here. Start a read only if the peer asks this node as the owner, this node is
+        // not giving up its blocks (draining), and it is the block's owner or backup.
         if request.role == Role::Holder || self.nodes.is_draining(now) {
             return Decision::NotHere;
         }

@@ -1,9 +1,10 @@
 //! Scheduler of the peer exchange, which decides where each block comes from.
 //!
 //! The *origin* is the store that the model comes from. A block's *owner* is the node that is responsible for reading
-//! it from the origin, and a *holder* is any node that has the block. A *reader* is a process that is blocked until
-//! its bytes arrive. To *hedge* is to read a reader's bytes from the origin in addition to the fetch of their whole
-//! block.
+//! it from the origin, and a *holder* is any node that has the block. A block's *ranks* are its owner, followed by
+//! the backup nodes that step in for the owner. A *reader* is a process that is blocked until its bytes arrive. To
+//! *hedge* is to read only the few bytes that a reader waits for from the origin, while their whole block is also
+//! being fetched.
 //!
 //! The scheduler combines the parts of a node's state: `PeerTable` (the nodes), `SharedFiles` (who holds which
 //! block), `Ownership` (who reads which block from the origin) and `InFlight` (what this node is fetching).
@@ -35,14 +36,14 @@ use super::stats::PeerStats;
 use super::straggler::{MIN_SPEEDUP, StragglerDetector};
 use ossc_base::Layout;
 
-/// Number of origin reads that are allowed for readers beyond a node's share of the cluster's limit. The share may be
-/// small, and a reader should not have to wait for another read to end.
+/// Number of extra origin reads that a node may run for waiting readers, on top of its share of the cluster's limit.
+/// The share may be small, and a reader should not have to wait for another read to end.
 const READS_FOR_READERS: u32 = 2;
-/// All nodes together hedge at most one in this many bytes of the load for their readers.
+/// Divisor of the load's size that gives the budget for hedging. All nodes together hedge at most 1/25 of the load.
 const HEDGE_RATIO: u64 = 25;
 /// Number of bytes that each node may hedge, even if the model is small.
 const MIN_HEDGED_BYTES: u64 = 1 << 20;
-/// How long after its start a node abandons its first reads in favour of the blocks' owners.
+/// Period after startup in which a node abandons its first origin reads if other nodes turn out to own the blocks.
 ///
 /// Nodes that start without knowing each other all read the same blocks. After this time, too much of these blocks
 /// has already arrived to abandon them.
@@ -60,7 +61,9 @@ pub struct PeerScheduler {
     pub(super) taken_over: HashSet<BlockId>,
     /// Blocks that are fetched only from the origin.
     pub(super) origin_only: HashSet<BlockId>,
+    /// Limits the bytes that this node reads from the origin because peers did not deliver them in time.
     pub(super) budget: OriginFallbackBudget,
+    /// Decides whether to use the origin in addition to peers that work, but are slow.
     pub(super) fallback: OriginFallback,
     pub(super) origin_limit: OriginLimit,
     origin_meter: OriginMeter,
@@ -136,6 +139,7 @@ impl PeerScheduler {
         let relative_weight = self.nodes[node].weight / self.nodes[NodeIndex::ME].weight;
         self.stragglers.on_report(node, load, relative_weight, now);
 
+        // The peer avoids this node as a slow sender. If most peers do, this node *drains*: it stops owning blocks.
         if is_avoided {
             self.nodes.check_origin_rate(self.slow_senders.peak_rate() / MIN_SPEEDUP, FALLBACK_TIMEOUT, now);
         }
@@ -249,6 +253,8 @@ impl PeerScheduler {
         let sources = self.inflows(bytes);
         let peer_bytes = sources.iter().skip(1).map(|source| source.bytes).sum();
         let loading_nodes = self.nodes.loading_count();
+        // A late node started after its peers had loaded the model. Either no other node is loading, or a peer is
+        // complete while this node has received fewer bytes than it still lacks. Entry 0 of `sources` is the origin.
         let is_late =
             loading_nodes == 1 || (self.nodes.has_complete_peer() && bytes + peer_bytes < missing_bytes);
 
@@ -263,6 +269,7 @@ impl PeerScheduler {
             origin_peak: if is_late { None } else { Some(self.slow_senders.peak_rate()) },
         });
 
+        // Do not judge the senders if no other node is loading, or if this node's own CPUs are the bottleneck.
         if loading_nodes == 1 || self.fallback.lacks_processors() {
             self.slow_senders.restart();
         }
@@ -291,8 +298,9 @@ impl PeerScheduler {
         let origin_rate = self.origin_report().load.rate;
         match self.slow_senders.measure(sources, origin_rate, self.ownership.owner_count(), now) {
             Some(Verdict::Slow(nodes)) => {
-                // Never avoid as many nodes as a block has ranks, because each block needs a usable node among its
-                // ranks. Besides, many slow senders indicate a slow network rather than faulty peers.
+                // A block has `RANKS` nodes that may read it from the origin, and one of these nodes must stay
+                // usable. So always avoid fewer nodes than that. Besides, many slow senders indicate a slow network
+                // rather than faulty peers.
                 let already_avoided = self.nodes.peers().filter(|node| node.is_avoided(now)).count();
                 if nodes.len() + already_avoided >= RANKS {
                     return;
@@ -390,7 +398,8 @@ impl PeerScheduler {
         self.ownership.ranks(&self.files, at)
     }
 
-    /// The usable or busy node with the best rank. Stragglers (nodes that read the origin very slowly) come last.
+    /// The node that acts as the owner: the first of `ranks` that is usable, or only temporarily busy. A straggler (a
+    /// node that reads the origin very slowly) is chosen only if there is no other such node.
     pub(super) fn owner(&self, ranks: Ranks, now: Instant) -> Option<NodeIndex> {
         let may_own = |node: &NodeIndex| self.nodes.is_usable(*node, now) || self.nodes[*node].is_busy(now);
         let usable = || ranks.into_iter().flatten().filter(may_own);
@@ -452,7 +461,9 @@ impl PeerScheduler {
     }
 
     /// Returns the longest time that a block from a peer may take, and whether that time is based on measurements.
-    /// Before the first block is complete, a transfer counts as too slow only if it is also below the minimum rate.
+    ///
+    /// There are no measurements before the first block is complete. Until then, a transfer that exceeds the time
+    /// counts as too slow only if it is also below the minimum rate.
     pub(super) fn max_transfer_time(&self) -> (Duration, bool) {
         (self.in_flight.scale_timeout(FALLBACK_TIMEOUT), self.in_flight.completed > 0)
     }

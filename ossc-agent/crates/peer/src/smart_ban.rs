@@ -22,7 +22,7 @@ use ossc_base::{BlockIndex, FileId, lock};
 
 /// Maximum number of peers that are asked for their checksums.
 const MAX_PEERS_ASKED: usize = 3;
-/// Timeout for an answer, which may have 42 000 lines of 40 bytes.
+/// Timeout for a peer's list of checksums. The list has one line of 40 bytes per block, and may have 42 000 lines.
 const CHECKSUMS_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Peers {
@@ -32,6 +32,7 @@ impl Peers {
     /// Returns no blocks if no block came from a peer, or if suspects were chosen for the file before.
     pub async fn suspect_blocks(&self, file: FileId) -> Vec<BlockIndex> {
         let inner = &self.inner;
+        // The blocks of this file that came from peers, each with the nodes that read and sent it.
         let received: Vec<_> = {
             let provenance = lock(&inner.provenance);
             provenance
@@ -42,7 +43,8 @@ impl Peers {
         };
 
         let is_first_time = !lock(&inner.suspects).contains_key(&file);
-        // If there are no new suspects, the whole file is fetched again, and only from the origin.
+        // Either refetching the suspects did not repair the file, or no block came from a peer. The whole file is
+        // then fetched again, and only from the origin.
         if !is_first_time || received.is_empty() {
             let blocks = inner.store.file(file).map_or(0, |file| file.layout().block_count());
             inner.scheduler().origin_only.extend((0..blocks).map(|block| (file, BlockIndex(block))));
@@ -108,6 +110,7 @@ impl PeerContext {
             refetched.filter(differs).map(|suspect| suspect.provenance).collect()
         };
 
+        // These blocks now come from the origin, so what was recorded about their earlier copies no longer applies.
         for block in blocks.map(BlockIndex) {
             lock(&self.provenance).remove(&(file, block));
             lock(&self.hashes).remove(&(file, block));

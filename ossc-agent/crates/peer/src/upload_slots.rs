@@ -1,9 +1,11 @@
 //! Upload slots and rate limiter for blocks that are sent to peers.
 //!
-//! They limit how many blocks are sent at a time, both to each peer and altogether, and how fast the blocks are sent.
-//! Slots are given out in the order of the requests. A few slots are reserved for blocks that a blocked reader on the
-//! peer waits for, so that these blocks never queue behind blocks that are only prefetched. A peer that asks for more
-//! than its share is told to try again later.
+//! The slots limit how many blocks are sent at a time, both to each peer and altogether. The rate limiter limits how
+//! fast the blocks are sent.
+//!
+//! Slots are given out in the order of the requests. A block is *urgent* if a process on the peer is blocked until
+//! the block arrives. A few slots are reserved for urgent blocks, so that these blocks never queue behind blocks that
+//! are only prefetched. A peer that asks for more than its share is told to try again later.
 
 use std::collections::HashMap;
 use std::num::NonZeroU32;
@@ -26,12 +28,15 @@ const MAX_QUEUED: u32 = 256;
 /// Upload slots and rate limiter.
 #[derive(Debug)]
 pub(super) struct UploadSlots {
+    /// The slots that any upload may use.
     prefetch_slots: Arc<Semaphore>,
+    /// The slots that only urgent uploads may use.
     urgent: Arc<Semaphore>,
     /// Blocks that wait for a slot or are being sent.
     queued: AtomicU32,
     /// Bytes of the blocks that were sent completely.
     sent_bytes: AtomicU64,
+    /// For each peer, the number of its blocks that wait for a slot or are being sent.
     by_peer: Mutex<HashMap<Name, u32>>,
     /// The rate limit in bytes per second, and the token bucket that enforces it.
     rate: Option<(u64, Mutex<TokenBucket>)>,
@@ -89,7 +94,7 @@ impl UploadSlots {
 
         let mut by_peer = lock(&self.by_peer);
         let count = by_peer.entry(peer.clone()).or_default();
-        // Allow a peer its usual number of requests, and as many again for its readers.
+        // A peer may queue twice its usual number of requests, which leaves room for its urgent requests.
         if *count >= 2 * per_peer() || self.queue() >= MAX_QUEUED {
             return None;
         }
@@ -105,6 +110,7 @@ impl UploadSlots {
 
         let idle = async {
             loop {
+                // Subscribe before checking the queue, so that an upload that ends in between is not missed.
                 let ended = self.ended.notified();
                 if self.queue() == 0 {
                     return;
@@ -136,6 +142,7 @@ impl UploadPermit {
     /// Waits for a free slot.
     pub(super) async fn wait_for_slot(&mut self) {
         let prefetch = Arc::clone(&self.slots.prefetch_slots).acquire_owned();
+        // An urgent upload takes whichever kind of slot becomes free first.
         let permit = if self.urgent {
             tokio::select! {
                 permit = Arc::clone(&self.slots.urgent).acquire_owned() => permit,

@@ -2,8 +2,10 @@
 //!
 //! A request carries an HMAC-SHA256 over all its fields, a timestamp and a nonce. The receiver accepts a request only
 //! once, and only for half a minute. A reply carries an HMAC over its fields and over the signature of the request,
-//! so that the reply is valid for no other request. A body is covered by its keyed BLAKE3 hash, which costs a quarter
-//! of an HMAC and is computed once for each block.
+//! so that the reply is valid for no other request.
+//!
+//! A body does not go through the HMAC. Instead, one of the signed fields is the body's keyed BLAKE3 hash. That hash
+//! takes a quarter of the time of an HMAC, and is computed only once for each block.
 //!
 //! Nothing is encrypted, so this method is only for networks on which no other party can listen.
 
@@ -38,14 +40,15 @@ pub(crate) struct PreSharedKey {
     secret: Zeroizing<Vec<u8>>,
     /// Key for the hashes of bodies. It is derived from `secret`, so that no key is used for two purposes.
     body_key: Zeroizing<[u8; 32]>,
+    /// The nonce of each accepted request, with the request's time in seconds since 1970.
     seen: Mutex<HashMap<u128, u64>>,
 }
 
 impl PreSharedKey {
     /// Reads the key, which is the content of the file without leading and trailing white space.
     ///
-    /// Only the file's owner and group may be able to read the file. The group is allowed because Kubernetes makes
-    /// each secret readable by the pod's `fsGroup`.
+    /// Fails if users other than the file's owner and group have access to the file. The group may read the file,
+    /// because Kubernetes makes each secret readable by the pod's `fsGroup`.
     pub(crate) fn load(path: &Path) -> Result<Self, Error> {
         Self::read(path).map_err(Error::file("use the shared key in", path))
     }
@@ -138,6 +141,7 @@ impl PreSharedKey {
 
         let mut seen = lock(&self.seen);
         if seen.len() >= MAX_SEEN_NONCES {
+            // An old nonce can be forgotten, because a replay of its request would fail the check of the time.
             seen.retain(|_, time| time.abs_diff(now) <= MAX_SKEW_SECONDS);
         }
         if seen.len() >= MAX_SEEN_NONCES {

@@ -1,7 +1,8 @@
 //! Mutual TLS 1.3 with a private certificate authority, one for each cluster.
 //!
-//! A certificate carries two names. Both ends of a connection require the name `CLUSTER.peers.ossc` of each other.
-//! The name `NODE.CLUSTER.peers.ossc` must match the node that a request claims to come from.
+//! A certificate carries two names. The first name, `CLUSTER.peers.ossc`, proves that a node belongs to the cluster,
+//! and each end of a connection checks it. The second name, `NODE.CLUSTER.peers.ossc`, must match the node that a
+//! request claims to come from.
 //!
 //! Changed certificate files are reloaded without a restart. If the new files are inconsistent, a warning is logged
 //! and the old certificates stay in use.
@@ -50,7 +51,7 @@ struct Configs {
     server: Arc<ServerConfig>,
 }
 
-/// Modification times of the three files.
+/// Modification times of the authority's certificate, this node's certificate, and its key.
 type Stamp = [Option<SystemTime>; 3];
 
 impl Certificates {

@@ -20,7 +20,7 @@ use crate::request::RequestOutcome;
 use crate::stats::{PeerState, PeerSummary};
 use ossc_flow::CircuitBreaker;
 
-/// How long a node that joins a running cluster owns no blocks, so that all nodes can learn of it first.
+/// Delay before a node that joins a running cluster may own blocks. It lets all nodes learn of the new node first.
 pub(super) const JOIN_DELAY: Duration = Duration::from_millis(1500);
 /// Maximum size of the table, far more than gossip can carry.
 const MAX_NODES: u16 = 1 << 15;
@@ -56,7 +56,8 @@ pub(crate) struct PeerTable {
     /// The first entry is this node.
     nodes: Vec<Node>,
     by_name: HashMap<Name, NodeIndex>,
-    /// See [`Self::check_origin_rate`].
+    /// Until this time, the peers count as reading the origin fast enough to take over this node's blocks.
+    /// [`Self::check_origin_rate`] sets it.
     keep_up_until: Option<Instant>,
 }
 
@@ -71,12 +72,13 @@ pub(crate) struct Node {
     pub(crate) is_draining: bool,
     is_quarantined: bool,
     corrupt_blocks: u32,
+    /// Pauses the requests to the node after failures. Requests are allowed while the breaker is closed.
     breaker: CircuitBreaker,
     /// When the node's last announcement arrived. It is `None` for this node.
     heard: Option<Instant>,
     /// Whether the node did not answer the last poll.
     pub(crate) is_silent: bool,
-    /// Until this time, the silence is attributed to busy CPUs.
+    /// Until this time, a node that did not answer a poll is presumed to be busy, and not dead.
     pub(crate) busy_until: Option<Instant>,
     /// Until this time, the node receives no requests, because it sent blocks too slowly.
     pub(crate) avoided_until: Option<Instant>,
@@ -228,9 +230,10 @@ impl PeerTable {
 
     /// Whether this node must not own blocks.
     ///
-    /// That is the case if this node is about to stop. It is also the case if most owners that still lack blocks
-    /// avoid this node, because they would read its blocks from the origin again anyway. This node leaves its blocks
-    /// to those owners only while they keep up (see [`Self::check_origin_rate`]).
+    /// That is the case if this node is about to stop. It is also the case if most of the loading owners avoid this
+    /// node as a slow sender. Those owners do not take blocks from this node, so they would read its blocks from the
+    /// origin a second time. The second case applies only while those owners read the origin fast enough (see
+    /// [`Self::check_origin_rate`]).
     pub(crate) fn is_draining(&self, now: Instant) -> bool {
         if self[NodeIndex::ME].is_draining {
             return true;
@@ -300,8 +303,8 @@ impl PeerTable {
 
     /// This node's share of the total weight of all live nodes that still lack blocks.
     ///
-    /// Nodes that load other models count too. A peer whose blocks are left to other nodes does not count while it
-    /// receives nothing from the origin.
+    /// Nodes that load other models count too. A draining peer or a straggler (a very slow peer) leaves its blocks to
+    /// other nodes. Such a peer does not count while it receives nothing from the origin.
     pub(crate) fn origin_share(&self, is_straggler: impl Fn(NodeIndex) -> bool) -> f64 {
         let own_weight = self[NodeIndex::ME].weight;
         let is_idle = |index, node: &Node| {
@@ -316,6 +319,7 @@ impl PeerTable {
             .sum();
 
         let share = own_weight / (own_weight + peer_weights);
+        // The share is 0 or NaN only if this node's weight is 0.
         if share > 0.0 { share } else { 1.0 }
     }
 
@@ -352,9 +356,12 @@ impl Node {
         self.avoided_until.is_some_and(|until| now < until)
     }
 
-    /// Whether the node can own blocks. This node's own record lists no blocks, so this node is exempt from the check
-    /// whether it can send any.
+    /// Whether the node can own blocks.
+    ///
+    /// A peer must be able to send blocks. That test would fail for this node's own record, which lists no blocks, so
+    /// this node is exempt.
     pub(crate) fn is_eligible_owner(&self) -> bool {
+        // Only this node's own record is alive without having received an announcement.
         let is_me = self.heard.is_none() && self.is_alive;
         !self.is_draining && (is_me || self.is_reliable())
     }

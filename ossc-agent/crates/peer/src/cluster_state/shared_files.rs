@@ -23,10 +23,10 @@ struct SharedFile {
     layout: Layout,
     /// Total size of all files before this file.
     start: u64,
-    /// The peers that have each block. Each block has one row of bits, so that choosing a peer for a block reads only
-    /// one place in memory.
+    /// A bit matrix of which peer has which block, with one row for each block and one bit for each node. With this
+    /// layout, choosing a peer for a block reads only one place in memory.
     holders: Vec<u64>,
-    /// Number of words in a row.
+    /// Number of 64-bit words in a row of `holders`.
     words_per_row: usize,
     /// Peers that load or have this version of the file.
     sharers: BTreeSet<NodeIndex>,
@@ -103,6 +103,7 @@ impl SharedFiles {
     pub(crate) fn holders(&self, (file, block): BlockId) -> impl Iterator<Item = NodeIndex> + '_ {
         let file = self.files.get(file.index());
         let row = file.and_then(|file| file.holders.chunks(file.words_per_row).nth(block.0 as usize));
+        // Pair each word with the index of the node that its lowest bit stands for.
         let words = (0..).step_by(64).zip(row.unwrap_or_default());
         words.flat_map(|(first, word)| set_bits(*word).map(move |bit| NodeIndex(first + bit)))
     }
@@ -129,6 +130,7 @@ impl SharedFiles {
         let haves: HashMap<_, _> = haves.into_iter().collect();
         let mut complete_files = 0;
         let mut first_missing = None;
+        // The position at which the last file ends that the node shares with this node.
         let mut shared_end = None;
 
         for file in &mut self.files {

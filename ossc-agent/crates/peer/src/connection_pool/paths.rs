@@ -3,8 +3,9 @@
 //! A *path* is a pair of a local NIC and an address of the peer. The first NIC is paired with the peer's first
 //! address, and so on. The NICs may all share one network, or each such pair may be on a network of its own.
 //!
-//! A request takes the path whose NIC and address have the fewest requests in flight, so a faster path carries more
-//! requests. If no pair works, requests fall back to the address under which the peer is a member of the cluster.
+//! A request takes the path whose NIC and address have the fewest requests in flight. A faster path finishes its
+//! requests sooner, and so carries more of them. If no path works, requests fall back to the address at which the
+//! peer is polled as a member of the cluster.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -33,7 +34,7 @@ pub(super) struct Paths {
 struct State {
     /// The addresses that each member announced.
     addresses: HashMap<SocketAddr, Vec<IpAddr>>,
-    /// Paths whose last request failed.
+    /// The paths whose last request failed. Such a path is avoided while its circuit breaker is open.
     breakers: HashMap<Path, CircuitBreaker>,
     /// The path of each request in flight.
     requests: Vec<Path>,
@@ -74,6 +75,8 @@ impl Paths {
             let is_fallback = !announced_paths.contains(path);
             let requests_on_nic = state.requests.iter().filter(|other| other.nic == path.nic).count();
             let requests_to_address = state.requests.iter().filter(|other| other.to == path.to).count();
+            // `false` sorts first: prefer a working path, then an announced path, and then the path with the least
+            // load.
             (is_down, is_fallback, requests_on_nic + requests_to_address)
         })?;
 
