@@ -27,12 +27,12 @@ use ossc_http::{PeerRequest, Sink};
 /// How often to check whether to ask a second peer. A peer that holds the block answers within a few milliseconds.
 const HEDGE_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Transfer rate that is always too low, in bytes per second. With all slots for peers in use, it corresponds to a
-/// network of 2 Mbit/s.
+/// Lowest acceptable rate of one transfer, in bytes per second. If all of a node's concurrent transfers from peers
+/// ran at this rate, they would add up to only 2 Mbit/s.
 const MIN_RATE: u64 = 16 << 10;
 
-/// Age from which a transfer may be abandoned for a better source, and the interval at which that is checked. A
-/// younger transfer ends soon enough.
+/// Interval at which a running transfer is checked, to see whether a better source should replace it. A transfer that
+/// ends before the first check is never abandoned for that reason.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Fetch of one block from peers.
@@ -42,8 +42,9 @@ pub struct BlockFetch {
     /// Where the current body comes from.
     sender: Option<BodySender>,
     /// Number of requests for the block so far.
-    asked: u32,
-    /// Dropping this lease ends the fetch. It is `None` once the caller has taken the lease to read the origin.
+    request_count: u32,
+    /// Keeps the block registered as in flight, so dropping the lease ends the fetch. It is `None` once the caller
+    /// has taken the lease over, to read the block from the origin.
     origin_lease: Option<OriginLease>,
 }
 
@@ -62,7 +63,7 @@ pub enum FetchSource {
     Origin(OriginLease),
 }
 
-/// A guard for blocks that count as in flight to this node until the guard is dropped.
+/// A guard that keeps blocks registered as in flight to this node, until the guard is dropped.
 pub struct OriginLease {
     inner: Arc<PeerContext>,
     file: FileId,
@@ -75,24 +76,26 @@ pub struct BlockBody {
     crc64: u64,
     expected_hash: Option<blake3::Hash>,
     min_rate_check: MinRateCheck,
+    /// The request's entry in the audit log, if that log is enabled.
     audited: Option<PeerRequest>,
 }
 
 /// Enforces a minimum transfer rate for a body.
 ///
-/// Without this check, a peer that trickles bytes would block a reader forever. The limit is a timeout for the whole
-/// block, which is learned from earlier blocks. In contrast, `ossc-origin` checks the rate in windows of waiting
-/// time.
+/// Without this check, a peer that trickles bytes would block a reader forever. The check is a timeout for the whole
+/// block, and that timeout is derived from the durations of earlier blocks. Reads from the origin use another method:
+/// `ossc-origin` checks their rate again and again, over periods of waiting for data.
 struct MinRateCheck {
     inner: Arc<PeerContext>,
     sender: NodeIndex,
     began: Instant,
     /// Bytes that were passed on to the caller.
     consumed: u64,
-    /// Bytes that were already added to `arrived`, which is the sender's total.
+    /// Bytes of this body that were already added to `arrived`.
     counted: AtomicU64,
+    /// Total bytes received from the sender, over all transfers. The detection of slow senders reads this counter.
     arrived: Arc<AtomicU64>,
-    /// Result of `PeerScheduler::max_transfer_time`.
+    /// The longest time that the block may take, and whether that time is based on measurements.
     max_transfer_time: (Duration, bool),
 }
 
@@ -113,6 +116,8 @@ impl MinRateCheck {
 
         let (max_time, is_measured) = self.max_transfer_time;
         let is_below_min_rate = bytes < MIN_RATE * took.as_secs();
+        // Before any block has been measured, `max_time` is only a guess, so a transfer must also be very slow to
+        // fail.
         let is_overdue = took > max_time && (is_measured || is_below_min_rate);
         if is_overdue || (took > RECHECK_INTERVAL && self.is_sender_avoided()) {
             return Some(BodyError::TooSlow { bytes, seconds: took.as_secs() });
@@ -234,7 +239,7 @@ impl Peers {
             inner: Arc::clone(&self.inner),
             lookup,
             sender: None,
-            asked: 0,
+            request_count: 0,
             origin_lease: Some(origin_lease),
         }
     }
@@ -246,6 +251,7 @@ impl Peers {
         let now = Instant::now();
         for block in blocks.clone().map(BlockIndex) {
             scheduler.on_read_without_peers((file, block), now);
+            // All blocks arrive through one request, so only the first block counts as a read.
             if block.0 == blocks.start {
                 scheduler.start_origin_read((file, block), now);
             } else {
@@ -274,14 +280,14 @@ impl BlockFetch {
                 }
                 NextStep::Wait(pause) => tokio::time::sleep(pause).await,
                 NextStep::Ask { node, role, hop } => {
-                    self.asked += 1;
+                    self.request_count += 1;
                     let attempt = BlockAttempt {
                         at: self.lookup.at(),
                         node,
                         role,
                         hop,
                         urgent: self.lookup.is_urgent(),
-                        number: self.asked,
+                        number: self.request_count,
                     };
                     if let Some(body) = self.request_with_hedge(attempt).await {
                         return FetchSource::Body(Box::new(body));
@@ -322,8 +328,8 @@ impl BlockFetch {
                         continue;
                     }
 
-                    // There is no second node if no reader waits, or if no other node has the block. Both may change,
-                    // so this is checked again at the next interval.
+                    // `hedge` returns no node if no reader waits, or if no other node has the block. Both conditions
+                    // may change, so they are checked again at the next interval.
                     let second = self.inner.scheduler().hedge(&mut self.lookup, Instant::now());
                     if let Some(node) = second {
                         let attempt = self.hedged_attempt(first, node);
@@ -338,8 +344,8 @@ impl BlockFetch {
 
     /// Counts and returns a second request for the block of `first`.
     fn hedged_attempt(&mut self, first: BlockAttempt, node: NodeIndex) -> BlockAttempt {
-        self.asked += 1;
-        BlockAttempt { node, role: Role::Holder, hop: 0, urgent: true, number: self.asked, ..first }
+        self.request_count += 1;
+        BlockAttempt { node, role: Role::Holder, hop: 0, urgent: true, number: self.request_count, ..first }
     }
 
     /// Records that the answers of these nodes are no longer needed.
@@ -349,6 +355,7 @@ impl BlockFetch {
         }
     }
 
+    /// Whether the peers have taken so long that the block is now read from the origin instead.
     fn is_overdue(&self) -> bool {
         self.inner.scheduler().fall_back_if_overdue(&self.lookup, Instant::now())
     }
@@ -544,6 +551,8 @@ impl BlockBody {
     /// If the connection breaks, or nothing or far too little arrives for a while. The error is final.
     pub async fn fill(&mut self, max: usize) -> Result<(), BodyError> {
         let check = &self.min_rate_check;
+        // If the callback ends the wait, `fill` reports a plain timeout. So ask the check again, for the precise
+        // error.
         let filled = self.body.fill(max, |buffered| check.too_slow_error(buffered).is_none()).await;
         filled
             .map_err(|error| check.too_slow_error(self.body.received().len()).unwrap_or_else(|| error.into()))
@@ -572,8 +581,9 @@ impl BlockBody {
         let received = self.body.receive_into(sink, max).await;
         let count = received
             .map_err(|error| self.min_rate_check.too_slow_error(0).unwrap_or_else(|| error.into()))?;
-        self.record(count);
+        self.record_consumed(count);
 
+        // No bytes are buffered here, hence the 0. A call that delivered all `max` bytes never fails as too slow.
         match self.min_rate_check.too_slow_error(0) {
             Some(error) if count < max => Err(error),
             _ => Ok(count),
@@ -585,13 +595,14 @@ impl BlockBody {
     /// # Errors
     /// If the connection breaks or nothing arrives for a while. The error is final.
     pub async fn next(&mut self, max: usize) -> Result<Option<&[u8]>, BodyError> {
+        // The callback always allows the wait to continue, so the minimum rate is not enforced here.
         self.body.fill(max, |_| true).await?;
-        self.record(self.body.received().len().min(max));
+        self.record_consumed(self.body.received().len().min(max));
         Ok(self.body.lend(max))
     }
 
     /// Records bytes that were passed on.
-    fn record(&mut self, count: usize) {
+    fn record_consumed(&mut self, count: usize) {
         self.min_rate_check.consumed += count as u64;
         self.min_rate_check.count(0);
         if let Some(audited) = &mut self.audited {

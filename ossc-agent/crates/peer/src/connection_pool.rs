@@ -26,22 +26,24 @@ mod paths;
 #[cfg(test)]
 mod tests;
 
-/// Timeout of a TCP connect. This timeout detects dead nodes, so it determines how much time a dead node costs.
+/// Timeout of a TCP connect. A request to a dead node is delayed by this long before another node is asked.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Connect timeout for a peer that sent data recently. It is longer because on a saturated link the first packet may
 /// be lost, and is retransmitted only after a second (RFC 6298 section 2.1).
 const ALIVE_CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
-/// How long a peer's data counts as recent. This is the time of twelve polls for the peer's blocks.
+/// How long a peer counts as alive after data has arrived from it. A peer is polled twelve times in this period.
 const ALIVE_WINDOW: Duration = Duration::from_secs(3);
 /// Timeout of a TLS handshake, which may queue behind other handshakes on a busy node.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for the head of a reply. It is added to the time for which the peer may delay its answer.
+/// Timeout for the head of a reply. A request may allow the peer to delay its answer ([`OutgoingRequest::wait`]), and
+/// that delay is added to this timeout.
 ///
 /// Any data from the peer restarts the timeout, because on a full link a reply may queue behind many other replies.
 const RESPONSE_HEAD_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Timeout for the next byte of a body. Any data from the peer restarts the timeout.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest wait for a head or for the next byte of a body while other data arrives from the peer.
+/// Upper bound of the wait for a head or for the next byte of a body. It applies even if other data from the peer
+/// keeps restarting the timeouts above.
 const MAX_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Size of the pieces in which a small body is received.
 const SMALL_PIECE: usize = 256 << 10;
@@ -138,13 +140,14 @@ impl ConnectionPool {
                 Ok(reply) => {
                     let (reply, body) =
                         self.verify_response(lease, connection, reply, signature.as_deref())?;
+                    // Only the answer to a poll names the node, and it also lists the node's addresses.
                     if reply.node.is_some() {
                         self.paths.set_addresses(request.to, reply.nics.clone());
                     }
                     return Ok((reply, body));
                 }
-                // The peer has closed this idle connection, and may have closed the others too. Retry with the next
-                // connection.
+                // A reused connection fails if the peer closed it while it was idle. That says nothing about the
+                // path, so retry with the next idle connection, or with a new connection.
                 Err(error) if was_idle && error.kind() != io::ErrorKind::TimedOut => {}
                 Err(error) => {
                     lease.on_failure();
@@ -217,8 +220,8 @@ impl ConnectionPool {
 
     async fn connect(&self, member: SocketAddr, lease: &PathLease) -> io::Result<PeerConnection> {
         let last_heard = Arc::clone(lock(&self.last_heard).entry(member).or_default());
-        // Use the longer timeout only for the address by which the member is known. A firewall may drop the packets
-        // to its other addresses.
+        // Use the longer timeout only for the address at which the member is polled. A firewall may drop the packets
+        // to the member's other addresses, and a longer wait would then be wasted.
         let is_alive = lease.path.to == member && last_heard.is_within(ALIVE_WINDOW);
         let timeout = if is_alive { ALIVE_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
 
@@ -324,8 +327,8 @@ pub(super) struct ResponseBody {
 impl ResponseBody {
     /// Waits until [`Self::lend`] can return `max` bytes at once. May be cancelled and called again.
     ///
-    /// `may_go_on` is called with the number of bytes received so far. If it returns false, the wait times out.
-    pub(super) async fn fill(&mut self, max: usize, may_go_on: impl Fn(usize) -> bool) -> io::Result<()> {
+    /// `may_continue` is called with the number of bytes received so far. If it returns false, the wait times out.
+    pub(super) async fn fill(&mut self, max: usize, may_continue: impl Fn(usize) -> bool) -> io::Result<()> {
         loop {
             let wanted = self.pieces.missing(max, self.remaining);
             if wanted == 0 {
@@ -342,7 +345,7 @@ impl ResponseBody {
             self.add_to_hash(count)?;
             self.release_if_received();
 
-            if count < wanted && !may_go_on(self.pieces.received().len()) {
+            if count < wanted && !may_continue(self.pieces.received().len()) {
                 return Err(io::ErrorKind::TimedOut.into());
             }
         }
@@ -440,7 +443,7 @@ impl ResponseBody {
 
         let mut idle = lock(&self.pool.idle);
         let connections = idle.entry(self.lease.path).or_default();
-        // Keep as many connections as are used concurrently.
+        // Keep only as many idle connections as this node has concurrent requests to one peer.
         if connections.len() < crate::cluster_state::per_peer() as usize {
             connections.push(connection);
         }

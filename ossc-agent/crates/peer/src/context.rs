@@ -53,13 +53,14 @@ pub(super) struct PeerContext {
     pub(super) scheduler: Mutex<PeerScheduler>,
     /// Address of each node.
     pub(super) addresses: Mutex<HashMap<Name, SocketAddr>>,
-    /// Provenance of each block that came from a peer.
+    /// For each block that came from a peer, which node read it from the origin, and which node sent it.
     pub(super) provenance: Mutex<HashMap<BlockId, BlockProvenance>>,
     /// For each file with a wrong checksum, the blocks that may be wrong. They are chosen only once for each file.
     pub(super) suspects: Mutex<HashMap<FileId, Vec<SuspectBlock>>>,
     /// Keyed hashes of blocks that were sent, if peers share a key.
     pub(super) hashes: Mutex<HashMap<BlockId, String>>,
-    /// Set once each seed has been polled, including each alternate port that replaces a seed's port.
+    /// Set once the first poll of each seed has a result. If a seed's port is not used by this job, the polls of its
+    /// alternate ports must have a result too.
     pub(super) seeds_polled: OnceLock<()>,
     /// Set once all members answered, or discovery timed out.
     pub(super) discovered: OnceLock<()>,
@@ -98,7 +99,7 @@ impl PeerContext {
 
     /// Measures what this node reads from the origin, until the runtime shuts down.
     pub(super) async fn measure_origin(self: Arc<Self>) {
-        let mut has_fallen_back = false;
+        let mut has_warned_of_fallback = false;
         loop {
             tokio::time::sleep(MEASURE_INTERVAL).await;
 
@@ -114,8 +115,8 @@ impl PeerContext {
                 let missing = if is_loading { self.store.missing_bytes() } else { 0 };
                 scheduler.measure_senders(bytes, missing, lock(&self.run_delay).mean(), now);
 
-                if scheduler.fallback.is_active() && !has_fallen_back {
-                    has_fallen_back = true;
+                if scheduler.fallback.is_active() && !has_warned_of_fallback {
+                    has_warned_of_fallback = true;
                     // This is a warning because `ossc-agent run` hides lower levels, and traffic from the store may
                     // cost money.
                     tracing::warn!(
@@ -139,8 +140,9 @@ impl PeerContext {
     pub(super) fn why_nothing_was_shared(&self) -> Option<String> {
         let scheduler = self.scheduler();
         let PeerStats { bytes, requests } = scheduler.stats;
-        // Require a whole block as evidence. A small file such as config.json arrives even over a network path that
-        // loses full-size packets.
+        // Sharing counts as working only if peers sent at least a block's worth of bytes, or as much as the origin
+        // did. Less is no evidence: a small file such as config.json arrives even over a network path that loses
+        // full-size packets.
         let min_received = BlockSize::MIN_ALLOWED.bytes().min(self.origin_bytes.load(Ordering::Relaxed));
 
         if bytes.received >= min_received || self.refusals.was_refused() {
@@ -276,6 +278,7 @@ impl PeerContext {
             headers.push(nics);
         }
 
+        // A peer that has just started may not know the other nodes yet, so name some of them.
         if !self.scheduler().nodes.is_settled(to, Instant::now()) {
             let mut members = lock(&self.members).clone();
             members.extend(lock(&self.callers).iter());
@@ -303,6 +306,7 @@ impl PeerContext {
         Some(lines.collect::<String>().into_bytes())
     }
 
+    /// Tells the fetcher that there may be a block to fetch now.
     pub(super) fn wake(&self) {
         let provider = lock(&self.block_provider).clone();
         if let Some(provider) = provider {

@@ -31,9 +31,9 @@ const BIND_INTERVAL: Duration = Duration::from_millis(10);
 const ALTERNATE_PORT_COUNT: u16 = 4;
 /// How far an alternate port can be above the job's port.
 const MAX_PORT_OFFSET: u16 = 64;
-/// Addresses that only a default route covers, because they are reserved for documentation (RFC 5737, RFC 3849). They
-/// are used only to look up a route, and no packet is sent to them.
-const DISTANT: [IpAddr; 2] =
+/// Addresses for looking up the default route. They are reserved for documentation (RFC 5737, RFC 3849), so no more
+/// specific route covers them. No packet is sent to them.
+const DEFAULT_ROUTE_TARGETS: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
 
 /// The sockets on which a node serves its peers.
@@ -54,6 +54,8 @@ pub(super) fn alternate_ports(config: &Config) -> Result<Vec<u16>, Error> {
         _ => return Ok(Vec::new()),
     };
 
+    // All nodes of a job compute the same hash. Its first byte selects where the consecutive ports begin, within the
+    // range above the usual port.
     let cluster_hash = key.body_hasher().update(config.cluster.as_str().as_bytes()).finalize();
     let [first_byte, ..] = *cluster_hash.as_bytes();
     let offsets =
@@ -61,13 +63,13 @@ pub(super) fn alternate_ports(config: &Config) -> Result<Vec<u16>, Error> {
     Ok(offsets.filter_map(|offset| config.listen.port().checked_add(offset)).collect())
 }
 
-/// Opens the sockets. Waits for at most `patience` while the port is in use.
-pub(super) fn open(config: &Config, patience: Duration) -> Result<Listeners, Error> {
+/// Opens the sockets. Waits for at most `max_wait` while the port is in use.
+pub(super) fn open(config: &Config, max_wait: Duration) -> Result<Listeners, Error> {
     let alternate_ports = alternate_ports(config)?;
     let Addresses { listen: address, reachable } = choose_addresses(config);
 
     let open = || {
-        let listener = match bind(address, patience) {
+        let listener = match bind(address, max_wait) {
             Err(error) if config.is_automatic && error.kind() == ErrorKind::AddrInUse => {
                 // The last fallback is port 0, for which the kernel picks a free port. A node on such a port is
                 // discovered through the nodes on the other ports.
@@ -110,6 +112,7 @@ fn choose_addresses(config: &Config) -> Addresses {
     let source = route.map(|(source, _)| source).filter(|source| !source.is_loopback());
     let reachable = source.or_else(default_address).unwrap_or(Ipv4Addr::LOCALHOST.into());
 
+    // A route to one of this machine's own addresses has that same address as its source.
     let is_seed_remote = route.is_some_and(|(source, seed)| source != seed);
     match source {
         Some(source) if is_seed_remote && config.advertise.is_none() => listen.set_ip(source),
@@ -153,7 +156,8 @@ fn open_on_nics(
         return Ok((Vec::new(), Vec::new()));
     }
 
-    // Set this only after bind(2), so that a second node still finds the port in use.
+    // `SO_REUSEPORT` lets the sockets on the NICs share the port with `main`. It is set only after `main` was bound,
+    // so that a second node on this host still finds the port in use.
     SockRef::from(main).set_reuse_port(true)?;
 
     let mut sockets = Vec::new();
@@ -169,7 +173,9 @@ fn open_on_nics(
     Ok((sockets, addresses))
 }
 
-/// Listens at `address` on this NIC. If the NIC is given by name, it may have no routing rule, so the socket is also
+/// Listens at `address` on this NIC.
+///
+/// A NIC that is given by name may have no routing rule that sends replies out through it. So the socket is also
 /// bound to the device (socket(7)).
 fn bind_to_nic(nic: &Nic, address: SocketAddr) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), None)?;
@@ -184,8 +190,8 @@ fn bind_to_nic(nic: &Nic, address: SocketAddr) -> io::Result<TcpListener> {
     Ok(socket.into())
 }
 
-fn bind(address: SocketAddr, patience: Duration) -> io::Result<TcpListener> {
-    let deadline = Instant::now() + patience;
+fn bind(address: SocketAddr, max_wait: Duration) -> io::Result<TcpListener> {
+    let deadline = Instant::now() + max_wait;
     loop {
         match TcpListener::bind(address) {
             Err(error) if error.kind() == ErrorKind::AddrInUse && Instant::now() < deadline => {
@@ -232,5 +238,5 @@ fn is_routable(address: &IpAddr) -> bool {
 /// The source address of the default route, or else the first address of a NIC.
 fn default_address() -> Option<IpAddr> {
     let nic_addresses = interfaces::addresses().into_iter().map(|(_, address)| address);
-    DISTANT.into_iter().filter_map(source_towards).chain(nic_addresses).find(is_routable)
+    DEFAULT_ROUTE_TARGETS.into_iter().filter_map(source_towards).chain(nic_addresses).find(is_routable)
 }

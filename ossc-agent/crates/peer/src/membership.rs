@@ -25,7 +25,7 @@ use super::request::{MAX_POLLS_PER_ROUND, POLL_INTERVAL};
 use super::{PeerContext, protocol};
 use ossc_base::{error_chain, lock};
 
-/// Time without an answer after which a member counts as gone, provided that [`MAX_FAILURES`] is reached too.
+/// A member counts as gone if it has not answered for this long, and [`MAX_FAILURES`] polls in a row have failed.
 const GONE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Number of consecutive failed polls after which a member may count as gone. One failure is not enough, because a
 /// busy node may answer late.
@@ -39,23 +39,29 @@ const BUSY_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// together are only a few milliseconds apart.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Minimum wait at startup if members are found by gossip, so that nodes that start at the same time find each other.
-/// A list of seeds that names this node among others is usually complete, and needs no such wait.
+///
+/// The wait is skipped if the seeds are this node and at least one other node. Such a list usually names all nodes.
 const MIN_GOSSIP_DISCOVERY: Duration = Duration::from_millis(500);
-/// Time after which an unanswered poll stops block requests to the member, because these requests would stall too.
+/// If a poll stays unanswered for this long, the member gets no more block requests, because they would stall too.
 /// This does not apply while other data arrives from the member.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a member may take to send its bitmaps.
+/// How long a member may take to answer a poll with the list of its blocks.
 const POLL_TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum number of seeds whose alternate ports are polled (see `listener`). Finding one node of the job is enough,
-/// because that node names the others.
+/// Maximum number of seeds whose alternate ports are polled.
+///
+/// A node listens on an alternate port if the usual port is taken (see `listener`). Finding one node of the job is
+/// enough, because that node names the others.
 const MAX_SEEDS_WITH_ALTERNATES: usize = 2;
 
 /// The state of the polls of one member.
 #[derive(Debug, Default)]
 struct MemberState {
+    /// When the last poll was sent.
     asked: Option<Instant>,
+    /// When the last answer arrived. It is reset when the member counts as gone.
     heard: Option<Instant>,
     name: Option<super::Name>,
+    /// Whether the address turned out to be that of this process.
     is_me: bool,
     /// Whether a poll is in flight.
     is_polling: bool,
@@ -129,7 +135,7 @@ struct Membership {
 
 /// The addresses that one round considers.
 struct Round {
-    /// The seeds, and the alternate ports of the seeds whose own port is vacant.
+    /// The seeds. If no node of this job listens on a seed's port, that seed's alternate ports are listed too.
     listed: BTreeSet<SocketAddr>,
     /// The members that are polled even if they do not answer.
     expected: BTreeSet<SocketAddr>,
@@ -229,8 +235,8 @@ impl Membership {
         let Some(gossip) = &self.gossip else { return };
         let gossip::Members { known, live } = gossip::members(gossip).await;
 
-        // Greet a seed that gossip does not know yet. The crate chitchat resolves the seeds only once a minute, and
-        // the seed may have started after the other nodes.
+        // Send a gossip message (a greeting) to a seed that gossip does not know yet. The gossip library, chitchat,
+        // resolves the seeds only once a minute, so it misses a seed that started after the other nodes.
         if let Some(seed) = self.pick_unknown_seed(&round.listed, &known)
             && Instant::now() >= self.next_greeting
         {
@@ -245,6 +251,7 @@ impl Membership {
         round.members.extend(known);
         let responsive = self.states.iter().filter(|(_, state)| !state.has_failed());
         round.members.extend(responsive.map(|(member, _)| *member));
+        // Do not poll this node's own address, unless it is a seed.
         round.members.retain(|member| Some(*member) != self.gossip_address || round.listed.contains(member));
     }
 
@@ -262,7 +269,8 @@ impl Membership {
         fastrand::choice(unknown).copied()
     }
 
-    /// Admits the nodes that polled this node or that a peer named, and publishes the advertised addresses.
+    /// Adds the nodes that polled this node, or that a peer named, to the members. Then updates the list of members
+    /// that this node passes on to its peers.
     fn admit_callers(&mut self) {
         let callers = std::mem::take(&mut *lock(&self.inner.callers));
         for caller in callers {
@@ -321,14 +329,17 @@ impl Membership {
         let all_heard = self.states.values().all(|state| !state.is_polled() || state.heard.is_some());
         let waited = self.began.elapsed();
 
-        let is_new = |state: &MemberState| state.heard.is_none() && !state.is_vacant && !state.has_failed();
+        let may_still_answer =
+            |state: &MemberState| state.heard.is_none() && !state.is_vacant && !state.has_failed();
+        // A node that has polled this node, but that is not a member yet.
         let is_unknown =
             |member: &SocketAddr| !self.states.contains_key(member) && Some(*member) != self.gossip_address;
         let expects_answers =
-            self.states.values().any(is_new) || lock(&self.inner.callers).iter().any(is_unknown);
+            self.states.values().any(may_still_answer) || lock(&self.inner.callers).iter().any(is_unknown);
 
-        let is_listed = self.seed_addresses.len() > 1 && self.states.values().any(|state| state.is_me);
-        let knows_all = self.gossip.is_none() || is_listed || waited >= MIN_GOSSIP_DISCOVERY;
+        let seeds_name_all_nodes =
+            self.seed_addresses.len() > 1 && self.states.values().any(|state| state.is_me);
+        let knows_all = self.gossip.is_none() || seeds_name_all_nodes || waited >= MIN_GOSSIP_DISCOVERY;
 
         let waits_for_test_start = !time_until(self.inner.test_hooks.start).is_zero();
         if waits_for_test_start {
@@ -343,6 +354,7 @@ impl Membership {
 
 /// Whether a poll reached the host, but no node of this job listens on the port.
 pub(super) fn is_vacant(error: &std::io::Error) -> bool {
+    // Only these errors mean that the host was not reached.
     !matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable)
 }
 
@@ -406,6 +418,7 @@ fn poll_members(
     fastrand::shuffle(&mut due);
     due.sort_by_key(|(_, state)| state.asked);
     let new_members = due.iter().filter(|(_, state)| state.asked.is_none()).count();
+    // New members sort first, and are all polled, even if they exceed the limit of a round.
     due.truncate(new_members.max(MAX_POLLS_PER_ROUND));
 
     for (&member, state) in due {

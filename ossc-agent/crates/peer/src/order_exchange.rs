@@ -17,10 +17,11 @@ use super::{PeerContext, Peers};
 use ossc_base::lock;
 
 /// Request line.
-const LINE: &str = "GET /v1/order";
+const REQUEST_LINE: &str = "GET /v1/order";
 /// How often to check for peers that were not asked yet.
 const INTERVAL: Duration = Duration::from_millis(250);
-/// Number of rounds after which this node stops asking. By then, an order would help little.
+/// Number of checks for new peers after which this node stops asking. That takes at least 10 s, and an order that
+/// arrives later would help little.
 const ROUNDS: u32 = 40;
 /// How long a peer may take to read its orders from the disk.
 const WAIT: Duration = Duration::from_secs(1);
@@ -54,7 +55,7 @@ async fn ask_peers(inner: Arc<PeerContext>, exchange: Arc<dyn OrderExchange>) {
                 continue;
             }
 
-            match inner.pool.exchange(OutgoingRequest::get(peer, LINE, WAIT)).await {
+            match inner.pool.exchange(OutgoingRequest::get(peer, REQUEST_LINE, WAIT)).await {
                 Ok((ResponseHead { status: 200, .. }, text)) => {
                     let exchange = Arc::clone(&exchange);
                     let is_useful = spawn_blocking(move || exchange.add_order(&text)).await.unwrap_or(false);

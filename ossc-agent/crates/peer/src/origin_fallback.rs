@@ -1,11 +1,12 @@
-//! Decides whether a node also reads blocks from the store that its peers already have.
+//! Decides whether a node also uses the store for blocks that peers could send.
 //!
 //! A node that waits for peers cannot see whether the peers are the bottleneck, or its own link or disk is. The node
 //! therefore runs a *trial*: it reads a small part of the model from the store while it also reads from the peers. It
 //! keeps using the store for as long as that raises the throughput and the store delivers more than the peers. Both
 //! sources together are never slower than the store alone.
 //!
-//! A *late* node is a node that starts after its peers have loaded the model.
+//! A *late* node is a node that starts after its peers have loaded the model. Names in the code call the store the
+//! *origin*.
 //!
 //! This module does no I/O, and is part of [`PeerScheduler`](super::scheduler::PeerScheduler).
 
@@ -28,19 +29,24 @@ const TRIAL_TIME: Duration = Duration::from_secs(3);
 const TRIAL_INTERVAL: Duration = Duration::from_secs(120);
 /// Replaces [`TRIAL_INTERVAL`] if the store sent nothing during the trial.
 const TRIAL_INTERVAL_AFTER_SILENCE: Duration = Duration::from_secs(15);
-/// The trials of all loading nodes together read one in this many of the missing bytes.
+/// Divisor of the missing bytes that gives the budget for trials. The trials of all loading nodes together read 1/40
+/// of the missing bytes.
 const TRIAL_RATIO: u64 = 40;
 /// Smallest ratio of two throughputs that counts as a gain. A ratio below this value is noise.
 const MIN_GAIN: f64 = 1.1;
 /// Share of the time that a node may wait for a CPU. From this share on, the node is its own bottleneck.
 const MAX_RUN_DELAY: f64 = 0.5;
-/// Noise in a ratio of two throughputs when the wait for a CPU reaches [`MAX_RUN_DELAY`]. The noise grows with the
-/// square of the wait.
-const MAX_NOISE: f64 = 8.0;
+/// Largest amount that is added to [`MIN_GAIN`] on a node whose CPUs are busy.
+///
+/// Waiting for a CPU makes the measurements noisy, so a busy node demands a larger gain. The added amount grows with
+/// the square of the wait: it is 2 at half of [`MAX_RUN_DELAY`], and 8 from `MAX_RUN_DELAY` on.
+const MAX_EXTRA_GAIN: f64 = 8.0;
 /// Peers count as slowed down when their throughput falls below this share of its earlier value.
 const SLOWDOWN: f64 = 0.75;
 /// Factor by which the time between two rechecks grows. A recheck measures the peers without the store.
 const RECHECK_BACKOFF: f64 = 8.0;
+/// A threshold that every throughput is below. With it, a trial starts however fast the peers are.
+const ANY_RATE: f64 = f64::INFINITY;
 
 /// State of the node at one moment.
 #[derive(Debug, Clone, Copy)]
@@ -85,18 +91,20 @@ impl Rates {
         self.origin + self.peers
     }
 
-    /// The smallest ratio to another throughput that is more than noise.
+    /// The factor by which a throughput must exceed these rates so that the difference is more than noise.
     fn min_gain(self) -> f64 {
-        MIN_GAIN + MAX_NOISE * (self.run_delay / MAX_RUN_DELAY).min(1.0).powi(2)
+        MIN_GAIN + MAX_EXTRA_GAIN * (self.run_delay / MAX_RUN_DELAY).min(1.0).powi(2)
     }
 
-    /// The ratio of the store's rate to the rate at which the peers would let this node load.
+    /// How many times as fast the store is as a load with the help of the peers.
     ///
-    /// That rate is higher than `peers` while several nodes are loading, because this node then also reads its own
-    /// share of the blocks from the store.
-    fn lead(self, loading_nodes: u64) -> f64 {
+    /// A load with the help of the peers is faster than `self.peers` while several nodes are loading, because this
+    /// node also reads its own share of the blocks from the store. With 4 loading nodes, the peers send 3/4 of the
+    /// blocks, so the load runs at `self.peers * 4 / 3`. The result is `self.origin` divided by that rate.
+    fn origin_speedup(self, loading_nodes: u64) -> f64 {
         let other_nodes = loading_nodes.saturating_sub(1).max(1);
-        self.origin / self.peers * other_nodes as f64 / loading_nodes as f64
+        let origin_to_peers = self.origin / self.peers;
+        origin_to_peers * other_nodes as f64 / loading_nodes as f64
     }
 }
 
@@ -124,8 +132,11 @@ pub(super) struct OriginFallback {
     /// Blocks that are read from the store, although peers hold them.
     blocks: HashSet<BlockId>,
     block_bytes: u64,
-    /// Number of seconds that the peers' bytes must have saved before a recheck is done. A recheck itself costs time.
-    recheck_price: f64,
+    /// Threshold for the next recheck, in seconds.
+    ///
+    /// Every byte that the peers deliver shortens the load. A recheck slows the load down, so a routine recheck is
+    /// due only when the peers have shortened the load by more than this time.
+    recheck_threshold: f64,
 }
 
 impl OriginFallback {
@@ -135,7 +146,7 @@ impl OriginFallback {
             samples: VecDeque::new(),
             blocks: HashSet::new(),
             block_bytes,
-            recheck_price: SHORT_WINDOW.as_secs_f64(),
+            recheck_threshold: SHORT_WINDOW.as_secs_f64(),
         }
     }
 
@@ -149,7 +160,8 @@ impl OriginFallback {
         matches!(self.phase, Phase::Active { .. } | Phase::Trial { .. })
     }
 
-    /// Whether the reads in flight may go on. Otherwise the peers take their blocks back.
+    /// Whether the fallback's reads from the store may continue. If not, the node abandons these reads, and requests
+    /// their blocks from the peers.
     pub(super) fn keeps_reads(&self, now: Instant) -> bool {
         self.is_reading() || matches!(self.phase, Phase::Recheck { at, .. } if now < at + TRIAL_TIME)
     }
@@ -160,19 +172,19 @@ impl OriginFallback {
     }
 
     /// Assigns a block of this length to the store, until [`Self::remove`].
-    pub(super) fn insert(&mut self, at: BlockId, bytes: u64) {
+    pub(super) fn insert(&mut self, block: BlockId, bytes: u64) {
         if let Phase::Trial { budget, .. } = &mut self.phase {
             *budget = budget.saturating_sub(bytes);
         }
-        self.blocks.insert(at);
+        self.blocks.insert(block);
     }
 
-    pub(super) fn contains(&self, at: BlockId) -> bool {
-        self.blocks.contains(&at)
+    pub(super) fn contains(&self, block: BlockId) -> bool {
+        self.blocks.contains(&block)
     }
 
-    pub(super) fn remove(&mut self, at: BlockId) {
-        self.blocks.remove(&at);
+    pub(super) fn remove(&mut self, block: BlockId) {
+        self.blocks.remove(&block);
     }
 
     /// Whether the node's own CPUs are the bottleneck while it waits for peers.
@@ -182,20 +194,25 @@ impl OriginFallback {
 
     /// Records a sample. Must be called every [`super::origin_limit::MEASURE_INTERVAL`].
     pub(super) fn measure(&mut self, sample: Sample) {
-        let is_unusable = match self.phase {
+        let restarts_measurement = match self.phase {
+            // The peers' speed shows only while this node waits for a block that a peer has.
             Phase::Untried | Phase::Rejected { .. } => !sample.waits_for_holder,
             // The wait for the first response says nothing about the throughput.
             Phase::Trial { began, .. } => sample.origin_bytes == began.origin_bytes,
+            // A recheck measures the peers alone, so the fallback's reads from the store must end first.
             Phase::Recheck { .. } => !self.blocks.is_empty(),
             Phase::Active { .. } => false,
         };
 
-        if is_unusable {
+        if restarts_measurement {
             self.samples.clear();
         }
-        if !is_unusable || self.is_reading() {
+        // During a trial, the last sample before the store's first byte is kept as the start of the measurement.
+        let keeps_sample = !restarts_measurement || self.is_reading();
+        if keeps_sample {
             self.samples.push_front(sample);
         }
+        // Keep only as many samples as are needed to cover the longest window.
         if let Some(oldest) = self.samples.iter().position(|old| sample.at >= old.at + LONG_WINDOW) {
             self.samples.truncate(oldest + 1);
         }
@@ -207,7 +224,7 @@ impl OriginFallback {
                 "changed how this node reads from the store alongside its peers"
             );
             if matches!(phase, Phase::Recheck { .. }) {
-                self.recheck_price *= RECHECK_BACKOFF;
+                self.recheck_threshold *= RECHECK_BACKOFF;
             }
             self.phase = phase;
             self.samples.truncate(1);
@@ -217,13 +234,13 @@ impl OriginFallback {
     fn next_phase(&self, now: Sample) -> Option<Phase> {
         match self.phase {
             Phase::Untried => match now.origin_peak {
-                Some(peak) => self.trial_below(peak * SLOWDOWN, LONG_WINDOW, now),
+                Some(peak) => self.trial_if_slower_than(peak * SLOWDOWN, LONG_WINDOW, now),
                 // Measure longer before a trial in a small load, because even one block is a large part of such a
                 // load.
                 None if now.missing_bytes < TRIAL_RATIO * self.block_bytes => {
-                    self.trial_below(f64::INFINITY, LONG_WINDOW, now)
+                    self.trial_if_slower_than(ANY_RATE, LONG_WINDOW, now)
                 }
-                None => self.trial_below(f64::INFINITY, SHORT_WINDOW, now),
+                None => self.trial_if_slower_than(ANY_RATE, SHORT_WINDOW, now),
             },
             Phase::Trial { began, baseline, budget, gain } => {
                 // A fast store uses up the budget before a window is complete, so the trial is then judged as a
@@ -235,7 +252,7 @@ impl OriginFallback {
                 };
                 if let Some(rates) = self.rates(SHORT_WINDOW).or(whole_trial)
                     && rates.total() > baseline * gain
-                    && rates.lead(now.loading_nodes) > gain
+                    && rates.origin_speedup(now.loading_nodes) > gain
                 {
                     return Some(Phase::Active { began: now, baseline });
                 }
@@ -248,37 +265,45 @@ impl OriginFallback {
 
                 let store_was_silent = now.origin_bytes == began.origin_bytes;
                 let pause = if store_was_silent { TRIAL_INTERVAL_AFTER_SILENCE } else { TRIAL_INTERVAL };
-                // The baseline may include the time before a slowdown. Lower it, because the same slowdown would
-                // otherwise start another trial.
+                // In the phase `Rejected`, a new trial starts early if the throughput falls well below the baseline.
+                // The baseline may date from before a slowdown of the peers, and that same slowdown would then start
+                // trial after trial. So lower the baseline to the throughput that this trial measured.
                 let baseline = baseline.min(Rates::between(&began, &now).total());
                 Some(Phase::Rejected { until: now.at + pause, baseline })
             }
             Phase::Active { began, baseline } => {
                 let recent = self.rates(2 * SHORT_WINDOW)?;
                 let rate = Rates::between(&began, &now).total();
-                let is_useless = recent.lead(now.loading_nodes) < 1.0 || rate < baseline * MIN_GAIN.sqrt();
+                // The square root is about 1.05: a lower bar than the 1.1 or more that the store passed in its trial.
+                let min_useful_rate = baseline * MIN_GAIN.sqrt();
+                let is_useless = recent.origin_speedup(now.loading_nodes) < 1.0 || rate < min_useful_rate;
+                // The time that the bytes from the peers take at the current throughput.
                 let saved_seconds = now.peer_bytes.saturating_sub(began.peer_bytes) as f64 / rate;
 
-                if is_useless || saved_seconds > self.recheck_price {
+                if is_useless || saved_seconds > self.recheck_threshold {
                     Some(Phase::Recheck { at: now.at, rate })
                 } else {
                     None
                 }
             }
             Phase::Recheck { rate, .. } => {
+                // If the peers alone are clearly slower than both sources were together, the store gets a new trial.
+                // Otherwise the store is rejected.
                 let rejected = Phase::Rejected {
                     until: now.at + TRIAL_INTERVAL,
                     baseline: self.baseline(SHORT_WINDOW)?.total(),
                 };
-                self.trial_below(rate / MIN_GAIN, SHORT_WINDOW, now).or(Some(rejected))
+                self.trial_if_slower_than(rate / MIN_GAIN, SHORT_WINDOW, now).or(Some(rejected))
             }
             Phase::Rejected { until, .. } if now.at >= until => Some(Phase::Untried),
-            Phase::Rejected { baseline, .. } => self.trial_below(baseline * SLOWDOWN, LONG_WINDOW, now),
+            Phase::Rejected { baseline, .. } => {
+                self.trial_if_slower_than(baseline * SLOWDOWN, LONG_WINDOW, now)
+            }
         }
     }
 
     /// Returns a trial if the throughput over at least `window` is at most `rate`, and the load is not about to end.
-    fn trial_below(&self, rate: f64, window: Duration, now: Sample) -> Option<Phase> {
+    fn trial_if_slower_than(&self, rate: f64, window: Duration, now: Sample) -> Option<Phase> {
         let rates = self.baseline(window)?;
         let baseline = rates.total();
         let gain = rates.min_gain();
@@ -297,7 +322,9 @@ impl OriginFallback {
     /// The rates over all samples, if the samples cover `window`. Noisy samples must cover a longer time.
     fn baseline(&self, window: Duration) -> Option<Rates> {
         let rates = Rates::between(self.samples.back()?, self.samples.front()?);
-        let required_window = window.mul_f64(rates.min_gain().floor()).min(LONG_WINDOW);
+        // `min_gain` grows with the noise, so it also serves as the factor: 1 on an idle node, up to 9 on a busy node.
+        let noise_factor = rates.min_gain().floor();
+        let required_window = window.mul_f64(noise_factor).min(LONG_WINDOW);
         if self.rates(required_window).is_some() { Some(rates) } else { None }
     }
 

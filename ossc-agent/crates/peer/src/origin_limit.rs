@@ -35,7 +35,7 @@ pub const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Smallest factor by which the throughput must grow to count as a gain. Less growth is noise.
 const MIN_GAIN: f64 = 1.2;
-/// Factor from which a gain in throughput counts at once. A smaller gain counts only if it lasts.
+/// A gain in throughput by at least this factor counts at once. A smaller gain counts only if it lasts.
 ///
 /// The reason is that the nodes measure at different times. When some nodes take throughput from others, the sum of
 /// their reports is briefly too high.
@@ -54,15 +54,18 @@ const BACKOFF_INTERVAL: Duration = Duration::from_secs(1);
 const TRIAL_TIME: Duration = Duration::from_millis(1500);
 /// Time from the end of a trial to the next probe, as a multiple of the duration of a trial.
 const TRIALS_PER_PROBE: u32 = 3;
-/// Range of the ratio of reads in flight to allowed reads within which the nodes count as being at the limit. A
-/// higher ratio means that reads that began under an earlier, higher limit are still in flight.
+/// The nodes count as being at the limit while their reads in flight are 75 % to 150 % of the allowed reads.
+///
+/// More than 150 % means that some reads began under an earlier, higher limit.
 const AT_LIMIT: Range<f64> = 0.75..1.5;
 /// Number of reads that each node is always allowed, so that one block arrives while the next block is requested.
 /// After throttling, each node is guaranteed only one read.
 const MIN_READS: u32 = 2;
 
-/// The factors by which the limit rises after a gain. Both multiply the number of reads that it took to reach the new
-/// throughput.
+/// The factors by which the limit rises after a gain.
+///
+/// Both factors multiply the number of reads that were needed for the new throughput. With 8 reads and [`STEP`], the
+/// trial allows 20 reads, and 14 remain allowed if the trial gains nothing.
 struct Step {
     /// The factor for the limit during the trial.
     trial: f64,
@@ -82,14 +85,14 @@ pub struct OriginLoad {
 /// The limit of a cluster.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct ClusterLimit {
-    /// Number of changes so far.
+    /// Number of changes so far. The limit with the higher number is the newer limit.
     pub serial: u64,
     /// Maximum number of concurrent reads of all nodes together.
     pub reads: u32,
     /// Value to which `reads` returns unless the throughput grows.
     pub fallback: u32,
-    /// The throughput that the nodes must exceed to raise the limit, and the number of reads that it took to reach
-    /// this throughput.
+    /// The load against which gains are measured. The limit rises when the throughput clearly exceeds `base.rate`.
+    /// `base.reads` is the number of reads that were needed for that throughput.
     pub base: OriginLoad,
     /// Whether the origin throttled a node.
     pub was_throttled: bool,
@@ -114,7 +117,7 @@ pub(super) struct OriginLimit {
     /// Highest throughput since the limit took effect.
     peak_rate: f64,
     /// When the throughput rose above the limit's base. It is `None` unless the throughput is still above the base.
-    gaining: Option<Instant>,
+    gaining_since: Option<Instant>,
     /// Number of peers that share the limit.
     peer_count: u32,
     /// The total load of the peers that share the limit.
@@ -130,7 +133,7 @@ impl OriginLimit {
             changed: now,
             backed_off: None,
             peak_rate: 0.0,
-            gaining: None,
+            gaining_since: None,
             peer_count: 0,
             peer_load: OriginLoad::default(),
             share: 1.0,
@@ -141,7 +144,9 @@ impl OriginLimit {
         self.own
     }
 
-    /// Sets the peers that share the limit, each with its weight and its latest report. `weight` is this node's own.
+    /// Sets the peers that share the limit, each with its weight and its latest report.
+    ///
+    /// The limit is divided among the nodes in proportion to their weights. `weight` is the weight of this node.
     pub(super) fn set_peers(
         &mut self,
         weight: f64,
@@ -193,7 +198,8 @@ impl OriginLimit {
         own_share.max(min_reads).min(wanted)
     }
 
-    /// Time that one read takes for `bytes`. Returns `None` while nothing arrives.
+    /// Time that one read takes for `bytes`, at the mean speed of all nodes' reads. Returns `None` while nothing
+    /// arrives.
     pub(super) fn read_time(&self, bytes: u64) -> Option<Duration> {
         let total = self.total();
         Duration::try_from_secs_f64(bytes as f64 * total.reads / total.rate).ok()
@@ -211,6 +217,7 @@ impl OriginLimit {
         let step = if limit.was_throttled { SMALL_STEP } else { STEP };
         let age = now.saturating_duration_since(self.changed);
         let trial_time = self.trial_time();
+        // Until then, the reports may still describe the load under the previous limit.
         if age >= trial_time {
             self.peak_rate = self.peak_rate.max(total.rate);
         }
@@ -218,17 +225,18 @@ impl OriginLimit {
         let is_backing_off = self.backed_off.is_some_and(|at| now < at + trial_time);
         let gain = total.rate / limit.base.rate;
         if gain >= MIN_GAIN && !is_backing_off {
-            self.gaining.get_or_insert(now);
+            self.gaining_since.get_or_insert(now);
         } else {
-            self.gaining = None;
+            self.gaining_since = None;
         }
 
         // Each node may always run its minimum of reads, so the nodes together may be allowed more than
         // `limit.reads`.
         let guaranteed_reads = limit.min_reads() * (self.peer_count + 1);
         let allowed = f64::from(limit.reads.max(guaranteed_reads));
-        if let Some(since) = self.gaining {
-            if gain < SURE_GAIN && now < since + trial_time / 2 {
+        if let Some(since) = self.gaining_since {
+            let may_be_transient = gain < SURE_GAIN && now < since + trial_time / 2;
+            if may_be_transient {
                 return;
             }
 
@@ -264,8 +272,9 @@ impl OriginLimit {
 
         let limit = self.limit_or(wanted);
         let total = self.total();
-        // Some nodes may not have measured their reads yet, so the reported total may be too low. Assume at least the
-        // number of reads from which one trial would have led to the current limit, and at most the limit.
+        // Estimate how many reads were in flight. Some nodes may not have measured their reads yet, so the reported
+        // total may be too low. A trial multiplies the reads by `STEP.trial`, so assume at least the limit divided by
+        // that factor. Assume at most the limit.
         let max_reads = f64::from(limit.reads);
         let reads_before_trial = max_reads / STEP.trial;
         let used = total.reads.max(reads_before_trial).min(max_reads);
@@ -300,6 +309,7 @@ impl OriginLimit {
 
     /// The time that all nodes need to learn of a limit, measure its effect, and report back.
     fn trial_time(&self) -> Duration {
+        // A node polls only some of its peers in each round, so it needs this many rounds to hear from all peers.
         let rounds = self.peer_count.div_ceil(u32::try_from(MAX_POLLS_PER_ROUND).unwrap_or(u32::MAX));
         // The meter's window must cover `MIN_BYTES` for each read, so slow reads make a measurement take longer.
         let measurement_time = self.read_time(MIN_BYTES).unwrap_or_default().min(MAX_WINDOW);
@@ -311,8 +321,9 @@ impl OriginLimit {
     }
 
     fn adopt(&mut self, limit: ClusterLimit, now: Instant) {
-        // A lower limit means that a node was throttled, unless the limit only returns to its fallback value at the
-        // end of a trial. If this node knew no limit before, it cannot compare, and assumes a cut.
+        // Find out whether this limit is a cut because of throttling. A lower limit is such a cut, unless the limit
+        // only returns to its fallback value at the end of a trial. If this node knew no limit before, it cannot
+        // compare, and assumes a cut.
         let is_cut = match self.own.limit {
             Some(previous) => limit.reads < previous.reads && limit.reads != previous.fallback,
             None => true,
@@ -324,7 +335,7 @@ impl OriginLimit {
         self.own.limit = Some(limit);
         self.changed = now;
         self.peak_rate = 0.0;
-        self.gaining = None;
+        self.gaining_since = None;
     }
 }
 
@@ -418,6 +429,7 @@ impl OriginMeter {
             self.0.truncate(oldest + 1);
         }
 
+        // The reads in flight, summed over time: 4 reads for half a second are 2 read-seconds.
         let mut read_seconds = 0.0;
         // Walk from the newest point to the oldest. Each step extends the window back to the point `earlier`, until
         // the window is long enough.

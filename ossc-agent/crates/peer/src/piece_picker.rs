@@ -5,13 +5,15 @@
 //! that is blocked until its bytes arrive. The *fallback* (`origin_fallback`) also reads other blocks from the origin
 //! when the peers are too slow.
 //!
-//! Blocks that readers wait for are handed out as they come. Among all other blocks, the node's own blocks come
-//! first, in order. The node reads them up to a distance ahead of the most advanced peer, which is called the
-//! *look-ahead*. The blocks of other nodes come next, in order. The node requests them up to a distance ahead of its
-//! own first missing block, which is called the *window*.
+//! Blocks that readers wait for are fetched in the order of the requests. Among all other blocks, the node's own
+//! blocks come first, in order. Two distances limit how far ahead a node works. The node reads its own blocks at most
+//! the *look-ahead* beyond the position of the most advanced peer. The blocks of other nodes come next, in order. The
+//! node requests them at most the *window* beyond its own first missing block. A *position* is a byte offset in the
+//! whole load.
 //!
-//! The blocks of other nodes are taken in groups of as many blocks as there are nodes. Every node begins a group at a
-//! different block, so that the nodes do not all ask the same peer for the same block.
+//! The blocks of other nodes are taken in groups, and a group has one block for each node. Every node begins a group
+//! at a different block, so that the nodes do not all ask the same peer for the same block. With three nodes, the
+//! first node requests blocks 0, 1, 2, the second node 1, 2, 0, and the third node 2, 0, 1.
 
 use std::time::Instant;
 
@@ -29,14 +31,15 @@ const WINDOW: u64 = 4 << 30;
 /// The look-ahead and the window are at most 1/32 of the load, because fetching blocks far ahead delays a sequential
 /// reader.
 const MAX_WINDOW_DIVISOR: u64 = 32;
-/// Lower bound, in blocks, of the limit that [`MAX_WINDOW_DIVISOR`] sets.
+/// In a small load, [`MAX_WINDOW_DIVISOR`] never reduces the look-ahead and the window below this many blocks.
 const MIN_WINDOW_BLOCKS: u64 = 32;
 /// The look-ahead and the window cover at least this many blocks for each node.
 const MIN_BLOCKS_PER_NODE: u64 = 4;
-/// The look-ahead and the window are at least this many times the bytes that all nodes read from the origin at a
-/// time. The margin is needed because earlier blocks are still on their way to the peers, and because the nodes own
-/// unequal parts of a window.
-const WINDOWS_PER_FLIGHT: u64 = 4;
+/// Smallest size of the look-ahead and the window, as a multiple of the bytes that all nodes read at a time.
+///
+/// The bytes are those of the reads from the origin. The margin is needed because earlier blocks are still on their
+/// way to the peers, and because the nodes own unequal parts of a window.
+const IN_FLIGHT_MARGIN: u64 = 4;
 /// The look-ahead and the window start at 1/800 of the load.
 ///
 /// All nodes start at once, and the blocks that they read together arrive together. With a larger distance, the first
@@ -47,8 +50,8 @@ const INITIAL_WINDOW_DIVISOR: u64 = 800;
 const MAX_INITIAL_WINDOW: u64 = 1 << 30;
 /// Lower bound of the initial distance, in blocks.
 const MIN_INITIAL_WINDOW_BLOCKS: u64 = 5;
-/// Largest cluster that starts with a wide look-ahead, which covers a few blocks of each node and twice the blocks in
-/// flight.
+/// Largest cluster that starts with a wide look-ahead. A wide look-ahead covers a few blocks of each node, and at
+/// least twice the blocks in flight.
 ///
 /// Without the wide start, a node that owns few blocks within the look-ahead would leave its path to the origin idle.
 /// In a larger cluster, that many blocks would delay the first blocks.
@@ -56,14 +59,15 @@ const MAX_NODES_FOR_WIDE_START: u64 = 16;
 /// Number of blocks by which the initial distance grows with each completed block.
 const WINDOW_GROWTH_PER_BLOCK: u64 = 2;
 
-/// For each step of `slowdown_factor`, a node extends its look-ahead by this many times the normal look-ahead.
+/// Extra look-ahead of a slow node, as a multiple of the normal look-ahead for each step of `slowdown_factor`. With a
+/// factor of 1, the look-ahead is three times the normal look-ahead.
 ///
 /// A slow node must start early, because all other nodes wait for its own blocks, and these blocks share its link
 /// with the blocks that it receives from peers.
 const SLOW_NODE_LOOK_AHEAD: u64 = 2;
 
-/// Number of origin reads for each request to a peer during the fallback. On a saturated link, the origin needs most
-/// of the connections in order to show that it is faster.
+/// While the fallback reads the origin, a node allows one request to a peer for this many origin reads. On a
+/// saturated link, the origin needs most of the connections in order to show that it is faster.
 const FALLBACK_READS_PER_REQUEST: u32 = 4;
 /// Requests to peers that the fallback always allows.
 const MIN_FALLBACK_REQUESTS: u32 = 2;
@@ -79,13 +83,17 @@ struct Limits {
 
 /// Best block to request from a peer so far.
 struct BestBlock {
+    /// The number of the block's group.
     group: u64,
+    /// The block's place in the order in which this node requests the group. A lower turn is better.
     turn: u64,
     at: BlockId,
     source: BlockSource,
 }
 
+/// A request to a peer that is known to have the block.
 const FROM_HOLDER: BlockSource = BlockSource::Peer { is_speculative: false };
+/// A request to the block's owner, although no peer is known to have the block yet.
 const SPECULATIVE: BlockSource = BlockSource::Peer { is_speculative: true };
 
 impl PeerScheduler {
@@ -125,7 +133,7 @@ impl PeerScheduler {
         now: Instant,
     ) -> Option<(BlockId, BlockSource)> {
         let owner_count = self.ownership.owner_count();
-        let own_turn = self.ownership.own_index() % owner_count;
+        let first_place = self.ownership.own_index() % owner_count;
         let has_origin_slot = self.in_flight.origin_count() < self.max_origin_reads();
         let mut looks_for_peer_block = self.has_free_peer_slot()
             && self.nodes.peers().any(|node| node.has_free_slot(self.settings.per_peer));
@@ -165,11 +173,13 @@ impl PeerScheduler {
 
             let block_number = position / self.files.block_bytes(at.0);
             let group = block_number / owner_count;
-            // `turn` is the block's place in its group, counted from the place at which this node begins.
-            let turn = (block_number % owner_count + owner_count - own_turn) % owner_count;
+            let place_in_group = block_number % owner_count;
+            // `turn` counts from the place at which this node begins a group, and wraps around at the group's end.
+            let turn = (place_in_group + owner_count - first_place) % owner_count;
             match &best {
                 // Only a block of the same group could be better, so stop looking for blocks from peers.
                 Some(best) if group != best.group => looks_for_peer_block = false,
+                // This block's turn comes after the best block's turn.
                 Some(best) if turn >= best.turn => {}
                 _ => {
                     if let Some(source) = self.free_peer_source(at, may_speculate, now) {
@@ -181,6 +191,8 @@ impl PeerScheduler {
             }
         }
 
+        // If the fallback may read another block from the origin, that read takes precedence over a request to a
+        // peer.
         if let Some(at) = first_held_by_peer
             && self.try_fall_back(at)
         {
@@ -230,7 +242,7 @@ impl PeerScheduler {
         // Even with a small model, each node needs some blocks of its own to read, and others to request.
         let bytes_in_flight = self.cluster_reads().saturating_mul(block_bytes).min(load_bytes);
         let bytes_for_all_nodes = MIN_BLOCKS_PER_NODE * self.ownership.owner_count() * first_bytes;
-        let min_distance = bytes_for_all_nodes.max(WINDOWS_PER_FLIGHT * bytes_in_flight);
+        let min_distance = bytes_for_all_nodes.max(IN_FLIGHT_MARGIN * bytes_in_flight);
 
         // Both distances start small, and grow with each completed block.
         let initial_distance =
@@ -240,6 +252,8 @@ impl PeerScheduler {
 
         let is_small_cluster = self.ownership.owner_count() <= MAX_NODES_FOR_WIDE_START;
         let wide_start = if is_small_cluster { bytes_for_all_nodes.max(2 * bytes_in_flight) } else { 0 };
+        // In both distances, each bound overrides the bounds before it. `min_distance` wins over `max_distance`, but
+        // early in the load a distance is still limited to what it has grown to.
         let look_ahead = LOOK_AHEAD.min(max_distance).max(min_distance).min(grown_distance.max(wide_start));
         let look_ahead = look_ahead * (1 + SLOW_NODE_LOOK_AHEAD * self.ownership.slowdown_factor());
         let window = WINDOW.min(max_distance).max(min_distance).min(grown_distance);

@@ -67,7 +67,8 @@ pub async fn probe_seeds(config: &Config) -> Result<Vec<SeedProbe>, Error> {
     Ok(probes)
 }
 
-/// The result of a seed, or of the alternate port at which a node of this job answers.
+/// Probes a seed. If no node of this job listens on the seed's port, tries the alternate `ports` too. Returns the
+/// address that answered with its result, or else the seed's own result.
 async fn probe_host(
     pool: &Arc<ConnectionPool>,
     seed: SocketAddr,
@@ -93,7 +94,8 @@ async fn probe_host(
 /// Receives the beginning of a block from the peer. A poll alone does not test the MTU, because a poll fits into one
 /// small packet.
 ///
-/// The block is chosen from the word of the peer's bitmaps that has the most bits set.
+/// The peer announces its blocks as bitmaps of 64-bit words. The block is the first block that the peer has in the
+/// word with the most bits set.
 async fn receive_block(
     pool: &Arc<ConnectionPool>,
     to: SocketAddr,
@@ -102,11 +104,13 @@ async fn receive_block(
     let fullest_word = peer
         .haves
         .iter()
-        .flat_map(|(object, words)| (0..).zip(words).map(move |(index, word)| (*object, index, *word)))
+        .flat_map(|(object, words)| {
+            (0..).zip(words).map(move |(word_index, word)| (*object, word_index, *word))
+        })
         .filter(|(_, _, word)| *word != 0)
         .max_by_key(|(_, _, word)| word.count_ones());
-    let Some((object, index, word)) = fullest_word else { return Ok(()) };
-    let block = BlockIndex(index * u64::BITS + word.trailing_zeros());
+    let Some((object, word_index, word)) = fullest_word else { return Ok(()) };
+    let block = BlockIndex(word_index * u64::BITS + word.trailing_zeros());
 
     let line = protocol::block_line(object, block);
     let hop = 0;

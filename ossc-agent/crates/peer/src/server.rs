@@ -33,14 +33,14 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Size of a chunk, in bytes.
+/// Size of the chunks in which a block is sent, in bytes.
 const CHUNK_BYTES: usize = 256 << 10;
 /// The retry delay that a busy or refusing node asks for.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// Delay after a failed accept, for example if the process is out of descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// Maximum number of connections, before scaling by the CPU count. It allows 4 connections for each node of a cluster
-/// of 500 nodes.
+/// Maximum number of connections from peers, which is then scaled to the number of CPUs. This value allows 4
+/// connections from each node of a cluster of 500 nodes.
 const MAX_CONNECTIONS: u32 = 2048;
 
 /// Accepts connections until the runtime shuts down.
@@ -148,7 +148,8 @@ impl Responder<'_> {
 
         let mut decision = inner.decide(&request);
         if let Decision::WaitForOrigin(file) | Decision::StartOrigin(file) = decision {
-            // Processes on this node come first: the block is fetched after all blocks that they wait for.
+            // Wait for the block, but at most until the peer's deadline. The block is fetched only after all blocks
+            // that processes on this node wait for.
             let ready = inner.await_block(file, request.block);
             decision = match tokio::time::timeout_at(deadline.into(), ready).await {
                 Ok(true) => inner.decide(&request),
@@ -165,11 +166,13 @@ impl Responder<'_> {
             {
                 self.send_block(&request.from, file, request.block, permit).await
             }
+            // `Send` gets here if no upload permit was available.
             Decision::Send(_) | Decision::Busy => self.send_small(503, vec![queue, retry], &[]).await,
             Decision::Redirect(holder) => {
                 self.send_small(307, vec![queue, ("x-ossc-holder", holder.to_string())], &[]).await
             }
             Decision::WaitForOrigin(_) | Decision::StartOrigin(_) | Decision::RetryLater => {
+                // 425 is "Too Early": the block is on its way to this node.
                 self.send_small(425, vec![queue, retry], &[]).await
             }
             Decision::NotHere => self.send_small(404, vec![queue], &[]).await,
@@ -263,8 +266,8 @@ async fn send_range(
                 if buffer.is_empty() {
                     buffer = AlignedBuffer::new(CHUNK_BYTES);
                 }
-                let room = buffer.get_mut(..length).unwrap_or_default();
-                let read = file.read_at(at, room)?;
+                let chunk_buffer = buffer.get_mut(..length).unwrap_or_default();
+                let read = file.read_at(at, chunk_buffer)?;
                 let bytes = buffer.get(..read).unwrap_or_default();
                 with_timeout(PROGRESS_TIMEOUT, stream.write_all(bytes)).await?;
                 read

@@ -15,7 +15,8 @@ use super::cluster_state::NodeIndex;
 use super::request::FALLBACK_TIMEOUT;
 use super::straggler::{MIN_SPEEDUP, RECOVERY_RATIO};
 
-/// How long a slow sender is avoided. The time is long because trying the sender again costs [`FALLBACK_TIMEOUT`].
+/// How long a slow sender is avoided. The time is long because each new attempt with that sender may slow the load
+/// down for [`FALLBACK_TIMEOUT`], which is the duration of a measurement.
 pub(super) const AVOID_TIME: Duration = Duration::from_secs(120);
 
 /// Longest time without any bytes that a measurement tolerates. A longer silence means that this node or a sender has
@@ -42,9 +43,10 @@ pub(super) enum Verdict {
 /// A measurement in progress.
 struct Window {
     began: Instant,
-    /// For each source, its byte count at the start of the window, and the sum of its requests over all samples.
+    /// One entry for each source. `bytes` is the source's total at the start of the window. `requests` is the sum of
+    /// the source's requests in flight over all samples so far.
     sources: Vec<Inflow>,
-    /// Sources with a request in flight in every sample.
+    /// The sources that this node has waited for during the whole window: each sample showed a request in flight.
     awaited: BTreeSet<NodeIndex>,
 }
 
@@ -91,8 +93,8 @@ impl SlowSenderDetector {
             self.progress = Some((total, now));
         }
 
-        // The store stays of interest only if there is a rate of slow senders to compare it with. A peer stays of
-        // interest only while bytes arrive.
+        // Drop the sources that cannot be judged. The store (`ME`) is judged against the rate of earlier slow
+        // senders, so it needs such a rate. A peer is judged only while bytes arrive from some source.
         window.awaited.retain(|node| {
             if *node == NodeIndex::ME { self.slow_rate.is_some() } else { now < last_progress + MAX_SILENCE }
         });
@@ -121,9 +123,10 @@ impl SlowSenderDetector {
         let mut senders = window.awaited;
         let mut rate = sum(received.iter()).bytes as f64 / seconds;
 
-        // If the total throughput is low, all awaited senders count as slow. Otherwise only the senders that lag
-        // behind the other sources do.
-        if rate * MIN_SPEEDUP >= self.peak_rate {
+        // If the total throughput is far below the peak from the store, all awaited senders count as slow. Otherwise
+        // only the senders that lag behind the other sources count as slow.
+        let is_total_acceptable = rate * MIN_SPEEDUP >= self.peak_rate;
+        if is_total_acceptable {
             senders.retain(|node| lags(*node, &received, owners));
             if !senders.is_empty() {
                 rate = sum(senders.iter().filter_map(|node| received.get(node.get()))).bytes as f64 / seconds;
@@ -134,6 +137,7 @@ impl SlowSenderDetector {
             return Some(Verdict::Slow(senders));
         }
 
+        // The store replaced the slow senders, but the load is not clearly faster. The old peak is then out of date.
         if reads_origin && self.slow_rate.is_some_and(|slow_rate| rate <= slow_rate * RECOVERY_RATIO) {
             self.slow_rate = None;
             self.peak_rate = rate;
@@ -176,8 +180,10 @@ impl Window {
     }
 }
 
-/// Whether a sender delivers far less than one node's share of the blocks, and also serves each request far more
-/// slowly than another source does.
+/// Whether a sender lags behind the other sources.
+///
+/// Two conditions must hold. The sender delivers far less than one node's share of the blocks, and it serves each
+/// request far more slowly than another source does.
 ///
 /// The second condition rules out that this node's own link or disk is the bottleneck. In that case, all requests
 /// would be about equally fast.
@@ -186,6 +192,8 @@ fn lags(node: NodeIndex, received: &[Inflow], owners: u64) -> bool {
     let others = (0..).map(NodeIndex).zip(received).skip(1).filter(|(other, _)| *other != node);
     let peers = sum(others.map(|(_, peer)| peer));
 
+    // Each owner should supply about the same number of bytes. Estimate that share in two ways, and take the lower
+    // estimate: from this node's own reads of the store, and from the mean of all owners except the sender.
     let other_owners = owners.saturating_sub(1).max(1);
     let mean_of_others = (origin.bytes + peers.bytes) / other_owners;
     let share = origin.bytes.min(mean_of_others);

@@ -1,7 +1,9 @@
 //! The files whose blocks a node serves, which are either being loaded or already complete.
 //!
-//! A complete file stays open without a lock on its directory. The program that uses the model may need all memory,
-//! so blocks that were read into the page cache only for peers are evicted again.
+//! A complete file is kept open, but its directory is not locked.
+//!
+//! The program that uses the model may need all memory. So blocks that were read into the page cache only for peers
+//! are evicted again.
 
 use std::collections::VecDeque;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -46,8 +48,10 @@ impl CompleteFile {
         Self { crcs: layout.blocks().map(crc_cell).collect(), object, layout, file }
     }
 
-    /// Reads a range into the page cache. Unlike [`page_cache::populate`], this marks no page at which a later read
-    /// would start readahead.
+    /// Reads exactly this range into the page cache.
+    ///
+    /// [`page_cache::populate`] is not used, because it marks a page so that a later read of that page starts the
+    /// kernel's readahead. That readahead would cache blocks that no peer asked for.
     fn read_into_page_cache(&self, range: ByteRange) -> io::Result<()> {
         let request_size = page_cache::readahead_size(&self.file);
         let step = usize::try_from(request_size).map_err(io::Error::other)?;
@@ -101,7 +105,8 @@ impl StoredFile {
 
     /// A bitmap with one bit set for each ready block. Block 0 is the lowest bit of the first word.
     pub(crate) fn ready_words(&self) -> Vec<u64> {
-        // In a complete file all blocks are ready, so a word has one low bit set for each block of its chunk.
+        // In a complete file all blocks are ready. `crcs` has one entry per block, so each chunk of up to 64 entries
+        // becomes a word with as many low bits set: 3 blocks give `0b111`.
         let word = |blocks: &[_]| u64::MAX >> (u64::BITS as usize - blocks.len());
         match self {
             Self::Loading(file) => file.ready().snapshot(),
@@ -191,10 +196,10 @@ impl Store {
         if cached != Some(range.len()) {
             complete.read_into_page_cache(range)?;
         }
-        // If most of the block was already cached, the program that uses the model needs it. Such a block is not
-        // evicted.
+        // A block that was at most half cached was read for the peer, so it is queued for eviction. If most of the
+        // block was already cached, the program that uses the model needs it, and it stays.
         if cached.is_some_and(|bytes| bytes <= range.len() / 2) {
-            self.evict_oldest_for((id, block));
+            self.queue_for_eviction((id, block));
         }
 
         if let Some(crc_cell) = complete.crcs.get(block.0 as usize)
@@ -209,7 +214,7 @@ impl Store {
 
     /// Records a newly cached block, and evicts the oldest block if there are too many. The kernel keeps the pages
     /// that a program has mapped (posix_fadvise(2)).
-    fn evict_oldest_for(&self, new: BlockId) {
+    fn queue_for_eviction(&self, new: BlockId) {
         let mut cached = lock(&self.cached);
         cached.push_back(new);
         let oldest = if cached.len() > MAX_CACHED_BLOCKS { cached.pop_front() } else { None };

@@ -1,8 +1,9 @@
 //! Detects nodes that read the store far more slowly than this node.
 //!
-//! Such a node is called a *straggler*. [`PeerScheduler`] assigns the blocks that a straggler is responsible for to
-//! their backup nodes (speculative execution). The straggler is not told. It continues with the blocks that no peer
-//! holds yet, so its reports show when it recovers. This module does no I/O.
+//! Such a node is called a *straggler*. Each block has an owner, which reads it from the store, and backup nodes.
+//! [`PeerScheduler`] assigns a straggler's blocks to their backup nodes (speculative execution). The straggler is not
+//! told. It keeps reading the blocks that no peer holds yet, so its reports show when it recovers. This module does
+//! no I/O.
 //!
 //! [`PeerScheduler`]: super::scheduler::PeerScheduler
 
@@ -13,11 +14,13 @@ use super::cluster_state::NodeIndex;
 use super::origin_limit::OriginLoad;
 use super::request::FALLBACK_TIMEOUT;
 
-/// A peer is a straggler if this node is at least this many times as fast. Equally fast nodes can differ by up to
-/// half of this factor for a while.
+/// A peer is a straggler if this node is at least this many times as fast. The factor is large because one of two
+/// equally fast nodes can be 1.5 times as fast as the other for a while.
 pub(super) const MIN_SPEEDUP: f64 = 3.0;
-/// A peer remains a straggler while this node's latest throughput is this many times the peer's throughput. The speed
-/// of the straggler's single reads cannot show a recovery, because they speed up as their number falls.
+/// A peer remains a straggler while this node's latest throughput is more than this many times the peer's.
+///
+/// Recovery is judged by throughput, and not by the speed of single reads. A straggler that loses its blocks runs
+/// fewer reads, and each remaining read becomes faster even if the straggler's path is as slow as before.
 pub(super) const RECOVERY_RATIO: f64 = 2.0;
 
 /// Compares the reports of peers with this node's own measurements.
@@ -28,7 +31,7 @@ pub(super) struct StragglerDetector {
     latest_rate: f64,
     /// Bytes per second of a single recent read of this node. It is infinite if the reads ended before they were
     /// measured.
-    speed: f64,
+    speed_per_read: f64,
     /// When each peer's current run of slow reports began. An idle peer's reports count as slow, too.
     slow_since: BTreeMap<NodeIndex, Instant>,
     stragglers: BTreeSet<NodeIndex>,
@@ -39,7 +42,7 @@ impl StragglerDetector {
         Self {
             peak_rate: 0.0,
             latest_rate: 0.0,
-            speed: f64::INFINITY,
+            speed_per_read: f64::INFINITY,
             slow_since: BTreeMap::new(),
             stragglers: BTreeSet::new(),
         }
@@ -56,7 +59,7 @@ impl StragglerDetector {
             self.latest_rate = rate;
         }
         if reads > 0.0 || rate > 0.0 {
-            self.speed = rate / reads;
+            self.speed_per_read = rate / reads;
         }
     }
 
@@ -66,9 +69,10 @@ impl StragglerDetector {
     /// a small share of a shared path. Slow reads alone may only mean that many reads saturate the peer's own path.
     pub(super) fn on_report(&mut self, node: NodeIndex, load: Option<OriginLoad>, weight: f64, now: Instant) {
         let is_slow = |load: OriginLoad| {
+            // The peer counts as slow only if it would be behind this node even at `MIN_SPEEDUP` times its rate.
             let scaled_rate = load.rate * MIN_SPEEDUP;
             let has_low_throughput = scaled_rate <= self.peak_rate * weight;
-            let has_slow_reads = scaled_rate / load.reads.max(1.0) < self.speed;
+            let has_slow_reads = scaled_rate / load.reads.max(1.0) < self.speed_per_read;
             let still_straggles =
                 self.is_straggler(node) && load.rate * RECOVERY_RATIO < self.latest_rate * weight;
             (has_low_throughput && has_slow_reads) || still_straggles
@@ -89,7 +93,8 @@ impl StragglerDetector {
     pub(super) fn on_not_yet(&mut self, node: NodeIndex, bytes: u64, began: Instant, now: Instant) -> bool {
         let Some(&slow_since) = self.slow_since.get(&node) else { return false };
 
-        let own_time = Duration::try_from_secs_f64(bytes as f64 / self.speed).unwrap_or(Duration::MAX);
+        let own_time =
+            Duration::try_from_secs_f64(bytes as f64 / self.speed_per_read).unwrap_or(Duration::MAX);
         let waited = now.saturating_duration_since(began.max(slow_since));
         if waited < own_time.max(FALLBACK_TIMEOUT) {
             return false;

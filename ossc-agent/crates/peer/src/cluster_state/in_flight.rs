@@ -28,7 +28,8 @@ struct InFlightBlock {
     urgent: bool,
     /// Peer that was asked last.
     asked: Option<NodeIndex>,
-    /// Whether the block is part of the preceding block's request.
+    /// Whether the block arrives through the same origin request as the preceding block. Such a block (a
+    /// continuation) does not count as a request of its own.
     is_continuation: bool,
 }
 
@@ -41,7 +42,7 @@ pub(crate) struct InFlight {
     from_holders: u32,
     speculative: u32,
     /// Moving average of the time from picking a block to finishing it.
-    ewma_latency: Duration,
+    average_latency: Duration,
     /// Number of finished blocks.
     pub(crate) completed: u64,
 }
@@ -89,6 +90,7 @@ impl InFlight {
 
     fn insert(&mut self, at: BlockId, source: BlockSource, is_continuation: bool, now: Instant) {
         let previous = self.remove(at);
+        // A block that changes its source keeps its start time and its urgency.
         let since = previous.as_ref().map_or(now, |block| block.since);
         let urgent = previous.is_some_and(|block| block.urgent);
 
@@ -141,15 +143,16 @@ impl InFlight {
     pub(crate) fn finish(&mut self, at: BlockId, now: Instant) {
         let Some(finished) = self.remove(at) else { return };
         let took = now.saturating_duration_since(finished.since);
-        self.ewma_latency =
-            if self.ewma_latency.is_zero() { took } else { self.ewma_latency * 15 / 16 + took / 16 };
+        // In this exponential moving average, the latest block has a weight of 1/16.
+        self.average_latency =
+            if self.average_latency.is_zero() { took } else { self.average_latency * 15 / 16 + took / 16 };
         self.completed += 1;
     }
 
     /// Returns `timeout`, or eight times the average duration of a block if that is longer. The timeout must grow
     /// because all blocks take long on a busy network.
     pub(crate) fn scale_timeout(&self, timeout: Duration) -> Duration {
-        timeout.max(self.ewma_latency * 8)
+        timeout.max(self.average_latency * 8)
     }
 }
 

@@ -15,7 +15,8 @@ use crate::id::ObjectId;
 use crate::placement::{self, Candidate, Ranks};
 use ossc_base::FileId;
 
-/// How often to check whether the passing of time alone has changed the owners of blocks.
+/// How often the owners are recomputed although no node has changed. Time alone can change the owners, because a new
+/// node becomes an owner only after a delay.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// Upper bound of [`Ownership::slowdown_factor`].
 const MAX_SLOWDOWN_FACTOR: u32 = 16;
@@ -31,7 +32,7 @@ pub(crate) struct Ownership {
     changed: Instant,
     /// Ranks of each block of each file. An entry is `None` until it is needed.
     ranks: Vec<Vec<Option<Ranks>>>,
-    /// The generation of the files for which `ranks` is valid; `None` after the owners change.
+    /// The value of `SharedFiles::generation` for which `ranks` was computed. It is `None` after the owners change.
     generation: Option<u64>,
 }
 
@@ -60,15 +61,16 @@ impl Ownership {
         }
         self.checked = Some(now);
 
-        // A draining node, which is about to stop or sends too slowly, must not own blocks. It skips its own entry,
-        // which is the first in the table.
+        // A node is draining if it is about to stop, or sends too slowly. If this node is draining, it must not own
+        // blocks. Its entry is the first in the table, so that entry is skipped.
         let skipped = if nodes.is_draining(now) { 1 } else { 0 };
         let eligible = || nodes.iter().skip(skipped).filter(|(_, node)| node.is_eligible_owner());
-        let oldest = eligible().map(|(_, node)| node.started).min();
+        let earliest_start = eligible().map(|(_, node)| node.started).min();
         // Nodes that start together own blocks at once. A node that joins later owns no blocks until all nodes know
         // it.
         let may_own = |node: &Node| {
-            let started_with_oldest = oldest.is_none_or(|oldest| node.started < oldest + JOIN_DELAY);
+            let started_with_oldest =
+                earliest_start.is_none_or(|earliest| node.started < earliest + JOIN_DELAY);
             let is_known_to_all = now >= node.started + JOIN_DELAY;
             started_with_oldest || is_known_to_all
         };
@@ -104,6 +106,7 @@ impl Ownership {
     /// and 2 at a third of the speed.
     pub(crate) fn slowdown_factor(&self) -> u64 {
         let fastest = self.owners.iter().map(|node| node.weight).fold(self.me.weight, f64::max);
+        // Count the multiples of this node's weight that are still below the highest weight.
         let is_slower = |times: &u32| self.me.weight * f64::from(*times) < fastest;
         (1..=MAX_SLOWDOWN_FACTOR).take_while(is_slower).count() as u64
     }
@@ -132,6 +135,7 @@ impl Ownership {
             blocks.fill(None);
         }
 
+        // The key is a set of owners. The value lists their files, each with its object and its number of blocks.
         let mut groups = BTreeMap::<Vec<NodeIndex>, Vec<(FileId, (ObjectId, u32))>>::new();
         for (file, blocks) in (0..).map(FileId).zip(files.block_counts()) {
             let owners = owners_of(&self.owners, files, file).iter().map(|owner| owner.node).collect();

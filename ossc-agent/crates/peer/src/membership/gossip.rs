@@ -22,11 +22,11 @@ use ossc_base::lock;
 
 /// Interval between two rounds of gossip.
 ///
-/// It is long because each message lists all nodes, so that a round costs each of 50 nodes about 40 KB. The polls for
-/// blocks spread the news of a member sooner.
-const ROUND: Duration = Duration::from_secs(10);
+/// The interval is long because each message lists all nodes: in a cluster of 50 nodes, a round costs each node about
+/// 40 KB. A long interval does no harm, because the polls for blocks tell the nodes of a new member sooner.
+const GOSSIP_INTERVAL: Duration = Duration::from_secs(10);
 /// How long dead nodes and deleted keys are remembered.
-const GRACE: Duration = Duration::from_secs(600);
+const GRACE_PERIOD: Duration = Duration::from_secs(600);
 /// Maximum number of outgoing messages in flight. Further messages are dropped, as datagrams would be.
 const MAX_IN_FLIGHT: usize = 32;
 /// Maximum number of queued incoming messages. Further messages are dropped.
@@ -39,20 +39,21 @@ pub(super) async fn start(
     address: SocketAddr,
 ) -> anyhow::Result<ChitchatHandle> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    // chitchat tells a restarted node from its earlier process by this number, which must grow with each start.
     let generation = ossc_base::millis(now);
     let config = ChitchatConfig {
         chitchat_id: ChitchatId::new(inner.me.as_str(), generation, address),
         cluster_id: inner.cluster.to_string(),
-        gossip_interval: ROUND,
+        gossip_interval: GOSSIP_INTERVAL,
         listen_addr: address,
         seed_nodes: seeds,
         failure_detector_config: FailureDetectorConfig {
-            initial_interval: ROUND,
-            max_interval: 3 * ROUND,
-            dead_node_grace_period: GRACE,
+            initial_interval: GOSSIP_INTERVAL,
+            max_interval: 3 * GOSSIP_INTERVAL,
+            dead_node_grace_period: GRACE_PERIOD,
             ..Default::default()
         },
-        marked_for_deletion_grace_period: GRACE,
+        marked_for_deletion_grace_period: GRACE_PERIOD,
         catchup_callback: None,
         extra_liveness_predicate: None,
     };
@@ -63,7 +64,8 @@ pub(super) async fn start(
 
 /// Addresses of the nodes that gossip knows, including this node.
 pub(super) struct Members {
-    /// Includes nodes that died recently. A new node counts as dead until two of its heartbeats arrive.
+    /// All nodes, including those that gossip considers dead. A new node counts as dead until two of its heartbeats
+    /// arrive.
     pub(super) known: BTreeSet<SocketAddr>,
     pub(super) live: BTreeSet<SocketAddr>,
 }
