@@ -88,8 +88,8 @@ pub struct Client {
 enum Target {
     /// The agent of the directory, once its files are visible.
     Agent,
-    /// The download into the directory, or else the directory's agent, even while that agent unpacks the layers of a
-    /// container image.
+    /// The download into the directory, or else the directory's agent. Unlike `Agent`, this target also reaches an
+    /// agent that is still unpacking the layers of a container image.
     AnyLoad,
     /// One load of this user.
     Address(Address),
@@ -158,8 +158,8 @@ impl Client {
 
     /// Cancels the load, as SIGINT does.
     pub async fn cancel(&self) -> Result<(), Error> {
-        // A download is stopped by a signal and not by a request. That way the kernel checks the permission, and `run`
-        // exits as it does after Ctrl-C.
+        // A download is stopped by a signal and not by a request. That way the kernel checks whether this user may
+        // stop it, and `ossc-agent run` exits as it does after Ctrl-C.
         if let Some(download) = self.discover(SocketKind::Download) {
             return interrupt_peer(&download).map_err(|errno| Error::Signal(self.model_dir.clone(), errno));
         }
@@ -260,6 +260,7 @@ impl Client {
         let request = Request::builder().method(method).uri(path).header(HOST, "localhost");
         let request = request.body(body.to_owned().into()).map_err(|error| self.no_response(error))?;
 
+        // `round_trip` sets this flag when the head of the response arrives. This caller does not need it.
         let has_head = AtomicBool::new(false);
         let response =
             with_timeout(REQUEST_TIMEOUT, round_trip(socket, None, request, MAX_REPLY, &has_head)).await;

@@ -1,8 +1,10 @@
 //! Finds the running model downloads (loads) on this machine by their abstract Unix sockets.
 //!
 //! An abstract socket needs no writable folder, and disappears with its process, even if the process is killed
-//! (unix(7)). The socket's name contains the device and the inode of the model directory. Any process could bind such a
-//! name first, so the name ends with a random suffix, and both sides check the user at the other end.
+//! (unix(7)). The socket's name contains the device and the inode of the model directory.
+//!
+//! Abstract sockets have no permissions, so any process could bind a predictable name before the load does. The name
+//! therefore ends with a random suffix, and both sides of a connection check the user at the other end.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::os::fd::AsFd as _;
@@ -52,6 +54,7 @@ fn prefix_of(kind: SocketKind, model_dir: &Path) -> io::Result<String> {
 /// Makes a load discoverable until the listener is dropped.
 pub(super) fn listen(kind: SocketKind, model_dir: &Path) -> io::Result<UnixListener> {
     let prefix = prefix_of(kind, model_dir)?;
+    // `RandomState` has random keys, so even the hash of nothing is a random number.
     let random_suffix = RandomState::new().hash_one(());
     let name = format!("{}{:x}", prefix, random_suffix);
     UnixListener::bind_addr(&SocketAddr::from_abstract_name(name)?)
@@ -67,6 +70,7 @@ pub(super) fn for_process(pid: u32) -> Vec<Address> {
     // A process that has exited, or that this user may not inspect, yields no sockets.
     let Ok(descriptors) = fs::read_dir(format!("/proc/{pid}/fd")) else { return Vec::new() };
     let files: Vec<_> = descriptors.flatten().filter_map(|entry| entry.path().read_link().ok()).collect();
+    // The link of a socket's descriptor reads `socket:[INODE]`.
     addresses_by_inode(|inode| files.contains(&format!("socket:[{inode}]").into()))
 }
 

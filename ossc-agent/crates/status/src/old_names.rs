@@ -5,7 +5,7 @@
 use serde_json::Value;
 
 /// The renamed fields. Each entry has three parts: the path of a JSON object, the current name of one of its fields,
-/// and that field's old name. In a path, `*` stands for each element of a list.
+/// and that field's old name. The empty path is the top-level object, and `*` stands for each element of a list.
 const FIELDS: [(&str, &str, &str); 11] = [
     ("priorities/*", "priority", "lane"),
     ("", "priorities", "lanes"),
@@ -38,6 +38,7 @@ pub(super) fn replace(status: &mut Value) {
 
 /// In each object at `path`, copies the field `from` to the field `to`, unless `to` exists already.
 fn copy_field(value: &mut Value, path: &str, from: &str, to: &str) {
+    // Descend by one component of the path. An empty `name` means that `value` is the object at the path.
     let (name, rest) = path.split_once('/').unwrap_or((path, ""));
 
     match value {

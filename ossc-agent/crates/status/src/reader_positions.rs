@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use ossc_base::{Access, ByteRange, FileId, lock};
 
-/// Maximum number of positions. There is one position for each pair of a process and a file. More positions would
-/// overlap on the status page.
+/// Maximum number of positions. A position is the last access of one process to one file. With more positions, their
+/// markers would overlap on the status page.
 const MAX_POSITIONS: usize = 32;
 
 /// A position is recent if its last access is at most this old.
@@ -62,7 +62,7 @@ impl PositionTracker {
             .collect()
     }
 
-    /// Returns the processes that read the model most recently.
+    /// Returns the ids of the processes that read the model most recently. A process appears once for each file.
     #[must_use]
     pub fn readers(&self) -> Vec<u32> {
         self.all().iter().map(|access| access.pid).collect()

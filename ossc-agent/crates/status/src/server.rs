@@ -6,8 +6,9 @@
 //! that all files are visible. The agent accepts changes only on that socket, and only from clients that may write to
 //! the directory.
 //!
-//! The socket does not exist while the agent unpacks the layers of a container image. During that time, the agent's
-//! administrator may cancel the load through the abstract socket.
+//! The socket in the state directory does not exist while the agent unpacks the layers of a container image. During
+//! that time, the agent's administrator (see `procfs::is_local_administrator`) may cancel the load through the
+//! abstract socket.
 //!
 //! A separate thread without any privileges parses the requests, so that neither the load nor its readers depend on the
 //! server. The server limits the number of concurrent connections, and serves one request per connection within a
@@ -76,8 +77,9 @@ impl Server {
         let socket_dir = (kind == SocketKind::Agent).then_some(model_dir);
         let sockets = open_sockets(kind, model_dir, socket_dir);
 
-        // If the thread cannot start, its closure would drop this runtime inside the caller's runtime, which panics.
-        // `ManuallyDrop` leaks the runtime in that case.
+        // If the thread cannot start, its closure is dropped here, together with this runtime. Tokio panics if a
+        // runtime is dropped inside another runtime, such as the caller's. `ManuallyDrop` leaks the runtime in that
+        // case.
         let runtime = ManuallyDrop::new(ossc_sys::wait::event_loop()?);
         let (shutdown, shutdown_requested) = oneshot::channel();
         let thread = privileges::spawn("ossc-status", privileges::NONE, move || {
@@ -169,8 +171,8 @@ fn control_socket(model_dir: &Path) -> io::Result<Socket> {
 
 /// Opens the abstract socket.
 ///
-/// Root in any container that shares the network namespace can connect to this socket. So an agent answers only its own
-/// administrator there.
+/// Root in any container that shares the network namespace can connect to this socket, so being root proves too
+/// little. An agent therefore answers only its own administrator on this socket.
 fn abstract_socket(kind: SocketKind, model_dir: &Path) -> io::Result<Socket> {
     let authorize = move |client: BorrowedFd<'_>| match kind {
         SocketKind::Download => Some(Listener::Socket),

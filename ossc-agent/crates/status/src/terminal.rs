@@ -12,6 +12,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use ossc_sys::standard_error;
 
 static BAR: OnceLock<ProgressBar> = OnceLock::new();
+/// Whether another program writes to the same terminal.
 static IS_SHARED: AtomicBool = AtomicBool::new(false);
 
 /// A writer to standard error that hides the progress bar while it writes. The bar exists only if standard error is a
