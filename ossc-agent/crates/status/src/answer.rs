@@ -1,7 +1,8 @@
 //! Answers the HTTP requests to the status server of a model's download.
 //!
-//! The TCP port accepts only queries, and no requests that change something. It also rejects requests that name a
-//! foreign host, so that no web page can make a browser query the server (DNS rebinding).
+//! The TCP port accepts only queries, and no requests that change something. It also rejects a request whose `Host`
+//! header is not a name of this machine. Otherwise a web page could point its own DNS name at this server, and query
+//! it through the user's browser (DNS rebinding).
 
 use std::fs;
 use std::net::IpAddr;
@@ -53,8 +54,10 @@ pub(super) enum Listener {
 pub struct ServerState {
     /// Collects the status of the load.
     pub view: Arc<StatusCollector>,
-    /// The channel that cancels the load. `None` if the agent runs a user's program, because the load then ends when
-    /// that program exits. Also `None` for an unprivileged download, which is cancelled by a signal.
+    /// The channel that cancels the load.
+    ///
+    /// It is `None` if the agent runs a user's program, because the load then ends when that program exits. It is
+    /// also `None` for a download without an agent, which the user cancels with a signal.
     pub cancel: Option<UnboundedSender<()>>,
     /// The channel that asks the agent to evict a file. `None` for an unprivileged download.
     pub evict: Option<UnboundedSender<EvictRequest>>,
@@ -181,21 +184,21 @@ fn cancel(state: &ServerState) -> Response<String> {
 }
 
 fn prefetch(state: &ServerState, path: &str, files: &[&Arc<File>]) -> Response<String> {
-    let mut done = PrefetchResult::default();
+    let mut result = PrefetchResult::default();
     // Each call moves its file to the front of the download queue, so iterate in reverse to keep the order of the
     // files.
     for file in files.iter().rev() {
-        done.files += 1;
-        done.missing_bytes += state.view.components().fetcher.plan_first(file.id());
+        result.files += 1;
+        result.missing_bytes += state.view.components().fetcher.plan_first(file.id());
     }
 
     tracing::info!(
         event = "prefetch_requested",
         path,
-        files = done.files,
+        files = result.files,
         "fetching files next, as requested by an operator"
     );
-    json_response(&done)
+    json_response(&result)
 }
 
 async fn evict(state: &ServerState, path: &str, files: &[&Arc<File>]) -> Response<String> {
@@ -210,22 +213,22 @@ async fn evict(state: &ServerState, path: &str, files: &[&Arc<File>]) -> Respons
     let states = state.view.components().fetcher.file_states();
     let is_evicted = |file: &Arc<File>| matches!(states.get(file.id().index()), Some(FileState::Evicted));
 
-    let mut done = EvictResult::default();
+    let mut result = EvictResult::default();
     let mut not_evicted = Vec::new();
     for file in files.iter().filter(|file| file.size() > 0 && !is_evicted(file)) {
         match evict_file(evict, file.id()).await {
             Ok(freed_bytes) => {
-                done.files += 1;
-                done.freed_bytes += freed_bytes;
+                result.files += 1;
+                result.freed_bytes += freed_bytes;
             }
             Err(why) => not_evicted.push(escape_control(&format!("{}: {why}", file.name()))),
         }
     }
 
     if not_evicted.is_empty() {
-        return json_response(&done);
+        return json_response(&result);
     }
-    let text = format!("{} files were evicted. These were not:\n{}", done.files, not_evicted.join("\n"));
+    let text = format!("{} files were evicted. These were not:\n{}", result.files, not_evicted.join("\n"));
     text_response(StatusCode::CONFLICT, &text)
 }
 

@@ -31,8 +31,8 @@ use ossc_telemetry::metrics;
 
 /// Maximum number of refused files (files that cannot be fetched) in the status.
 ///
-/// Programs that wait for the load compare the number of refused files with the number of missing files. A truncated
-/// list would falsify that comparison, so the limit is high.
+/// A program that waits for the load compares the number of refused files with the number of missing files. With a
+/// truncated list, that program would count too few refused files, so the limit is high.
 const MAX_REFUSED_FILES: usize = 1000;
 /// Interval between two samples of the speeds.
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -102,7 +102,7 @@ impl LoadComponents {
 /// Collects the status of a load.
 #[derive(Debug)]
 pub struct StatusCollector {
-    about: LoadInfo,
+    load_info: LoadInfo,
     components: LoadComponents,
     /// Bytes that were already downloaded when the load began.
     at_start: u64,
@@ -113,11 +113,12 @@ pub struct StatusCollector {
     samples: Mutex<VecDeque<ThroughputSample>>,
     /// Empty until the load needs a gate.
     gate: OnceLock<GateInfo>,
-    /// The readers that wait at the gate, or in the library that `ossc-agent run` preloads into a program.
+    /// Counters of the blocked readers. A reader is blocked either by the gate, or by the library that `ossc-agent
+    /// run` preloads into a program.
     readers: OnceLock<ossc_gate::GateMetrics>,
     /// Progress of reading complete files into the page cache.
     warming: OnceLock<ossc_warm::ProgressHandle>,
-    /// Files that cannot be fetched, and so keep the load from completing.
+    /// Files that cannot be fetched. The load cannot complete while there are such files.
     refused: Mutex<Vec<RefusedFile>>,
     /// Set if the disk slows the load down.
     disk: Mutex<Option<DiskBottleneck>>,
@@ -189,10 +190,10 @@ impl StatusCollector {
     /// Creates the collector. `started` is when the agent started, and `at_start` is how many bytes were already
     /// downloaded then.
     #[must_use]
-    pub fn new(about: LoadInfo, parts: LoadComponents, at_start: u64, started: Instant) -> Self {
+    pub fn new(load_info: LoadInfo, parts: LoadComponents, at_start: u64, started: Instant) -> Self {
         let start_time = SystemTime::now().checked_sub(started.elapsed()).unwrap_or(SystemTime::UNIX_EPOCH);
         Self {
-            about,
+            load_info,
             components: parts,
             at_start,
             start_time,
@@ -218,7 +219,7 @@ impl StatusCollector {
     }
 
     pub(super) fn kind(&self) -> LoaderKind {
-        self.about.kind
+        self.load_info.kind
     }
 
     /// Whether the load is still unpacking the layers of a container image. Its files are then the layers, and not yet
@@ -304,6 +305,7 @@ impl StatusCollector {
 
         let sources = self.sources(&network);
         let speed: f64 = sources.iter().map(|source| source.bytes_per_second).sum();
+        // Evicted files are fetched again only for a reader, so they do not count towards the remaining time.
         let missing = progress.bytes_total.saturating_sub(progress.bytes_ready).saturating_sub(evicted_bytes);
 
         let requests = self.components.requests.totals();
@@ -316,8 +318,8 @@ impl StatusCollector {
             disk,
             version: VERSION,
             agent: self.agent_info(),
-            source: self.about.source.clone(),
-            model_dir: self.about.model_dir.clone(),
+            source: self.load_info.source.clone(),
+            model_dir: self.load_info.model_dir.clone(),
             state: if is_complete { LoadState::Complete } else { LoadState::Loading },
             unpacking,
             gate: self.gate.get().map(|gate| gate.mode.clone()),
@@ -370,7 +372,7 @@ impl StatusCollector {
 
     fn agent_info(&self) -> AgentInfo {
         AgentInfo {
-            kind: self.about.kind,
+            kind: self.load_info.kind,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             pid: std::process::id(),
             started: Timestamp::try_from(self.start_time)
@@ -385,7 +387,7 @@ impl StatusCollector {
     }
 
     fn eviction_stats(&self) -> EvictionStats {
-        let LoadInfo { expire, budget, .. } = self.about;
+        let LoadInfo { expire, budget, .. } = self.load_info;
         let is_limited = expire.is_some() || budget.is_some();
 
         let metrics = &self.components.evictions;
@@ -401,10 +403,12 @@ impl StatusCollector {
 
     fn sources(&self, network: &ConnectionStats) -> Vec<SourceStats> {
         let samples = lock(&self.samples);
+        // The speeds are averaged from this sample until now.
         let baseline = samples.get(samples.len().saturating_sub(SPEED_SAMPLES));
         let now = Instant::now();
 
         let source_stats = |(index, total): (usize, SourceTotal)| {
+            // The NICs come first among the sources, so `index` is also the index of the NIC.
             let nic_stats = if total.nic.is_some() { network.nics.get(index) } else { None };
             let speed = baseline.map_or(0, |baseline| baseline.speed_until(now, index, total.bytes));
             SourceStats {
@@ -518,6 +522,7 @@ fn peer_sharing(peers: &Peers) -> PeerSharing {
     let (members, quarantined) = peers.peer_counts();
     let PeerStats { bytes, requests } = peers.stats();
 
+    // List the nodes with which this node has exchanged the most bytes.
     let mut nodes = peers.peer_summaries();
     let exchanged = |node: &PeerSummary| node.received_bytes.saturating_add(node.served_bytes);
     nodes.sort_by_cached_key(|node| (std::cmp::Reverse(exchanged(node)), node.name.clone()));
@@ -549,7 +554,7 @@ fn load_state(state: &FileState) -> LoadState {
     }
 }
 
-/// The letter of a block in [`FileStatus::blocks`].
+/// The letter that stands for a block's state in [`FileStatus::blocks`]. The letters are documented there.
 fn block_symbol(state: BlockState) -> u8 {
     match state {
         BlockState::Missing => b'-',

@@ -14,15 +14,17 @@ use ossc_sys::standard_error;
 
 /// Interval between two log lines. It is short enough to reveal a stall, and long enough not to flood a journal.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
-/// Minimum number of new bytes for a log line. Smaller amounts come from a model's small files, whose rate is
-/// meaningless.
+/// Minimum number of bytes that must arrive between two log lines. Fewer bytes mean that only a model's small files
+/// were loading, and the transfer rate of small files is meaningless.
 const LOG_STEP_BYTES: u64 = 1 << 20;
 
 /// Shows progress until it is finished.
 #[derive(Debug)]
 pub struct ProgressReporter {
     bar: Option<&'static ProgressBar>,
+    /// When the last line was logged.
     last_line: Instant,
+    /// Total bytes that had been received when the last line was logged.
     last_received: u64,
     started_at: Instant,
     /// Bytes that were already downloaded when the load began.
@@ -118,10 +120,10 @@ fn update_bar(bar: &ProgressBar, progress: &LoadProgress) {
     });
 }
 
-/// Estimates the remaining time from the average rate so far. The load started `elapsed` ago, with `initial` bytes
-/// already downloaded.
-fn time_left(progress: &LoadProgress, initial: u64, elapsed: Duration) -> Option<Duration> {
-    let rate = per_second(progress.present().saturating_sub(initial), elapsed);
+/// Estimates the remaining time from the average rate so far. The load started `elapsed` ago, when `ready_at_start`
+/// bytes were already downloaded.
+fn time_left(progress: &LoadProgress, ready_at_start: u64, elapsed: Duration) -> Option<Duration> {
+    let rate = per_second(progress.present().saturating_sub(ready_at_start), elapsed);
     if rate == 0 {
         return None;
     }

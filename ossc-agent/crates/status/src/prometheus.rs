@@ -20,12 +20,12 @@ use ossc_telemetry::metrics::Labels;
 pub(super) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// All metrics as text.
-pub(super) fn text(view: &StatusCollector) -> Result<String, fmt::Error> {
-    let snapshot = view.snapshot(Detail::Summary);
+pub(super) fn text(collector: &StatusCollector) -> Result<String, fmt::Error> {
+    let snapshot = collector.snapshot(Detail::Summary);
 
     let mut registry = Registry::with_prefix("ossc");
-    register_load(&mut registry, &snapshot, view.start_unix_seconds());
-    register_evictions(&mut registry, &snapshot, view);
+    register_load(&mut registry, &snapshot, collector.start_unix_seconds());
+    register_evictions(&mut registry, &snapshot, collector);
     if let Some(warming) = &snapshot.warming {
         register_warming(&mut registry, warming);
     }
@@ -33,9 +33,9 @@ pub(super) fn text(view: &StatusCollector) -> Result<String, fmt::Error> {
     if let Some(sharing) = &snapshot.peers {
         register_peers(&mut registry, sharing);
     }
-    register_requests(&mut registry, &snapshot, view);
+    register_requests(&mut registry, &snapshot, collector);
     register_priorities(&mut registry, &snapshot);
-    register_readers(&mut registry, &snapshot, view);
+    register_readers(&mut registry, &snapshot, collector);
 
     let mut text = String::new();
     encode(&mut text, &registry)?;
@@ -66,6 +66,8 @@ fn register_load(registry: &mut Registry, snapshot: &Snapshot, started: f64) {
 
     for (name, help, value) in [
         (
+            // While the layers of an image are unpacked, the metrics for bytes, files and blocks describe these
+            // layers, and not the model's files.
             "unpacking",
             "1 while bytes, files and blocks are those of layers that are being unpacked",
             snapshot.unpacking.into(),
@@ -80,7 +82,8 @@ fn register_load(registry: &mut Registry, snapshot: &Snapshot, started: f64) {
     }
 }
 
-fn register_evictions(registry: &mut Registry, snapshot: &Snapshot, view: &StatusCollector) {
+fn register_evictions(registry: &mut Registry, snapshot: &Snapshot, collector: &StatusCollector) {
+    // Both values are absent unless the memory for files is limited.
     let limits = &snapshot.eviction;
     for (name, help, value) in [
         ("memory", "Bytes of memory that files take, if that is limited", limits.memory_bytes),
@@ -91,7 +94,7 @@ fn register_evictions(registry: &mut Registry, snapshot: &Snapshot, view: &Statu
         }
     }
 
-    let metrics = &view.components().evictions;
+    let metrics = &collector.components().evictions;
     let help = "Evictions of complete files, by cause";
     registry.register("evictions", help, metrics.evictions.clone());
 
@@ -128,6 +131,7 @@ fn register_network(registry: &mut Registry, snapshot: &Snapshot) {
     registry.register("connections", "Active connections to the store, by NIC", connections);
     registry.register("nic_up", "0 while a NIC is not used because requests through it failed", up);
 
+    // The same metric is exported twice. The second name is the old name.
     for name in ["connections_active", "connections_at_work"] {
         let active = gauge(snapshot.connections.active.into());
         registry.register(name, "Connections to the store that may be active now", active);
@@ -140,6 +144,8 @@ fn register_peers(registry: &mut Registry, sharing: &PeerSharing) {
     registry.register("peers_quarantined", help, gauge(sharing.quarantined));
 
     let bytes = &sharing.bytes;
+    // The same counts are exported twice: `peer_origin` is the old name, with the old label values. Both lists of
+    // reasons are in the order of `counts`. For example, `backup` and `stand_in` both label `bytes.backup`.
     let counts = [bytes.owner, bytes.backup, bytes.fallback, bytes.no_peers, bytes.refetch];
     for (name, label, reasons) in [
         ("peer_origin_read", "reason", ["owner", "backup", "fallback", "no_peers", "refetch"]),
@@ -169,8 +175,10 @@ fn register_peers(registry: &mut Registry, sharing: &PeerSharing) {
     registry.register("peer_misses", help, counters("answer", answers));
 }
 
-fn register_requests(registry: &mut Registry, snapshot: &Snapshot, view: &StatusCollector) {
-    let requests = &view.components().requests;
+fn register_requests(registry: &mut Registry, snapshot: &Snapshot, collector: &StatusCollector) {
+    let requests = &collector.components().requests;
+    // The label for the HTTP status has two special values: `none` if no response arrived, and `given_up` if ossc
+    // cancelled the request.
     let help = "Requests to the store that have ended, by operation, HTTP status (none without a response, given_up) \
                 and error code";
     registry.register("requests", help, requests.completed.clone());
@@ -188,6 +196,7 @@ fn register_requests(registry: &mut Registry, snapshot: &Snapshot, view: &Status
     );
 
     let counts = &snapshot.requests;
+    // The same metric is exported twice. The second name is the old name.
     for name in ["throttled", "slow_downs"] {
         registry.register(
             name,
@@ -199,6 +208,7 @@ fn register_requests(registry: &mut Registry, snapshot: &Snapshot, view: &Status
 }
 
 fn register_priorities(registry: &mut Registry, snapshot: &Snapshot) {
+    // `lane` is the old word for `priority`. Both metrics are exported under each word, which also names their label.
     for name in ["priority", "lane"] {
         let started: Family<Labels<1>, Counter> = Family::default();
         let queued: Family<Labels<1>, Gauge> = Family::default();
@@ -216,7 +226,7 @@ fn register_priorities(registry: &mut Registry, snapshot: &Snapshot) {
     }
 }
 
-fn register_readers(registry: &mut Registry, snapshot: &Snapshot, view: &StatusCollector) {
+fn register_readers(registry: &mut Registry, snapshot: &Snapshot, collector: &StatusCollector) {
     let readers = &snapshot.readers;
     registry.register("readers_held", "Readers that wait for bytes now", gauge(readers.held));
 
@@ -225,7 +235,7 @@ fn register_readers(registry: &mut Registry, snapshot: &Snapshot, view: &StatusC
     registry.register_with_unit("longest_hold", help, Unit::Seconds, longest);
 
     let help = "Time that readers were held";
-    registry.register_with_unit("reader_hold", help, Unit::Seconds, view.gate_metrics().hold_times());
+    registry.register_with_unit("reader_hold", help, Unit::Seconds, collector.gate_metrics().hold_times());
 
     let help = "Reader calls that failed instead of returning bytes";
     registry.register("readers_denied", help, counter(readers.denied_total));
@@ -234,6 +244,8 @@ fn register_readers(registry: &mut Registry, snapshot: &Snapshot, view: &StatusC
         "1 if the gate no longer receives events from the kernel: readers wait until the agent is restarted";
     registry.register("gate_broken", help, gauge(snapshot.gate_broken.into()));
 
+    // This lock is not a file lock. It is an eBPF program that denies access to incomplete files. The keeper is the
+    // process that keeps readers blocked while the agent restarts.
     let help = "1 if the kernel refuses the lock of incomplete files: readers get zeros if agent and keeper are both killed";
     let is_missing = snapshot.kernel_lock.as_ref().is_some_and(|lock| !lock.attached);
     registry.register("kernel_lock_missing", help, gauge(is_missing.into()));
@@ -242,6 +254,7 @@ fn register_readers(registry: &mut Registry, snapshot: &Snapshot, view: &StatusC
     let help =
         "First accesses of readers to blocks: hit if the bytes were ready, miss if the reader had to wait";
     registry.register("prefetch_accesses", help, accesses.clone());
+    // The old name of the same metric.
     registry.register("first_accesses", help, accesses);
 }
 

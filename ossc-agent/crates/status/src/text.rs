@@ -127,6 +127,7 @@ fn write_problems(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
         writeln!(out, "THE GATE IS BROKEN: readers wait until the agent is started again")?;
     }
 
+    // Files that another program has deleted, replaced or resized.
     for file in &snapshot.displaced {
         let name = printable(&file.name);
         let what = printable(&file.what);
@@ -148,6 +149,7 @@ fn write_problems(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
     if let Some(disk) = &snapshot.disk {
         let speed = format_size(disk.bytes_per_second);
         let left = disk.left_seconds;
+        // How many seconds the whole load would take in memory.
         let memory = disk.in_memory_seconds;
         writeln!(
             out,
@@ -318,6 +320,7 @@ fn write_files(
 /// Writes one row of the table of files. `width` is the width of the name column.
 fn write_file(out: &mut String, file: &FileStatus, width: usize) -> fmt::Result {
     let filled = usize::try_from(file.ready * BAR_WIDTH as u64 / file.size.max(1)).unwrap_or(0);
+    // `filled` is the number of characters that stand for the downloaded part of the file.
     let bar: String = (0..BAR_WIDTH).map(|at| if at < filled { '#' } else { '.' }).collect();
     let state = match file.state {
         LoadState::Complete => " complete",
@@ -332,9 +335,9 @@ fn write_file(out: &mut String, file: &FileStatus, width: usize) -> fmt::Result 
 }
 
 fn source_label(source: &SourceStats) -> String {
-    let rest = if source.up == Some(false) { " (paused)" } else { "" };
+    let paused_note = if source.up == Some(false) { " (paused)" } else { "" };
     match &source.nic {
-        Some(nic) => format!("store by {nic}{rest}"),
+        Some(nic) => format!("store by {nic}{paused_note}"),
         None if source.source == "copy" => "copy on a disk".to_owned(),
         None => "peers".to_owned(),
     }
@@ -345,6 +348,7 @@ fn format_size(bytes: u64) -> String {
 }
 
 fn percent(part: u64, total: u64) -> String {
+    // A total of 0, such as an empty file, counts as 100 %.
     let percent = part.saturating_mul(100).checked_div(total).unwrap_or(100);
     format!("{percent} %")
 }
@@ -382,12 +386,13 @@ pub fn text_for_window(snapshot: &Snapshot, lists_all_files: bool, size: WindowS
     let excess = text.lines().count().saturating_sub(rows);
     if excess > 0 {
         let listed = listed_files(snapshot, lists_all_files).count().min(file_limit);
-        // Drop one more file, to make room for the line that counts the hidden files.
+        // Each file takes one line, so list `excess` fewer files. Drop one more file, to make room for the line that
+        // counts the hidden files.
         text = format_status(snapshot, lists_all_files, listed.saturating_sub(excess + 1));
     }
 
-    let cut = |line: &str| line.chars().take(size.columns).chain(['\n']).collect::<String>();
-    text.lines().take(rows).map(cut).collect()
+    let truncate_line = |line: &str| line.chars().take(size.columns).chain(['\n']).collect::<String>();
+    text.lines().take(rows).map(truncate_line).collect()
 }
 
 #[cfg(test)]
