@@ -26,7 +26,8 @@ pub fn command_name(words: &[OsString]) -> Option<String> {
     Some(name)
 }
 
-/// Appends the script, `-m MODULE` or `-c` to the interpreter's `name`. Other options are skipped.
+/// Appends what the interpreter runs to its `name`: the script's file name, `-m MODULE`, or just `-c` for inline
+/// code. Other options are skipped.
 fn append_script(name: &mut String, arguments: &[OsString]) {
     let mut arguments = arguments.iter();
     while let Some(argument) = arguments.next() {

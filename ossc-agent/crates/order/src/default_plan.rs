@@ -37,6 +37,7 @@ pub fn default_plan(files: impl IntoIterator<Item = (FileId, u64)>) -> Plan {
 
     let mut plan = Plan::new();
     for (file, size) in small.into_iter().chain(large) {
+        // For a small file, the tail is everything after the header, so that the two ranges cover the whole file.
         let header = ByteRange::new(0, HEADER_BYTES).clip(size);
         let tail_bytes = if size <= MAX_SMALL_FILE { size } else { TAIL_BYTES };
         let tail_start = size.saturating_sub(tail_bytes).max(header.end());
@@ -51,7 +52,7 @@ pub fn default_plan(files: impl IntoIterator<Item = (FileId, u64)>) -> Plan {
     plan
 }
 
-/// Returns a plan that fetches the real weight files before other large files that precede them in `files`.
+/// Returns a plan that moves the weight files that engines read ahead of other large files.
 ///
 /// A bucket often mirrors a whole repository of a model hub, including copies of the weights for other programs. For
 /// example, openai/gpt-oss-20b contains `metal/model.bin`. Inference engines read only the weight files in the top
@@ -61,7 +62,8 @@ pub fn weights_before_copies<'a>(files: impl IntoIterator<Item = (FileId, &'a st
     let is_weight = |name: &str| is_model_file(name) && !name.contains('/');
 
     let large = files.into_iter().filter(|(_, _, size)| *size > MAX_SMALL_FILE);
-    // Weight files before the first copy need no plan, because the download reaches them first anyway.
+    // Any large file that is not a weight file counts as a copy. Weight files before the first copy need no plan,
+    // because the download reaches them first anyway.
     let from_first_copy = large.skip_while(|(_, name, _)| is_weight(name));
     let weights = from_first_copy.filter(|(_, name, _)| is_weight(name));
     weights.map(|(file, _, size)| (file, ByteRange::new(0, size))).collect()

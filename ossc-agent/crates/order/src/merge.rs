@@ -2,12 +2,13 @@
 //!
 //! A run is the recording of one load: the blocks that programs read, in the order of first access.
 //!
-//! A run misses some reads, because the agent's fanotify listener does not see reads of complete files. So each run is
-//! first filled up with the blocks that only other runs contain. Such a block is inserted after the block that precedes
-//! it in those runs. Every run then gives every block a rank.
+//! A run misses some reads, because the agent's fanotify listener does not see reads of complete files. So each run
+//! is first filled up with the blocks that only other runs contain. Each missing block is inserted after the block
+//! that precedes it in those other runs. For example, the run `A C` becomes `A B C` if another run is `A B`. Every
+//! block then has a *rank* in every run, which is its index in that run.
 //!
-//! The position of a block in the plan is the weighted median of its ranks. Recent runs weigh more, so a new order wins
-//! after two runs, while two runs that agree outvote a single different run.
+//! The plan sorts the blocks by the weighted median of their ranks. Recent runs weigh more, so a new order wins after
+//! two runs. A single run with a different order loses against two older runs that agree.
 
 use std::collections::{HashMap, HashSet};
 
@@ -32,9 +33,12 @@ pub(super) type Block = (FileId, u32);
 #[must_use]
 pub fn merge(layouts: &[Layout], runs: &[&[AccessStep]]) -> Plan {
     let runs: Vec<Vec<Block>> = runs.iter().take(MAX_RUNS).map(|run| touched_blocks(layouts, run)).collect();
+    // Combine the runs into one list of all blocks. Going from the oldest run to the newest, fill each run up from
+    // the list so far. The result has the order of the newest run.
     let all_blocks = runs.iter().rev().cloned().reduce(|older, newer| insert_missing(newer, &older));
     let Some(all_blocks) = all_blocks else { return Plan::new() };
 
+    // For each block, its rank in each run, together with the weight of that run.
     let mut ranks: HashMap<Block, Vec<(usize, u32)>> = HashMap::new();
     for (run, weight) in runs.into_iter().zip(WEIGHTS) {
         for (rank, block) in insert_missing(run, &all_blocks).into_iter().enumerate() {

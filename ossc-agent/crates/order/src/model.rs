@@ -4,8 +4,8 @@
 //! with the same names and sizes in the same order. The ETags identify the version of the model.
 //! [`super::RecordedRuns::runs`] selects the runs to use for a new version.
 //!
-//! A stored run numbers the files in the byte order of their names. These numbers may differ from the file ids of a
-//! load.
+//! A stored run refers to each file by its index in the list of files sorted by name (compared byte by byte). These
+//! indices may differ from the file ids of a load.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -24,6 +24,7 @@ const HASH_BYTES: usize = 16;
 pub struct ModelId(String);
 
 impl ModelId {
+    /// Hashes a list of keys, each with the size of its object.
     pub(super) fn of(files: &[(String, u64)]) -> Self {
         Self(digest(files.iter().flat_map(|(key, size)| [length_prefixed(key), size.to_le_bytes().to_vec()])))
     }
@@ -100,6 +101,7 @@ fn length_prefixed(text: &str) -> Vec<u8> {
     [&(text.len() as u64).to_le_bytes(), text.as_bytes()].concat()
 }
 
+/// The first [`HASH_BYTES`] bytes of the SHA-256 of all parts, in hexadecimal.
 fn digest(parts: impl Iterator<Item = Vec<u8>>) -> String {
     let mut hasher = Sha256::new();
     for part in parts {
