@@ -47,17 +47,19 @@ pub(super) fn header_len(name: &str, prefix: &[u8]) -> Result<u64, HeaderError> 
 
 /// Returns the smallest size in bytes that file `name` can have according to its header.
 ///
-/// The file must reach the end of its last tensor. If that tensor's type is unknown, only its start counts.
+/// The file must reach the end of its last tensor. If that tensor's type is unknown, its length is unknown too, and
+/// the file only needs to reach the tensor's start.
 ///
 /// # Errors
 /// If `prefix` does not contain a complete and valid header.
 pub fn min_file_len(name: &str, prefix: &[u8]) -> Result<u64, HeaderError> {
     let (header, tensors) = header_and_tensors(name, prefix)?;
 
-    // A safetensors file without tensors consists of its header. The length of a GGUF header includes padding, which a
-    // file without tensors may lack, so no minimum size is required of such a file.
-    let without_tensors = if name.ends_with(SAFETENSORS) { header } else { 0 };
-    Ok(tensors.iter().map(|tensor| tensor.end).max().unwrap_or(without_tensors))
+    // Find the minimum for a file without tensors. Such a safetensors file consists of its header. For GGUF, `header`
+    // includes the padding before the first tensor. A file without tensors may lack that padding, so its minimum is
+    // 0.
+    let len_without_tensors = if name.ends_with(SAFETENSORS) { header } else { 0 };
+    Ok(tensors.iter().map(|tensor| tensor.end).max().unwrap_or(len_without_tensors))
 }
 
 /// A tensor of a file.
@@ -167,8 +169,8 @@ impl<'a> Cursor<'a> {
         self.take(len)
     }
 
-    /// Checks that the rest of the input has room for `items` items of `min_len` bytes each. One `NeedMore` then asks
-    /// for the bytes of all items at once.
+    /// Checks that the rest of the input has room for `items` items of `min_len` bytes each. If it does not, the
+    /// error asks for the bytes of all items at once, so that the caller need not retry for each item.
     fn require(&self, items: u64, min_len: u64) -> Result<(), HeaderError> {
         let end = items.checked_mul(min_len).and_then(|len| len.checked_add(self.at));
         let end = end.ok_or(HeaderError::Unknown)?;
@@ -253,7 +255,9 @@ fn gguf_tensor(cursor: &mut Cursor<'_>) -> Result<Tensor, HeaderError> {
     Ok(Tensor { start, end: start.saturating_add(len), name })
 }
 
-/// Returns the elements and bytes per block of this tensor type (`GGML_QUANT_SIZES` in gguf-py's constants.py).
+/// Returns the number of elements and the number of bytes in one quantization block of this tensor type.
+///
+/// A tensor is stored as a sequence of such blocks. The values are `GGML_QUANT_SIZES` in gguf-py's constants.py.
 ///
 /// Higher type numbers are left out, because forks of llama.cpp assign other meanings to them. Q8_1 is left out too,
 /// because its size differs between versions, and model files do not contain it.
@@ -306,6 +310,7 @@ fn number_len(kind: u32) -> Option<u64> {
     }
 }
 
+/// Moves the cursor past a GGUF value of the type `kind`. `depth` is the number of arrays that enclose the value.
 fn skip_value(cursor: &mut Cursor<'_>, kind: u32, depth: u32) -> Result<(), HeaderError> {
     if let Some(len) = number_len(kind) {
         cursor.take(len)?;

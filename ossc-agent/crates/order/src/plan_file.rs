@@ -95,8 +95,8 @@ impl Run {
 
     /// Cuts each step off at the end of its file, because the last grain of a file may be partial.
     ///
-    /// Rejects steps outside of the files. Also rejects a run of more than `model_size` bytes, to limit the cost of
-    /// merging.
+    /// Rejects steps outside of the files. Also rejects a run whose steps add up to more than `model_size` bytes.
+    /// Such a run repeats ranges, and could make merging arbitrarily expensive.
     fn clip(&mut self, files: &[(String, u64)], model_size: u64) -> Result<(), PlanFileError> {
         if self.steps.len() > MAX_STEPS {
             return Err(PlanFileError::Invalid("a run has too many steps"));
@@ -141,8 +141,9 @@ impl RecordedRuns {
     ///
     /// Prefers runs of the same version, and falls back to runs of other versions, which had the same keys and sizes.
     ///
-    /// If `command` has no runs, returns the runs of the command that ran last. This helps a service, because the
-    /// service reads a model in the same way as its program did when a user started that program by hand.
+    /// If `command` has no runs, returns the runs of the command that ran last. For example, a user first starts a
+    /// program by hand, and later runs it as a service. The service has no runs of its own, but reads the model in
+    /// the same order.
     #[must_use]
     pub fn runs(&self, command: &str, version: &str) -> Vec<&Run> {
         let most_recent = || self.commands.values().max_by_key(|runs| last_started_ms(runs));
@@ -269,10 +270,10 @@ struct PlanFile<'a> {
 /// Maps the file ids of `shared` to the file ids of `model`. Each file of `model` matches at most once, so that a
 /// forged list cannot repeat a file.
 fn match_files(shared: &RecordedRuns, model: &Model) -> HashMap<FileId, FileId> {
-    let mut unmatched: HashMap<_, _> = named_files(&model.source, &model.files).collect();
+    let mut unmatched: HashMap<_, _> = ids_by_name_and_size(&model.source, &model.files).collect();
 
     let mut local_ids = HashMap::new();
-    for (name_and_size, shared_id) in named_files(&shared.source, &shared.files) {
+    for (name_and_size, shared_id) in ids_by_name_and_size(&shared.source, &shared.files) {
         if let Some(local_id) = unmatched.remove(&name_and_size) {
             local_ids.insert(shared_id, local_id);
         }
@@ -281,7 +282,7 @@ fn match_files(shared: &RecordedRuns, model: &Model) -> HashMap<FileId, FileId> 
 }
 
 /// Name and size of each file, with its id.
-fn named_files<'a>(
+fn ids_by_name_and_size<'a>(
     source: &'a str,
     files: &'a [(String, u64)],
 ) -> impl Iterator<Item = ((&'a str, u64), FileId)> {

@@ -40,7 +40,7 @@ pub enum Error {
         /// Cause.
         source: io::Error,
     },
-    /// Another user could have written the file, or the file is not what its name says.
+    /// Another user could have written the file, or the file belongs to a different model than its name says.
     #[error(
         "cannot use the learned order {}: {problem}; \
          hint: remove the file, or make this user its owner with mode 0600",
@@ -75,7 +75,8 @@ impl PlanStore {
         Self { directory: state_dir.join(DIRECTORY) }
     }
 
-    /// Returns the store below `XDG_STATE_HOME` that records which files this user's programs read while they start.
+    /// Returns the store for start records, which list the files that this user's programs read while they start. The
+    /// store is below `state_home`, the value of `XDG_STATE_HOME`.
     ///
     /// Returns `None` if that path is in a directory of another user, for example after `sudo -E`.
     #[must_use]
@@ -128,9 +129,10 @@ impl PlanStore {
 
     fn replace(&self, id: &ModelId, text: &[u8]) -> Result<(), Error> {
         let path = self.path(id);
-        let write = |new: &Path| {
+        let write = |temporary_path: &Path| {
             DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
-            let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(new)?;
+            let mut file =
+                OpenOptions::new().write(true).create_new(true).mode(0o600).open(temporary_path)?;
             file.write_all(text)?;
             file.sync_data()
         };

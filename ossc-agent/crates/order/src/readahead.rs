@@ -21,7 +21,8 @@ use super::merge::Block;
 use ossc_base::{ByteRange, FileId, Layout};
 use ossc_telemetry::metrics::PrefetchMetrics;
 
-/// Maximum number of streams. Loaders read with up to 16 threads, so further streams come from random reads.
+/// Maximum number of streams. Loaders read with up to 16 threads, and an unpredicted access starts up to three
+/// streams. Further streams therefore come from random reads.
 const MAX_STREAMS: usize = 48;
 /// The value in `plan_positions` for a block that is not in the plan.
 const NOT_PLANNED: usize = usize::MAX;
@@ -36,8 +37,9 @@ pub struct Readahead {
     plan_positions: Vec<Vec<usize>>,
     /// Whether each block of each file was accessed.
     touched: Vec<Vec<bool>>,
-    /// For each file, the offset of the last access that no stream predicted. The next such access reveals a stride.
-    last_start: Vec<Option<u64>>,
+    /// For each file, the offset of the last access that no stream predicted. The distance from this offset to the
+    /// next unpredicted access becomes the stride of a new stream.
+    last_unpredicted_start: Vec<Option<u64>>,
     /// The streams, from the least recently to the most recently used.
     streams: Vec<ReadStream>,
     prefetch_metrics: PrefetchMetrics,
@@ -49,7 +51,7 @@ impl Readahead {
     pub fn new(layouts: Vec<Layout>, plan: &Plan) -> Self {
         let mut readahead = Self {
             touched: layouts.iter().map(|layout| vec![false; layout.block_count() as usize]).collect(),
-            last_start: vec![None; layouts.len()],
+            last_unpredicted_start: vec![None; layouts.len()],
             streams: Vec::new(),
             prefetch_metrics: PrefetchMetrics::default(),
             layouts,
@@ -118,6 +120,7 @@ impl Readahead {
         let is_due = stream.adapt(reader_had_to_wait, range.len(), &window, &is_ready);
         self.streams.push(stream);
 
+        // The fetcher gets new ranges only when this stream's window has changed enough.
         is_due.then(|| self.interleaved_windows(is_ready))
     }
 
@@ -143,8 +146,10 @@ impl Readahead {
         Some(FirstTouch { file, range, blocks: first..last + 1, plan_positions: lowest.zip(highest) })
     }
 
-    /// Removes and returns the stream that predicted this access. A stream that follows the plan takes precedence.
-    /// Sequential and strided streams that predicted the same access describe the same reader, and are dropped.
+    /// Removes and returns the stream that predicted this access.
+    ///
+    /// If several streams predicted it, a stream that follows the plan takes precedence. The other sequential and
+    /// strided streams that predicted the access describe the same reader, so they are dropped.
     fn take_matching(&mut self, touch: &FirstTouch) -> Option<ReadStream> {
         let expects = |stream: &ReadStream| stream.expects(touch);
         let along_plan = self.streams.iter().rposition(|stream| stream.is_along_plan() && expects(stream));
@@ -162,8 +167,8 @@ impl Readahead {
     /// that follows the plan, unless the matching stream already follows the plan.
     fn start_streams(&mut self, touch: &FirstTouch, matching: Option<&ReadStream>) {
         if matching.is_none() {
-            let last_start = self.last_start.get_mut(touch.file.index());
-            let previous_start = last_start.and_then(|start| start.replace(touch.range.start()));
+            let last_unpredicted_start = self.last_unpredicted_start.get_mut(touch.file.index());
+            let previous_start = last_unpredicted_start.and_then(|start| start.replace(touch.range.start()));
             if let Some(pattern) = ReadPattern::strided(touch, previous_start) {
                 self.streams.push(ReadStream::new(pattern));
             }

@@ -11,8 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use ossc_base::{Access, AccessKind, BlockSize, ByteRange, FileId, Layout};
 
-/// Maximum number of steps in a recording. Later steps are dropped. A program that reads a model of 1 TiB in shuffled
-/// blocks of 16 MiB causes this many steps.
+/// Maximum number of steps (see [`AccessStep`]) in a recording. Later steps are dropped.
+///
+/// The limit is enough for a program that reads a model of 1 TiB in shuffled pieces of 16 MiB.
 pub(super) const MAX_STEPS: usize = 1 << 16;
 /// Timestamp of a block that was not accessed.
 const UNTOUCHED: u64 = u64::MAX;
@@ -34,7 +35,8 @@ pub struct AccessStep {
 /// milliseconds.
 type EncodedStep = (u32, u32, u32, u32);
 
-/// Size in bytes of a grain, which is the unit in which `plan_file` stores ranges.
+/// Size in bytes of a grain. `plan_file` stores offsets and lengths as multiples of this fixed unit, which is the
+/// smallest automatic block size.
 fn grain() -> u64 {
     BlockSize::MIN_AUTOMATIC.bytes()
 }
@@ -74,11 +76,11 @@ impl AccessRecorder {
     /// Creates a recorder for the files with these layouts, in a load that began at `began_ns` (`CLOCK_MONOTONIC`).
     #[must_use]
     pub fn new(layouts: &[Layout], began_ns: u64) -> Self {
-        let untouched = |&layout: &Layout| {
+        let untouched_file = |&layout: &Layout| {
             let first_touch_ns = (0..layout.block_count()).map(|_| AtomicU64::new(UNTOUCHED)).collect();
             FileTouches { layout, first_touch_ns }
         };
-        Self { began_ns, files: layouts.iter().map(untouched).collect() }
+        Self { began_ns, files: layouts.iter().map(untouched_file).collect() }
     }
 
     /// Records an access. An open(2) is ignored, even if it waits for the whole file, because programs open files in
@@ -112,6 +114,7 @@ impl AccessRecorder {
     pub fn steps(&self) -> Vec<AccessStep> {
         let mut steps: Vec<AccessStep> = Vec::new();
         for Touch { at_ns, file, range } in self.sorted_touches() {
+            // A block that directly follows the previous step in the same file extends that step.
             if let Some(last) = steps.last_mut()
                 && last.file == file
                 && last.range.end() == range.start()

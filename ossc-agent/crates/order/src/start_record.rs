@@ -1,8 +1,8 @@
 //! The record of the files that a program reads while it starts.
 //!
 //! These are the files of the program's own installation, which ossc reads ahead when the program starts again. A
-//! record contains paths and ranges, never file contents. The unit of the ranges is a grain of 128 KiB. `plan_store`
-//! saves a record as one JSON object.
+//! record contains paths and ranges, never file contents. Each file is divided into pieces of 128 KiB, called
+//! *grains*, and the record lists the grains that were read. `plan_store` saves a record as one JSON object.
 
 use std::path::{Path, PathBuf};
 
@@ -25,8 +25,9 @@ pub struct StartRecord {
     pub command: String,
     /// The grains that the program read the last time that it started.
     pub steps: Vec<StartStep>,
-    /// Grains that the program read in the second-to-last start but not in the last start, if there were many of them.
-    /// They are kept because the last start may have failed early.
+    /// Grains that the program read in the start before the last one, but not in the last start.
+    ///
+    /// They are kept only if there are many of them, because the last start may then have failed early.
     pub earlier: Vec<StartStep>,
 }
 
@@ -43,19 +44,21 @@ impl StartRecord {
         let name = name_of(words)?;
         let program = find(words.first()?.as_ref())?;
 
-        let rest = match name.split_once(' ') {
+        // For an interpreter, `name` has two parts: the interpreter, and its script or module.
+        let script_or_subcommand = match name.split_once(' ') {
             Some((_interpreter, script)) => script,
             None => subcommand(words),
         };
-        Some(Self::named(&format!("{} {rest}", program.display())))
+        Some(Self::named(&format!("{} {script_or_subcommand}", program.display())))
     }
 
     /// Creates an empty record for the shell script with this text, which the command line `words` runs.
     ///
-    /// The record is named after the programs that the script calls. The script's path and text would not do, because
-    /// schedulers give each job's script a new path, and jobs differ in their arguments. The name is a hash, because a
-    /// line may contain a secret.
+    /// The record is named after the programs that the script calls. The script's path is no stable name, because
+    /// schedulers give each job's script a new path. Nor is its text, because jobs differ in their arguments. The
+    /// name contains only a hash of the programs, because a line of the script may contain a secret.
     pub fn for_script(text: &str, words: &[String]) -> Self {
+        // Join the lines that a backslash continues, and skip the comments.
         let text = text.replace("\\\n", " ");
         let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
 
@@ -84,6 +87,7 @@ impl StartRecord {
 
     /// Encodes the record as JSON.
     pub fn encode(&self) -> Vec<u8> {
+        // Serializing strings and numbers into memory cannot fail.
         serde_json::to_vec(self).unwrap_or_default()
     }
 

@@ -20,8 +20,8 @@ const MIN_DISTANCE: u64 = 32 << 20;
 const MAX_DISTANCE: u64 = 512 << 20;
 /// Maximum size in bytes of one range in a window, so that the windows of several readers can be interleaved.
 const CHUNK: u64 = 16 << 20;
-/// How many positions in the plan an accessed block may be away from the expected block. The threads of a loader
-/// overtake each other by this much.
+/// Largest distance, in positions of the plan, between the expected block and an access that still counts as
+/// predicted. The threads of a loader overtake each other by this much.
 const MAX_REORDERING: usize = 8;
 
 /// Access pattern of a stream, with the predicted next access.
@@ -70,7 +70,7 @@ pub(super) struct ReadStream {
     hits: u32,
     /// Readahead distance in bytes.
     distance: u64,
-    /// How many bytes ahead of the reader were already downloaded at the reader's last access.
+    /// Number of bytes at the start of the window that were already downloaded when the reader last accessed a block.
     ready_ahead: u64,
     /// Bytes read since the window was last passed to the fetcher.
     consumed: u64,
@@ -120,7 +120,7 @@ impl ReadStream {
     /// The next `distance` bytes that the reader is predicted to need.
     pub(super) fn window(&self, layouts: &[Layout], planned_blocks: &[Block]) -> Plan {
         let mut budget = WindowBudget { layouts, bytes_left: self.distance };
-        let taken: Vec<_> = match self.pattern {
+        let block_ranges: Vec<_> = match self.pattern {
             ReadPattern::Planned { next } => planned_blocks
                 .iter()
                 .skip(next)
@@ -135,7 +135,8 @@ impl ReadStream {
             }
         };
 
-        let blocks = taken.into_iter().flat_map(|(file, blocks)| blocks.map(move |block| (file, block)));
+        let blocks =
+            block_ranges.into_iter().flat_map(|(file, blocks)| blocks.map(move |block| (file, block)));
         merge::coalesce(layouts, blocks).into_iter().flat_map(|(file, range)| chunks(file, range)).collect()
     }
 
@@ -145,24 +146,25 @@ impl ReadStream {
     /// consumed a quarter of the distance.
     pub(super) fn adapt(
         &mut self,
-        is_held: bool,
+        had_to_wait: bool,
         bytes: u64,
-        ahead: &Plan,
+        window: &Plan,
         is_ready: impl Fn(FileId, ByteRange) -> bool,
     ) -> bool {
         if !self.is_confirmed() {
             return false;
         }
 
-        let ready = ahead.iter().take_while(|(file, range)| is_ready(*file, *range));
+        let ready = window.iter().take_while(|(file, range)| is_ready(*file, *range));
         let ready_ahead = ready.map(|(_, range)| range.len()).sum();
+        // The downloaded bytes in front of the reader have shrunk, and cover less than half of the window.
         let is_catching_up = ready_ahead < self.ready_ahead && ready_ahead < self.distance / 2;
         self.ready_ahead = ready_ahead;
         self.consumed = self.consumed.saturating_add(bytes);
 
         // Double the distance if the reader had to wait, or is catching up with the fetched data.
         let is_newly_confirmed = self.hits == MIN_HITS;
-        let is_too_short = is_held || is_catching_up;
+        let is_too_short = had_to_wait || is_catching_up;
         let should_grow = !is_newly_confirmed && is_too_short && self.distance < MAX_DISTANCE;
         if should_grow {
             self.distance = (2 * self.distance).min(MAX_DISTANCE);
@@ -204,7 +206,7 @@ impl WindowBudget<'_> {
     }
 }
 
-/// Splits a range into chunks.
+/// Splits a range into pieces of at most [`CHUNK`] bytes.
 fn chunks(file: FileId, range: ByteRange) -> impl Iterator<Item = (FileId, ByteRange)> {
     (0..range.len().div_ceil(CHUNK))
         .map(move |nth| (file, ByteRange::at(range.start() + nth * CHUNK, CHUNK).clip(range.end())))
