@@ -1,9 +1,11 @@
 //! Finds the modules and data files that Python reads, with inotify(7).
 //!
-//! A Python environment contains too many folders to walk them all on a cold disk. The watches therefore stay just one
-//! level ahead of the program: when the program uses a package, the watcher "enters" the package, which means that it
-//! watches the folders in that package. Events do not identify a process, so reads of other programs in these folders
-//! are recorded too. Reads are recorded in grains of 128 KiB.
+//! A Python environment contains too many folders to walk them all on a cold disk. The watches therefore stay just
+//! one level ahead of the program. When the program uses a package, the watcher *enters* that package: it starts to
+//! watch the package's folder and its direct subfolders.
+//!
+//! Events do not identify a process, so reads of other programs in these folders are recorded too. Reads are recorded
+//! in units of 128 KiB, called *grains*.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs;
@@ -27,7 +29,8 @@ const THREADS: usize = 4;
 const BATCH_TIME: Duration = Duration::from_millis(4);
 /// Maximum number of grains that are recorded for one file. The kernel's own readahead covers the rest of the file.
 const MAX_GRAINS: u32 = 8;
-/// Maximum number of bytes to read from a distribution's `RECORD` file. PyTorch's `RECORD` has 1.5 MB.
+/// Maximum number of bytes to read from a `RECORD` file, which lists the files of an installed Python distribution.
+/// PyTorch's `RECORD` has 1.5 MB.
 const MAX_LIST_BYTES: u64 = 4 << 20;
 /// Inotify is not used if the user may create fewer instances than this.
 const MIN_INSTANCE_LIMIT: usize = 8;
@@ -43,8 +46,10 @@ pub(super) struct ImportWatcher {
     folders: Mutex<BTreeMap<WatchDescriptor, PathBuf>>,
     /// The packages whose folders are watched.
     entered: Mutex<HashSet<PathBuf>>,
-    /// Files whose next event is caused by this process, and must not be recorded. A thread holds this lock from
-    /// reading events until it has recorded them, which keeps the events in order.
+    /// Files that this process is about to read itself. The next event of such a file must not be recorded.
+    ///
+    /// The lock has a second purpose. A thread holds it from reading events until it has recorded them, which keeps
+    /// the events in order.
     own_reads: Mutex<HashSet<PathBuf>>,
 }
 
@@ -58,8 +63,9 @@ impl ImportWatcher {
     /// Starts the threads that handle events until the process exits. If inotify is not available, no modules are
     /// found, and only libraries are recorded.
     pub(super) fn start(on_access: Box<dyn Fn(StartStep) + Send + Sync>) -> Arc<Self> {
-        // Leave inotify instances and watches for the program, and for other programs that ossc starts. Linux 5.10
-        // allows 8,192 watches, and transformers alone needs over 1,000.
+        // The limits on inotify are shared with the program, and with other programs that ossc starts. So use no
+        // instance if only a few are allowed, and take at most half of the watches. Linux 5.10 allows 8,192 watches,
+        // and the package transformers alone needs over 1,000.
         let inotify = if inotify_limit("instances") >= MIN_INSTANCE_LIMIT {
             Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK).ok()
         } else {
@@ -203,6 +209,7 @@ impl ImportWatcher {
 
     /// Watches the standard library and the installed packages that belong to the interpreter `PREFIX/bin/python`.
     fn enter_installation(&self, interpreter: &Path) {
+        // Strip `bin/python`.
         let Some(prefix) = interpreter.ancestors().nth(2) else { return };
 
         for lib in ["lib", "local/lib"] {
@@ -234,6 +241,7 @@ impl ImportWatcher {
     /// check raises no inotify event, so the files would not be recorded. transformers triggers the check for the whole
     /// environment.
     pub(super) fn listed_files(&self, path: &Path) -> Option<Vec<PathBuf>> {
+        // `path` is `ROOT/NAME.dist-info/RECORD`, and the paths in the list are relative to `ROOT`.
         let root = path.ancestors().nth(2)?;
         let (mut file, size) = ossc_sys::page_cache::open_stored(path)?;
         let mut list = vec![0; usize::try_from(size.min(MAX_LIST_BYTES)).ok()?];
@@ -251,10 +259,13 @@ impl ImportWatcher {
         String::from_utf8_lossy(&list).lines().map(|line| Some(root.join(line.split(',').next()?))).collect()
     }
 
-    /// Watches a package, and the bytecode folders of its subpackages, because importing a subpackage first reads
-    /// `__init__` from there. This also brings the directories into the kernel's cache.
+    /// Watches a package's folder, and the bytecode folder of each subpackage.
     ///
-    /// Returns false if this call failed to watch or list the package. Each package is tried only once.
+    /// The import of a subpackage begins by reading the bytecode of its `__init__`, so that folder shows the first
+    /// event. Adding the watches also brings the directories into the kernel's cache.
+    ///
+    /// Returns false if this call failed to watch or list the package. Each package is tried only once, and later
+    /// calls return true.
     fn enter(&self, package: &Path) -> bool {
         let is_new = lock(&self.entered).insert(package.to_owned());
         if !is_new {
