@@ -1,20 +1,24 @@
 //! Limits how much of a model is read ahead into the page cache.
 //!
-//! The budget is the free memory minus a reserve.
+//! The budget is the free memory minus a safety margin.
 //!
-//! While no program reads the model, only unused memory counts as free, so that no pages of other programs are evicted
-//! from the page cache. A program that reads the model makes the kernel reclaim such pages anyway. So while there are
-//! readers, reclaimable memory counts as free too. Even then, all data between a reader's position and the next piece
-//! to read ahead must fit into memory. Otherwise the kernel would evict the data that the reader needs first.
+//! While no program reads the model, only unused memory counts as free, so that no pages of other programs are
+//! evicted from the page cache.
+//!
+//! A program that reads the model makes the kernel reclaim such pages anyway. So while there are readers, reclaimable
+//! memory counts as free too. Even then, all data between a reader's position and the next piece to read ahead must
+//! fit into memory. Otherwise the kernel would evict the data that the reader needs first.
 
 use std::time::{Duration, Instant};
 
 use ossc_sys::memory::{self, FreeMemory};
 
-/// The total memory divided by this number is the reserve. The reserve is larger than the watermarks at which the
-/// kernel starts to reclaim pages, which are 0.1 % apart by default (vm.watermark_scale_factor in
+/// Divisor of the total memory that gives the safety margin, which is 2 %.
+///
+/// The margin keeps the free memory above the watermarks at which the kernel starts to reclaim pages. By default,
+/// these watermarks are 0.1 % of the memory apart (vm.watermark_scale_factor in
 /// Documentation/admin-guide/sysctl/vm.rst).
-const RESERVE_DIVISOR: u64 = 50;
+const MARGIN_DIVISOR: u64 = 50;
 /// Maximum number of bytes that may be reserved between two checks of the free memory. The checks are repeated because
 /// other programs allocate memory meanwhile.
 const MAX_GRANT: u64 = 256 << 20;
@@ -33,10 +37,11 @@ pub struct MemoryUse {
 #[derive(Debug)]
 pub(super) struct MemoryBudget {
     usage: MemoryUse,
+    /// Measures the free memory. Tests replace this function.
     measure: fn() -> Option<FreeMemory>,
     /// Bytes that were reserved in total.
     reserved: u64,
-    /// Free memory at the last check, minus the reserve.
+    /// Free memory at the last check, minus the safety margin.
     free: FreeMemory,
     /// Bytes that may be reserved before the next check.
     granted: u64,
@@ -62,6 +67,7 @@ impl MemoryBudget {
             return false;
         }
 
+        // The last check of the free memory does not cover these bytes, so check again.
         if self.granted < bytes {
             if self.refused_at.is_some_and(|at| at.elapsed() < RETRY_INTERVAL) {
                 return false;
@@ -70,8 +76,8 @@ impl MemoryBudget {
             self.granted = MAX_GRANT.max(bytes);
         }
 
-        // The bytes that were read ahead earlier count as reclaimable memory. They must stay cached, so they are added
-        // to the new bytes for the comparison.
+        // The kernel counts the bytes that were read ahead earlier as reclaimable, but they must stay cached. So a
+        // comparison with the reclaimable memory includes these earlier bytes.
         let has_room = match preceding_bytes {
             Some(preceding_bytes) => preceding_bytes.saturating_add(bytes) <= self.free.reclaimable,
             None if self.usage.may_reclaim => self.reserved + bytes <= self.free.reclaimable,
@@ -90,13 +96,13 @@ impl MemoryBudget {
         true
     }
 
-    /// Measures the free memory, and subtracts the reserve.
+    /// Measures the free memory, and subtracts the safety margin.
     fn check_free_memory(&mut self) {
         self.free = (self.measure)().unwrap_or_default();
 
-        let reserve = self.free.total / RESERVE_DIVISOR;
-        self.free.unused = self.free.unused.saturating_sub(reserve);
-        self.free.reclaimable = self.free.reclaimable.saturating_sub(reserve);
+        let margin = self.free.total / MARGIN_DIVISOR;
+        self.free.unused = self.free.unused.saturating_sub(margin);
+        self.free.reclaimable = self.free.reclaimable.saturating_sub(margin);
     }
 }
 

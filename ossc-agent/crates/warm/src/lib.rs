@@ -6,9 +6,11 @@
 //! of the disk, and starts with the data that a reader needs next. It uses only free memory, or memory that the reader
 //! itself would soon use for the same data.
 //!
-//! Data that no reader needs soon can be read with a low I/O priority. At normal priority, a starting program would
-//! wait in the disk's queue for each page of its own code and libraries. With the scheduler `mq-deadline`, each such
-//! wait lasts up to half a second.
+//! Data that no reader needs soon can be read with a low I/O priority. If that data were read at normal priority, a
+//! starting program would wait behind it in the disk's queue, for each page of its own code and libraries. With the
+//! I/O scheduler `mq-deadline`, each such wait lasts up to half a second.
+//!
+//! Files are read in *pieces* of a fixed size. Each worker thread reads one piece at a time.
 //!
 //! The module `agent` starts the warming if a model's files are already complete, and so does the command
 //! `ossc-agent warm`. The module [`start`] reads ahead the files of the program itself, such as its libraries.
@@ -118,7 +120,8 @@ struct SharedState {
     queue: Mutex<WorkQueue>,
     reader_positions: ReaderPositions,
     /// Priority of requests for data that no reader needs soon.
-    background: IoPriority,
+    background_priority: IoPriority,
+    /// Decides how many of the worker threads may read at a time, from the throughput of the disk.
     limit: ConcurrencyLimit,
     is_stopping: Mutex<bool>,
     stop_signal: Condvar,
@@ -160,7 +163,7 @@ impl Warmer {
             .map_or(page_cache::MIN_READAHEAD, |source| page_cache::readahead_size(&source.file));
         let sizes: Vec<_> = sources.iter().map(|source| (source.id, source.size)).collect();
         let schedule = Schedule::new(&sizes, plan, PIECE_SIZE);
-        let pieces = schedule.len();
+        let piece_count = schedule.len();
         let total = sizes.iter().map(|(_, size)| size).sum();
 
         let state = Arc::new(SharedState {
@@ -168,7 +171,7 @@ impl Warmer {
             request_size,
             queue: Mutex::new(WorkQueue { schedule, budget: MemoryBudget::new(memory) }),
             reader_positions,
-            background,
+            background_priority: background,
             limit: ConcurrencyLimit::new(MAX_REQUESTS, 1),
             is_stopping: Mutex::default(),
             stop_signal: Condvar::new(),
@@ -177,7 +180,7 @@ impl Warmer {
         });
 
         let mut warmer = Self { state: Arc::clone(&state), threads: Vec::new() };
-        let thread_count = u32::try_from(pieces).unwrap_or(MAX_REQUESTS).min(MAX_REQUESTS);
+        let thread_count = u32::try_from(piece_count).unwrap_or(MAX_REQUESTS).min(MAX_REQUESTS);
         for number in 0..thread_count {
             let state = Arc::clone(&state);
             let thread = privileges::spawn(&format!("ossc-warm-{number}"), privileges::WARMUP, move || {
@@ -239,7 +242,7 @@ impl SharedState {
                 Task::Read { source, range, priority } => {
                     if priority != current_priority {
                         current_priority = priority;
-                        // If this fails, the requests only compete with those of other programs at equal priority.
+                        // A failure is harmless: the thread keeps its previous priority.
                         priority.apply().ok();
                     }
                     self.read(source, range);
@@ -286,7 +289,8 @@ impl SharedState {
         let readers = (self.reader_positions)();
         let mut queue = lock(&self.queue);
         queue.schedule.set_readers(&readers);
-        let Some((piece, pieces_ahead)) = queue.schedule.peek() else { return Task::Exit };
+        // `preceding_pieces` is how many pieces the readers will read before this piece, or `None` without readers.
+        let Some((piece, preceding_pieces)) = queue.schedule.peek() else { return Task::Exit };
         let source = &self.sources[piece.source];
         let range = ByteRange::at(piece.index * PIECE_SIZE, PIECE_SIZE).clip(source.size);
 
@@ -299,7 +303,7 @@ impl SharedState {
             return Task::Pause(Duration::ZERO);
         }
 
-        let has_memory = queue.budget.reserve(PIECE_SIZE, pieces_ahead.map(|pieces| pieces * PIECE_SIZE));
+        let has_memory = queue.budget.reserve(PIECE_SIZE, preceding_pieces.map(|pieces| pieces * PIECE_SIZE));
         lock(&self.progress).lacks_memory = !has_memory;
         if !has_memory {
             return Task::Pause(MEMORY_POLL_INTERVAL);
@@ -307,8 +311,8 @@ impl SharedState {
 
         // If a reader is only a few pieces away, it may have to wait for this request, so the request gets normal
         // priority.
-        let is_needed_soon = pieces_ahead.is_some_and(|pieces| pieces < u64::from(MAX_REQUESTS));
-        let priority = if is_needed_soon { IoPriority::Normal } else { self.background };
+        let is_needed_soon = preceding_pieces.is_some_and(|pieces| pieces < u64::from(MAX_REQUESTS));
+        let priority = if is_needed_soon { IoPriority::Normal } else { self.background_priority };
         queue.schedule.next();
         Task::Read { source, range, priority }
     }

@@ -1,9 +1,10 @@
 //! Decides in which order the pieces of files are read ahead into the page cache.
 //!
 //! The pieces are sorted by the plan, which lists ranges in the order in which readers are expected to need them.
-//! Pieces outside of the plan follow, sorted by file and offset. The search for the next piece starts at the current
-//! position of a reader. So the data that the reader needs next comes first, and the data that the reader has already
-//! passed comes last.
+//! Pieces outside of the plan follow, sorted by file and offset.
+//!
+//! The search for the next piece starts at the current position of a reader in that order. So the data that the
+//! reader needs next is read first, and the data that the reader has already passed is read last.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
@@ -30,12 +31,14 @@ pub(super) struct Schedule {
     remaining: BTreeSet<usize>,
     /// Positions of the readers in `order`. The readers are served round-robin.
     readers: Vec<usize>,
+    /// Counts the pieces that were taken. Modulo the number of readers, it selects the reader that is served next.
     next_reader: usize,
 }
 
 impl Schedule {
     /// A schedule of all pieces of these files, first in the order of `plan`, then in the order of the files.
     pub(super) fn new(files: &[(FileId, u64)], plan: &Plan, piece_size: u64) -> Self {
+        // For each file, its index in `files` and its size.
         let sources: HashMap<FileId, (usize, u64)> =
             files.iter().enumerate().map(|(source, (file, size))| (*file, (source, *size))).collect();
         let whole_files = files.iter().map(|(file, size)| (*file, ByteRange::new(0, *size)));
@@ -90,8 +93,8 @@ impl Schedule {
     /// Returns the piece that [`Self::next`] would take, and how many pieces the readers will read before that piece.
     /// The number is `None` if there are no readers.
     pub(super) fn peek(&self) -> Option<(Piece, Option<u64>)> {
-        let (position, ahead) = self.next_position()?;
-        Some((*self.order.get(position)?, ahead))
+        let (position, preceding_pieces) = self.next_position()?;
+        Some((*self.order.get(position)?, preceding_pieces))
     }
 
     /// Like [`Self::peek`], but returns the position of the piece in `order`.
@@ -100,16 +103,17 @@ impl Schedule {
         for nth in 0..reader_count {
             let reader_position = self.readers[(self.next_reader + nth) % reader_count];
             if let Some(&position) = self.remaining.range(reader_position..).next() {
-                // Assume that each of the other readers is equally far behind its own next piece.
-                let pieces_ahead = ((position - reader_position) * reader_count) as u64;
-                return Some((position, Some(pieces_ahead.min(self.len()))));
+                // This reader reads `position - reader_position` pieces before it reaches the piece. Assume that each
+                // of the other readers reads as many pieces in that time.
+                let preceding_pieces = ((position - reader_position) * reader_count) as u64;
+                return Some((position, Some(preceding_pieces.min(self.len()))));
             }
         }
 
         // No remaining piece is ahead of a reader, so assume that the readers need all other pieces first.
         let position = *self.remaining.first()?;
-        let pieces_ahead = if reader_count > 0 { Some(self.len()) } else { None };
-        Some((position, pieces_ahead))
+        let preceding_pieces = if reader_count > 0 { Some(self.len()) } else { None };
+        Some((position, preceding_pieces))
     }
 }
 

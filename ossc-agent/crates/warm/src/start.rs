@@ -5,9 +5,11 @@
 //! every time that it starts, but its record is replaced only if the new observation adds to the record.
 //!
 //! A record lists the touched pages of programs and libraries, and the first MiB of each file that Python reads. It
-//! misses files that are read through links to single files, and may miss a process whose parent exits immediately.
-//! Reading ahead stops when the free memory of the machine or of the cgroup is used up. It never opens FIFOs, devices,
-//! or files in /proc and /sys.
+//! misses a file that is read through a link to that single file. It may also miss a process whose parent exits
+//! immediately.
+//!
+//! Reading ahead stops when the free memory of the machine or of the cgroup is used up. It never opens FIFOs,
+//! devices, or files in /proc and /sys.
 
 mod import_watcher;
 mod replay;
@@ -25,15 +27,17 @@ use ossc_order::{Error, PlanStore, StartRecord};
 use ossc_sys::process_tree::ProcessTree;
 use ossc_sys::procfs;
 
-/// How often to check whether the program has exited. The interval is short because this process shares the program's
-/// standard error, and the program's caller may be waiting for that stream to close.
-const TICK: Duration = Duration::from_millis(20);
+/// How often to check whether the program has exited.
+///
+/// This process shares the program's standard error, and the program's caller may be waiting for that stream to
+/// close. So this process must exit soon after the program.
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum time between two polls while the program starts, even if a busy machine makes polling slow.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// Minimum time between two saves of the record. The record is saved while the program is still starting, because a
 /// container may exit without warning.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
-/// The report is made when the program has opened no new file for this long.
+/// [`observe`] reports what was read ahead when the program has opened no new file for this long.
 const REPORT_AFTER: Duration = Duration::from_secs(30);
 /// The program counts as started when it has opened no new file for this long. This is longer than [`REPORT_AFTER`],
 /// because an inference engine opens no new file while it loads its weights.
@@ -94,16 +98,18 @@ pub fn observe(
 
         // Sleep until the next poll, but wake up early if the program exits.
         while Instant::now() < next_poll && procfs::is_alive(program) == is_running {
-            std::thread::sleep(TICK);
+            std::thread::sleep(EXIT_POLL_INTERVAL);
         }
     }
 }
 
-/// Returns the time from one poll to the next. Polling takes about a fortieth of the time, and becomes rarer the longer
-/// the program opens no new file.
+/// Returns the time from one poll to the next.
+///
+/// The interval is 40 times the duration of a poll, so that polling takes only 2.5 % of the time. The interval also
+/// grows with `quiet_time`, the time since the program last opened a new file.
 fn poll_interval(poll_duration: Duration, quiet_time: Duration) -> Duration {
     let interval = (poll_duration * 40).min(MAX_PAUSE);
-    interval.max(quiet_time / 8).max(TICK)
+    interval.max(quiet_time / 8).max(EXIT_POLL_INTERVAL)
 }
 
 /// Records the file accesses that are still queued in the kernel.
@@ -118,7 +124,7 @@ fn drain_events(watcher: &ImportWatcher) {
 /// A program and its descendants.
 struct Processes {
     tree: ProcessTree,
-    /// The programs and libraries that were seen in each process.
+    /// The executables and libraries that were seen so far, each as a process id and a path.
     libraries: HashSet<(u32, String)>,
 }
 

@@ -1,9 +1,10 @@
 //! Reads ahead what a program read at its last start, and records its current start.
 //!
-//! A record is a list of steps. A step is one grain (128 KiB) of a file.
+//! A record is a list of steps. A step is one piece of 128 KiB (a *grain*) of a file.
 //!
-//! The program sets the pace. A first window of steps is read at once. After that, each recorded step that the program
-//! accesses allows four more steps to be read. A stale record therefore costs only one window of reads.
+//! The program sets the pace. The first 1,000 steps (the window) are read at once. After that, each recorded step
+//! that the program accesses allows four more steps to be read. If the record is stale, the program accesses none of
+//! its steps, so reading ahead stops after the window.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::path::PathBuf;
@@ -17,8 +18,8 @@ use crate::budget::{MemoryBudget, MemoryUse};
 use ossc_base::{ByteSize, ignore_poison, lock};
 use ossc_order::{StartRecord, StartStep};
 
-/// Number of concurrent reads. This many reads saturate a cloud disk, and a read of the program waits behind at most 2
-/// MiB.
+/// Number of concurrent reads. This many reads saturate a cloud disk. Together they cover only 2 MiB, so the
+/// program's own reads do not queue for long behind them.
 const THREADS: usize = 16;
 /// Number of steps that may be read before the program has accessed any recorded step.
 const WINDOW: usize = 1000;
@@ -47,7 +48,7 @@ pub struct StartReport {
 
 /// The state of reading ahead and recording, while one program starts.
 pub(super) struct Replay {
-    /// The record of the previous start.
+    /// The record that the previous start of the program left.
     last: StartRecord,
     /// All steps of `last`.
     known: HashSet<StartStep>,
@@ -64,7 +65,7 @@ struct State {
     next: usize,
     /// Number of steps that may be read beyond the initial window.
     credit: usize,
-    /// Files of which the program reads only the inode. These inodes are read before the next step.
+    /// Files that the program only checks with stat(2). Their inodes are read into the cache before the next step.
     inodes: VecDeque<PathBuf>,
     /// Each step that was read ahead, with its length in bytes.
     read: Vec<(StartStep, u64)>,
@@ -151,6 +152,8 @@ impl Replay {
         watcher.enter_module(path.as_ref());
         let bytes = ossc_sys::page_cache::read_ahead(path.as_ref(), u64::from(*grain) * GRAIN, GRAIN);
 
+        // A Python distribution lists its files in `RECORD`, and Python checks that each of these files exists. On a
+        // cold disk, their inodes are therefore read ahead too.
         let is_file_list = path.ends_with("/RECORD") && *grain == 0;
         let listed = if is_file_list && self.is_cold() { watcher.listed_files(path.as_ref()) } else { None };
 
@@ -220,8 +223,8 @@ impl Replay {
         let mut files = BTreeMap::new();
         for (step, bytes) in &state.read {
             let (path, _) = step;
-            let [ahead, used] = files.entry(path.clone()).or_insert([0; 2]);
-            *ahead += bytes;
+            let [read_ahead, used] = files.entry(path.clone()).or_insert([0; 2]);
+            *read_ahead += bytes;
             if state.seen.contains(step) {
                 *used += bytes;
             }
@@ -231,6 +234,7 @@ impl Replay {
         let count = files.len();
         let disk = ByteSize(disk_bytes() - self.disk_bytes_at_start);
         let used_bytes: u64 = files.values().map(|[_, used]| used).sum();
+        // The percentage of the bytes read ahead that the program has accessed.
         let used = used_bytes * 100 / state.bytes.max(1);
         let summary =
             format!("read ahead {size} in {count} files of the program, {disk} from disk; {used} % used");
@@ -245,15 +249,16 @@ impl Replay {
         let mut record = self.last.clone();
         let last_steps = &self.last.steps;
 
-        // If the files are already cached, the kernel maps whole large folios, including pages that the program never
-        // touched. So only a start with a cold cache may add ranges to files that are already known.
+        // If the files are already cached, the kernel maps whole large folios (groups of pages), including pages that
+        // the program never touched. The observed steps then overstate what the program needs. So only a start with a
+        // cold cache may add steps to files that are already in the record.
         let known_files: HashSet<_> = self.known.iter().map(|(path, _)| path).collect();
         let is_kept =
             |step: &StartStep| is_cold || self.known.contains(step) || !known_files.contains(&step.0);
         record.steps = state.observed.iter().filter(|step| is_kept(step)).cloned().collect();
 
-        // Keep the previous steps that the program did not access this time, unless it accessed at least nine tenths of
-        // them.
+        // `earlier` keeps the previous steps that the program did not access this time, in case it failed early. If
+        // it accessed at least nine tenths of the previous steps, the remaining steps are dropped.
         record.earlier = last_steps.iter().filter(|step| !state.seen.contains(*step)).cloned().collect();
         let accessed_nearly_all = record.earlier.len() * 10 <= last_steps.len();
         if accessed_nearly_all {
@@ -269,6 +274,7 @@ impl Replay {
             return None;
         }
 
+        // Do not save again if the program has accessed nothing new since the last save.
         let already_saved = std::mem::replace(&mut state.saved, observed);
         if observed > already_saved { Some(record) } else { None }
     }
