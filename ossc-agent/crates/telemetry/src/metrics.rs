@@ -25,8 +25,8 @@ use ossc_base::{Nic, lock};
 
 /// The label for the network interface if no interface is configured.
 pub const DEFAULT_ROUTE: &str = "routes";
-/// Maximum number of error codes that get their own label. A store uses a few dozen codes, but another server that
-/// responds instead of the store may send any number of codes.
+/// Maximum number of error codes that get their own label. A store uses a few dozen codes. The limit is needed
+/// because some other server may respond in place of the store, and send any number of different codes.
 const MAX_CODE_LABELS: usize = 64;
 /// Maximum length in bytes of an error code with its own label.
 const MAX_CODE_LEN: usize = 64;
@@ -54,12 +54,13 @@ pub struct RequestMetrics {
     codes: Arc<Mutex<BTreeSet<String>>>,
 }
 
-/// Sums over all requests.
+/// Sums over all requests. `N` is [`Counter`] for the live counters, and `u64` for a copy of their values.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RequestTotals<N = u64> {
     /// Completed requests.
     pub completed: N,
-    /// Requests without a response, or with a status of 400 or higher that is not the expected answer to a HEAD.
+    /// Requests that got no response, or a status of 400 or higher. A client error is not counted if it is a valid
+    /// answer to a HEAD request, such as 404.
     pub failed: N,
     /// Requests that were cancelled, because their remaining bytes were requested on another connection or were no
     /// longer needed.
@@ -252,6 +253,7 @@ impl Default for EvictionMetrics {
     fn default() -> Self {
         let metrics = Self { evictions: Family::default(), freed: Family::default(), memory: Arc::default() };
         for cause in EvictionCause::ALL {
+            // Adding no files and no bytes only creates the counters.
             metrics.add(cause, 0, 0);
         }
         metrics
@@ -298,6 +300,7 @@ impl EvictionMetrics {
 /// Creates a histogram for the durations of requests and of readers' waits, from a millisecond to two minutes.
 #[must_use]
 pub fn duration_histogram() -> Histogram {
+    // There are 18 buckets. The first ends at 1 ms, and each bound is twice the previous bound, up to 131 s.
     Histogram::new(exponential_buckets(0.001, 2.0, 18))
 }
 
