@@ -25,8 +25,9 @@ use opentelemetry_sdk::trace::{Sampler, SdkTracer, SdkTracerProvider, Span};
 use ossc_base::lock;
 use ossc_sys::privileges;
 
-/// The sampling rate: one in this many successful requests is exported. Loading 664 GB takes about 80,000 requests.
-const SAMPLE_ONE_IN: u64 = 100;
+/// Sampling interval for successful requests: every 100th request is exported. Loading 664 GB takes about 80,000
+/// requests, which would be too many spans.
+const SAMPLE_EVERY: u64 = 100;
 /// Timeout for sending one batch to the collector.
 pub const TIMEOUT: Duration = Duration::from_secs(5);
 /// The path to use if the collector's address has no path (OTLP specification, "OTLP/HTTP Request").
@@ -45,8 +46,10 @@ struct ExporterState {
     /// Context that makes a span a child of the load's span.
     parent: Context,
     started_at: SystemTime,
+    /// Whether the span "first byte" was recorded.
     has_first_byte: AtomicBool,
-    /// Number of requests that succeeded at the first attempt. It determines which of them are sampled.
+    /// Number of requests that succeeded at the first attempt. Such a request is exported if this number is a
+    /// multiple of [`SAMPLE_EVERY`].
     requests: AtomicU64,
 }
 
@@ -141,7 +144,7 @@ impl TraceExporter {
         let succeeded_at_first_attempt = request.error.is_none() && request.attempt == 1;
         if succeeded_at_first_attempt {
             let number = self.0.requests.fetch_add(1, Ordering::Relaxed);
-            if !number.is_multiple_of(SAMPLE_ONE_IN) {
+            if !number.is_multiple_of(SAMPLE_EVERY) {
                 return;
             }
         }
