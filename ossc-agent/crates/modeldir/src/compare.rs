@@ -4,15 +4,16 @@
 //! compared with the version that was loaded and with the object that the source lists.
 //!
 //! `open/scan.rs` calls this module once for all such files, and the comparison runs at the speed of the disk. The
-//! checksums are recorded meanwhile ([`Reading`]), so that the next start can continue if this process is killed. A
-//! large file that is most likely the listed object need not delay the start, because `File::compare` can read it
-//! later.
+//! checksums are recorded meanwhile ([`Reading`]), so that the next start can continue if this process is killed.
+//!
+//! A large file that is most likely the listed object need not delay the start. It is called unproven, and
+//! `File::compare` reads it later, while the gate blocks its readers.
 //!
 //! Terms:
 //!
 //! - A start is the first step of loading a model, in which `ModelFiles::open` prepares the model directory.
 //! - A ready file is the per-file record of which blocks are downloaded.
-//! - A cache epoch is one boot and one mount of the disk. Bytes that are not synced last only that long.
+//! - A cache epoch lasts until the next reboot or the next mount of the disk. Unsynced bytes may be lost then.
 //! - The gate is the fanotify listener that blocks readers until their bytes have arrived.
 
 use std::collections::HashMap;
@@ -39,8 +40,9 @@ use ossc_sys::file::FileStat;
 
 /// Interval between two log lines about the progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// The size from which a file counts as large. The comparison of a large file is always recorded, and a start need not
-/// wait for it. A disk needs some tenths of a second to read such a file, and people edit only smaller files.
+/// The size from which a file counts as large. A disk needs some tenths of a second to read such a file, so its
+/// checksums are always recorded. People edit only smaller files, so a start may assume that a large file is
+/// unchanged and compare it later.
 const LARGE_FILE: u64 = 64 << 20;
 /// The minimum size of a file whose checksums are recorded. Reading a smaller file again is about as fast as reading
 /// its record.
@@ -102,7 +104,8 @@ pub(super) fn compare_files(
     Ok(outcomes)
 }
 
-/// Compares one batch of files. `names` maps each inode number to how many files of all batches are hard links to it.
+/// Compares one batch of files. `link_counts` maps each inode number to the number of its names among the files of
+/// all batches.
 fn compare_batch(
     directories: &Directories,
     unidentified: Vec<UnidentifiedFile>,
@@ -220,6 +223,8 @@ impl FileChecksums {
         cache_epoch: &str,
     ) -> ReadyRecord {
         let blocks = self.layout.block_count();
+        // The bitmap of ready blocks has one bit for each block, in words of 64 bits. All blocks are ready, so each
+        // word is all ones, except that the last word has only as many ones as blocks remain.
         let full_word = |word: u32| match blocks - word * u64::BITS {
             left if left < u64::BITS => (1u64 << left) - 1,
             _ => u64::MAX,
@@ -302,7 +307,8 @@ impl UnidentifiedFile {
         fs::symlink_metadata(directories.model.path_of(&self.name)).map_or(1, |meta| meta.nlink())
     }
 
-    /// Describes the file for a comparison while readers wait, if it is large and most likely the listed object.
+    /// Returns the file as an unproven file, if it is large and most likely the listed object. An unproven file is
+    /// compared after the start, while its readers wait.
     ///
     /// The file must have the object's size. No other version with this name may be known, because an earlier version
     /// can have the same size, as fine-tuned models do. The object's CRC-64 must be known, because computing any other
@@ -335,6 +341,8 @@ impl UnidentifiedFile {
         Some(UnprovenFile { layout: self.layout()?, stat: stat.clone(), crc64, loaded: loaded.cloned() })
     }
 
+    /// Decides what the file is. `sums` is `None` if the file was not read, or could not be read.
+    /// `is_linked_elsewhere` means that the file has hard links besides the names that are being compared.
     fn classify(
         &self,
         sums: Option<FileChecksums>,
@@ -365,6 +373,8 @@ impl UnidentifiedFile {
                 }
             }
 
+            // A record with another CRC polynomial cannot be compared with `sums`. It counts as a match if the file's
+            // metadata is still as recorded.
             let is_untouched = |record: &&ReadyRecord| {
                 record.object.polynomial != sums.polynomial
                     && validate(record, &entry.stat, cache_epoch) == Validity::Complete
@@ -376,7 +386,7 @@ impl UnidentifiedFile {
 
         let own_record = known.for_inode(&entry.stat);
         // A file that was not synced when the machine went down is damaged, not edited. The crash may also have lost
-        // its ready file.
+        // the ready file, so one of our files that has no ready file counts as damaged, too.
         let is_damaged = match own_record {
             Some(record) => {
                 record.cache_epoch != cache_epoch
@@ -404,8 +414,8 @@ impl UnidentifiedFile {
     }
 }
 
-/// Interval between two writes of a file's checksums, which limits the work that a killed agent loses. A comparison
-/// that takes less time records only the large files.
+/// Interval between two writes of a file's checksums. It limits the work that is lost if the agent is killed. If the
+/// whole comparison takes less time than this interval, only the checksums of large files are recorded.
 const RECORD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A file whose checksums are needed.
@@ -495,6 +505,8 @@ impl<'a> Reading<'a> {
 
     /// Reads the missing blocks, and returns the checksums of each file.
     pub(super) fn finish(&self) -> Vec<io::Result<FileChecksums>> {
+        // A digest such as SHA-256 needs a file's bytes in order. The blocks of all other files can be read in any
+        // order.
         let (in_order, others): (Vec<_>, Vec<_>) =
             self.files.iter().partition(|(file, _)| file.digest.is_some());
         self.read(&others, None);
@@ -542,6 +554,7 @@ impl<'a> Reading<'a> {
         digest
     }
 
+    /// Stores the checksum of a block that was read, and records the file's progress if that is due.
     fn add(&self, (file, progress): &ReadFile<'_>, block: BlockIndex, crc64: u64) {
         let mut progress = lock(progress);
         if let Some(known) = progress.block_crcs.get_mut(block.0 as usize) {
@@ -582,7 +595,8 @@ impl FileToRead<'_> {
             return whole;
         }
 
-        // The first block of each chunk becomes the lowest bit of its word.
+        // Build the bitmap of the blocks that were read. Each 64 blocks form a word, with the first block as the
+        // lowest bit.
         let to_word = |blocks: &[Option<u64>]| {
             blocks.iter().rev().fold(0, |word, crc64| (word << 1) | u64::from(crc64.is_some()))
         };

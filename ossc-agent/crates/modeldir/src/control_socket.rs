@@ -1,14 +1,14 @@
 //! Control socket in the state directory of a model.
 //!
-//! Other processes of root use the socket to reach the agent or keeper of that model. Other users have no permission to
-//! connect, and each side also checks the user at the other end.
+//! Processes that run as root, or as the server's own user, use the socket to reach the agent or keeper of that
+//! model. Other users have no permission to connect, and each side also checks the user at the other end.
 //!
 //! Root in a container can connect even through a read-only mount. So a client that wants to control the server must
 //! prove that it may write in the directory:
 //!
 //! 1. The client binds its own socket to a random address.
 //! 2. The client creates a hard link to the server's socket, with the hash of that address in its name.
-//! 3. The server removes the link, so each proof is valid only once.
+//! 3. The server checks for the link by removing it, so each proof is valid only once.
 //!
 //! This works across all namespaces, and needs no additional message.
 //!
@@ -78,8 +78,8 @@ impl ControlSocket {
         self.name
     }
 
-    /// Listens on the socket, and replaces an existing one. The caller must hold the lock of the model directory, so
-    /// that the previous owner of the name has exited.
+    /// Listens on the socket, and replaces an existing socket of that name. The caller must hold the lock of the
+    /// model directory, which proves that the previous listener has exited.
     pub fn listen(self, model_dir: &Path) -> io::Result<OwnedFd> {
         let dir = state_dir(model_dir)?;
         self.unlink_in(dir.as_fd())?;

@@ -246,7 +246,8 @@ impl File {
         }
     }
 
-    /// Records whether `staging` moved the file out of the model directory, so that its visible name may be missing.
+    /// Records whether the file was moved from the model directory into the cache of a hub's client. The visible name
+    /// of a moved file may be missing, which then does not count as a deletion.
     pub fn set_moved(&self, is_moved: bool) {
         self.is_moved.store(is_moved, Ordering::Release);
     }
@@ -354,8 +355,8 @@ impl File {
         matches!(self.descriptor, Descriptor::Kept(_))
     }
 
-    /// The descriptor that an agent keeps open. For a file without such a descriptor, returns the model directory's
-    /// descriptor, on which file operations fail.
+    /// The descriptor that an agent keeps open. A file that is opened on demand, or streamed, has none. For such a
+    /// file, this returns the model directory's descriptor, so that a read or write fails instead of panicking.
     fn kept(&self) -> &fs::File {
         match &self.descriptor {
             Descriptor::Kept(file) => file,

@@ -23,8 +23,8 @@ use super::object_path::STATE_DIR;
 use ossc_sys::file::{self, FileStat};
 use ossc_sys::procfs::fd_path;
 
-/// The suffix of a placeholder's target. The target is the placeholder's own name with this suffix, so a path through
-/// the placeholder fails with ELOOP.
+/// The suffix of a placeholder's target. The target is the placeholder's own name followed by this suffix. The link
+/// therefore points through itself, and every lookup fails with ELOOP.
 pub(super) const PLACEHOLDER_SUFFIX: &str = "/ossc-load-was-interrupted";
 
 /// Opens an entry that exists.
@@ -60,15 +60,16 @@ pub fn state_dir(model_dir: &Path) -> io::Result<File> {
     open_in(&root, STATE_DIR, OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW)
 }
 
-/// Whether this entry of a directory is a placeholder. With an empty name, `at` is an `O_PATH` descriptor of the entry.
+/// Whether the entry `name` of the directory `at` is a placeholder. If `name` is empty, `at` is instead an `O_PATH`
+/// descriptor of the entry itself.
 pub(super) fn is_placeholder(at: &File, name: &str) -> bool {
     let suffixes = [PLACEHOLDER_SUFFIX, ossc_preload::protocol::PLACEHOLDER_SUFFIX];
     readlinkat(at, name)
         .is_ok_and(|target| suffixes.iter().any(|suffix| target.as_bytes().ends_with(suffix.as_bytes())))
 }
 
-/// Opens a data file for reading and writing. The file's mode denies this to an owner without privileges, so the
-/// function changes the mode for a moment if necessary.
+/// Opens a data file for reading and writing. Data files are read-only, so even their owner cannot do that without
+/// privileges. In that case, this function makes the file writable for a moment.
 pub(super) fn open_read_write(dir: &File, path: &Path) -> io::Result<File> {
     let open = |flags| open_in(dir, path, flags | OFlag::O_NOFOLLOW);
     match open(OFlag::O_RDWR) {

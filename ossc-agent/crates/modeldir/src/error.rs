@@ -75,7 +75,7 @@ pub enum Error {
         need: u64,
         have: u64,
     },
-    /// Another process writes to the model directory, although this process holds the directory's lock.
+    /// Another process has replaced a file of this load, although this process holds the directory's lock.
     #[error(
         "another process replaced {path:?} during the load: the lock of the model directory was removed, \
          or is not visible to that process; hint: start the load again when the other one has finished"
@@ -147,7 +147,8 @@ pub enum Error {
          not write in it; hint: ask that user or root to run: chmod -R g+rwX {}", path.parent().unwrap_or(path).display()
     )]
     StateDirNotShared { path: PathBuf, owner: u32 },
-    /// A ready file is damaged. It cannot be rebuilt, because the source's objects are not listed in offline mode.
+    /// A ready file is damaged in offline mode. Rebuilding it would need the source's listing, which is not available
+    /// offline.
     #[error(
         "ready file {path:?} is damaged, so the model cannot be started offline; \
          hint: start without --offline"
@@ -201,7 +202,8 @@ fn at_least(is_minimum: bool) -> &'static str {
 }
 
 impl Error {
-    /// Fails if there are obstacles.
+    /// Fails if there are obstacles: paths that the model needs, but that other entries occupy. Each obstacle is a
+    /// path and a description of its entry.
     pub(super) fn reject_occupied(mut obstacles: Vec<(PathBuf, &'static str)>) -> Result<(), Self> {
         if obstacles.len() <= 1 {
             return match obstacles.pop() {

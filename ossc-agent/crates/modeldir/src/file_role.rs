@@ -1,8 +1,8 @@
 //! Derives the role of a file in a checkpoint from its name.
 //!
 //! Inference engines, such as vLLM, read the configuration first, and take the names of the shards from the index. An
-//! update renames the files in such an order that, until the model is whole, an engine fails to find the configuration
-//! or a shard that the index names. So the engine does not mistake the remaining files for the model.
+//! update orders its renames by these roles. Until the model is whole, an engine then misses either the configuration
+//! or a shard that the index names. So the engine fails instead of mistaking the visible files for the model.
 //!
 //! `model.safetensors`, `model.safetensors.index.json` and `model-00001-of-00002.safetensors` all stand for
 //! `model.safetensors`. If a folder contains both forms, transformers reads the single file, and vLLM the shards of
@@ -99,8 +99,10 @@ pub fn unsharded_name(name: &str) -> String {
     }
 }
 
-/// The parts that the names of all shards share, and the number of shards, for a name such as
-/// `model-00001-of-00003.safetensors`.
+/// Parses the name of a shard. Returns the two parts that the names of all its sibling shards share, and the number
+/// of shards.
+///
+/// For `model-00001-of-00003.safetensors`, the parts are `model-` and `00003.safetensors`, and the number is 3.
 #[must_use]
 pub fn series_of(name: &str) -> Option<((&str, &str), usize)> {
     let (first, rest) = name.rsplit_once("-of-")?;

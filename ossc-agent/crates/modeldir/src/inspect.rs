@@ -42,9 +42,9 @@ pub struct Inspection {
 pub struct InspectedFile {
     /// The version of the object that the file holds. It includes the store's checksum, if that is known.
     pub object: Object,
-    /// Its visible path, even if the file is hidden.
+    /// The file's visible path, even while the file is hidden.
     pub path: PathBuf,
-    /// How much of it is ready.
+    /// How much of the file is downloaded.
     pub state: Completeness,
     record: ReadyRecord,
     /// Where the file is, below the model directory.
@@ -56,9 +56,9 @@ pub struct InspectedFile {
 pub enum Completeness {
     /// All of it.
     Complete {
-        /// Compared with the checksum of the object when it was completed.
+        /// Whether the file was compared with the object's checksum when it became complete.
         verified: bool,
-        /// Survives a power loss.
+        /// Whether the file was synced, and so survives a power loss.
         durable: bool,
     },
     /// Some blocks; an agent can resume the file.
@@ -113,7 +113,7 @@ pub struct Scrub {
 /// A block that cannot be read, or does not have the checksum in the ready file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CorruptBlock {
-    /// Its bytes.
+    /// The block's range of bytes in the file.
     pub range: ByteRange,
     /// Why the block could not be read; `None` if it could, and its checksum is wrong.
     pub read_error: Option<String>,
@@ -271,6 +271,8 @@ impl InspectedFile {
             .map(|(block, crc64)| ((&file, self.record.layout.range_of(block), polynomial), crc64))
             .unzip();
 
+        // A digest can be computed only if all blocks are ready. A CRC-64 is combined from the recorded checksums of
+        // the blocks. Any other digest needs the bytes in order, and is computed while they are read.
         let crc64 = self.recorded_crc64();
         let expected = if crc64.is_some() { expected } else { None };
         let in_order = expected.filter(|digest| !self.object.can_combine(digest));

@@ -16,8 +16,8 @@
 //! The journal is never synced. If the page cache is lost, the next cache epoch has another key, so the old entries are
 //! ignored. This module does no I/O. `state_dir` reads and writes the file.
 //!
-//! A ready file is the per-file record of which blocks are downloaded. A cache epoch is one boot and one mount of the
-//! disk. Bytes that are not synced last only that long.
+//! A ready file is the per-file record of which blocks are downloaded. A cache epoch lasts until the next reboot or
+//! the next mount of the disk. Unsynced bytes may be lost then.
 
 use crc_fast::{CrcAlgorithm, checksum};
 
@@ -37,7 +37,7 @@ impl JournalKey {
     pub(super) fn of(record: &ReadyRecord) -> Self {
         let object = &record.object;
         let block_size = record.layout.block_size().bytes();
-        // The text is unambiguous: each part ends with a byte that no part contains.
+        // The text is unambiguous, because the parts are separated by NUL bytes, which no part contains.
         let text = format!(
             "{}\0{}\0{}\0{}\0{block_size}\0{}",
             object.key,

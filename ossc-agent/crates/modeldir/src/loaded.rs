@@ -25,13 +25,13 @@ pub struct Location {
     pub prefix: String,
     /// The whole URL, with its tag, digest or revision and without a final slash. It is stored in the ready files.
     pub url: String,
-    /// Whether bucket and prefix are not enough to identify the version. A ready file without a URL may then belong to
-    /// another version.
+    /// Whether only the whole URL identifies the version, for example because the URL names a revision. A ready file
+    /// that records no URL may then belong to another version, even if its bucket and prefix match.
     pub needs_url: bool,
 }
 
 impl Location {
-    /// Whether the object of a record is in this folder of any bucket.
+    /// Whether the object of a record lies in this location's folder. The bucket is not compared.
     fn contains(&self, record: &ReadyRecord) -> bool {
         let folder = self.prefix.trim_end_matches('/');
         let Object { key, name, .. } = &record.object;
@@ -64,9 +64,10 @@ impl Location {
 
 /// The objects that the ready files of a model directory describe, in name order.
 ///
-/// Omits the objects that the last listing lacked. This serves a load without access to the store, and the caller then
-/// requires each file to be complete. Fails if a ready file is damaged, because a model that lacks a file is worse than
-/// no model.
+/// This is for a load that cannot reach the store. The caller then requires each file to be complete. Objects that
+/// the last listing lacked are omitted.
+///
+/// Fails if a ready file is damaged, because a model that lacks a file is worse than no model.
 pub fn recorded_objects(model_dir: &Path) -> Result<Vec<Object>> {
     Ok(listed_records(model_dir)?.into_iter().map(|record| record.object).collect())
 }
@@ -109,6 +110,7 @@ pub fn compare_read_only(model_dir: &Path, objects: &[Object]) -> Option<usize> 
     let cache_epoch = model.cache_epoch().ok()?;
     let records = state_dir::read_unlocked(&model).ok()?;
 
+    // Returns `None` if the file is missing or differs. Otherwise returns whether the file is unverified.
     let is_unverified = |object: &Object| {
         let name = model.parse_name(&object.name)?;
         let Ok(Some(entry)) = model.find(&name) else { return None };
@@ -136,7 +138,7 @@ pub fn compare_read_only(model_dir: &Path, objects: &[Object]) -> Option<usize> 
             let piece = |(block, _)| (&file, record.layout.range_of(block), object.polynomial);
             let pieces: Vec<_> = record.ready_blocks().map(piece).collect();
             let (found, _) = verifier::compute(&pieces, None, |_, _| ());
-            // A block that cannot be read has no checksum, so the two sequences differ.
+            // `flatten` drops each block that could not be read, which makes the two sequences differ.
             let matches_record = found.iter().flatten().eq(&record.crcs);
             if !matches_record {
                 return None;

@@ -16,7 +16,7 @@ use super::scope::Relations;
 use super::state_dir;
 use ossc_base::Object;
 
-/// A complete file of the version that a model directory has.
+/// A complete file of the version that is currently loaded in a model directory.
 #[derive(Debug)]
 pub struct LoadedFile {
     /// The object, at the version that was loaded.
@@ -45,6 +45,8 @@ pub fn loaded_files(model_dir: &Path, locations: &[Location], objects: &[Object]
     let Relations { same_model, other_models, .. } = Relations::find(&records, locations, objects.iter());
     let previous = previous_version::identities(&model);
 
+    // Describes the file of one name. During an update, its record is the one of the previous version. Otherwise it
+    // is the record of the visible file.
     let loaded = |hash: &String| {
         let known = [&records.earlier, &records.by_hash].map(|records| records.get(hash));
         let complete = || known.into_iter().flatten().filter(|record| record.completion.is_some());

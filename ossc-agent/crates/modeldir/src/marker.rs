@@ -1,7 +1,7 @@
 //! Small text files in the state directory, which pass facts to a later run.
 //!
 //! A marker needs no lock, and is replaced atomically. It may be lost in a power failure, and another user may have
-//! written it. So a marker may only decide between two alternatives that are both correct.
+//! written it. So a marker may only influence a choice in which either outcome is correct.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};

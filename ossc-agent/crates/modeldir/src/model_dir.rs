@@ -139,10 +139,12 @@ impl ModelDir {
 
     /// The group of the directory, if that is a team.
     ///
-    /// The group must be able to replace files in the directory, and new entries must receive the group. The
-    /// set-group-ID bit ensures the latter. Without that bit, this user must be able to assign the group. The group
-    /// must then also not be the owner's private group, which has the same number as the owner (`USERGROUPS_ENAB`,
-    /// login.defs(5)).
+    /// A group is a team if two conditions hold. Its members must be able to replace files in the directory, and new
+    /// entries must receive the group.
+    ///
+    /// The set-group-ID bit ensures the second condition. Without that bit, this user must be able to assign the
+    /// group, and the group must not be the owner's private group. A private group is recognized by having the same
+    /// number as the owner (`USERGROUPS_ENAB`, login.defs(5)).
     pub(super) fn team(&self) -> Option<u32> {
         let metadata = self.root.metadata().ok()?;
         let mode = Mode::from_bits_truncate(metadata.mode());
@@ -152,6 +154,7 @@ impl ModelDir {
             || geteuid().is_root() || getegid() == group || getgroups().is_ok_and(|own| own.contains(&group));
         let is_inherited = mode.contains(Mode::S_ISGID)
             || (metadata.gid() != metadata.uid() && self.is_local() && is_member());
+        // The group needs write permission, and the sticky bit must be clear, because it protects other users' files.
         let members_may_replace = mode & (Mode::S_IWGRP | Mode::S_ISVTX) == Mode::S_IWGRP;
 
         if members_may_replace && is_inherited { Some(metadata.gid()) } else { None }
@@ -212,18 +215,20 @@ impl ModelDir {
 
     /// The suffix after the hash in the name of a hidden data file.
     ///
-    /// On a file system that other nodes may share, each cache epoch uses its own names, because locks may work only
-    /// within a node (Lustre's `localflock`, FUSE). As a result, no load publishes a file that another load is writing.
+    /// The suffix is empty on a local file system. On a file system that other nodes may share, locks may work only
+    /// within one node (Lustre's `localflock`, FUSE), so two nodes may load at once. There the suffix is a hash of
+    /// the cache epoch, which differs between nodes. As a result, no load publishes a file that another load is
+    /// writing.
     pub(super) fn data_suffix(&self) -> &str {
         &self.data_suffix
     }
 
-    /// Its absolute path.
+    /// The absolute path of the model directory.
     pub(super) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The length of its path in bytes, for the length check of names.
+    /// The length of the directory's path in bytes. It is needed to check that a file's full path is not too long.
     pub(super) fn path_len(&self) -> usize {
         self.path.as_os_str().len()
     }
@@ -233,7 +238,7 @@ impl ModelDir {
         ObjectPath::new(name, self.path_len()).ok()
     }
 
-    /// Whether its files are on a disk or a server, which keep them after a reboot, and not in memory.
+    /// Whether the files are on a disk or a server, and so survive a reboot. False for a directory in memory.
     pub(super) fn is_on_disk(&self) -> bool {
         self.file_system != FileSystem::Tmpfs
     }
@@ -414,7 +419,7 @@ impl Entry {
         Identity::of(&self.stat)
     }
 
-    /// Its kind, for messages.
+    /// The kind of the entry, such as "a directory", for messages.
     pub(super) fn kind(&self) -> &'static str {
         if self.stat.is_dir {
             "a directory"
@@ -461,7 +466,8 @@ impl OwnFiles {
         }
 
         let identity = Identity::of(stat);
-        // Without a birth time, another file may have reused the inode number.
+        // A recorded inode number is proof only together with a birth time, because another file may have reused the
+        // number. A download has no owner mark to rely on, so it accepts the number alone.
         let is_proof = self.is_ungated || identity.born.is_some();
         let is_recorded =
             || lock(&self.recorded).get(&name.hash()).is_some_and(|own| own.contains(&identity));
@@ -469,7 +475,8 @@ impl OwnFiles {
         Ok(has_owner_mark || (is_proof && is_recorded()))
     }
 
-    /// Marks a file, unless it is marked.
+    /// Sets the owner mark on a file that lacks it. If a download cannot set the mark, the inode is remembered
+    /// instead.
     pub(super) fn mark(&self, file: &File, name: &ObjectPath) -> io::Result<()> {
         let stat = FileStat::of(file)?;
         let mark = owner_mark(name, stat.ino);

@@ -1,8 +1,9 @@
 //! The files of one load: makes them visible, stores their state, or undoes their creation.
 //!
 //! The files of the old version are hidden before the files of the new version are published. So the directory never
-//! shows files of both versions, even if the process is killed at any step. Only an index of shards is exchanged in one
-//! step, because the index makes an inference engine notice that shards are missing.
+//! shows files of both versions, even if the process is killed at any step. The exception is an index, which is the
+//! file that lists the shards of a model's weights. The old index is exchanged for the new index in one step, so an
+//! index is always present, and an inference engine notices that shards are missing.
 //!
 //! Terms:
 //!
@@ -39,8 +40,8 @@ use ossc_sys::file::AlignedBuffer;
 /// Maximum number of complete files that are synced one by one. Each such sync costs the disk two cache flushes, and 10
 /// 000 small files took 100 s that way. If there are more files, their whole file system is synced instead.
 pub(super) const MAX_SINGLE_SYNCS: usize = 64;
-/// The minimum size of a file that is loaded into anonymous memory. A smaller file is not worth a second descriptor,
-/// and programs without the preloaded library can read it on disk.
+/// The minimum size of a file that is loaded into anonymous memory (memory that has no path). A smaller file is not
+/// worth a second descriptor. It stays on the disk, where even programs without the preloaded library can read it.
 pub const MIN_ANONYMOUS_BYTES: u64 = ossc_preload::protocol::MIN_ANONYMOUS_BYTES;
 
 /// All files of one load. Keeps the model directory locked.
@@ -56,7 +57,7 @@ pub struct ModelFiles {
     pub(super) has_earlier: AtomicBool,
     /// Hashes of the names that are not part of this load, and whose visible file is still the earlier version.
     pub(super) kept_earlier: HashSet<String>,
-    /// Hashes of names whose earlier version stays hidden after this load.
+    /// Hashes of the names whose earlier version is "kept aside": it stays as a hidden file after this load.
     pub(super) aside: Vec<String>,
     pub(super) is_sync_cancelled: AtomicBool,
     /// See [`Self::require_sync`].
@@ -123,8 +124,8 @@ impl ModelFiles {
 
     /// Calls [`Self::sync`], and cleans up if the model is complete and visible.
     ///
-    /// The cleanup removes the earlier versions that are not kept aside, and lets other users walk through the whole
-    /// model directory.
+    /// The cleanup removes the earlier versions of files, except those that are meant to stay as hidden files. It
+    /// also lets other users read the state directory, so that they can walk through the whole model directory.
     pub fn persist(&self) -> Result<()> {
         self.sync()?;
         if !self.is_complete() || !self.pending().is_published {
@@ -200,6 +201,7 @@ impl ModelFiles {
         self.directories.model.sync()
     }
 
+    /// Syncs the complete files that are not synced yet, and records that in their ready files.
     fn make_durable(&self, is_cancelled: &AtomicBool) -> Result<()> {
         if is_cancelled.load(Ordering::Relaxed) {
             return Ok(());
@@ -207,7 +209,8 @@ impl ModelFiles {
 
         let pending: Vec<_> = self.files.iter().filter(|file| file.is_unsynced()).cloned().collect();
         let sync_all = || self.directories.model.sync();
-        // If the sync of the file system fails, sync each file, because only that shows which file lost bytes.
+        // With many files, sync the whole file system twice: first for the data, and then for the updated ready
+        // files. If the first sync fails, sync each file instead, because only that shows which file lost bytes.
         if pending.len() > MAX_SINGLE_SYNCS && sync_all().is_ok() {
             parallel::for_each(&pending, |file| file.make_durable(/* synced */ true, is_cancelled))
                 .and(sync_all())
@@ -278,9 +281,11 @@ impl ModelFiles {
 
     /// Returns a copy of this load in which anonymous files in memory stand in for some large files.
     ///
-    /// This is for [`StartOptions::in_memory`](crate::StartOptions::in_memory). A large file is replaced if it lacks
-    /// bytes, or if `cold` names it. Only the original load may be published as a whole. Returns `None` if no file
-    /// needs replacing.
+    /// This is for [`StartOptions::in_memory`](crate::StartOptions::in_memory). A large file gets a stand-in if it
+    /// lacks bytes, or if it is complete and its name is in the set `cold`. Returns `None` if no file needs a
+    /// stand-in.
+    ///
+    /// Call [`Self::publish_all`] only on the original load, never on the returned copy.
     pub fn stand_in(&self, cold: &HashSet<String>) -> Result<Option<Self>> {
         let needs_memory = |file: &Arc<File>| {
             let is_cold = file.is_complete() && file.is_visible() && cold.contains(file.name());
@@ -358,6 +363,7 @@ impl ModelFiles {
         let mut pairs: Vec<_> =
             stand_in.files.iter().zip(&self.files).filter(|(file, _)| file.is_anonymous()).collect();
 
+        // Write the incomplete files first, and among them the indexes first and the configuration last.
         pairs.sort_by_cached_key(|(file, stored)| (stored.is_complete(), file.name.role()));
 
         for (file, stored) in pairs {
@@ -391,13 +397,14 @@ impl ModelFiles {
             });
         }
 
-        // Sync before renaming. After a power loss, either the files with the new names then have their bytes, or the
-        // old version still has its ready files.
+        // Sync before renaming. After a power loss, one of two things is then true: the files under the new names
+        // contain their bytes, or the old version still has its ready files.
         self.sync_update()?;
 
         let mut hidden: Vec<_> = self.files.iter().filter(|file| !file.is_visible()).collect();
         // If only a single file changes, exchange it atomically, so that its name is never missing.
         let is_exchanged = hidden.len() + pending.unlisted.len() == 1;
+        // Split the new files, and then the old files, into indexes and other files. `FileRole` sorts indexes first.
         hidden.sort_by_cached_key(|file| file.name.role());
         let index_count = hidden.partition_point(|file| file.name.role() == FileRole::Index);
         let (new_indexes, new_others) = hidden.split_at(index_count);
@@ -411,6 +418,9 @@ impl ModelFiles {
         let other_count = old.partition_point(|(name, _)| name.role() != FileRole::Index);
         let (old_others, old_indexes) = old.split_at(other_count);
 
+        // Switch in four steps, so that a visible index always reveals that shards are missing: hide the old files
+        // other than indexes, publish the new indexes, hide the remaining old indexes, and publish the other new
+        // files.
         for (old, new) in [(old_others, new_indexes), (old_indexes, new_others)] {
             for (name, former) in old {
                 directories.withdraw(name, *former, &mut switch)?;
@@ -445,8 +455,8 @@ impl ModelFiles {
         Ok(())
     }
 
-    /// Removes now the files that this load would otherwise replace or remove when it is published. The load is then no
-    /// longer an update. Edited files are renamed instead of removed.
+    /// Removes the old version's files immediately, instead of when this load is published. The load then no longer
+    /// counts as an update. Edited files are renamed instead of removed.
     pub(super) fn discard_replaced(&self) -> Result<()> {
         for role in [FileRole::Configuration, FileRole::Data, FileRole::Index] {
             self.withdraw_replaced(role)?;
@@ -565,7 +575,7 @@ pub(super) struct UnlistedFile {
 pub(super) struct PendingStart {
     /// Complete files that are not part of the model.
     pub(super) unlisted: Vec<UnlistedFile>,
-    /// The folders of the unlisted files, unless the listing has the folder. The deepest folders come last.
+    /// The folders that contain unlisted files, except folders that the source still lists. The deepest come last.
     pub(super) old_folders: Vec<ObjectPath>,
     /// Ready files, by hash, that describe no existing file.
     pub(super) stale_records: Vec<String>,
@@ -592,7 +602,7 @@ pub struct OpenReport {
     pub resumed: FileCount,
     /// Complete files of an earlier run, used as they are.
     pub complete: FileCount,
-    /// Files that are visible and still have to be compared with their objects.
+    /// Visible files that are probably complete, but whose checksums have not been compared with their objects' yet.
     pub unproven: FileCount,
     /// Names of complete files whose object has changed. They are replaced when the new version is published.
     pub replaced: Vec<String>,

@@ -1,8 +1,9 @@
 //! A symbolic link to the model directory, for programs that start before the agent.
 //!
-//! The link's path is `/run/ossc`, followed by the path of the model directory, so a reboot removes the link. The agent
-//! creates the link when the whole model is visible, and removes it when an incomplete file is hidden. A pod or
-//! container that uses the link then waits or fails, instead of starting with a part of the model.
+//! The link's path is `/run/ossc`, followed by the path of the model directory. `/run` is in memory, so a reboot
+//! removes the link. The agent creates the link when the whole model is visible, and removes it when an incomplete
+//! file is hidden. A pod or container that uses the link then waits or fails, instead of starting with a part of the
+//! model.
 //!
 //! The links lead into directories of other users, so no function here follows a link.
 
@@ -20,7 +21,7 @@ use nix::unistd::{UnlinkatFlags, symlinkat, unlinkat};
 use ossc_sys::file::FileSystem;
 use ossc_sys::procfs::fd_path;
 
-/// Directory of the links, and its parent.
+/// The links are in the directory `LINKS` below `RUN`, which is `/run/ossc`.
 const LINKS: &str = "ossc";
 const RUN: &str = "/run";
 /// Mode of the directories that contain links. Every user must be able to enter them, whatever the umask is.
@@ -115,7 +116,7 @@ fn create_below(run: &Path, name: &Path) -> io::Result<()> {
 
 fn remove_below(run: &Path, name: &Path) -> io::Result<()> {
     let Some((parent, leaf)) = open_parent(run, name, /* create */ false)? else { return Ok(()) };
-    // Remove only a link, never the socket of the keeper service.
+    // Remove only a link, never the socket of the keeper service. `readlinkat` fails for anything but a link.
     readlinkat(&parent, leaf)?;
     Ok(unlinkat(&parent, leaf, UnlinkatFlags::NoRemoveDir)?)
 }

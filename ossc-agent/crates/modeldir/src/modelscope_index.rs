@@ -1,7 +1,8 @@
 //! The format of the index in which ModelScope's client before 1.38 lists its files.
 //!
-//! The index is a Python pickle of `[{"Path": ..., "Revision": ...}]` (`modelscope/hub/utils/caching.py`). Opcodes:
-//! `pickletools.py` of Python. `agent` reads and writes the file.
+//! The index is a Python pickle of `[{"Path": ..., "Revision": ...}]` (`modelscope/hub/utils/caching.py`). The
+//! comments below name the pickle's opcodes as Python's `pickletools.py` does. The crate `hub-cache` reads and writes
+//! the file.
 
 use std::collections::BTreeMap;
 
@@ -39,11 +40,13 @@ pub fn encode(index: &Index) -> Vec<u8> {
 /// dictionaries and strings.
 #[must_use]
 pub fn decode(mut bytes: &[u8]) -> Option<Index> {
+    // Consumes a little-endian number of `size` bytes.
     let take_number = |bytes: &mut &[u8], size: usize| {
         Some(bytes.split_off(..size)?.iter().rev().fold(0, |value, byte| value << 8 | usize::from(*byte)))
     };
     let mut strings = Vec::new();
-    // Track the pickle's memo and the top of its stack. Each value is a string, or `None` for a list or dictionary.
+    // A pickle can store the top of its stack in a table, the memo, and refer to it later. Track both. Each value is
+    // a string, or `None` for a list or dictionary.
     let mut memo = BTreeMap::new();
     let mut top = None;
     loop {

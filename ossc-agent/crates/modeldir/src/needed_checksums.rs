@@ -20,17 +20,19 @@ use ossc_base::Object;
 /// The minimum size of a file that is checked for having been renamed. From this size on, requesting a checksum is
 /// cheaper than fetching the bytes.
 const MIN_RENAMED_SIZE: u64 = 256 << 10;
-/// Maximum number of small objects with a new ETag for which checksums are requested.
+/// The most small, rewritten objects for which checksums are requested. An object is rewritten if it has a new ETag.
 ///
-/// This many requests take eight round trips, and let the load keep the files if only their ETags changed. With more
-/// such objects, the checksum requests would double the requests of an update.
+/// With a checksum, the load can keep a file of which only the ETag changed. This many requests take eight round
+/// trips. If there are more such objects, none of their checksums is requested, because that would double the number
+/// of requests of an update.
 const MAX_SMALL_REWRITTEN: usize = 256;
 
 /// The indexes of the objects whose checksums the caller should request.
 ///
 /// An object needs its checksum if a local file has the same size, but no ready file shows that the file holds this
-/// object. That file either has the object's name, or belongs to an object that is gone or has changed. This function
-/// changes nothing, and needs no lock.
+/// object. Two kinds of local files count. One is the file with the object's name. The other is a file whose own
+/// object is gone or has changed, because that object may have been renamed. This function changes nothing, and needs
+/// no lock.
 pub fn objects_needing_checksum(model_dir: &Path, objects: &[Object]) -> Result<Vec<usize>> {
     if !model_dir.exists() {
         return Ok(Vec::new());

@@ -16,8 +16,8 @@ use super::file_role::FileRole;
 use ossc_base::text::hex;
 use ossc_base::{InvalidObjectName, Object, natural_order, validate_object_name};
 
-/// Directory below the model directory where `ModelFiles` keeps its state, and the prefix that no object
-/// name may have.
+/// The directory below the model directory in which `ModelFiles` keeps its state. No object's name may begin with
+/// this text.
 pub const STATE_DIR: &str = ".ossc";
 /// Longest path with its final NUL (PATH_MAX, limits.h).
 const PATH_MAX: usize = 4096;
@@ -38,7 +38,7 @@ impl ObjectPath {
         if name.starts_with(STATE_DIR) {
             return Err(InvalidObjectName::Reserved);
         }
-        // Two more bytes: the slash between them and the final NUL.
+        // The full path has two more bytes: the slash between the directory and the name, and the final NUL.
         if model_path_len.saturating_add(name.len()).saturating_add(2) > PATH_MAX {
             return Err(InvalidObjectName::LongPath);
         }
@@ -72,7 +72,7 @@ impl ObjectPath {
         FileRole::of(&self.name)
     }
 
-    /// Every directory above it, nearest last: `a`, `a/b` for `a/b/c`.
+    /// The directories above the file, from the top down. For `a/b/c`, these are `a` and `a/b`.
     pub(super) fn ancestors(&self) -> impl Iterator<Item = &str> {
         self.name.match_indices('/').filter_map(|(at, _)| self.name.get(..at))
     }
@@ -136,6 +136,7 @@ impl FileTree {
             }
         }
 
+        // Collect every name that must be a directory, with the key of the object that needs it. None may be a file.
         let above_files = self
             .files
             .iter()

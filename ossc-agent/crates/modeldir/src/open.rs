@@ -102,6 +102,7 @@ pub(super) fn open(
     let mut rollback = Rollback::default();
     let (mut start, mut records) = Start::lock(config, &tree, options, boot_id, &mut rollback)?;
     let listed: HashSet<String> = tree.files.iter().map(|(name, _)| name.hash()).collect();
+    // The damaged ready files of names that are no longer listed. The plan removes them.
     let damaged = &records.damaged_hashes() - &listed;
     let may_update = start.options.may_update();
     if may_update {
@@ -144,8 +145,9 @@ pub(super) fn open(
         }
     }
 
-    // Also sync a load that only adds files to a loaded model. Inference engines obey such a file, for example a chat
-    // template, so it must not contain zeros after a power loss.
+    // Sync an update, and also a load that only adds files to a loaded model. An added file, such as a chat template,
+    // changes how an inference engine behaves, so it must not contain zeros after a power loss. A load counts as an
+    // addition if it resumes no file, and its new files are smaller in total than its complete files.
     let OpenReport { new, resumed, complete, .. } = model_files.report;
     let is_addition = resumed.files == 0 && new.bytes > 0 && new.bytes < complete.bytes;
     if may_update && (has_earlier || is_addition || model_files.is_update()) {
@@ -245,8 +247,8 @@ impl Start {
         Ok(())
     }
 
-    /// The updated ready files of other models that become incomplete, because this start overwrites one of their
-    /// files.
+    /// Finds the other models in the directory that become incomplete, because this start overwrites one of their
+    /// files. Returns their ready files, marked as incomplete.
     fn damaged_models(&self, tree: &FileTree, records: &Records) -> Vec<ReadyRecord> {
         let names = Relations::find(records, &self.options.locations, tree.objects()).damaged_models;
         let current = names.iter().filter_map(|name| records.by_hash.get(&name.hash()));

@@ -1,4 +1,4 @@
-//! Runs a step that waits for the disk for many files at once.
+//! Processes many files on several threads, for steps that wait for the disk.
 //!
 //! Removing or replacing a file frees a block, and a file system that is mounted with `discard` may wait for the disk
 //! each time. On ext4 without a journal in a virtual machine, removing 1024 files took 3 s on one thread, and 0.13 s on

@@ -67,8 +67,8 @@ pub fn admit_group(model_dir: &Path, group: u32) -> io::Result<()> {
     const GROUP_WRITE: u32 = 0o020;
     let state = state_dir(model_dir)?;
     let metadata = state.metadata()?;
-    // Change nothing if the directory has another owner, who could replace its entries. Also change nothing if a group
-    // already has access, so that this group keeps it.
+    // Change nothing if the directory has another owner, who could replace its entries. Also change nothing if other
+    // users already have access, because changing the directory's group could take that access away.
     if metadata.uid() != geteuid().as_raw() || metadata.mode() & 0o077 != 0 {
         return Ok(());
     }
@@ -111,6 +111,8 @@ pub(super) fn create_for_library(
     hidden: &str,
     kind: PlaceholderKind,
 ) -> io::Result<()> {
+    // The first component of the target makes every lookup fail: it is either the link itself or a name that does not
+    // exist. The rest of the target tells the preloaded library which hidden file is meant.
     let leaf = name.file_name();
     let first = match kind {
         PlaceholderKind::Looping => leaf,
@@ -140,7 +142,8 @@ pub(super) fn remove(parent: &File, name: &str) -> bool {
 
 /// Removes the placeholders that remain once a model is visible. They stand for files that the model no longer has.
 pub(super) fn remove_all(model: &ModelDir) {
-    // The socket of a download exists for as long as its placeholders do, so it shows that there may be placeholders.
+    // A download's socket exists for as long as its placeholders do. If neither that socket nor the `SWITCH` file
+    // exists, there are no placeholders.
     if state_has(model, SWITCH) || state_has(model, ControlSocket::READERS.name()) {
         retain(model, |_| false);
         ControlSocket::READERS.unlink(model.path()).ok();

@@ -57,8 +57,8 @@ pub enum NewFiles {
     Discard,
 }
 
-/// The visible files, or `None` if a load is unfinished. An update that was not synced before a power loss counts as
-/// unfinished.
+/// The visible files, if they form a whole version. Returns `None` if a load is unfinished. An update that was not
+/// synced before a power loss counts as unfinished.
 fn whole_version(Directories { model, state }: &Directories, records: &Records) -> Option<Vec<PreviousFile>> {
     let cache_epoch = model.cache_epoch().ok()?;
     let is_update = !read(model).is_empty();
@@ -78,6 +78,7 @@ fn whole_version(Directories { model, state }: &Directories, records: &Records) 
     records.by_hash.values().filter(|record| !record.is_unlisted).map(file).collect()
 }
 
+/// The recorded files of the previous version. Empty if the list is missing or damaged.
 fn read(model: &ModelDir) -> Vec<PreviousFile> {
     state_dir::read_note(model, PREVIOUS)
         .and_then(|bytes| serde_json::from_slice(&bytes).ok())
@@ -111,11 +112,13 @@ pub fn open_loaded(model_dir: &Path, name: &str) -> Option<File> {
     model.open_read_only(&name).ok()
 }
 
-/// Records a whole model before a start changes it. Returns whether ready files changed.
+/// Records the files of a complete model before a start changes that model. Returns whether ready files changed.
 ///
-/// If an update is already unfinished, this function instead keeps the start from losing the previous version.
-/// `changes` says whether the start replaces or removes the file of a record. `is_takeover` says whether a keeper is
-/// blocking readers.
+/// If an earlier update is still unfinished, the previous version is already recorded. This function then makes sure
+/// that the start does not lose that version.
+///
+/// `changes` says whether the start replaces or removes the file of a record. `is_ungated` is true for a download.
+/// `is_takeover` says whether a keeper is blocking readers.
 pub(super) fn prepare(
     directories: &Arc<Directories>,
     records: &Records,
@@ -132,9 +135,8 @@ pub(super) fn prepare(
             let bytes = serde_json::to_vec(&files).unwrap_or_default();
             let locked = Arc::clone(directories);
             rollback.push(move || locked.state.remove_ready(PREVIOUS).map_err(std::io::Error::other));
-            // Sync the list, because no ready file of the update may survive a power loss without it. If the write
-            // fails, continue without the list: a full disk is reported later, or the old version is removed to make
-            // room.
+            // Sync the list, so that it is on the disk before any ready file of the update. If the write fails,
+            // continue without the list: a full disk is reported later, or the old version is removed to make room.
             let sync = true;
             let written = state.write_note(PREVIOUS, &bytes, sync);
             if written.is_err() {
@@ -144,6 +146,7 @@ pub(super) fn prepare(
         Some(_) => state.remove_ready(PREVIOUS)?,
         // An agent resumes its unfinished update without a rollback.
         None if !has_changes && !is_ungated => {}
+        // No program is reading the unfinished update, so it is safe to return to the previous version first.
         None if !is_takeover && living_readers(model).is_empty() => return restore(directories),
         // A third version is about to replace complete files of the unfinished update. Hide these files now, because
         // their backups would otherwise overwrite the previous version.
@@ -175,8 +178,9 @@ fn new_files(model: &ModelDir, records: &Records, old: &Inodes) -> Inodes {
     let damaged = records.damaged_hashes();
     let claim_for_update = |name| {
         let Ok(Some(entry)) = model.find(&name) else { return None };
-        // Without privileges, only the ready file proves that a load created a file. If a power loss has damaged the
-        // ready file, the update must have just written it. So a read-only file with that name belongs to the update.
+        // This file has no valid ready file. An unprivileged load cannot mark its files, so nothing else may prove
+        // that a load created it. But a power loss damages only a ready file that was just written, which means by
+        // the update. So a read-only file with a damaged ready file belongs to the update.
         let is_read_only = entry.stat.is_file && entry.stat.mode & !0o111 == DATA_MODE.bits();
         let belongs_to_update = damaged.contains(&name.hash()) && (entry.is_ours || is_read_only);
         if !belongs_to_update {
@@ -248,7 +252,8 @@ fn restore(directories: &Directories) -> Result<bool> {
     Ok(true)
 }
 
-/// Rolls back the update that an earlier load left unfinished, if the previous version has keys below `prefix`.
+/// Rolls back the update that an earlier load left unfinished. Does so only if some file of the previous version came
+/// from an object whose key begins with `prefix`.
 ///
 /// Returns whether the previous version is visible afterwards. Does nothing while a keeper is blocking readers, and
 /// fails while a load holds the lock.
@@ -391,8 +396,10 @@ impl ModelFiles {
     }
 }
 
-/// Whether a keeper is blocking the readers of visible, incomplete files. A download would be blocked like these
-/// readers, while it holds the lock that the keeper needs to release them.
+/// Whether a keeper is blocking the readers of visible, incomplete files.
+///
+/// A download must not run then. It would be blocked like these readers, while holding the directory's lock. The
+/// keeper needs that lock to release the readers, so each would wait for the other.
 pub(super) fn has_held_files(model: &ModelDir, records: &Records) -> bool {
     let is_visible = |record: &ReadyRecord| model.identity_of(&record.name) == Some(record.identity);
     let shows_incomplete_file =

@@ -11,8 +11,8 @@
 //! u64 LE                       CRC-64/XZ of all bytes before
 //! ```
 //!
-//! The version says which CRC-64 is used for the blocks and the object: 1 = XZ, 2 = NVME. Any other kind of digest of
-//! the object is stored in the field `digest`.
+//! The field `version` of the JSON line says which variant of CRC-64 the blocks and the object use: 1 = XZ, 2 = NVME.
+//! Any other kind of digest of the object is stored in the field `digest`.
 //!
 //! Decoding never panics: it returns a consistent record or an error, and allocates no more than the length of the
 //! file. After an error no block counts as ready. This module is pure: `state_dir` reads and writes the file, and
@@ -68,14 +68,15 @@ pub(super) struct ReadyRecord {
     pub(super) identity: Identity,
     /// Set once the file is complete, and its checksum either matched or could not be compared.
     pub(super) completion: Option<Completion>,
-    /// Whether the file was kept although the listing does not have its object. In the record of a file that an update
-    /// has replaced, the flag has a second meaning: the old file stays in the state directory after the update.
+    /// This flag has two meanings. In the current record of a name, it means that the file was kept although the load
+    /// does not include its object. In the record of a file that an update has replaced, it means that the old file
+    /// stays in the state directory after the update.
     pub(super) is_unlisted: bool,
     /// `verify` found wrong bytes in the file.
     pub(super) is_wrong: bool,
     /// The ETags of the source look like MD5 digests, but are not.
     pub(super) ignores_md5: bool,
-    /// One bit for each block.
+    /// One bit for each block, which is set if the block is ready.
     pub(super) bits: Vec<u64>,
     /// One CRC-64 for each block.
     pub(super) crcs: Vec<u64>,
@@ -122,9 +123,9 @@ impl Identity {
 pub(super) struct Completion {
     /// The modification time, as the file system stores it. If the file later has another time, it was changed.
     pub(super) modified: Stamp,
-    /// Whether its checksum was compared with that of the object.
+    /// Whether the file's checksum was compared with the object's checksum.
     pub(super) verified: bool,
-    /// Whether it was synced since then, and so survives a power loss.
+    /// Whether the file was synced after it became complete, and so survives a power loss.
     pub(super) durable: bool,
 }
 
@@ -269,6 +270,7 @@ impl ReadyRecord {
             loaded_from: self.loaded_from.clone(),
         })?;
 
+        // Reserve room for a space, a newline, the bitmap, the blocks' checksums and the final checksum.
         bytes.reserve(2 + (self.bits.len() + self.crcs.len() + 1) * WORD_BYTES);
         if self.completion.is_some_and(|completion| completion.durable) {
             // `true` is one byte shorter than `false`. Add a space, so that the header stays as long as it was while
@@ -295,6 +297,7 @@ impl ReadyRecord {
 
         let header_length = body.iter().position(|byte| *byte == b'\n').ok_or(RecordError::Header)?;
         let (header, words) = body.split_at(header_length);
+        // Skip the newline.
         let words = words.get(1..).unwrap_or_default();
 
         let polynomial = Self::check_version(header)?;
@@ -302,8 +305,8 @@ impl ReadyRecord {
         Self::from_header(header, polynomial, words, model_path_len).ok_or(RecordError::Inconsistent)
     }
 
-    /// Checks only the format and version, because another version may have any other fields. Returns the polynomial
-    /// of the checksums.
+    /// Checks the header's format and version, and returns the polynomial of the checksums. No other field is parsed
+    /// yet, because a header of another version may have different fields.
     fn check_version(header: &[u8]) -> Result<Polynomial, RecordError> {
         #[derive(Deserialize)]
         struct Version {
@@ -421,8 +424,9 @@ impl ReadyRecord {
 
 /// Combines the checksums of a file's blocks, in order, into that of the file.
 ///
-/// All blocks but the last have the same length, so the multiplier for that length is computed only once. This way 42
-/// 000 blocks take a few milliseconds, whereas a general-purpose combine function takes seconds.
+/// To append a block, the checksum so far is multiplied by a factor that depends only on the block's length. All
+/// blocks but the last have the same length, so their factor is computed only once. This way, 42 000 blocks take a
+/// few milliseconds, whereas a general-purpose combine function takes seconds.
 pub(super) fn combine_crcs(
     polynomial: Polynomial,
     layout: Layout,

@@ -1,8 +1,8 @@
 //! Bitmap of the ready blocks of one file, in memory.
 //!
-//! `File::commit` sets a bit with Release, after the block's bytes are in the file. A thread that loads the bit with
-//! Acquire may let readers access the bytes. The gate calls `covers` for each blocked system call, so ready blocks are
-//! found without a lock.
+//! `File::commit` sets a block's bit with Release ordering, after the block's bytes are in the file. A thread that
+//! sees the bit with Acquire ordering may therefore let readers access the bytes. The gate calls `covers` for each
+//! blocked system call, so that function finds ready blocks without taking a lock.
 //!
 //! `ready_file` stores this map on disk, but omits the slices of blocks that are not ready.
 //!
@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-// From the parent module, so that `tests/interleaving` can compile this file with the atomics of loom.
+// The atomics come from the parent module, so that `tests/interleaving` can compile this file with loom's atomics.
 use super::atomic::{AtomicU32, AtomicU64, Ordering};
 use ossc_base::{BlockIndex, ByteRange, Layout, lock};
 
@@ -29,6 +29,7 @@ pub struct ReadyMap {
     slices: Mutex<BTreeMap<BlockIndex, u128>>,
 }
 
+/// The index of the word that holds a block's bit, and the mask of that bit.
 fn word_and_bit(block: u32) -> (usize, u64) {
     ((block / WORD_BITS) as usize, 1 << (block % WORD_BITS))
 }
@@ -142,7 +143,7 @@ impl ReadyMap {
     pub fn bytes(&self) -> u64 {
         let bytes_of = |blocks: u32| u64::from(blocks) * self.layout.block_size().bytes();
         let blocks = self.layout.block_count();
-        // The last block may be short.
+        // The last block may be shorter than the others. If it is ready, subtract the difference.
         let has_last = self.is_ready(BlockIndex(blocks.saturating_sub(1)));
         let unused = if has_last { bytes_of(blocks) - self.layout.size() } else { 0 };
         // Clamp the result, because other threads may set and unset blocks meanwhile.

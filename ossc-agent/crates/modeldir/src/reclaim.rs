@@ -78,7 +78,8 @@ pub(super) fn find_unused(directories: &Directories, start_plan: &StartPlan) -> 
     Ok(unused)
 }
 
-/// The space and the inodes that a plan needs, with this number of listed folders.
+/// The space and the inodes that a plan needs. `folders` is the number of listed folders. With `in_memory`, large
+/// files are loaded into anonymous memory, and so need no space for their data.
 pub(super) fn space_needed(start_plan: &StartPlan, folders: usize, in_memory: bool) -> SpaceNeeded {
     let mut needed = SpaceNeeded::new(page_size() as u64);
     for PlannedFile { object, plan, .. } in &start_plan.files {
@@ -109,8 +110,9 @@ pub fn space_for_files(sizes: impl IntoIterator<Item = u64>) -> u64 {
 
 /// Checks the free space for the next file of a layer.
 ///
-/// The figures in an error include the `unpacked` bytes of earlier files. Some of these bytes may not be allocated yet,
-/// and would be counted twice. So the error never reports more free bytes than there were `at_start`.
+/// `unpacked` is the size of the layer's earlier files. It is added to both the needed and the free bytes, so that an
+/// error reports the totals. Some of those bytes may not be allocated yet, and then still count as free, which would
+/// count them twice. So the error never reports more free bytes than there were before the unpacking (`at_start`).
 pub(super) fn check_room_for_file(model: &ModelDir, size: u64, unpacked: u64, at_start: u64) -> Result<()> {
     let mut needed = SpaceNeeded { is_minimum: true, ..SpaceNeeded::new(page_size() as u64) };
     needed.add_file(size.saturating_add(unpacked));
@@ -120,10 +122,13 @@ pub(super) fn check_room_for_file(model: &ModelDir, size: u64, unpacked: u64, at
         let bytes = space.bytes.map(|free| free.saturating_add(unpacked).min(max_free));
         needed.check(FreeSpace { bytes, ..space }, model.path())
     };
+    // Decide without a cap on the free bytes. If that fails, repeat the check with the cap, to get the error's
+    // figures.
     check(u64::MAX).or_else(|_| check(at_start))
 }
 
-/// Checks the free space for a plan, and removes files if it is too small.
+/// Checks the free space for a plan. If there is too little, removes the unused hidden files, and then the visible
+/// files of the old version if that is still not enough.
 pub(super) fn free_space(
     directories: &Directories,
     start_plan: &mut StartPlan,
@@ -166,7 +171,7 @@ pub(super) fn free_space(
     Ok(())
 }
 
-/// Whether a file would keep its space after its removal.
+/// Whether a file is pinned, which means that removing the file would not free its space.
 ///
 /// A file keeps its space while a program has it open, while it has another hard link or a reflink clone, and if it is
 /// in a lower layer of overlayfs.
@@ -196,6 +201,8 @@ fn check_without_old_version(
     space: FreeSpace,
     inherited: &InheritedFds,
 ) -> Result<()> {
+    // Keep two accounts. `needed` counts only the space that a removal really frees, while `with_pinned` also counts
+    // the pinned files. If the load fits only by the second account, the error names the largest pinned file.
     let mut with_pinned = needed;
     let mut largest_pinned = None;
     for (name, former) in replaced_files(start_plan) {
@@ -222,7 +229,8 @@ fn check_without_old_version(
     })
 }
 
-/// Removes the unedited visible files of the old version, role by role, and drops them from the plan.
+/// Removes the unedited visible files of the old version, and drops them from the plan. The configuration is removed
+/// first, and the indexes last.
 fn remove_old_version(model: &ModelDir, start_plan: &mut StartPlan) -> Result<()> {
     for same_role in replaced_files(start_plan).chunk_by(|(one, _), (other, _)| one.role() == other.role()) {
         parallel::for_each(same_role, |(name, _)| model.remove(name))?;
@@ -238,8 +246,9 @@ fn remove_old_version(model: &ModelDir, start_plan: &mut StartPlan) -> Result<()
 
 /// Hashes of the names whose earlier versions stay after this load of `new_bytes`.
 ///
-/// If an update has less than half the bytes of the old version, its upload may have only begun. So the old files stay
-/// until the next update. This does not apply in memory, which is too scarce.
+/// If the new version has less than half the bytes of the old version, somebody may still be uploading it to the
+/// source. So the old files stay until the next update. They do not stay in a directory in memory, because memory is
+/// too scarce.
 pub(super) fn files_to_keep_aside(
     Directories { model, state }: &Directories,
     start_plan: &StartPlan,
@@ -365,8 +374,10 @@ impl SpaceNeeded {
     }
 }
 
-/// Hides the complete, unedited files in `scope` that are in the way of `tree`, because a name changes between file and
-/// folder. This cannot wait until the model is published, because the folders of the new files are created at once.
+/// Hides old files that are in the way of the new files in `tree`. That happens if a name was a file and becomes a
+/// folder, or the reverse. Only complete, unedited files in `scope` are hidden.
+///
+/// This cannot wait until the model is published, because the folders of the new files are created at once.
 pub(super) fn free_names(
     directories: &Arc<Directories>,
     tree: &FileTree,

@@ -16,7 +16,7 @@
 //! Terms:
 //!
 //! - A ready file is the per-file record of which blocks are downloaded.
-//! - A cache epoch is one boot and one mount of the disk. Bytes that are not synced last only that long.
+//! - A cache epoch lasts until the next reboot or the next mount of the disk. Unsynced bytes may be lost then.
 //! - The gate is the fanotify listener that blocks readers until their bytes have arrived.
 //! - The keeper is the process that keeps readers blocked while the agent restarts.
 
@@ -129,7 +129,8 @@ impl FilePlan {
         )
     }
 
-    /// Notes that the former file is removed, unless it was edited.
+    /// Forgets the former file, because the caller has removed it. An edited former file is not removed, so it is
+    /// kept.
     pub(super) fn forget_former(&mut self) {
         if let Self::Keep { former, .. } | Self::Resume { former, .. } | Self::New { former, .. } = self {
             former.take_if(|former| !former.is_edited);
@@ -137,7 +138,7 @@ impl FilePlan {
     }
 }
 
-/// Checks a ready file against the metadata of the inode and the current cache epoch. Pure.
+/// Checks a ready file against the metadata of the inode and the current cache epoch. Does no I/O.
 pub(super) fn validate(record: &ReadyRecord, stat: &FileStat, cache_epoch: &str) -> Validity {
     let same_epoch = record.cache_epoch == cache_epoch;
     let same_size = record.object.size == stat.size;
@@ -163,6 +164,7 @@ pub(super) fn is_same_version(record: &ReadyRecord, object: &Object) -> bool {
         // Checksums of blocks that have another polynomial cannot be compared with the object's.
         && known.polynomial == object.polynomial
         && !record.is_wrong
+        // If the record cannot prove whether the file has the object's digest, accept it unless the digests differ.
         && record.has_digest_of(object).unwrap_or(!is_other_digest)
 }
 
@@ -182,7 +184,7 @@ impl VersionRecords {
         self.for_inode(stat).filter(|record| validate(record, stat, cache_epoch) == Validity::Complete)
     }
 
-    /// The ready files of complete versions, that of this inode first.
+    /// The ready files of complete versions. The ready file of this inode comes first, and may occur twice.
     pub(super) fn complete_records(&self, stat: &FileStat) -> impl Iterator<Item = &ReadyRecord> {
         self.for_inode(stat)
             .into_iter()
@@ -227,7 +229,8 @@ pub(super) fn hide_incomplete(
     }
 
     if record.is_none() && directories.state.find_data(name)?.is_some() {
-        // The ready file describes a file that is already hidden, so remove the visible file instead of hiding it.
+        // No ready file describes the visible file, and another file already has its hidden name. So remove the
+        // visible file instead of hiding it.
         directories.model.remove(name)?;
         placeholder::create(&directories.model, &*directories.model.parent_of(name)?, name);
     } else {

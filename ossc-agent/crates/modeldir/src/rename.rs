@@ -102,12 +102,13 @@ impl Directories {
                 if !self.model.is_local() || self.model.is_team() {
                     return rename(RenameFlags::empty());
                 }
-                // The exchange moves the old file to the hidden name, where no other process can replace it before the
-                // check.
+                // Exchange the two names, and then check that the replaced file was really `former`. The old file now
+                // has the hidden name, where no other process can replace it before the check.
                 rename(RenameFlags::RENAME_EXCHANGE)?;
                 if self.state.find_data(name)?.is_some_and(|entry| entry.identity() == former.identity) {
                     return self.state.remove_data(&hidden);
                 }
+                // Another process had put its own file there, so exchange the names back.
                 rename(RenameFlags::RENAME_EXCHANGE)?;
             }
             (Err(Errno::EEXIST), _) => {}
@@ -234,8 +235,8 @@ impl Directories {
         file_names(&*self.model.parent_of(name).ok()?).ok()?.into_iter().find(is_backup)
     }
 
-    /// Moves the backup `leaf` back to the visible `name`. If `may_replace` is true and another file has that name, the
-    /// other file becomes the hidden file of `name`.
+    /// Moves the backup with the file name `leaf` back to the visible `name`. If `may_replace` is true and another
+    /// file has that name, the other file becomes the hidden file of `name`.
     pub(super) fn show_backup(&self, name: &ObjectPath, leaf: &str, may_replace: bool) -> Result<()> {
         let mut created = Rollback::default();
         self.model.remove_empty_folders(name);

@@ -22,11 +22,11 @@ use super::recover::{has_same_checksum, is_same_version};
 use super::state_dir::{self, Records};
 use ossc_base::{Algorithm, ByteSize, Object};
 
-/// The number of files that are filled at the same time, on a machine with up to 48 CPUs. Each thread fills its own
-/// files, because only one thread at a time can write to a file on a disk.
+/// The number of files that are filled at the same time on a machine with up to 48 CPUs. A larger machine fills more.
+/// Each thread fills its own files, because only one thread at a time can write to a file on a disk.
 const THREADS: u32 = 16;
 
-/// The ready file of a complete file, and its directory unless that is the model directory itself.
+/// A complete local file: its ready file, and its directory. The directory is `None` for the model directory itself.
 type LocalFile = (ReadyRecord, Option<Arc<ModelDir>>);
 
 /// The files that may have the bytes of an object: those of the model directory, then those of other directories.
@@ -77,8 +77,9 @@ impl<'a> Lookup<'a> {
 }
 
 impl LocalFiles {
-    /// The files of `own` that `may_copy` accepts, and those of the other directories that can be read. `None` if
-    /// there is no such file.
+    /// Collects the complete files that may be copied. `own` holds the ready files of the model directory, and
+    /// `may_copy` selects among them. `others` are further model directories, which are skipped if they cannot be
+    /// read. Returns `None` if there is no file.
     pub(super) fn find(
         own: &Records,
         may_copy: impl Fn(&ObjectPath) -> bool,
@@ -109,6 +110,7 @@ impl LocalFiles {
 
         let threads = ossc_sys::processors::scaled(THREADS) as usize;
         thread::scope(|scope| {
+            // With N threads, each thread takes every Nth file.
             for first in 0..threads.min(new.len()) {
                 let share = new.iter().skip(first).step_by(threads);
                 scope.spawn(|| share.for_each(|file| self.copy(&lookup, model, file)));

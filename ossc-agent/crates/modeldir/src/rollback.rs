@@ -14,7 +14,7 @@ impl Rollback {
         self.0.push(Box::new(step));
     }
 
-    /// Returns the steps without running them, for a rollback that may follow later.
+    /// Cancels the rollback. Returns the steps without running them, in case the caller wants to roll back later.
     pub(super) fn disarm(mut self) -> Vec<UndoStep> {
         std::mem::take(&mut self.0)
     }

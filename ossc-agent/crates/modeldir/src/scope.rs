@@ -2,7 +2,8 @@
 //!
 //! A directory may hold several models, such as the GGUF files of llama-server's `--models-dir`. A load removes the
 //! files that its own URL no longer lists. It removes the files of another URL only if they are an earlier version of
-//! its model. The only proof of an earlier version is that a weights file or a configuration has the same name in both.
+//! its model. Files count as an earlier version only if a weights file or a configuration among them has the same
+//! name as one of the new model.
 //! This module does no I/O.
 //!
 //! Two models in one directory may both have a file such as `tokenizer.json`. The later load overwrites that file, and
@@ -24,8 +25,8 @@ use super::ready_file::ReadyRecord;
 use super::state_dir::Records;
 use ossc_base::Object;
 
-/// The suffix for the URL of a model of which another model has overwritten a file. It is unambiguous, because no URL
-/// contains a space.
+/// The suffix that is appended to a model's recorded URL once another model has overwritten one of its files. No real
+/// URL can end this way, because no URL contains a space.
 const INCOMPLETE: &str = " (incomplete)";
 /// Extensions of files that accompany a model. A file of any other type may be a model in a format that ossc does not know.
 const COMPANION_TYPES: [&str; 11] =
@@ -34,7 +35,9 @@ const COMPANION_TYPES: [&str; 11] =
 /// The files of earlier loads that a start removes, unless its listing contains them.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Scope {
+    /// All files, except those with these names.
     AllExcept(HashSet<ObjectPath>),
+    /// Only the files with these names.
     Only(HashSet<ObjectPath>),
 }
 
@@ -104,8 +107,8 @@ impl Relations {
             let is_mirrored = listing.locations.iter().any(|location| {
                 location.has_made(file) && (!is_distinct_model || !is_other_url(file, location))
             });
-            // An old index and its shards must go if the listing has the unsharded file, because engines would prefer
-            // the old files.
+            // An old index and its shards must go if the listing has the same weights as a single file, because
+            // engines would prefer the old files.
             let is_shadowing = listing.objects.contains_key(unsharded_name(&file.object.name).as_str());
 
             if is_mirrored || is_earlier_version || is_shadowing {
@@ -187,12 +190,14 @@ struct ListedModel<'a> {
     locations: &'a [Location],
     /// The listed objects, by their names.
     objects: HashMap<&'a str, &'a Object>,
+    /// The listed names without their shard numbers.
     unsharded_names: HashSet<String>,
+    /// Whether any listed object may be a model.
     has_model: bool,
     /// False if each URL names a single object. Such a listing is not a version of a whole model.
     is_folder: bool,
-    /// Whether a finished load of this URL has left weights here. Any other model in the directory has then already
-    /// existed beside this model.
+    /// Whether a finished load of this URL has already left weights here. Any other model in the directory has then
+    /// existed beside this model, so a configuration of the same name does not prove that it is an earlier version.
     is_established: bool,
 }
 
@@ -223,7 +228,8 @@ impl<'a> ListedModel<'a> {
         }
     }
 
-    /// Whether the listing has weights or a configuration with the name of this object, in any number of shards.
+    /// Whether this old object proves that the listing is a new version of its model. It does if it holds weights or
+    /// a configuration, and the listing has a file of the same name, ignoring shard numbers.
     fn replaces(&self, object: &Object) -> bool {
         let is_configuration = FileRole::of(&object.name) == FileRole::Configuration;
         let is_proof = is_weights(&object.name, object.size) || (is_configuration && !self.is_established);

@@ -8,7 +8,7 @@
 //!
 //! - A ready file is the per-file record of which blocks are downloaded.
 //! - A hidden file is kept in the state directory `.ossc`, where programs do not see it.
-//! - A cache epoch is one boot and one mount of the disk. Bytes that are not synced last only that long.
+//! - A cache epoch lasts until the next reboot or the next mount of the disk. Unsynced bytes may be lost then.
 
 use std::collections::HashSet;
 use std::fs;
@@ -37,20 +37,20 @@ pub struct FileRecord {
     is_current_epoch: bool,
 }
 
-/// What a ready file says about a file, wherever that is.
+/// The state of a file according to its ready file. The file may have been moved out of the model directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Condition {
-    /// It has the bytes of the object.
+    /// The file has the bytes of the object.
     Complete {
-        /// Compared with the checksum of the object.
+        /// Whether the file was compared with the object's checksum.
         verified: bool,
-        /// Survives a power loss.
+        /// Whether the file was synced, and so survives a power loss.
         durable: bool,
     },
     /// The file was complete, but was not synced before the machine went down. The next load compares it by its
     /// checksums.
     Unsynced,
-    /// It was complete, and its size or time has changed since.
+    /// The file was complete, but its size or modification time has changed since.
     Edited,
     /// Some of its blocks are not ready.
     Incomplete,
@@ -91,7 +91,7 @@ impl FileRecord {
         if self.is_current_epoch && !self.is_complete() { self.record.ready_bytes() } else { 0 }
     }
 
-    /// Whether its load was completed.
+    /// Whether the file was loaded completely.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.record.completion.is_some()
@@ -104,8 +104,8 @@ impl FileRecord {
         let Some(stat) = FileStat::of(file).ok().filter(is_described) else { return Condition::Unknown };
         let Some(completion) = self.record.completion else { return Condition::Incomplete };
 
-        // This is called only for a file of an earlier cache epoch. No fanotify listener of that epoch is left to block
-        // the open(2).
+        // Opening the file cannot block. This closure is called only for a file of an earlier cache epoch, and no
+        // fanotify listener of that epoch is left.
         let has_hole =
             || fs::File::open(fd_path(file)).and_then(|file| file::has_hole(&file)).unwrap_or(false);
         if stat.size != self.record.object.size || completion.modified != stat.modified.into() {
@@ -121,7 +121,8 @@ impl FileRecord {
         }
     }
 
-    /// Makes the condition of its file [`Condition::Damaged`]. Only the user of the last load and root may do that.
+    /// Records that the file has wrong bytes, so that its condition becomes [`Condition::Damaged`]. Only the user of
+    /// the last load and root may do that.
     pub fn mark_wrong(&self, model_dir: &Path) -> Result<()> {
         let marked = state_dir::mark_wrong(&ModelDir::open_existing(model_dir)?, &self.record);
         marked.context("record wrong bytes in", model_dir)

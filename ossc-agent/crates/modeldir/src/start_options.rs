@@ -40,8 +40,11 @@ pub enum DirectoryRole {
     /// Programs read the model there.
     #[default]
     Model,
-    /// Complete files move to another place ([`Staging`](crate::Staging)). A file that was linked back keeps its mode.
-    /// The other moved files are among [`StartOptions::excluded`], and keep their ready files.
+    /// The directory only holds files while they are loaded. Complete files move to another place, such as the cache
+    /// of a hub's client ([`Staging`](crate::Staging)).
+    ///
+    /// A moved file that was linked back into the directory keeps its mode. The other moved files are among
+    /// [`StartOptions::excluded`], and keep their ready files.
     Staging,
 }
 
@@ -64,12 +67,13 @@ pub struct StartOptions {
     pub role: DirectoryRole,
     /// How the objects are known.
     pub objects_from: ObjectsFrom,
-    /// The open model directory, if another user can change where its path leads.
+    /// An open descriptor of the model directory. Pass it if another user could redirect the directory's path.
     pub directory: Option<std::fs::File>,
     /// The data files that a keeper has guarded since an agent died.
     ///
-    /// A file that can be resumed keeps its visible name, and is used through its descriptor here, which was opened
-    /// before any fanotify mark. `ModelFiles::files` shows which files were used.
+    /// If such a file can be resumed, it keeps its visible name. The load accesses it through the descriptor in this
+    /// list, which was opened before any fanotify mark and so never blocks. `ModelFiles::files` shows which files
+    /// were used.
     pub inherited: Vec<OwnedFd>,
     /// Leaves edited files as they are, outside of the load.
     pub keep_edited: bool,
@@ -102,7 +106,8 @@ impl StartOptions {
         self.role == DirectoryRole::Model && self.objects_from == ObjectsFrom::Listing
     }
 
-    /// The scope of a start of `tree` in a directory with these ready files.
+    /// Which files of earlier loads this start may remove. `tree` is the new listing, and `records` are the
+    /// directory's ready files.
     pub(super) fn scope(&self, records: &Records, tree: &FileTree) -> Scope {
         let relations = || Relations::find(records, &self.locations, tree.objects());
 

@@ -90,8 +90,9 @@ impl StartPlan {
         self.files.push(PlannedFile { name, object, plan });
     }
 
-    /// Selects which of the `unused` hidden files to remove when the model becomes visible. An ungated load shares the
-    /// directory with other models, so it selects only the files whose names it loads or removes.
+    /// Selects which of the `unused` hidden files to remove when the model becomes visible. An agent removes all but
+    /// the files that patterns exclude. A download (`Ungated`) shares the directory with other models, so it selects
+    /// only the files whose names it loads or removes.
     pub(super) fn hidden_to_remove(
         &self,
         gating: Gating,
@@ -187,13 +188,15 @@ impl Planner<'_> {
             Found::Intact { mut record, .. }
                 if is_same_version(&record, &object) || has_same_checksum(&record, &object) =>
             {
-                // The current ready file may belong to an update that the source has since reverted. Setting
-                // `is_unlisted` then forces this record to be written in its place.
+                // `record` may not be the current ready file. That happens if the current one belongs to an update
+                // that the source has since reverted. Setting `is_unlisted` makes `record` look outdated, which
+                // forces it to be written as the current ready file.
                 record.is_unlisted |= known.current.as_ref() != Some(&record);
                 FilePlan::Keep { record, location: FileLocation::Visible, former: None }
             }
-            // Replace the file only if the object has no checksum or a different one. An object with another kind of
-            // checksum may still have the same bytes, and is compared below.
+            // The version differs. Replace the file right away if the object has no checksum, or if its checksum
+            // proves that the bytes differ. An object with another kind of checksum may still have the same bytes,
+            // and is compared below.
             Found::Intact { record, entry }
                 if object.digest.is_none() || record.has_digest_of(&object) == Some(false) =>
             {
@@ -216,8 +219,8 @@ impl Planner<'_> {
         UnidentifiedFile { name, object, known, entry, .. }: UnidentifiedFile,
         outcome: CompareOutcome,
     ) -> Result<(), &'static str> {
-        // To a program with the preloaded library, a placeholder looks like the loaded file. So a foreign file in its
-        // place counts as an edit.
+        // A program that runs with the `LD_PRELOAD` library sees a placeholder as the loaded file, and may have
+        // replaced it in order to edit it. So a foreign file in a placeholder's place counts as an edit.
         let outcome = match outcome {
             CompareOutcome::Foreign(_) if self.had_placeholders && known.current.is_some() => {
                 CompareOutcome::Edited
@@ -241,8 +244,9 @@ impl Planner<'_> {
             return Ok(());
         };
 
-        // Without privileges, only the ready file proves that a load created a file. A power loss can damage both, so a
-        // file with the object's size and time and a damaged ready file is not treated as foreign.
+        // For an unprivileged load, only the ready file proves that the load created a file. A power loss can damage
+        // both the file and its ready file. So a file is not treated as foreign if its ready file is damaged, and it
+        // has the object's size and modification time.
         let is_damaged = (object.size, object.modified) == (entry.stat.size, entry.stat.modified)
             && self.damaged.contains(&name.hash());
         let plan = match outcome {

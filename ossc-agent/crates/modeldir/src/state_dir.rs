@@ -1,7 +1,9 @@
 //! State directory `MODEL_DIR/.ossc`, which keeps a load's state between runs.
 //!
-//! A lock reserves the directory for one load (`lock`). `ready/` holds one ready file for each object, and a journal
-//! while the object is incomplete. `incoming/` holds the hidden files: the data files that no reader may see.
+//! A lock reserves the directory for one load (see the module `lock`). The directory has two subdirectories. `ready/`
+//! holds one ready file for each object, and also a journal of newly written blocks while the object is incomplete.
+//! `incoming/` holds the hidden files: the data files that no reader may see. Files in both subdirectories are named
+//! by a hash of the object's name.
 //!
 //! The directory must belong to the agent's user, and no other user may write in it. Otherwise nothing in it is trusted
 //! (`trust`). Other users may read the directory only while it holds no hidden file (`access`). Ready files are
@@ -10,7 +12,7 @@
 //! Terms:
 //!
 //! - A ready file is the per-file record of which blocks are downloaded.
-//! - A cache epoch is one boot and one mount of the disk. Bytes that are not synced last only that long.
+//! - A cache epoch lasts until the next reboot or the next mount of the disk. Unsynced bytes may be lost then.
 //! - A layer is an archive of files in a container registry.
 
 mod access;
@@ -84,15 +86,17 @@ pub(super) struct Records {
     pub(super) by_hash: HashMap<String, ReadyRecord>,
     /// Earlier complete versions, by the same hash.
     pub(super) earlier: HashMap<String, ReadyRecord>,
-    /// Checksums of files that an earlier start read, by the same hash.
+    /// Checksums that an earlier run computed to identify a changed file (see `compare`), by the same hash.
     pub(super) compared: HashMap<String, ReadyRecord>,
     /// Damaged ready files, with the reason.
     pub(super) damaged: Vec<(PathBuf, String)>,
 }
 
 impl StateDir {
-    /// Opens and locks the state directory of a model directory, and creates it if it does not exist. If the lock is
-    /// taken, waits up to `timeout`, unless a running load holds it.
+    /// Opens and locks the state directory of a model directory. Creates the state directory if it does not exist.
+    ///
+    /// If another process holds the lock, this waits up to `timeout`. It does not wait if that process is a running
+    /// load, because a load holds the lock for a long time.
     pub(super) fn open(model: &ModelDir, timeout: Duration, rollback: &mut Rollback) -> Result<Self> {
         let path = model.path().join(STATE_DIR);
         let usage = UsageLock::acquire(model.root());
@@ -120,6 +124,7 @@ impl StateDir {
         let failed = || Error::io("set the modes in", &path);
         let access = Access::new(model, dir, Arc::clone(&incoming), Arc::clone(&ready)).map_err(failed())?;
         let access = Arc::new(access);
+        // Keep other users out from now on, because this load may hide files here. A rollback lets them in again.
         if access.is_shared() {
             drop(access.unshare().map_err(failed())?);
             let access = Arc::clone(&access);
@@ -198,12 +203,15 @@ impl StateDir {
         Ok(records)
     }
 
-    /// Replaces the ready file of one object. With `sync`, it survives a power loss from then on.
+    /// Replaces the ready file of one object. With `sync`, the new ready file survives a power loss.
     ///
-    /// Except in the last write, the temporary file and the old ready file are exchanged, and the next write overwrites
-    /// the old file. A plain rename would make ext4 write the new file to the disk at once, with the directory locked
-    /// (`ext4_alloc_da_blocks` in `ext4_rename`). It would also free the blocks of the old file. On a disk that a load
-    /// keeps busy, each of these takes seconds, in which no other ready file could be written.
+    /// The new contents are first written to a temporary file. If more writes will follow, the temporary file and the
+    /// old ready file then exchange their names, so the next write reuses the old file as its temporary file. Only
+    /// the last write uses a plain rename.
+    ///
+    /// A plain rename would make ext4 write the new file to the disk at once, with the directory locked
+    /// (`ext4_alloc_da_blocks` in `ext4_rename`). It would also free the blocks of the old file. On a disk that a
+    /// load keeps busy, each of these steps takes seconds, in which no other ready file could be written.
     pub(super) fn write_record(&self, record: &ReadyRecord, sync: bool) -> Result<()> {
         let is_last = sync || record.completion.is_some_and(|completion| completion.durable);
         self.write_record_as(&record.name.hash(), record, sync, is_last)
@@ -211,9 +219,12 @@ impl StateDir {
 
     /// Records that a data file was synced. Its ready file must already be synced, too.
     ///
-    /// A small ready file is overwritten in place. Replacing 10 000 ready files frees as many blocks, which takes half
-    /// a minute on a disk that is mounted with `discard`. A power loss during the write may damage the ready file, but
-    /// that loses nothing: with the old ready file, the data file would also be compared by its checksum.
+    /// A small ready file is overwritten in place instead of being replaced. Replacing 10 000 ready files would free
+    /// 10 000 disk blocks, which takes half a minute on a disk that is mounted with `discard`.
+    ///
+    /// A power loss during the write may damage the ready file, so that the next run has to compare the data file by
+    /// its checksum. That is no worse than keeping the old ready file, which says that the data file is not synced
+    /// and so leads to the same comparison.
     pub(super) fn write_synced_record(&self, record: &ReadyRecord) -> Result<()> {
         let hash = record.name.hash();
         let overwrite = || -> io::Result<bool> {
@@ -227,6 +238,7 @@ impl StateDir {
             Ok(is_same_size)
         };
 
+        // If the overwrite was not possible or failed, replace the file instead. That write reports its own errors.
         match overwrite() {
             Ok(true) => Ok(()),
             _ => self.write_record_as(&hash, record, /* sync */ false, /* is_last */ true),
@@ -276,8 +288,8 @@ impl StateDir {
     /// Stores a note, which is a small file of any format, among the ready files. With `sync`, it survives a power
     /// loss.
     ///
-    /// The note's name must end like the name of an earlier version, or in [`LAYER_SUFFIX`], so that it is not read as
-    /// a ready file.
+    /// The note's name must end in [`EARLIER_SUFFIX`] or in [`LAYER_SUFFIX`]. Under any other name, the note would be
+    /// reported as a damaged ready file.
     pub(super) fn write_note(&self, name: &str, bytes: &[u8], sync: bool) -> Result<()> {
         let written = self.write_ready(name, bytes, sync, /* is_last */ true);
         self.remove_temporaries(name).and(written)
@@ -316,8 +328,8 @@ impl StateDir {
         create_in(&self.ready, &name, flags, FILE_MODE).context("open", &self.ready_path(&name))
     }
 
-    /// Removes the journal, the temporary ready file and the checksums of a comparison, which a complete file does not
-    /// need.
+    /// Removes the files that a complete file no longer needs: its journal, its temporary ready file, and the
+    /// checksums that a comparison recorded.
     pub(super) fn remove_temporaries(&self, hash: &str) -> Result<()> {
         let temporary = format!("{}{TEMPORARY_SUFFIX}", self.data_suffix);
         for suffix in [JOURNAL_SUFFIX, &temporary, COMPARED_SUFFIX] {
@@ -367,6 +379,7 @@ impl StateDir {
         self.find_hidden(name, &self.data_name(name))
     }
 
+    /// The hidden data file that is called `hash` in `incoming/`, if there is one. `name` is the name of its object.
     pub(super) fn find_hidden(&self, name: &ObjectPath, hash: &str) -> Result<Option<Entry>> {
         Entry::find(&self.incoming, Path::new(hash), name, &self.own_files)
             .context("examine", &self.data_path(hash))
@@ -390,6 +403,7 @@ impl StateDir {
     /// Marks the earlier version of a name as kept aside, which means that it stays hidden after a finished update.
     /// Returns whether the version carries that mark afterwards.
     pub(super) fn keep_aside(&self, hash: &str) -> bool {
+        // The path length 0 is the most lenient value for the check of the recorded name's length.
         let Ok(record) = read_record(&self.ready, &earlier_name(hash), /* model_path_len */ 0) else {
             return false;
         };
@@ -405,7 +419,8 @@ impl StateDir {
         is_aside(&self.ready, data_name)
     }
 
-    /// Removes all earlier versions but those with these hashes, and returns the number of their data files.
+    /// Removes the earlier versions of all names whose hashes are not in `kept`. Returns how many data files it
+    /// removed.
     pub(super) fn remove_all_earlier(&self, kept: &HashSet<String>) -> Result<usize> {
         let list = |dir| {
             let names = file_names(dir).context("list", &self.path)?.into_iter();
@@ -559,6 +574,7 @@ fn read_records(ready: &File, path: &Path, model: &ModelDir) -> Result<Records> 
         }
     }
 
+    // Apply the marks that `mark_wrong` created. A mark counts only for the inode that it names.
     for mark in marks {
         let record = records.by_hash.get_mut(mark.trim_end_matches(WRONG_SUFFIX));
         if let Some(record) = record {

@@ -1,18 +1,18 @@
-//! Keeps the files of a registry's layers from their unpacking until a start adopts them.
+//! Stores the files that are unpacked from a registry's layers, until a start adopts them.
 //!
 //! The names and sizes of the files in a layer are known only when their bytes have arrived. So the files are first
 //! written to the directory of hidden files, under their ETags. `open` later adopts each file: it renames the file
 //! instead of creating a new data file.
 //!
-//! The unpacked files are not synced, so their names contain the cache epoch. The index of each layer is stored among
-//! the ready files, and is kept.
+//! The unpacked files are not synced, so they are valid only within one cache epoch. Their names contain that epoch.
+//! The index of each layer (the list of its files) is stored among the ready files, and outlives the unpacking.
 //!
 //! Terms:
 //!
 //! - A layer is an archive of files in a container registry.
 //! - A start is the first step of loading a model, in which `ModelFiles::open` prepares the model directory.
 //! - A ready file is the per-file record of which blocks are downloaded.
-//! - A cache epoch is one boot and one mount of the disk. Bytes that are not synced last only that long.
+//! - A cache epoch lasts until the next reboot or the next mount of the disk. Unsynced bytes may be lost then.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write};
@@ -75,7 +75,7 @@ pub struct UnpackedFiles {
     rollback: Mutex<Rollback>,
     directories: Directories,
     cache_epoch: String,
-    /// Bytes of the files that were begun.
+    /// The total size of the files whose unpacking has begun.
     bytes: AtomicU64,
     /// Free bytes before the first of these files.
     free_at_start: u64,
@@ -105,8 +105,8 @@ impl UnpackedFiles {
         })
     }
 
-    /// A streamed file for each of these layers, in their order, with blocks of 2 MiB. The files do not keep the
-    /// directory locked.
+    /// Creates one streamed file for each layer, in the order of `layers`, with blocks of 2 MiB. A streamed file
+    /// passes its blocks to a decoder instead of storing them. The files do not keep the directory locked.
     pub fn streams(&self, layers: Vec<Object>) -> Result<ModelFiles> {
         let path = self.directories.model.path();
         let model = ModelDir::open_existing(path)?;
@@ -322,8 +322,10 @@ pub fn layer_index(model_dir: &Path, id: &str) -> Option<Vec<u8>> {
     state_dir::read_note(&ModelDir::open_existing(model_dir).ok()?, &format!("{id}{LAYER_SUFFIX}"))
 }
 
-/// The [`version_of`] the listing from which a model directory loaded these objects. For unpacked objects, that listing
-/// named the layers, and not the files in them.
+/// The version ([`version_of`]) of the listing from which a model directory loaded these objects.
+///
+/// For unpacked objects, the source listed the layers, and not the files in them. The version then cannot be computed
+/// from `objects`, and is read from the state directory instead.
 #[must_use]
 pub fn listed_version(model_dir: &Path, objects: &[Object]) -> String {
     let version = version_of(objects);

@@ -28,8 +28,8 @@ use ossc_sys::file::{ALIGNMENT, AlignedBuffer};
 const READ_SIZE: usize = 1 << 20;
 /// Maximum number of threads for one file; a disk gains nothing from more.
 const MAX_THREADS: u32 = 8;
-/// Minimum number of consecutive pieces that one thread hashes. Fewer would waste reads, because a piece in which the
-/// next thread's range begins is read twice.
+/// Minimum number of consecutive pieces that one thread hashes. A piece at the boundary between two threads' ranges
+/// is read by both threads, so shorter ranges would waste more reads.
 const MIN_PIECES_IN_A_ROW: u64 = 16;
 /// Maximum number of files that are hashed at the same time.
 const MAX_FILES: usize = 32;
@@ -173,9 +173,10 @@ enum Bottleneck {
 
 /// Calls `hash` for each file, on several threads. `hash` returns the size of the file.
 ///
-/// Hashing one file occupies one CPU, so keeping a fast disk busy takes several files at once. On a slow disk, these
-/// files would all finish at the very end, and an interruption before that would lose all the work. So the number of
-/// concurrent files doubles while the CPUs are the bottleneck, and halves while the disk is.
+/// Hashing one file occupies one CPU, so keeping a fast disk busy takes several files at once. But on a slow disk,
+/// files that are read together all finish at the very end, and an interruption before that would lose all the work.
+/// So the number of concurrent files starts at one. It doubles while the CPUs are the bottleneck, and halves while
+/// the disk is.
 pub(super) fn hash_files<T: Sync>(files: &[T], hash: impl Fn(&T) -> u64 + Sync) {
     let hash = &hash;
     let mut files = files.iter();
@@ -192,6 +193,8 @@ pub(super) fn hash_files<T: Sync>(files: &[T], hash: impl Fn(&T) -> u64 + Sync) 
                     let started = Instant::now();
                     let bottleneck = if hash(file) < MIN_MEASURED_FILE {
                         Bottleneck::Unknown
+                    // This thread is new, so all its CPU time went into this file. If that is more than half of the
+                    // elapsed time, the CPU was the limit.
                     } else if cpu_time() * 2 > started.elapsed() {
                         Bottleneck::Cpu
                     } else {

@@ -15,8 +15,9 @@ use super::dir::state_dir;
 
 /// The size of each of the two ranges of lockable bytes.
 ///
-/// In the first range, each model has one byte, which the programs that use the model lock. In the second range, each
-/// version has one byte, which a load locks while it waits to replace that version.
+/// The bytes need not exist: each offset only serves as the name of a lock. In the first range, the hash of a model's
+/// URL selects a byte, which the programs that use the model lock. In the second range, the hash of a version selects
+/// a byte, which a load locks while it waits to replace that version.
 const BYTES: libc::off_t = 1 << 32;
 
 /// A lock that lasts until it is dropped, and all duplicates of its descriptor are closed.
@@ -71,7 +72,8 @@ impl AsFd for VersionLock {
 fn is_locked(model_dir: &Path, offset: libc::off_t, length: libc::off_t) -> bool {
     let Ok(directory) = state_dir(model_dir) else { return false };
 
-    // The kernel replaces the request by a lock that conflicts with it, if there is one.
+    // Ask whether a write lock would be possible. The kernel overwrites `lock` with a conflicting lock, or sets its
+    // type to `F_UNLCK` if there is none.
     let mut lock = range(libc::F_WRLCK, offset, length);
     let is_answered = fcntl(&directory, FcntlArg::F_OFD_GETLK(&mut lock)).is_ok();
     is_answered && libc::c_int::from(lock.l_type) != libc::F_UNLCK

@@ -33,14 +33,15 @@ use ossc_sys::file::{self, AlignedBuffer, FileStat};
 use ossc_sys::pages::PIECE_SIZE;
 use ossc_sys::{anonymous_file, procfs};
 
-/// The number of bytes at the end of a file that are copied to the hidden file only after verification. This leaves a
-/// hole in the hidden file. Without a hole, the preloaded library would assume that the file is not in memory.
+/// The number of bytes at the end of a file that are copied to the hidden file only after verification. Until then,
+/// the hidden file therefore has a hole. The preloaded library relies on that hole: it would take a file without
+/// holes for a finished file on the disk, and would not ask for the file in memory.
 const UNSAVED_TAIL: u64 = 1 << 20;
 
 /// The state that is specific to an anonymous file.
 #[derive(Debug, Default)]
 pub(super) struct Anonymous {
-    /// Whether huge pages have to be requested explicitly.
+    /// Whether huge pages have to be requested explicitly. The kernel calls that collapsing (`MADV_COLLAPSE`).
     collapses: AtomicBool,
     /// The generations and offsets for which huge pages were requested.
     collapsed: Mutex<HashSet<(u32, u64)>>,
@@ -214,8 +215,11 @@ impl File {
         Ok(())
     }
 
-    /// Publishes this copy, unless a program has replaced the link that held the file's name, as `sed -i` does. The
-    /// result is then the same as if the program had replaced the published file.
+    /// Publishes this file, which is the copy on the disk.
+    ///
+    /// Until now, a symbolic link has held the file's name. A program may have replaced that link with its own file,
+    /// as `sed -i` does. That file then stays, and this copy is discarded, as if the program had replaced the
+    /// published file.
     fn publish_unless_edited(&self) -> Result<()> {
         let mut rollback = Rollback::default();
         match self.publish(&mut rollback) {

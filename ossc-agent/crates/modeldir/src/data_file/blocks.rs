@@ -10,8 +10,8 @@ use std::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use crate::ready_map::ReadyMap;
 use ossc_base::{BlockIndex, Layout, ignore_poison};
 
-/// Maximum number of locks over which a file's blocks are spread (lock striping). With this many locks, a block that a
-/// reader waits for rarely shares its lock with a running write.
+/// Maximum number of locks for a file's blocks. Block N uses lock N modulo the number of locks (lock striping). With
+/// this many locks, a block that a reader waits for rarely shares its lock with a running write.
 const LOCK_STRIPES: u32 = 64;
 
 #[derive(Debug)]
@@ -47,7 +47,7 @@ impl Blocks {
         self.stripe(block).map(|stripe| ignore_poison(stripe.read()))
     }
 
-    /// Waits until no write or commit of this block is in progress.
+    /// Takes this block's lock exclusively. Waits until no write or commit of the block is in progress.
     pub(super) fn lock_block(&self, block: BlockIndex) -> Option<RwLockWriteGuard<'_, ()>> {
         self.stripe(block).map(|stripe| ignore_poison(stripe.write()))
     }

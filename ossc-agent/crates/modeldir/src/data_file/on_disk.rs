@@ -30,8 +30,8 @@ use crate::rollback::Rollback;
 use ossc_base::{BlockIndex, ByteRange, Object, SourceId, ignore_poison, lock};
 use ossc_sys::{file, lease};
 
-/// The number of bytes that one step of a writeback sends to the disk. A slow disk needs some hundred milliseconds for
-/// them.
+/// The number of bytes that `write_back` flushes from the page cache to the disk in one step. A slow disk needs some
+/// hundred milliseconds for one step.
 pub(super) const WRITEBACK_STEP: usize = 32 << 20;
 
 /// How the ready file and the temporary files differ from the state in memory.
@@ -41,8 +41,8 @@ pub(super) struct RecordState {
     is_dirty: AtomicBool,
     /// The file is complete, and its journal or temporary files still exist.
     pub(super) needs_cleanup: AtomicBool,
-    /// Held while the ready file is written. It is always taken after `File::disk`, which may be released before the
-    /// write.
+    /// Held while the ready file is written. A thread always locks `File::disk` first and this mutex second. It may
+    /// release `File::disk` before it writes.
     writer: Mutex<()>,
 }
 
@@ -103,8 +103,8 @@ impl File {
             && current.loaded_from == record.loaded_from
             && current.completion == record.completion
             && !record.is_unlisted;
-        // Replace the ready file by a plain rename (`is_last`), which a power loss does not tear on ext4. If the write
-        // fails, the next `persist` retries it and reports the error.
+        // Pass `is_last`, so that the ready file is replaced by a plain rename. On ext4, a power loss cannot leave
+        // such a file half written. If the write fails, the next `persist` retries it and reports the error.
         let save = || {
             self.directories.state.write_record_as(
                 &self.name.hash(),
@@ -143,7 +143,8 @@ impl File {
             return Ok(());
         }
 
-        // If another process replaced the file, the hidden name refers to that process's file, which may have holes.
+        // A link count of 0 means that another process has removed or replaced this file. The hidden name may then
+        // refer to that process's file, which may be incomplete and must not be published.
         let is_displaced =
             || self.open().and_then(|file| file.metadata()).map_or(true, |metadata| metadata.nlink() == 0);
         if self.directories.model.is_local() && is_displaced() {
@@ -204,6 +205,7 @@ impl File {
             return Ok(());
         }
         let hidden = self.directories.hide(&self.name, self.stat.ino);
+        // If hiding failed, the file is still visible.
         self.visible.store(hidden.is_err(), Ordering::Release);
         hidden
     }
@@ -249,6 +251,7 @@ impl File {
                 return Err(error);
             }
 
+            // Set the object's modification time again if the file had another time when it became complete.
             let expected = self.object.modified.into();
             if let Some(completion) = &mut disk.completion
                 && completion.modified != expected
@@ -262,8 +265,8 @@ impl File {
 
     /// Writes the ready file if it is out of date.
     ///
-    /// The write may wait for a virus scanner that is itself waiting for this file. So the lock is released during the
-    /// write, and the file can become complete meanwhile.
+    /// The write may wait for a virus scanner, which may itself be waiting for this file to become complete.
+    /// Completing the file needs the lock on `DiskState`, so that lock is released during the write.
     pub fn flush_record(&self) -> Result<()> {
         let disk = self.lock();
         let _recording = lock(&self.record.writer);
@@ -279,8 +282,9 @@ impl File {
 
     /// Like [`Self::flush_record`], for a file that has just become complete.
     ///
-    /// For a file in memory, this also removes the temporary files, whose removal would otherwise delay the end of the
-    /// load. For a file on a disk it does not, because on a busy disk the removal would delay the next ready file.
+    /// For a file in memory, this also removes the temporary files now, so that their removal does not delay the end
+    /// of the load. For a file on a disk, the temporary files stay, because removing them from a busy disk would
+    /// delay the next ready file.
     pub fn record_completion(&self) -> Result<()> {
         if self.is_on_disk() { self.flush_record() } else { self.persist() }
     }
@@ -312,6 +316,7 @@ impl File {
         if let Err(source) = outcome {
             return Err(self.mark_lost(&mut disk, source));
         }
+        // If the generation has changed, blocks were invalidated during the sync, so the sync proves nothing.
         if is_cancelled.load(Ordering::Relaxed) || generation != self.generation() {
             return Ok(());
         }
@@ -332,8 +337,9 @@ impl File {
         Ok(())
     }
 
-    /// Writes the file back to the disk in steps, until `is_cancelled` is true. The steps are small, because a process
-    /// cannot exit during a step, and the I/O of other programs waits behind it.
+    /// Flushes the file from the page cache to the disk in steps, and stops early if `is_cancelled` becomes true. The
+    /// steps are small, because a process cannot exit during a step, and the I/O of other programs waits for the
+    /// step.
     fn write_back(&self, is_cancelled: &AtomicBool) -> io::Result<()> {
         let size = self.size();
         for start in (0..size).step_by(WRITEBACK_STEP) {
@@ -410,8 +416,10 @@ impl File {
         written
     }
 
-    /// The current state as the contents of a ready file. The bits are loaded before the checksums, because a writer
-    /// stores a block's checksum before its bit.
+    /// The current state as the contents of a ready file.
+    ///
+    /// A writer stores a block's checksum first and its ready bit second. This function reads them in the opposite
+    /// order, so each bit that it finds set has a valid checksum.
     pub(super) fn to_record(&self, completion: Option<Completion>) -> ReadyRecord {
         ReadyRecord {
             // Do not record the source's index, because the next load may list its sources in another order.
@@ -555,8 +563,8 @@ impl File {
             return Ok(EvictOutcome::NotEvictable);
         }
 
-        // Empty the journal. It matches the same version and inode, so a restart would treat the evicted blocks as
-        // ready.
+        // Empty the journal. An eviction changes neither the version nor the inode, so the journal would stay valid,
+        // and a restarted agent would treat the evicted blocks as ready.
         self.truncate_journal()?;
         self.complete.store(false, Ordering::Release);
         exclusive.invalidate(None);
@@ -564,6 +572,7 @@ impl File {
         // A file with another hard link counts as in use, because the ready file of that link would still list the
         // evicted blocks.
         let in_use = self.is_in_use().map(|is_open| is_open || self.has_other_name());
+        // Give up if the file is in use, and also if the check failed.
         if !matches!(in_use, Ok(false)) {
             self.restore_ready();
             return in_use.map(|_| EvictOutcome::InUse);
@@ -597,6 +606,7 @@ impl File {
     }
 }
 
+/// The log of the blocks that were committed, from which the next agent recovers them if this agent is killed.
 #[derive(Debug, Default)]
 pub(super) struct Journal {
     key: OnceLock<JournalKey>,

@@ -11,8 +11,8 @@ use std::{fs, io};
 use ossc_base::{ByteRange, lock};
 use ossc_sys::mapped_file::MappedFile;
 
-/// Maximum number of threads in pwrite(2) at the same time. A second thread is allowed, because writing through the
-/// mapping costs a quarter more CPU time than waiting for one other write.
+/// Maximum number of threads in pwrite(2) at the same time. The second thread has to wait for the first. That is
+/// still the better choice, because writing through the mapping costs a quarter more CPU time.
 const MAX_PWRITES: u32 = 2;
 
 #[derive(Debug, Default)]
@@ -35,6 +35,7 @@ impl ParallelWriter {
             }
         }
 
+        // If the mapping could not be used, fall back to pwrite(2) even without a slot.
         let outcome = file.write_all_at(bytes, offset);
         if !must_wait {
             self.pwrites.fetch_sub(1, Ordering::Release);

@@ -80,7 +80,7 @@ impl File {
         if let Descriptor::Streamed(blocks) = &self.descriptor { Some(blocks) } else { None }
     }
 
-    /// Whether the bytes are only kept until [`Self::take_block`].
+    /// Whether this is a streamed file, which keeps each block in memory only until [`Self::take_block`] removes it.
     #[must_use]
     pub fn is_streamed(&self) -> bool {
         self.streamed_blocks().is_some()

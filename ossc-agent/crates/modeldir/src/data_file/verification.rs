@@ -55,7 +55,8 @@ pub(super) struct Verification {
     crc64: OnceLock<u64>,
     /// The object's digest of any other kind.
     digest: OnceLock<Digest>,
-    /// Takes the place of `digest` if the part sizes of that digest were only inferred.
+    /// Takes the place of `digest`, if that is a checksum over the parts of an upload whose sizes were only inferred.
+    /// This digest has the actual sizes.
     exact_digest: OnceLock<Digest>,
     /// The CRC-64 of bytes that were verified.
     verified_crc64: OnceLock<u64>,
@@ -69,6 +70,7 @@ struct Progress {
     epoch: Epoch,
     /// The hashers that still need bytes, and that no thread is using.
     waiting: VecDeque<Hasher>,
+    /// The hashers that have received all their bytes.
     finished: Vec<Hasher>,
     /// The total number of hashers, including those that a thread is using.
     count: usize,
@@ -109,7 +111,8 @@ impl File {
         }
     }
 
-    /// Replaces a composite checksum whose parts were inferred. Only the first call counts.
+    /// Replaces a checksum over the parts of an upload, whose sizes were only inferred, by a checksum with the actual
+    /// sizes. Only the first call counts.
     pub fn set_exact_digest(&self, digest: &Digest) {
         self.verification.exact_digest.get_or_init(|| digest.clone());
     }
@@ -239,8 +242,8 @@ impl File {
     /// Takes a hasher whose next bytes are ready. Also returns the range of these bytes, up to the end of their block.
     fn take_hasher(&self) -> Option<(Epoch, Hasher, ByteRange)> {
         self.pending_digest()?;
-        // Exclude invalidations, which change the generation and the ready blocks in two steps. An invalidation locks
-        // all blocks, so holding the lock of any one block is enough.
+        // Keep other threads from invalidating blocks meanwhile, because an invalidation changes the generation and
+        // the ready blocks in two steps. An invalidation locks all blocks, so holding the lock of block 0 is enough.
         let _writing = self.blocks.lock_shared(BlockIndex(0));
 
         let mut known = lock(&self.verification.progress);
@@ -347,7 +350,7 @@ impl File {
         Ok(outcome(verified))
     }
 
-    /// Records that the file has no missing bytes, but that its bytes may differ from the object's.
+    /// Marks the file as unproven: it has no missing bytes, but its bytes may differ from the object's.
     pub(crate) fn set_unproven(&self, expected: UnprovenFile) {
         if let Some(record) = &expected.loaded {
             _ = self.restore_digests(record);
@@ -417,15 +420,15 @@ impl File {
         }
         self.finalize_with(None)?;
 
-        // Set this flag last, because from now on the file's state is recorded, and the file could be hidden if it were
-        // incomplete.
+        // Set this flag last. Once it is set, other threads may record the file's state, and would hide the file if
+        // it were not complete yet.
         self.comparison.has_matched.store(true, Ordering::Release);
         self.flush_record()?;
         Ok(true)
     }
 }
 
-/// What a file is compared with.
+/// The state of an unproven file's comparison with its object. See [`File::is_unproven`].
 #[derive(Debug, Default)]
 pub(super) struct PendingComparison {
     expected: OnceLock<UnprovenFile>,

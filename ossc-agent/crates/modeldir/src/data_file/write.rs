@@ -30,16 +30,19 @@ use ossc_sys::crc64::Crc64;
 use ossc_sys::file::{ALIGNMENT, AlignedBuffer, FileStat, has_hole};
 use ossc_sys::pages::PIECE_SIZE;
 
-/// The shortest mean interval between writes at which the modification time is restored after each write.
+/// The modification time is restored after each write only if the writes are, on average, at least this far apart.
 ///
-/// Restoring it locks the inode once more, for about 10 µs while other threads write. At this interval, that takes 1 %
-/// of a CPU.
+/// Restoring the time locks the inode once more, for about 10 µs while other threads write. Once a millisecond, that
+/// takes 1 % of a CPU.
 const MIN_MEAN_INTERVAL: Duration = Duration::from_millis(1);
 /// How many writes may arrive in a burst and still count as rare. Several connections cause bursts even in a slow
 /// download.
 const MAX_BURST: u32 = 256;
 
-/// Meters the writes of all threads (a leaky bucket).
+/// Measures whether the writes of all threads are rare, with a leaky bucket.
+///
+/// Each write adds [`MIN_MEAN_INTERVAL`] to the bucket, and the bucket drains in real time. Writes count as rare
+/// until the bucket holds [`MAX_BURST`] intervals.
 #[derive(Debug)]
 pub(super) struct WriteClock {
     start: Instant,
@@ -187,6 +190,7 @@ impl File {
         let _writing = self.blocks.lock_shared(block);
         let is_current = self.generation() == generation;
         if is_current && !self.blocks.ready.is_ready(block) {
+            // If a part has touched this block, read the block back to check that it still has the expected bytes.
             if self.blocks.ready.slices(block).is_some() && self.read_crc64(block).ok() != Some(crc64) {
                 self.blocks.ready.clear_slices(block);
                 return false;
@@ -207,8 +211,11 @@ impl File {
 
     /// Writes the next bytes of a part, which is a range of slices that was requested separately from its block.
     ///
-    /// The part begins with the slice at `start`, and was requested in `generation`. Readers may access each slice once
-    /// it is fully written. The block's last missing slice commits the block, and the call then returns true.
+    /// `start` is the offset at which the part begins, and `offset` is the offset of `bytes`. `generation` is the
+    /// file's generation when the part was requested.
+    ///
+    /// Readers may access each slice once it is fully written. If this call completes the block's last missing slice,
+    /// it commits the block and returns true.
     ///
     /// Parts arrive in any order, and may overlap each other or a request for the whole block. They are not recorded
     /// on the disk.
@@ -222,13 +229,15 @@ impl File {
             return Ok(false);
         }
 
-        // Record that a part touches this block before writing, because the write may fail after some bytes.
+        // Record that a part touches this block, without marking any slice yet. Do so before writing, because the
+        // write may fail after some bytes.
         ready.set_slices(block, 0);
         if !bytes.is_empty() {
             self.write(offset, bytes)?;
         }
 
         let end = offset + bytes.len() as u64;
+        // Round down to a whole slice. Only the file's last slice may be shorter.
         let end = if end == layout.size() { end } else { end - end % Layout::SLICE_BYTES };
         let slices = ready.slices(block).unwrap_or(0) | layout.slices_of(block, ByteRange::new(start, end));
         if slices != layout.slices_of(block, layout.range_of(block)) {
@@ -243,6 +252,7 @@ impl File {
     /// Keeps the slices that a request for the whole block wrote before `end`, so that parts can complete the block.
     /// Returns true if the block lacked no other slice.
     pub fn keep_slices(&self, generation: u32, end: u64) -> Result<bool> {
+        // Treat the bytes that are already written as a part that begins with the block, and add no further bytes.
         self.write_part(generation, self.layout.range_of(self.block_at(end)).start(), end, &[])
     }
 
@@ -280,7 +290,8 @@ impl File {
             }
         }
 
-        // The bytes are still in the socket, and `write` reports why the file does not accept them.
+        // The bytes could not be received directly into the file, so they are still in the socket. Receive them into
+        // a buffer instead. If the file cannot take them, `write` reports the reason.
         let mut buffer = [0; BUFFER_BYTES];
         let room = buffer.get_mut(..max.min(BUFFER_BYTES)).unwrap_or_default();
         let count = recv(socket.as_raw_fd(), room, MsgFlags::MSG_DONTWAIT);
@@ -321,8 +332,8 @@ impl File {
 
     /// Fills this new file from a local file, whose ready file may be given as `record`.
     ///
-    /// The copy must match the checksum in `record`, or without a record the digest of the object. The copy is read
-    /// back for this check, unless the record is still valid for the source.
+    /// The copy must match the checksum in `record`, or the object's digest if there is no record. The copy is
+    /// normally read back for this check. That is skipped if the record proves that the source has not changed.
     pub(crate) fn fill(&self, mut source: &fs::File, record: Option<&ReadyRecord>) -> io::Result<()> {
         let object = &self.object;
         let layout = self.layout;

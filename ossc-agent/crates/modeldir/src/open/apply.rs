@@ -131,6 +131,7 @@ impl Start {
 
     /// Opens or creates the files of the load. Edited files that stay are not part of it.
     fn open_files(&mut self, planned: Vec<PlannedFile>, rollback: &mut Rollback) -> Result<Vec<Arc<File>>> {
+        // Only the largest files keep an open descriptor. The other files are opened whenever they are needed.
         let mut by_size: Vec<_> = planned.iter().map(|file| Reverse(file.object.size)).zip(0..).collect();
         by_size.sort_unstable();
         let max_descriptors = self.options.descriptors.unwrap_or(usize::MAX);
@@ -166,7 +167,8 @@ impl Start {
             _ => (None, None),
         };
 
-        // A complete file keeps the block size that it was fetched with.
+        // A complete file keeps the block size that it was fetched with. `keeps_mode` means that the file's
+        // permissions are not reset below.
         let (block_size, keeps_mode) = match &plan {
             FilePlan::Keep { record, .. } => {
                 (record.layout.block_size(), self.options.role == DirectoryRole::Staging)
@@ -186,6 +188,8 @@ impl Start {
         let visible = plan.is_visible();
         let is_unchangeable = self.is_unchangeable(&name, &plan)?;
         let Directories { model, state } = &*self.directories;
+        // The outer `None` means that the plan has no existing file. `Some(Some(_))` is a descriptor that an earlier
+        // agent passed on. In all other cases, an existing file has to be opened.
         let handle = match plan.inode().map(|ino| self.inherited.take(ino)) {
             None => match unpacked {
                 Some(handle) => handle,
@@ -203,8 +207,9 @@ impl Start {
 
         let path = model.path_of(&name);
         let stat = FileStat::of(&handle).context("examine", &path)?;
-        // Restore the mode if it differs: the umask or a chmod may have removed a permission, and the keeper of an
-        // earlier agent removes all of them. The execute bits are not compared, so that a program stays executable.
+        // Restore the mode if it differs. The umask or a chmod may have removed a permission. The keeper of an
+        // earlier agent (the process that kept its readers blocked) may have removed all permissions. The execute
+        // bits are not compared, so that a program stays executable.
         let has_other_mode = stat.mode & !0o111 != DATA_MODE.bits();
         let is_revoked = stat.mode == 0 && !visible;
         if has_other_mode && !is_unchangeable && (!keeps_mode || is_revoked) {
@@ -412,8 +417,9 @@ impl Start {
             if let FilePlan::Keep { record, .. } = plan
                 && self.has_moved(record, object)
             {
-                // Sync the record, because a power loss must not tear it while the new record survives. Otherwise the
-                // next update would not ask for the file.
+                // Sync the record of the earlier version. Otherwise a power loss could damage it while the new record
+                // survives, and the next update would not ask for the file. Syncs are slow, so after the first
+                // `MAX_SINGLE_SYNCS` files only the records of weights are synced.
                 let sync = position < MAX_SINGLE_SYNCS || is_weights(&object.name, object.size);
                 moved.push((record, sync));
             }
@@ -460,9 +466,11 @@ impl Start {
         rollback: &mut Rollback,
     ) -> Result<()> {
         let state = &self.directories.state;
-        // The former file may have been edited, and so may have another inode than the file that was loaded. If an
-        // earlier record of the same inode exists, keep it: it names the prefix of the loaded version, while the
-        // current record names the prefix of an unfinished update.
+        // Turn the current record into the record of the earlier version. If there is no earlier record yet, do so
+        // even if the former file has another inode than the loaded file, as it may after an edit.
+        //
+        // Keep an existing earlier record of the same inode, unless the file has wrong bytes. That record names the
+        // prefix from which the file was loaded, while the current record names the prefix of an unfinished update.
         if let (Some(record), Some(former)) = (&known.current, former)
             && record.completion.is_some()
             && known.earlier.as_ref().is_none_or(|earlier| {

@@ -117,6 +117,8 @@ impl Start {
         for file in &mut plan.files {
             self.reuse_hidden(file)?;
         }
+        // In the cache of a hub's client, an excluded file may have been moved to its place in the cache. Its ready
+        // file is not stale, although the file is no longer in this directory.
         if options.role == DirectoryRole::Staging {
             let names = self.excluded_keys.keys().filter_map(|name| directories.model.parse_name(name));
             let moved: HashSet<String> = names.map(|name| name.hash()).collect();
@@ -159,8 +161,8 @@ impl Start {
     /// Handles an object that patterns exclude. Returns whether an earlier load left bytes of it that a later load
     /// without these patterns can use.
     ///
-    /// The ready file of an incomplete file is marked as unlisted, because an offline start must not wait for that
-    /// object. A file that was not synced when the machine went down does not count.
+    /// The ready file of a hidden file is marked as unlisted, because an offline start must not wait for that object.
+    /// A visible file that was not synced when the machine went down does not count as usable.
     fn keep_excluded(
         &self,
         name: &ObjectPath,
@@ -208,7 +210,8 @@ impl Start {
             return Ok(Found::Unknown(entry));
         };
 
-        // The kernel drops bytes that it cannot write to the disk, and reports this only while it remembers the inode.
+        // If the kernel cannot write bytes to the disk, it drops them. It reports that only while the inode is still
+        // in its cache, so the error may be lost by now. Therefore check an unsynced file for holes.
         let is_unsynced =
             model.is_on_disk() && record.completion.is_some_and(|completion| !completion.durable);
         if !entry.is_ours || (is_unsynced && recover::has_hole(directories, name, &entry.stat, inherited)?) {

@@ -35,8 +35,8 @@ pub(super) struct Access {
     incoming: Arc<File>,
     ready: Arc<File>,
     is_team: bool,
-    /// Whether a change of mode must succeed. It need not succeed if the file system may take all modes from its mount
-    /// options, or if another member of the team may own the entries.
+    /// Whether a refused chmod is an error. It is not an error on a file system that may take all modes from its
+    /// mount options, or in a team's directory, where another member may own the entries.
     can_change_modes: bool,
     /// Whether other users may read everything. The mutex is held while a file is being hidden.
     is_shared: Mutex<bool>,
@@ -168,6 +168,7 @@ impl Owner {
 
         if is_team {
             let inherited = if metadata.is_dir() { Mode::S_ISGID.bits() } else { 0 };
+            // Shifting by three bits turns the owner's permissions into the group's: 0o600 becomes 0o060.
             let group_rights = (metadata.mode() & Mode::S_IRWXU.bits()) >> 3;
             let mode = metadata.mode() | group_rights | inherited;
             fs::set_permissions(fd_path(entry), Permissions::from_mode(mode))?;

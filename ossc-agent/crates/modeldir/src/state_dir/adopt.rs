@@ -71,7 +71,7 @@ pub(super) fn has_files_of_root(state: &File) -> bool {
     !geteuid().is_root() && lock.and_then(|lock| lock.metadata()).is_ok_and(|lock| lock.uid() == 0)
 }
 
-/// Whether the lock file is not group-writable, which means that the ready files are not group-writable either.
+/// Whether the group is denied writing to the lock file. The group then cannot write to the ready files either.
 ///
 /// Root leaves the files in this state in the cache of a model hub's client, and earlier releases do so too. An empty
 /// lock file does not count, because its creator has not yet finished setting it up, or was killed first.

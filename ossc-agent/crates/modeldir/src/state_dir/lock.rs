@@ -3,9 +3,9 @@
 //! The file is locked with flock(2). A process that loads a model writes its pid into the file. The pid appears in
 //! messages, and lets another process fail at once while the loading process is alive.
 //!
-//! A lock without the pid of a live load will be released soon, so the next process waits for it. The holder of such a
-//! lock may be checking or cleaning the directory, as a keeper does after an agent is killed. The holder may also be
-//! the child of a killed agent, which shares the descriptor between its fork and its exec.
+//! If the file holds no pid of a running load, the lock will be released soon, so the next process waits for it. The
+//! holder may be checking or cleaning the directory, as a keeper does after an agent is killed. The holder may also
+//! be a child of a killed agent, which still has the agent's descriptor between its fork and its exec.
 //!
 //! The keeper is the process that keeps readers blocked while the agent restarts.
 
@@ -29,8 +29,8 @@ use ossc_sys::file::FileStat;
 
 /// The kernel's table of all file locks, with the processes that hold them.
 const LOCK_TABLE: &str = "/proc/locks";
-/// How long a starting agent waits for the lock of an agent that has exited. This is a thousand times as long as a fork
-/// takes.
+/// How long a starting agent waits for the lock of an agent that has exited. A child of that agent may keep the lock
+/// between its fork and its exec. The timeout is a thousand times as long as a fork takes.
 pub const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between two attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
@@ -60,7 +60,8 @@ impl Drop for Lock {
 impl Lock {
     /// Locks the state directory at `path`, and writes [`NO_PID`] into the lock file.
     ///
-    /// If another user holds the lock, the lock file is replaced, unless the directory `has_other_users`.
+    /// `has_other_users` means that several users share the directory on purpose. In a directory that is not shared,
+    /// no other user may hold the lock, so a lock file that another user has locked is replaced.
     pub(super) fn acquire(
         dir: &Arc<File>,
         path: &Path,
@@ -139,7 +140,8 @@ pub(super) fn busy(lock: &File, path: &Path) -> Error {
     Error::Busy { path: path.parent().unwrap_or(path).to_owned(), pid }
 }
 
-/// Retries `acquire` for up to `timeout`, while it finds a lock without the pid of a load that is alive.
+/// Calls `acquire`, and retries for up to `timeout` while the lock is taken. Does not retry if a running load holds
+/// the lock.
 pub(super) fn retry<T>(timeout: Duration, mut acquire: impl FnMut() -> Result<T>) -> Result<T> {
     let deadline = Instant::now() + timeout;
     let mut is_logged = false;
@@ -187,12 +189,14 @@ fn is_locked_by_other_user(lock: &File) -> bool {
 /// (proc_locks(5)).
 ///
 /// The device should match too, because files on other file systems may have the same inode number. But on btrfs,
-/// stat(2) reports a different device than these lines do, so the search falls back to `has_open`.
+/// stat(2) reports a different device than these lines do. So if no line has the right device, this takes a process
+/// that has the file open (`has_open`).
 fn holder_in(locks: &str, device: u64, ino: u64, has_open: impl Fn(u32) -> bool) -> Option<u32> {
     let device = format!("{:02x}:{:02x}", major(device), minor(device));
 
     let holders = locks.lines().filter_map(|line| {
         let fields: Vec<_> = line.split_whitespace().collect();
+        // Counted from 0, field 1 is the kind of lock, field 4 is the pid, and field 5 is `MAJOR:MINOR:INODE`.
         let (lock_device, lock_ino) = fields.get(5)?.rsplit_once(':')?;
         if fields.get(1) != Some(&"FLOCK") || lock_ino.parse() != Ok(ino) {
             return None;
@@ -213,8 +217,9 @@ fn owner_pid(lock: &File) -> Option<u32> {
 
 /// Whether the process `pid` has this lock file open.
 ///
-/// If it does not, the process merely reuses the pid of an exited agent. In a container, that process may even be this
-/// one. If the kernel denies the check, an existing process counts as having the file open.
+/// If it does not, the pid in the lock file is that of an exited agent, and an unrelated process has reused it. In a
+/// container, that process may even be this one. If the kernel denies the check, an existing process counts as having
+/// the file open.
 fn has_open(pid: u32, lock: &File) -> bool {
     let Ok(ours) = lock.metadata() else { return true };
     // If `pid` is this process, do not count the descriptor `lock` itself.

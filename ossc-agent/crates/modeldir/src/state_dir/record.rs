@@ -12,6 +12,7 @@ use crate::ready_file::ReadyRecord;
 pub(super) fn read_record(ready: &File, hash: &str, model_path_len: usize) -> Result<ReadyRecord, String> {
     let bytes = read_whole(ready, hash).map_err(|error| error.to_string())?;
     let mut record = ReadyRecord::decode(&bytes, model_path_len).map_err(|error| error.to_string())?;
+    // The ready file must be named after the hash of the name that it records, apart from a suffix such as `.old`.
     if Some(&*record.name.hash()) != hash.split('.').next() {
         return Err("it describes another file".to_owned());
     }

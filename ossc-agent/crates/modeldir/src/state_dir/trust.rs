@@ -1,8 +1,8 @@
 //! Decides whether a state directory is used as it is, taken over, or refused.
 //!
-//! An agent trusts only a directory that no other user can write. A download also runs in two places where such a
-//! directory is impossible. One is the directory of a team. The other is a file system that dictates owner or mode,
-//! such as NFS with `root_squash`, SMB or exFAT.
+//! An agent trusts only a state directory that no other user can write. A download must also work in two places where
+//! no such directory can exist. One is the directory of a team. The other is a file system that dictates the owner or
+//! the mode of all files, such as NFS with `root_squash`, SMB or exFAT.
 //!
 //! Terms:
 //!
@@ -50,8 +50,12 @@ pub(super) fn establish(model: &ModelDir, dir: Arc<File>, path: &Path) -> Result
         return Ok((dir, has_team_group));
     }
 
-    // Accept the directory if the file system dictates its owner or mode, because a new directory would look the same.
-    // No agent loads into such a file system.
+    // Accept the directory if the file system dictates its owner or mode, because a new directory would look the
+    // same. No agent loads into such a file system.
+    //
+    // To find out, create a private test file. The file system dictates if that file has a wider mode than was
+    // requested, or another owner. The directory must have the same owner as the test file. If the file system
+    // honours modes, the directory must also deny writing to outsiders.
     if !model.is_local()
         && let Ok(new) = probe(model)
         && let honours_modes = new.mode() & 0o777 & !FILE_MODE.bits() == 0
@@ -74,8 +78,10 @@ pub(super) fn establish(model: &ModelDir, dir: Arc<File>, path: &Path) -> Result
     })
 }
 
-/// Opens or creates a directory of a team's state. The team receives access to a new directory while it is still empty.
-/// If its creator is killed before that, another member can therefore remove the directory.
+/// Opens or creates a directory of a team's state.
+///
+/// A new directory is private at first, and is opened up to the team while it is still empty. If its creator is
+/// killed in between, another member cannot open the directory, but can remove it and create it again.
 pub(super) fn open_team_directory(
     model: &ModelDir,
     parent: &Arc<File>,

@@ -3,8 +3,9 @@
 //! A file is divided into segments. The bytes of each segment must be hashed in order, but several threads can hash
 //! different segments ([`Hasher::split`]).
 //!
-//! For a composite checksum, the segments are the parts of the upload. For a CRC32, they are ranges of a fixed size,
-//! whose CRCs can be combined. For any other digest, the whole file is one segment.
+//! For a composite checksum (S3's digest of the digests of an upload's parts), the segments are those parts. For a
+//! CRC32, they are ranges of a fixed size, whose CRCs can be combined. For any other digest, the whole file is one
+//! segment.
 
 use std::fmt;
 use std::ops::Range;
@@ -75,6 +76,7 @@ impl State {
     /// Returns the value as big-endian bytes.
     fn finish(self) -> Vec<u8> {
         match self {
+            // `crc_fast` returns the CRC32 as a `u64`, so skip the four leading zero bytes.
             Self::Crc32(state) => state.finalize().to_be_bytes()[size_of::<u32>()..].to_vec(),
             Self::Crc64(state) => state.value().to_be_bytes().to_vec(),
             Self::Md5(state) => state.finalize().to_vec(),
@@ -90,6 +92,7 @@ impl Segments {
         self.starts.get(index).copied().unwrap_or(self.size)
     }
 
+    /// The initial state for hashing one segment.
     fn begin(&self) -> Box<State> {
         let mut state = Box::new(State::new(self.expected.algorithm()));
         if self.expected.algorithm() == Algorithm::GitSha1 {
@@ -101,6 +104,7 @@ impl Segments {
 
     /// The digest of the file, from the values of all segments.
     fn combine(&self, values: &[Vec<u8>]) -> Digest {
+        // The CRC32 of the whole file, combined from the CRCs of the segments. `None` for any other algorithm.
         let whole_crc32 = || {
             let algorithm = crc32_algorithm(self.expected.algorithm())?;
             let append = |crc, (index, value): (usize, &Vec<u8>)| {
@@ -128,6 +132,7 @@ impl Segments {
                 composite
             }
         } else {
+            // With any algorithm but CRC32, the file is a single segment, whose value is the digest.
             whole_crc32().unwrap_or_else(|| values.concat())
         };
         self.expected.clone().with_value(value)
@@ -171,6 +176,7 @@ impl Hasher {
         let mut hashers = Vec::new();
         let mut first = 0;
         for next in 1..all.end {
+            // End the current hasher's range before segment `next`, if the range is long enough and bytes remain.
             if segments.start(next) - segments.start(first) >= min_bytes.max(1) && segments.start(next) < size
             {
                 hashers.push(Self::for_segments(Arc::clone(&segments), first..next));
@@ -181,7 +187,8 @@ impl Hasher {
         hashers
     }
 
-    /// [`Self::finish`] for all hashers of [`Self::split`], in any order.
+    /// Combines all hashers of [`Self::split`], given in any order, into the file's digest. Returns `None` if there
+    /// are no hashers.
     pub(crate) fn join(mut hashers: Vec<Self>) -> Option<Digest> {
         hashers.sort_by_key(|hasher| hasher.todo.end);
         let segments = Arc::clone(&hashers.first()?.segments);
@@ -230,7 +237,7 @@ impl Hasher {
         self.values
     }
 
-    /// The digest of the bytes, which equals the expected one if they are right.
+    /// The digest of the bytes that were added. It equals the expected digest if the bytes are right.
     #[must_use]
     pub fn finish(self) -> Digest {
         Arc::clone(&self.segments).combine(&self.into_values())
