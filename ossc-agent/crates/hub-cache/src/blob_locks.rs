@@ -24,9 +24,10 @@ use crate::error::{Error, Result};
 use ossc_base::Object;
 use ossc_spec::HubCache;
 
-/// How long a client counts as waiting after it last polled a lock: 40 of its poll intervals.
+/// How long a client counts as waiting after it last polled a lock. The client polls every 50 ms, so this is 40
+/// polls.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest time between two polls of a client that waits without a pause: 2 of its poll intervals.
+/// The longest time between two polls of a client that polls without a pause. This is two of its poll intervals.
 const TRY_TIMEOUT: Duration = Duration::from_millis(100);
 /// The mode of a lock file, regardless of the umask. The group may write, because all users of a shared cache open the
 /// file for writing (the client's `WeakFileLock`).
@@ -43,7 +44,8 @@ pub struct BlobLocks {
     /// The folder of the lock files, or the error from creating it. This field is dropped after `held`, so that the
     /// locks of the blobs are free by the time the next download reserves the folder.
     folder: io::Result<LockFolder>,
-    /// A watch of the lock files. A waiting client opens its lock file 20 times a second.
+    /// An inotify watch that reports which files a client asks for. A waiting client opens the lock file of its blob
+    /// 20 times a second.
     demands: Option<Inotify>,
     /// When a client last polled a lock that is held.
     last_wait: Option<Instant>,
@@ -52,11 +54,12 @@ pub struct BlobLocks {
 #[derive(Debug)]
 struct Lock {
     _file: File,
-    /// The name of the model's file. It becomes `None` once a client has asked for the file.
+    /// The name of the model's file, as long as no client has asked for it. `None` afterwards.
     undemanded: Option<String>,
     /// The object, if its blob is complete but the lock is kept until the client asks for the file.
     ///
-    /// The blob is then linked into the snapshot, because a client that uses no symbolic links would otherwise copy it.
+    /// When the client asks, the blob is first linked into the snapshot. A client that uses no symbolic links would
+    /// otherwise copy the blob.
     unlinked: Option<Object>,
 }
 
@@ -98,7 +101,7 @@ impl BlobLocks {
             }
         }
 
-        // Without inotify, the files arrive in their usual order.
+        // If inotify is not available, the load cannot tell what the client needs next, and keeps its usual order.
         self.demands = self.folder.as_ref().ok().and_then(LockFolder::watch);
         Ok(taken)
     }

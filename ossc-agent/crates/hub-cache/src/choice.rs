@@ -1,10 +1,11 @@
 //! Excludes the files of a hub's repository that the engine does not read.
 //!
-//! The engine's row in `config` names its [`Weights`], and this module finds them in the listing. Called by `files`.
+//! The crate `config` has a table of known engines, which says what kind of [`Weights`] each engine reads. This
+//! module finds those weights in the listing. Called by `files`.
 //!
 //! - For a PROGRAM that reads the cache, a load includes only the files that the engine surely reads. The hub's client
 //!   fetches any other file when the engine asks for it.
-//! - No such client serves the copy of a bucket's URL, so it lacks only what the engine surely does not read.
+//! - A copy of a bucket has no such client behind it. It leaves out only the files that the engine never reads.
 //! - Other loads include all files, but only one GGUF model.
 //!
 //! PROGRAM is the command that ossc starts for the user, such as `vllm serve`.
@@ -66,7 +67,8 @@ pub(super) async fn exclude_unread(
     Ok(())
 }
 
-/// Excludes the GGUF files of a source, except for the model that llama.cpp picks and its projector.
+/// Keeps only one quantization among the GGUF files of a source: the model that llama.cpp would pick. Also keeps that
+/// model's projector, which is the file that encodes images for it.
 fn keep_one_quantization(listing: &mut Listing, source: SourceId) {
     let source_objects = listing.objects.iter().filter(|object| object.source == source);
     let names: Vec<_> = source_objects.map(|object| object.name.as_str()).collect();

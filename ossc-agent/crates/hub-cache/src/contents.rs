@@ -107,7 +107,8 @@ impl<'a> Contents<'a> {
         };
         let is_indexed = last_commit.is_some() && self.index.get(&object.name) == last_commit;
 
-        // ModelScope's snapshot of a branch may hold the file of an earlier commit.
+        // For ModelScope, the file's presence is not enough, because the snapshot of a branch may still hold the file
+        // of an earlier commit. One of the other conditions must prove that the file is current.
         self.cache.hub == Hub::HuggingFace
             || condition.is_some()
             || is_indexed
@@ -117,9 +118,11 @@ impl<'a> Contents<'a> {
 
     /// Returns the path of an object's blob if a power loss has destroyed the blob's bytes.
     ///
-    /// In that case, the ready file that would report the damage is lost too. So this function looks for a hole, and
-    /// confirms the damage with the digest. The page cache hides a hole once a program has read it, so eight leading
-    /// zeros also count as a hole: no file format begins that way.
+    /// The same power loss has also destroyed the ready file that would report the damage. So this function looks for
+    /// a hole in the blob, and then confirms the damage with the digest.
+    ///
+    /// Once a program has read a hole, the zeros in the page cache make it look like data. So eight leading zeros
+    /// also count as a hole, because no file format begins that way.
     pub(super) fn lost_blob(&self, object: &Object) -> Option<PathBuf> {
         let blob = paths::destination(self.cache, object).ok()?;
         if !blob.starts_with(paths::BLOBS) {

@@ -1,7 +1,8 @@
 //! Chooses the files of a hub's repository that a load needs.
 //!
-//! `choice` leaves out what the engine does not read. Cached files are not loaded again, and identical files are loaded
-//! once. Called by `listing`, `verify`, `download` and the doctor.
+//! A hub is Hugging Face or ModelScope, and its client is the library through which an inference engine downloads
+//! models into a cache. The module `choice` leaves out the files that the engine does not read. Cached files are not
+//! loaded again, and identical files are loaded once. Called by `listing`, `verify`, `download` and the doctor.
 //!
 //! The cache stores the contents of each file as a *blob*. A *snapshot* is a folder that links the blobs of one commit
 //! under their file names. To *show* a file is to create the entries by which the hub's client finds it. A *ready file*
@@ -108,6 +109,7 @@ impl HubFiles {
 
         if spec.weights.is_some() && program_client != HubClient::Offline && !listing.objects.is_empty() {
             let shared = contents::shared_blobs(cache);
+            // Leave a file to the client if its blob is among the shared blobs (see `contents::shared_blobs`).
             let is_shared =
                 |object: &Object| paths::blob_of(cache, object).is_ok_and(|blob| shared.contains(&blob));
             hub.left_to_client = exclude(&mut listing.objects, &mut listing.excluded, is_shared);
@@ -133,7 +135,7 @@ impl HubFiles {
         }
     }
 
-    /// What the load does to the reference of its branch.
+    /// What the load does to the branch's reference, which is the cache's file that names the branch's commit.
     fn reference(&self) -> Reference {
         match self.client {
             HubClient::None | HubClient::Offline => Reference::Move,
@@ -142,10 +144,11 @@ impl HubFiles {
         }
     }
 
-    /// Selects among the `objects` that earlier loads recorded, for the cached commit of the revision.
+    /// Selects files without asking the hub. `objects` come from the ready files of earlier loads, and the commit is
+    /// the one that the cache has for the revision.
     ///
-    /// Also returns whether the records describe that commit. If they do not, a client downloaded the commit. Returns
-    /// `None` if the cache contains no such commit, or only a part of the commit.
+    /// The returned flag says whether the ready files describe that commit. If they do not, a client downloaded the
+    /// commit. Returns `None` if the cache contains no such commit, or only a part of the commit.
     pub fn select_recorded(
         cache: &HubCache,
         objects: &mut Vec<Object>,
@@ -179,8 +182,8 @@ impl HubFiles {
     }
 
     fn exclude_duplicates(&mut self, spec: &LoadSpec, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) {
-        // A load that starts from the copy on a disk knows only the names of the files that were loaded. It would miss
-        // the duplicates, so they are not excluded if there is a `copy_dir`.
+        // A load can start from a copy of the model on a disk (`copy_dir`). That copy has only the files that were
+        // loaded, so it would lack any excluded duplicates. With a `copy_dir`, duplicates are therefore loaded too.
         let shares_blobs = self.client == HubClient::Locking || !self.cache.has_no_symlinks;
         if self.cache.hub == Hub::HuggingFace && spec.copy_dir.is_none() && shares_blobs {
             let mut seen_blobs = HashSet::new();
@@ -208,7 +211,8 @@ impl HubFiles {
         let mut added: Vec<_> = excluded.extract_if(.., is_added).collect();
         self.exclude_downloaded(&mut added, excluded);
 
-        // If only these files are missing, skip them rather than require write permission and the directory's lock.
+        // If only the tool files are missing, and the model directory is not writable or is locked, skip them. They
+        // are not worth failing or waiting for.
         if objects.is_empty() && !added.is_empty() && !model_dir::is_free(&self.cache) {
             excluded.extend(added);
             return;
@@ -220,8 +224,8 @@ impl HubFiles {
 
     /// Changes the selection to the files that `verify` should expect in the cache.
     ///
-    /// These are the files that are cached, and the files that a load has started to download. Files that the last load
-    /// left out are not expected. Returns the names of those files.
+    /// `verify` expects the files that are cached, and the files that a load has started to download. It does not
+    /// expect the files that the last load left out. Returns the names of the files that were left out.
     pub fn select_loaded(&mut self, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) -> Vec<String> {
         let cache = self.cache.clone();
         let commit = self.commit.clone();
@@ -388,7 +392,8 @@ impl HubFiles {
         })
     }
 
-    /// Shows all files of the load in the cache. Returns the client's locks if the load `holds_locks`.
+    /// Shows all files of the load in the cache. With `holds_locks`, this takes and returns the locks that the client
+    /// itself takes before it downloads a file, so that the client waits for the incomplete files.
     ///
     /// A program cannot read an incomplete file too early, for one of three reasons: the file's name is a placeholder
     /// (a link that cannot be opened), the gate (a fanotify listener) blocks the read, or this process holds the
@@ -451,8 +456,9 @@ impl HubFiles {
         self.link_snapshot(duplicates.chain([object]))
     }
 
-    /// Links these objects into the snapshot, unless the client waits at the locks. In that case, huggingface_hub links
-    /// the blobs that it asks for, and [`Self::link_whole_model`] links the remaining blobs.
+    /// Links these objects into the snapshot. Does nothing for a client that waits for this load's locks. That
+    /// client, huggingface_hub, links the blobs that it asks for, and [`Self::link_whole_model`] links the remaining
+    /// blobs.
     fn link_snapshot<'a>(&self, objects: impl Iterator<Item = &'a Object>) -> Result<()> {
         if self.client == HubClient::Locking {
             Ok(())
@@ -474,11 +480,12 @@ impl HubFiles {
         let all_objects = || {
             loaded.iter().map(|file| file.object()).chain(downloaded).chain(duplicates).chain(left_to_client)
         };
+        // If the revision is itself a commit, only add to a snapshot that the client has already created.
         if self.client == HubClient::Locking
             && all_objects().all(|object| paths::path(cache, commit, object).exists())
             && (cache.revision != *commit || self.snapshot_dir().exists())
         {
-            // The cache may be read-only.
+            // Ignore a failure, because the cache may be read-only.
             links::link_snapshot(cache, commit, all_objects()).ok();
         }
 

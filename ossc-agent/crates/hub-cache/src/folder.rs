@@ -189,8 +189,8 @@ impl Folder {
         Ok((folder, path))
     }
 
-    /// The bits that root adds to the mode of a new entry: `mode`, and the group bits `team` if the folder is shared.
-    /// No bits are added if the process already has the user's umask.
+    /// The permission bits that root adds to the mode of a new entry. These are `mode`, plus the group permissions
+    /// `team` if the folder is shared. No bits are added if the process already has the user's umask.
     fn added_bits(&self, mode: u32, team: u32) -> io::Result<u32> {
         if self.has_user_umask {
             return Ok(0);
@@ -207,12 +207,14 @@ impl Folder {
         let is_shared = |write_bit| mode & (STICKY | write_bit) == write_bit;
 
         let for_group = if is_shared(GROUP_WRITE) { bits } else { 0 };
+        // Shifting by three bits turns permissions of the group into those of others: 0o070 becomes 0o007.
         let for_others = if is_shared(OTHERS_WRITE) { bits >> 3 } else { 0 };
         Ok(for_group | for_others)
     }
 
-    /// User and group of a new entry, where `None` means that of this process. Root acts for the caller of sudo if that
-    /// user may write here, and otherwise for the owner of the folder.
+    /// The user and the group that should own a new entry. `None` stands for the user or group of this process. If
+    /// the process is root, the owner is the user who ran sudo, provided that this user may write here. Otherwise it
+    /// is the owner of the folder.
     fn owner_of_new(&self) -> io::Result<(Option<Uid>, Option<Gid>)> {
         let metadata = self.file.metadata()?;
         let folder_group = Gid::from_raw(metadata.gid());
@@ -300,6 +302,7 @@ impl Folder {
 
     /// Writes a small file atomically. Needs no permission if the file already contains these bytes.
     pub(super) fn write(&self, name: &Path, bytes: &[u8]) -> io::Result<()> {
+        // Read one byte more than needed, so that a longer file with the same beginning does not count as equal.
         let is_unchanged = self.read_bytes(name, bytes.len() as u64 + 1).is_some_and(|found| found == bytes);
         if is_unchanged {
             return Ok(());
@@ -313,6 +316,7 @@ impl Folder {
 
     /// Makes `name` a relative symbolic link to `target`. Both are below this folder.
     pub(super) fn link(&self, name: &Path, target: &Path, existing: Existing) -> io::Result<()> {
+        // The target is relative to the link's folder, so it needs one `..` for each folder in `name`.
         let up_to_root = name.components().skip(1).map(|_| Component::ParentDir).collect::<PathBuf>();
         let (parent, path) = self.parent_of(name)?;
         let target = up_to_root.join(target);

@@ -3,9 +3,11 @@
 //! `hf cache ls`, `prune` and `rm` know two kinds of files: the targets of the links in any folder of `snapshots`, and
 //! `blobs/*.incomplete` (`scan_cache_dir` in `utils/_cache_manager.py` of huggingface_hub).
 //!
-//! Therefore a blob that no snapshot links is linked in a separate, "detached" snapshot. A hidden file (an incomplete
-//! file in the state directory) is moved to `blobs` until the next load, which is called parking. A link to the hidden
-//! file would not do: it would make the scan fail for other users, who cannot enter the file's folder.
+//! Therefore a blob that no snapshot links is linked in a separate, "detached" snapshot.
+//!
+//! A hidden file (an incomplete file in the state directory) is moved to `blobs` until the next load. This is called
+//! parking. Linking the hidden file instead would make the tools' scan fail for other users, who cannot enter the
+//! file's folder.
 
 use std::collections::HashSet;
 use std::os::unix::fs::MetadataExt;
@@ -20,7 +22,8 @@ use ossc_spec::{Hub, HubCache};
 /// Suffix of a hidden file in `blobs`. No client continues such a file, because its name is not that of a blob.
 const PARKED: &str = ".hidden.incomplete";
 
-/// Removes the blobs that are hard-linked in a snapshot, as a client without symbolic links would have moved them.
+/// Removes each blob that is also hard-linked in a snapshot, if the client uses no symbolic links. Such a client
+/// would have moved the blob into the snapshot, and left no blob behind.
 ///
 /// If the blob stayed, a file that the user removes from the snapshot would still take up space. The file would also
 /// reappear later, with any edits of the user. Call this after the program's client exits, because the client may copy
@@ -31,8 +34,8 @@ pub fn remove_moved_blobs(cache: &HubCache) {
 
 /// Makes the detached snapshot link exactly the blobs that no other snapshot contains.
 ///
-/// The links are named like the blobs, so that no program mistakes them for a model. See [`remove_moved_blobs`] for
-/// `removes_moved`.
+/// The links are named like the blobs, so that no program mistakes them for a model. With `removes_moved`, this also
+/// removes the blobs that a snapshot contains as hard links (see [`remove_moved_blobs`]).
 pub(crate) fn link_unnamed_blobs(cache: &HubCache, removes_moved: bool) {
     try_change(cache, |folder| {
         // The name begins with a dot, so that shell patterns skip it. The name differs for each model, because `hf

@@ -3,11 +3,14 @@
 //! A hub is Hugging Face or ModelScope, and a client is a library such as huggingface_hub. The model directory is the
 //! subfolder `ossc` of the model's folder in the cache. It holds the files that are being loaded.
 //!
-//! Some programs wait for an incomplete file at the client's locks (`blob_locks`). For all other programs, the cache's
-//! entry for an incomplete file is a symbolic link into the model directory. When the file is complete, it replaces
-//! that link (`placement`). After a load, the cache therefore looks as if a client had filled it. The model directory
-//! then holds only the ready files, which record the downloaded blocks of each file. A model in memory keeps its links.
-//! `leftovers` makes the remains of an incomplete load visible to the hub's tools.
+//! Some programs wait for an incomplete file at the client's locks (`blob_locks`). For all other programs, the
+//! cache's entry for an incomplete file is a symbolic link into the model directory. When the file is complete, it
+//! replaces that link (`placement`).
+//!
+//! After a load, the cache therefore looks as if a client had filled it. The model directory then holds only the
+//! ready files, which record the downloaded blocks of each file. The exception is a model in memory, whose files stay
+//! in the model directory behind their links. `leftovers` makes the remains of an incomplete load visible to the
+//! hub's tools.
 //!
 //! The crate `load` calls this crate from its `Destination`, and through the [`HubFiles`] of its listing.
 

@@ -35,7 +35,8 @@ fn leads_to_file(path: &Path) -> bool {
     }
 }
 
-/// Removes the symbolic links that `is_unwanted` selects by their name, their target, and whether they lead nowhere.
+/// Removes the symbolic links that `is_unwanted` selects. It receives a link's name, its target, and whether the link
+/// is broken.
 fn remove_links(folder: &Folder, is_unwanted: impl Fn(&Path, &Path, bool) -> bool) -> io::Result<()> {
     folder.walk(Path::new(""), &mut |parent, name, kind| {
         let path = parent.path_of(name);
@@ -78,9 +79,11 @@ pub(crate) fn withdraw<'a>(
     }
 
     change(cache, |folder| {
-        // `LOADED` names the commit that the ready files (the records of downloaded blocks) describe. From now on they
-        // describe this commit. If the branch still names another commit, that commit keeps all its files, and `LOADED`
-        // tells the two commits apart. Otherwise `LOADED` is removed until the new files are shown.
+        // `LOADED` names the commit that the ready files (the records of downloaded blocks) describe, and from now on
+        // they describe `commit`.
+        //
+        // If the branch still names another commit, write `LOADED` now. That commit keeps all its files, and `LOADED`
+        // shows that the ready files are not about it. Otherwise remove `LOADED` until the new files are shown.
         let has_other_commit = cached_commit(cache).is_some_and(|cached| cached != commit);
         if has_other_commit {
             folder.write(LOADED.as_ref(), commit.as_bytes())?;

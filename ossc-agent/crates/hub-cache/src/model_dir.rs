@@ -71,8 +71,8 @@ pub fn cache_for_model_dir(model_dir: &Path) -> Option<HubCache> {
     from_folder(model_dir.parent()?, model_dir)
 }
 
-/// Like [`cache_for_model_dir`], for a process that reaches the model's folder by another path than the agent. `agent_dir` is
-/// the path of the model directory in the agent.
+/// Like [`cache_for_model_dir`], for a process that sees other mounts than the agent. `folder` is the model's folder
+/// as this process sees it, and `agent_dir` is the model directory as the agent sees it.
 pub(crate) fn from_folder(folder: &Path, agent_dir: &Path) -> Option<HubCache> {
     if !agent_dir.ends_with(HubCache::MODEL_DIR) {
         return None;

@@ -29,7 +29,8 @@ use ossc_sys::procfs::fd_path;
 
 const HUGGINGFACE_HUB_SUFFIX: &str = "incomplete";
 const LLAMA_CPP_SUFFIX: &str = "downloadInProgress";
-/// Suffix of a partial file while a load writes it. huggingface_hub since 1.18 leaves such names when it is killed.
+/// Suffix of a partial file while a load writes it. Since 1.18, huggingface_hub leaves similar names when it is
+/// killed.
 const TEMPORARY_SUFFIX: &str = "ossc.incomplete";
 /// How long writing the partial files may delay the exit of a `run` that the user is waiting for.
 const COPY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -63,8 +64,8 @@ fn is_idle(partial: &fs::File, lock: BlobLock) -> bool {
         || ossc_sys::lease::is_open_elsewhere(partial.as_fd()).is_ok_and(|is_open| !is_open)
 }
 
-/// The usable length of the partial file of an object of this size. It is 0 if the file was written out of order, as
-/// hf_transfer and hf_xet do.
+/// How many bytes of a partial file can be used, for an object of `size` bytes. Returns 0 if the file has a hole or
+/// already has the full size. Both are signs that it was written out of order, as hf_transfer and hf_xet do.
 fn valid_length(partial: &fs::File, size: u64) -> io::Result<u64> {
     let length = partial.metadata()?.len();
     if length >= size || ossc_sys::file::has_hole(partial)? {
@@ -121,7 +122,8 @@ fn copy_blocks(partial: &fs::File, file: &File) -> io::Result<u64> {
     let ready_before = file.ready().bytes();
     let mut buffer = AlignedBuffer::default();
 
-    // Accept the full size too: a client that is killed before its rename leaves the whole file.
+    // Pass the size plus one, so that a partial file of the full size is accepted too. A client leaves such a file if
+    // it is killed just before its rename.
     let length = valid_length(partial, layout.size().saturating_add(1))?;
     for block in layout.blocks() {
         if layout.range_of(block).end() <= length && !file.ready().is_ready(block) {
@@ -147,8 +149,9 @@ pub(crate) fn remove_partial_files(cache: &HubCache, object: &Object, lock: Blob
 
 /// Writes the beginning of each incomplete file as a partial file, from which the hub's client can resume.
 ///
-/// Call this after the load has ended. The load's own file is then removed, unless most of its downloaded blocks lie
-/// beyond that beginning. It is always removed if the client runs next (`is_next`) or needs the space.
+/// Call this after the load has ended. The load's own incomplete file is then removed, unless most of its downloaded
+/// blocks are not in the partial file. The load's file is always removed if the client needs the space, or if
+/// `is_next` says that the client is about to download the files.
 ///
 /// # Errors
 /// If a file cannot be removed.
@@ -161,14 +164,16 @@ pub fn write_partial_files(cache: &HubCache, model: &ModelFiles, is_next: bool) 
     free_missing_blocks(model);
 
     let incomplete: Vec<_> = model.files().iter().filter(|file| !file.is_complete()).collect();
-    // If blocks of a file were invalidated, its partial file may contain wrong bytes, and clients verify none.
+    // If blocks of a file were invalidated, its partial file may contain wrong bytes. Clients do not verify a partial
+    // file, so remove it.
     for file in incomplete.iter().filter(|file| file.generation() > 0) {
         remove_partial_files(cache, file.object(), BlobLock::NotHeld);
     }
 
     let sum_of_incomplete =
         |bytes: fn(&File) -> u64| incomplete.iter().map(|file| bytes(file)).fold(0, u64::saturating_add);
-    // A client that does not resume from a partial file needs space for the whole file in addition.
+    // A client may ignore the partial files and download each file whole, so set that much space aside first. Write
+    // the partial files only if the remaining space can hold them.
     let free = FreeSpace::bytes_in(model.model_dir()).unwrap_or(u64::MAX);
     let spare_bytes = free.checked_sub(sum_of_incomplete(|file| file.size()));
     let ready_bytes = sum_of_incomplete(|file| file.ready().bytes());
@@ -242,7 +247,7 @@ pub fn free_missing_blocks(model: &ModelFiles) {
             let start = adjacent[0].start();
             let length: u64 = adjacent.iter().map(|range| range.len()).sum();
             let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
-            // Some file systems do not support holes.
+            // Ignore a failure, because some file systems do not support holes.
             fallocate(&opened, flags, start.cast_signed(), length.cast_signed()).ok();
         }
     }
@@ -272,7 +277,8 @@ fn write_partial(cache: &HubCache, file: &File, deadline: Option<Instant>) -> io
         None => 0,
     };
 
-    // Append to the earlier partial file, or else start a new one. The file of another user may be read-only.
+    // Append to the earlier partial file if possible. Start a new file if there is none, or if the earlier file
+    // cannot be opened for writing, for example because it belongs to another user.
     let (blobs, hidden) = folder.parent_of(&temporary)?;
     let (_blobs, visible) = folder.parent_of(&name)?;
     let reopen = |partial: fs::File| {
@@ -294,6 +300,7 @@ fn write_partial(cache: &HubCache, file: &File, deadline: Option<Instant>) -> io
     let mut bytes = Vec::new();
     let is_in_time = |_: &u32| deadline.is_none_or(|deadline| Instant::now() < deadline);
     let appended = (0..leading_blocks).take_while(is_in_time).try_for_each(|block| -> io::Result<()> {
+        // The copy may already reach beyond this block, in which case no bytes are appended.
         let end = layout.range_of(BlockIndex(block)).end().max(length);
         bytes.resize(usize::try_from(end - length).map_err(io::Error::other)?, 0);
         source.read_exact_at(&mut bytes, length)?;

@@ -52,8 +52,10 @@ pub(super) fn snapshot(cache: &HubCache, commit: &str) -> PathBuf {
     if cache.is_flat { PathBuf::new() } else { Path::new(SNAPSHOTS).join(commit) }
 }
 
-/// The entry that holds the file itself once it is complete. ModelScope's client uses no blobs, but ossc 0.1.0 created
-/// blobs in ModelScope's cache.
+/// The path at which the cache keeps an object's complete file, relative to the folder of the model.
+///
+/// For Hugging Face, this is the blob. ModelScope's client uses no blobs, so there it is the entry in the snapshot.
+/// The exception is an existing blob that ossc 0.1.0 created in ModelScope's cache.
 pub(super) fn destination(cache: &HubCache, object: &Object) -> io::Result<PathBuf> {
     let blob = Path::new(BLOBS).join(blob_of(cache, object)?);
     if cache.hub == Hub::HuggingFace || fs::symlink_metadata(cache.folder.join(&blob)).is_ok() {
@@ -96,6 +98,7 @@ pub(crate) fn is_plain(revision: &str) -> bool {
 
 /// The folder in which engines read the files of a commit.
 pub fn snapshot_dir(cache: &HubCache, commit: &str) -> PathBuf {
+    // Collecting the components removes the final slash that joining an empty path adds.
     cache.folder.join(snapshot(cache, commit)).components().collect()
 }
 
@@ -113,7 +116,7 @@ pub fn cached_commit(cache: &HubCache) -> Option<String> {
 
     let commit = if has_reference(cache) {
         let named = Folder::open(&cache.folder).ok()?.read(&Path::new(REFS).join(&cache.revision));
-        // Any other text could lead out of the folder of the snapshots.
+        // Accept only a commit id, because any other text could lead out of the folder of the snapshots.
         named.filter(|commit| is_commit(commit))?
     } else {
         cache.revision.clone()

@@ -7,7 +7,8 @@
 //! When the next agent starts, it links the file into the model directory again. That agent can then serve the file to
 //! peers, observe its readers and evict it, as in any other load.
 //!
-//! A *record*, or *ready file*, says which blocks of a file are downloaded.
+//! A *record*, or *ready file*, says which blocks of a file are downloaded. A file is *staged* while it has a name in
+//! the model directory.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
@@ -51,8 +52,8 @@ pub fn place_file(cache: &HubCache, file: &ossc_modeldir::File) -> Result<bool> 
         place(folder, cache, object, &*file.open()?)?;
         remove_partial_files(cache, object, BlobLock::NotHeld);
 
-        // A client without symbolic links expects the file itself in the snapshot. While the file was incomplete and
-        // the agent blocked its readers, the snapshot needed a symbolic link all the same. Replace that link now.
+        // A client that uses no symbolic links expects the file itself in the snapshot. But while the file was
+        // incomplete, the snapshot had to contain a symbolic link to it. Replace that link with the file now.
         let commit = if cache.has_no_symlinks { paths::loaded_commit(cache) } else { None };
         let blob = paths::destination(cache, object)?;
         let Some(commit) = commit else { return Ok(()) };
@@ -86,7 +87,7 @@ pub fn unstage(cache: &HubCache, file: &ossc_modeldir::File) -> Result<()> {
     })
 }
 
-/// Makes `file` the destination of an object. Keeps a blob that a client created.
+/// Puts `file` at the object's destination in the cache. If a client has already created that blob, the blob stays.
 fn place(folder: &Folder, cache: &HubCache, object: &Object, file: &File) -> io::Result<()> {
     let destination = paths::destination(cache, object)?;
     let (parent, path) = folder.parent_of(&destination)?;
@@ -167,7 +168,8 @@ fn move_to_model_dir(cache: &HubCache, file: &ossc_modeldir::File) -> io::Result
         return Err(io::Error::other("another program has changed the hard links of the file"));
     }
 
-    // The name in the model directory must be on the disk before the link replaces the file's other name.
+    // The symbolic link below replaces the file's name at the destination. So first give the file a name in the model
+    // directory and sync that name, or else a power loss could leave the file without any name.
     if !is_staged {
         folder.hard_link(&staged, &opened, Existing::Replace)?;
         let (staged_parent, _) = folder.parent_of(&staged)?;
@@ -254,6 +256,8 @@ pub(crate) fn prepare(
     let cached = Versions::new(cached);
     let duplicates = Versions::new(duplicates);
     let listed = listed.map(|listed| Versions::new(listed.missing.iter().chain(listed.excluded)));
+    // A record is needless if it is an unfinished download of a file that is cached by now, if its file is a
+    // duplicate, or if the hub no longer lists its version.
     let is_needless = |record: &FileRecord| {
         if cached.contains(record) {
             return !record.is_complete();
@@ -305,8 +309,9 @@ pub(crate) fn prepare(
     Ok(Some(linked))
 }
 
-/// Whether a cached file has a single name, and this process owns it or is privileged. `ModelFiles` opens the file for
-/// writing, and an eviction would empty it under all of its names.
+/// Whether a cached file has a single name, and this process owns the file or is privileged. Ownership matters
+/// because `ModelFiles` opens the file for writing. A single name matters because an eviction would empty the file
+/// under all of its names.
 fn is_exclusive(file: &File) -> bool {
     let Ok(metadata) = file.metadata() else { return false };
     metadata.nlink() == 1 && (is_privileged() || metadata.uid() == geteuid().as_raw())
@@ -386,8 +391,9 @@ fn settle_record(folder: &Folder, cache: &HubCache, record: &FileRecord) -> io::
 
     let is_complete = matches!(condition, Condition::Complete { .. });
     let was_placed = file.metadata()?.mode() & OWNER_WRITE != 0;
-    // If the client waited at the locks, a file may have completed just as the load ended. No link leads to such a
-    // file, but it must be handed over too.
+    // Usually a symbolic link at the destination shows that a file has to be handed over. But no such link exists if
+    // the client was waiting for this load's locks. A file that became complete just as such a load ended must be
+    // handed over too.
     let awaits_placing = cache.hub == Hub::HuggingFace && is_complete && !was_placed;
     if awaits_placing || folder.target_of(&destination).as_ref() == Some(&staged) {
         place(folder, cache, object, &file)?;
@@ -410,7 +416,8 @@ fn unstage_settled(folder: &Folder, file: &StagedFile) -> io::Result<()> {
                 .is_ok_and(|metadata| metadata.is_file())
     };
 
-    // A client may have removed or replaced the destination of a file that was handed over.
+    // A file that was handed over before is removed even if it is no longer at its destination, because a client may
+    // have removed or replaced the destination since.
     if is_at(folder, destination, &opened) || (*is_intact && (*was_placed || has_blob())) {
         folder.remove(staged)?;
     }
@@ -442,8 +449,8 @@ fn try_release_cache(cache: &HubCache, model: Option<&ModelFiles>) -> Result<()>
 
     let staging = match model {
         Some(model) => {
-            // The last save may have set the time of a file, which would count as edited. That save already reported
-            // any error.
+            // The last save may have changed a file's modification time. Record that time, or else the file would
+            // count as edited. Ignore a failure, because that save has already reported any error.
             model.flush_records().unwrap_or_default();
             model.staging()
         }
@@ -467,7 +474,7 @@ fn try_release_cache(cache: &HubCache, model: Option<&ModelFiles>) -> Result<()>
     let unlinked = remove_broken_links(&folder);
 
     staging.share()?;
-    // The link would lead to a directory without files.
+    // Remove the model directory's link, because it would now lead to a directory without files.
     ossc_modeldir::model_link::remove(&cache.model_dir());
     let chowned = folder.find(model_dir).and_then(|model_dir| chown_contents(&model_dir));
 
@@ -500,7 +507,8 @@ fn chown_contents(model_dir: &Folder) -> io::Result<()> {
         if metadata.is_dir() {
             model_dir.give(&entry, group_bits)?;
         } else if is_state && is_own_state && metadata.is_file() && metadata.nlink() == 1 {
-            // The folder of such a file still belongs to this process alone.
+            // `walk` visits a folder after its contents, so this file's folder has not been given away yet. No other
+            // user can have put the file there.
             model_dir.give(&entry, 0)?;
         }
         Ok(())

@@ -128,15 +128,16 @@ pub(crate) enum Reference {
     Move,
     /// Create the reference if it is missing, but do not move an existing reference.
     ///
-    /// An existing reference keeps naming the earlier snapshot until a client asks the hub. The program of `run` may
-    /// exit before it asks, and a program that later starts offline then needs the earlier files.
+    /// An existing reference keeps naming the earlier snapshot until a client asks the hub and moves it. The program
+    /// that `run` started may exit before its client does so. A program that later starts offline then needs the
+    /// earlier files.
     Create,
     /// Leave the reference to the client. Otherwise a program that tries the cache first would mistake a part of the
     /// repository for the whole repository.
     Unchanged,
 }
 
-/// Records the commit of a load.
+/// Records the commit of a load in `LOADED`, and updates the branch's reference as `reference` says.
 pub(crate) fn set_commit(
     folder: &Folder,
     cache: &HubCache,

@@ -25,7 +25,7 @@ use ossc_spec::{Hub, HubCache};
 const LIST: &str = ".ossc-files";
 /// Largest list that is read. ModelScope lists at most 3,000 files, and a cache holds a few revisions.
 const MAX_LIST_BYTES: u64 = 64 << 20;
-/// The folder of an update. Version 0.3.0 keeps the replaced files of a gated update there.
+/// The folder that holds the state of an unfinished update. Release 0.3.0 also keeps the replaced files there.
 const UPDATE: &str = ".ossc-previous";
 /// A marker file that says that the snapshot still holds a whole earlier version. It exists from the start of an update
 /// until the snapshot switches to the new version.
@@ -42,7 +42,7 @@ struct LoadedFile {
     modified: u64,
 }
 
-/// The files that loads have put into the snapshots of a cache, or were about to.
+/// The files that loads have put into the snapshots of a cache, or were about to put there.
 pub(crate) struct LoadedFiles<'a> {
     cache: &'a HubCache,
     files: BTreeSet<LoadedFile>,
@@ -84,6 +84,8 @@ impl<'a> LoadedFiles<'a> {
         let entry = self.entry_for(record.object());
         let found = paths::locate(self.cache, &self.cache.revision, record.object())?;
 
+        // Record the file's actual modification time only if the file is known to be unedited. Otherwise keep the
+        // object's time, so that an edited file does not count as unchanged.
         match record.condition_of(&found) {
             // The condition is unknown in a copy of the cache, whose inodes differ.
             Condition::Edited | Condition::Unknown => Some(entry),
@@ -114,7 +116,7 @@ impl<'a> LoadedFiles<'a> {
         })
     }
 
-    /// Whether the file in the place of this object may be that of another version.
+    /// Whether the snapshot's file under this object's name may hold another version of the object.
     pub(crate) fn has_other_version(&self, object: &Object) -> bool {
         let listed = self.entry_for(object);
         self.files
@@ -153,8 +155,8 @@ impl<'a> LoadedFiles<'a> {
     }
 }
 
-/// Whether the snapshot still holds the whole version that an interrupted download was to replace. In that case, the
-/// ready files already describe the new version.
+/// Whether a download was interrupted before it replaced the snapshot's complete version. In that case, the snapshot
+/// holds the old version, while the ready files already describe the new version.
 pub(crate) fn has_version_before_update(cache: &HubCache) -> bool {
     cache.folder.join(UPDATE_MARK).exists() && paths::loaded_commit(cache).is_none()
 }
@@ -181,7 +183,7 @@ pub(crate) fn end_update(folder: &Folder) -> io::Result<()> {
     ossc_sys::file::ignore_missing(fs::remove_dir_all(folder.path().join(UPDATE)))
 }
 
-/// Names of the files in a snapshot that programs lose if the next version lacks them.
+/// Names of the files in a snapshot that an update would take away from programs if the next version lacks them.
 pub fn replaceable_files(cache: &HubCache, snapshot: &std::path::Path) -> BTreeSet<String> {
     match cache.hub {
         Hub::HuggingFace => ossc_modeldir::all_files(snapshot).collect(),

@@ -43,6 +43,7 @@ pub(super) fn files_to_copy(objects: &[Object], mut read: Names) -> Names {
         read.extend(root_safetensors);
     }
 
+    // The size 0 makes `is_weights` judge by the name alone.
     let has_known_weights = read.iter().any(|name| is_weights(name, 0));
     let is_unneeded = |name: &str| {
         if name.contains('/') {

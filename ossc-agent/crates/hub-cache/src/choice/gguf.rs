@@ -30,8 +30,8 @@ pub(super) fn is_projector(name: &str) -> bool {
     name.ends_with(".gguf") && name.contains("mmproj")
 }
 
-/// Returns a file of the model whose quantization or path is `tag`. Without a tag, returns a file of the model that
-/// llama.cpp picks by default. `names` must be sorted.
+/// Chooses a model, and returns the name of one of its files. `tag` is either a quantization, such as `Q4_K_M`, or a
+/// file's path. Without a tag, this chooses the model that llama.cpp picks by default. `names` must be sorted.
 pub(super) fn model<'a>(names: &[&'a str], tag: Option<&str>) -> Option<&'a str> {
     let mut models = names.iter().copied().filter(|name| is_model(name));
     let find_quantization = |tag: &str| {
@@ -58,8 +58,9 @@ pub(super) fn parts(names: &[&str], model: &str) -> BTreeSet<String> {
     names.iter().filter(is_part).map(|name| (*name).to_owned()).collect()
 }
 
-/// Returns the projector of a model. The nearest folder at or above the model's folder wins, and within that folder the
-/// closest precision wins.
+/// Returns the projector for a model. The candidates are the projectors in the model's folder and in the folders
+/// above it. The nearest folder wins. Within that folder, the projector whose precision is closest to the model's
+/// wins.
 pub(super) fn projector<'a>(names: &[&'a str], model: &str) -> Option<&'a str> {
     let candidates =
         names.iter().copied().filter(|name| is_projector(name) && model.starts_with(split_folder(name).0));
@@ -78,7 +79,7 @@ fn precision_bits(name: &str) -> u32 {
     digits.and_then(|bits| bits.parse().ok()).unwrap_or(0)
 }
 
-/// A path without its suffix, and without the number of its part, as in `model-00001-of-00002.gguf`.
+/// A path without its extension and without the number of its part. `model-00001-of-00002.gguf` becomes `model`.
 pub(super) fn without_part(name: &str) -> &str {
     let name = name.rsplit_once('.').map_or(name, |(name, _)| name);
     let is_number = |text: &str| text.len() >= 5 && text.bytes().all(|byte| byte.is_ascii_digit());

@@ -17,7 +17,7 @@ use ossc_modeldir::{extension_of, split_folder};
 use ossc_origin::Client;
 use ossc_spec::Weights;
 
-/// The size limit for an index that is read, and for a file without weights that is loaded for a program. For
+/// The largest index that is read. It is also the largest file without weights that is loaded for a program. For
 /// comparison, the index of DeepSeek-V3 is 9 MB, and the `tokenizer.json` of Gemma 3 is 33 MB.
 pub(super) const MAX_DOCUMENT_BYTES: u64 = 40 << 20;
 /// Suffixes of the files with settings, vocabularies, templates and code.
@@ -25,12 +25,13 @@ const SETTINGS: [&str; 6] = [".json", ".txt", ".model", ".tiktoken", ".jinja", "
 /// Prefixes of the files that training leaves beside a model.
 const TRAINING: [&str; 7] =
     ["trainer_state", "training_args", "optimizer", "scheduler.", "scaler", "rng_state", "all_results"];
-/// Names of the weights for transformers and diffusers, in the preferred format and in the other one.
+/// The names of the weights for transformers and for diffusers. `SAFETENSORS` is the preferred format, and `PICKLES`
+/// is PyTorch's own format.
 const SAFETENSORS: [&str; 2] = ["model.safetensors", "diffusion_pytorch_model.safetensors"];
 const PICKLES: [&str; 2] = ["pytorch_model.bin", "diffusion_pytorch_model.bin"];
 /// Suffix that turns the name of the weights into the name of their index.
 const INDEX: &str = ".index.json";
-/// The index of the weights in Mistral's form.
+/// The index of the weights in Mistral's own format, whose files are named `consolidated*.safetensors`.
 pub(super) const CONSOLIDATED_INDEX: &str = "consolidated.safetensors.index.json";
 /// The maximum number of a pipeline's components that are examined, because each may cost a request. Pipelines of
 /// diffusers consist of about ten components.
@@ -82,7 +83,7 @@ fn is_variant(name: &str) -> bool {
 
     stem.is_some_and(|stem| stem.contains('.'))
         && ["model", "pytorch_model", "diffusion_pytorch_model"].iter().any(|start| name.starts_with(start))
-        // Shards of Qwen3.5: `model.safetensors-00001-of-00002.safetensors`.
+        // Qwen3.5 names its shards `model.safetensors-00001-of-00002.safetensors`. These are not variants.
         && !name.starts_with("model.safetensors")
 }
 
@@ -92,7 +93,8 @@ impl<'a, R: Reader> Repository<'a, R> {
         Self { files, reader, snapshot }
     }
 
-    /// The files that an engine with these weights surely reads: the weights, and the small files beside them.
+    /// The files that an engine is certain to read: its weights, and the small files beside them. `weights` says how
+    /// the engine chooses its weights.
     pub(super) async fn read_by(&self, weights: &Weights) -> Result<Names> {
         let names: Vec<_> = self.files.keys().copied().collect();
         let weights = match weights {
@@ -137,8 +139,10 @@ impl<'a, R: Reader> Repository<'a, R> {
         self.snapshot.as_ref().is_some_and(|snapshot| snapshot.join(path).exists())
     }
 
-    /// The files directly in a folder, as path and name. Engines' patterns do not match names that begin with a dot.
+    /// The files directly in a folder, each as its path and its file name. `folder` ends in a slash, or is empty for
+    /// the root. Names that begin with a dot are left out, because the engines' patterns do not match them.
     fn in_folder(&self, folder: &str) -> impl Iterator<Item = (&'a str, &'a str)> {
+        // The paths are sorted, so all paths that begin with `folder` follow each other.
         let from_folder_on = self.files.range::<str, _>((Bound::Included(folder), Bound::Unbounded));
         let names = from_folder_on.map_while(move |(path, _)| Some((*path, path.strip_prefix(folder)?)));
         names.filter(|(_, name)| !name.contains('/') && !name.starts_with('.'))
@@ -194,8 +198,8 @@ impl<'a, R: Reader> Repository<'a, R> {
         }
 
         let (folder, _) = split_folder(weights);
-        // This index is inside a compressed layer of an OCI image. The choice decides which files of the layer are
-        // kept, so the index cannot be read yet. Assume that every file of the same format is a shard.
+        // This index is inside a compressed layer of an OCI image. It cannot be read yet, because the layer is
+        // unpacked only after its files have been chosen. Assume that every file of the same format is a shard.
         if self.files.get(path.as_str()).is_some_and(|index| index.is_unpacked()) {
             let shards =
                 self.in_folder(folder).filter(|(_, name)| extension_of(name) == extension_of(weights));
@@ -224,8 +228,9 @@ impl<'a, R: Reader> Repository<'a, R> {
 
     /// Returns the files for [`Weights::AllSafetensors`].
     ///
-    /// SGLang skips its download if the snapshot contains the shards of the index, and then reads only the other
-    /// weights that are there (`_find_local_hf_snapshot_dir_unlocked` in its `model_loader/weight_utils.py`).
+    /// SGLang normally downloads and reads every safetensors file. But it skips its download if the snapshot already
+    /// contains the shards of the index, and then reads only the weights that are in the snapshot
+    /// (`_find_local_hf_snapshot_dir_unlocked` in its `model_loader/weight_utils.py`).
     async fn all_safetensors(&self) -> Result<Names> {
         let needed = self.indexed().await?;
         let has_needed_files = !needed.is_empty()
