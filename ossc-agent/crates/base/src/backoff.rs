@@ -36,8 +36,8 @@ impl Backoff {
 /// The delays between the retries of one request that the server throttled (limits on requests per second or on
 /// bandwidth).
 ///
-/// Jitter shortens each delay by at most half. The lower bound ensures that many clients together really send fewer
-/// requests, and the jitter keeps them from retrying at the same moment.
+/// Each delay is between half and all of the maximum delay. The lower bound ensures that the clients really slow
+/// down. The random part keeps them from retrying at the same moment.
 #[derive(Debug, Clone, Copy)]
 pub struct ThrottleBackoff {
     backoff: Backoff,

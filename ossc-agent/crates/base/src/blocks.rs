@@ -24,8 +24,9 @@ pub struct BlockIndex(pub u32);
 
 /// Size of a block in bytes.
 ///
-/// The size is a power of two, and a multiple of the kernel's 64 KiB fault-around window (`mm/memory.c`,
-/// `fault_around_bytes`). Blocks that are smaller than a huge page are meant only for small models on slow links.
+/// The size is a power of two. It is also a multiple of 64 KiB, which is how much the kernel maps around a page fault
+/// (`mm/memory.c`, `fault_around_bytes`). Blocks that are smaller than a huge page (2 MiB) are meant only for small
+/// models on slow links.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct BlockSize(u32);
 
@@ -143,6 +144,8 @@ impl Layout {
         }
 
         let slice_at = |offset: u64| (offset - whole.start()) / Self::SLICE_BYTES;
+        // One mask has the bits from the first slice upwards, and the other has the bits up to the last slice. For
+        // slices 1 to 2, these are `...1110` and `0111`, which gives `0110`.
         let from_first = u128::MAX << slice_at(start);
         let up_to_last = u128::MAX >> (u64::from(u128::BITS) - 1 - slice_at(end - 1));
         from_first & up_to_last

@@ -8,7 +8,8 @@ use std::ffi::OsString;
 /// Where a wrapper starts its program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wrapper {
-    /// On this machine, as the same user. The listed options take a value that need not be a number.
+    /// On this machine, as the same user. The list names the wrapper's options that are followed by a value. Options
+    /// whose value is always a number need not be listed, because numbers are skipped anyway.
     Local(&'static [&'static str]),
     /// On this machine, as another user, with the same environment variables except `HOME`.
     OtherUser,
@@ -72,8 +73,10 @@ pub fn wrapper(words: &[String]) -> Option<(Wrapper, &'static str)> {
     None
 }
 
-/// Returns the words of a command. If LINE is a single command without expansions, `sh -c LINE` is replaced by `env`
-/// and the words of LINE.
+/// Returns the words of a command, with a simple shell call unwrapped.
+///
+/// If the argument of `sh -c` is a single command without expansions, its words replace the call. For example, `sh -c
+/// "A=1 vllm serve"` becomes `env A=1 vllm serve`.
 #[must_use]
 pub fn words(command: &[OsString]) -> Vec<String> {
     let words: Vec<String> = command.iter().map(|word| word.to_string_lossy().into_owned()).collect();
@@ -92,6 +95,7 @@ fn split_shell_call(call: &[String]) -> Option<Vec<String>> {
         return None;
     }
 
+    // Join the lines that end in a backslash, as the shell does.
     let line = line.replace("\\\n", "");
     if line.trim().contains(|letter| SHELL_SYNTAX.contains(letter)) {
         return None;

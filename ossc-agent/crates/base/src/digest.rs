@@ -159,7 +159,7 @@ impl Digest {
         self.algorithm == other.algorithm && self.parts == other.parts
     }
 
-    /// How it is calculated.
+    /// The algorithm that computes this digest.
     #[must_use]
     pub fn algorithm(&self) -> Algorithm {
         self.algorithm
@@ -171,13 +171,13 @@ impl Digest {
         &self.value
     }
 
-    /// Whether it is the digest of the digests of parts.
+    /// Whether this is a composite checksum: a digest of the digests of an upload's parts.
     #[must_use]
     pub fn is_composite(&self) -> bool {
         self.parts.is_some()
     }
 
-    /// How well its parts are known.
+    /// How well the sizes of the parts are known. A digest that is not composite counts as `Known`.
     #[must_use]
     pub fn certainty(&self) -> Certainty {
         self.parts.as_ref().map_or(Certainty::Known, |parts| parts.certainty)
@@ -239,12 +239,16 @@ impl fmt::Display for Digest {
     }
 }
 
-/// The variant of CRC-64 that a checksum uses. Both variants are reflected, and both invert all bits at the start and
-/// at the end.
+/// The variant of CRC-64 that a checksum uses.
 ///
-/// A checksum is a remainder over GF(2). Appending the bytes B to the bytes A multiplies A's remainder by x^(8 |B|),
-/// where |B| is the length of B. The initial and the final inversion cancel out, as in zlib's crc32_combine. The crate
-/// `sys` computes checksums, and the crate `modeldir` combines the checksums of blocks.
+/// Both variants are reflected, which means that they store their bits in reverse order. Both invert all bits at the
+/// start and at the end.
+///
+/// A checksum is the remainder of a division of polynomials whose coefficients are bits. That makes it possible to
+/// combine checksums: if B has N bytes, then `crc(A + B) = multiply(crc(A), power(8 * N)) ^ crc(B)`. The initial and
+/// the final inversions cancel out in this formula, as in zlib's `crc32_combine`.
+///
+/// The crate `sys` computes checksums, and the crate `modeldir` combines the checksums of blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 pub enum Polynomial {
     /// CRC-64/XZ (ECMA-182), which OSS sends as `x-oss-hash-crc64ecma`.
@@ -255,7 +259,7 @@ pub enum Polynomial {
 }
 
 impl Polynomial {
-    /// x^0. The highest bit is the lowest power, because the remainders are reflected.
+    /// The number 1 as a remainder, which is x^0. It is the highest bit, because the bits are in reverse order.
     pub const ONE: u64 = 1 << 63;
 
     /// The polynomial itself, reflected (<https://reveng.sourceforge.io/crc-catalogue/17plus.htm>).
@@ -269,6 +273,9 @@ impl Polynomial {
     /// The product of two remainders.
     #[must_use]
     pub const fn multiply(self, a: u64, b: u64) -> u64 {
+        // Long multiplication: for each power of x that `a` contains, add `b` times that power. `shifted` is `b`
+        // times the current power. A shift to the right multiplies it by x, and an overflow is reduced by the
+        // polynomial.
         let mut product = 0;
         let mut shifted = b;
         let mut bit = u64::BITS;
@@ -287,6 +294,7 @@ impl Polynomial {
     /// Returns x^`exponent`. Appending N bytes multiplies a remainder by the power with the exponent 8 N.
     #[must_use]
     pub const fn power(self, exponent: u64) -> u64 {
+        // Exponentiation by squaring. `square` starts as x^1, and becomes x^2, x^4 and so on.
         let mut result = Self::ONE;
         let mut square = Self::ONE >> 1;
         let mut left = exponent;

@@ -1,8 +1,10 @@
 //! The names of all `OSSC_*` environment variables, each declared once.
 //!
-//! Users set the variables at the top level, so their names never change, and docs/reference describes each of them.
-//! Those in [`internal`] pass values between ossc's own processes. `cargo xtask lint` finds a name that is written as
-//! a literal elsewhere, and a public variable that the reference does not mention.
+//! Users set the variables that are declared at the top level of this module. Their names therefore never change, and
+//! docs/reference describes each of them. The variables in [`internal`] pass values between ossc's own processes.
+//!
+//! `cargo xtask lint` reports a name that is written as a literal elsewhere, and a public variable that the reference
+//! does not mention.
 //!
 //! The preloaded library includes this file by its path, so it may use only `core`.
 
@@ -128,7 +130,8 @@ pub mod internal {
     /// The program's command line.
     pub const OSSC_RUN_COMMAND: &str = "OSSC_RUN_COMMAND";
 
-    /// The descriptor of a file with the launcher's listing, for the agent behind sudo.
+    /// The descriptor of a file that contains the source's listing. The launcher passes it to an agent that it starts
+    /// through sudo.
     pub const OSSC_RUN_LISTING: &str = "OSSC_RUN_LISTING";
 
     /// The model version that `run` chose, as JSON. The program does not inherit it.
@@ -158,7 +161,8 @@ pub mod internal {
 
     // From the CSI driver to the agent of a volume.
 
-    /// The prefix of all these variables. Those for one kind of store continue with its URL scheme and a setting.
+    /// The prefix of all variables that the CSI driver sets. In a variable for one kind of store, the prefix is
+    /// followed by the store's URL scheme and the name of a setting.
     pub const OSSC_VOLUME_: &str = "OSSC_VOLUME_";
 
     /// The model version that the agent must load.

@@ -83,6 +83,7 @@ fn to_strict_json(text: &str) -> Zeroizing<String> {
     let mut rest = text;
 
     while let Some(c) = rest.chars().next() {
+        // Measure the next piece, which is a whole string, a whole comment, or a single character.
         let length = match c {
             '"' => string_length(rest),
             '#' => rest.find(['\n', '\r']).unwrap_or(rest.len()),
@@ -95,6 +96,7 @@ fn to_strict_json(text: &str) -> Zeroizing<String> {
 
         let is_comment = matches!(c, '#' | '/') && length > 1;
         if is_comment {
+            // Keep the line breaks, so that line numbers in errors stay right.
             strict.extend(piece.chars().map(|c| if c == '\n' { c } else { ' ' }));
             continue;
         }

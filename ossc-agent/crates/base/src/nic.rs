@@ -11,7 +11,7 @@ use std::time::Duration;
 /// Maximum length of an interface name in bytes (`IFNAMSIZ` without the NUL, netdevice(7)).
 const MAX_NAME_LEN: usize = 15;
 
-/// How connections leave this machine.
+/// How outgoing connections choose their network interface (NIC).
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Nic {
     /// From this source address; policy routing chooses the interface.
@@ -88,8 +88,8 @@ pub struct TcpSample {
     pub min_rtt: Duration,
     /// How much longer than `min_rtt` a round trip currently takes. Pauses of the sender increase this value too.
     pub queueing_delay: Duration,
-    /// Number of bytes received. Bytes that follow a lost segment are counted when they arrive, and their number is an
-    /// estimate.
+    /// Number of bytes received. This includes the bytes that arrived after a lost segment, even before that segment
+    /// is sent again. The number of such bytes is an estimate.
     pub bytes: u64,
     /// The part of `bytes` that arrived after a missing segment.
     pub out_of_order_bytes: u64,

@@ -7,7 +7,7 @@ use std::time::SystemTime;
 
 use super::digest::{Algorithm, Digest, Polynomial};
 
-/// An object of the model at the version seen when the load started.
+/// An object of the model, at the version that the source listed when the load started.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Object {
     /// Full key in the bucket, decoded UTF-8.
@@ -19,14 +19,15 @@ pub struct Object {
     pub size: u64,
     /// Identifies the object's version. Every GET sends it as `If-Match`, so that all bytes come from this version.
     pub etag: ETag,
-    /// `Last-Modified`, one-second resolution as OSS gives it; becomes the file's mtime.
+    /// The object's `Last-Modified` time, which OSS reports in whole seconds. It becomes the file's modification
+    /// time.
     pub modified: SystemTime,
     /// Checksum or hash of the whole object, if known.
     ///
     /// A model hub includes it in its listing. A bucket sends it in response to a HEAD, and OSS also sends it with each
     /// GET. Some objects have no digest, and cannot be verified.
     pub digest: Option<Digest>,
-    /// Polynomial of the checksums of the object's blocks.
+    /// The variant of CRC-64 that is used for the checksums of the object's blocks.
     pub polynomial: Polynomial,
     /// The source from which the object is requested.
     pub source: SourceId,
@@ -40,7 +41,7 @@ impl Object {
     /// Suffix of the ETag of a layer (an archive in a container image) that must be unpacked. The listing contains the
     /// layer instead of its files, because only unpacking reveals them.
     pub const LAYER_MARK: &str = "_layer";
-    /// Marks the ETag of each file in such a layer.
+    /// A text that the ETag of each file in such a layer contains.
     pub const UNPACKED_MARK: &str = "_unpacked_";
 
     /// Whether this object is a layer of a container image that must be unpacked. The layer itself never becomes a
@@ -82,7 +83,8 @@ impl Object {
     /// they compute such multipart ETags (`useMultipartEtag` in rclone's S3 backend).
     #[must_use]
     pub fn has_etag_like(&self, other: &Self) -> bool {
-        // The suffix `-1` counts as a form of its own, because MinIO also appends it to random ETags.
+        // The form consists of the source, whether the ETag is a multipart ETag, and whether it ends in `-1`. The
+        // suffix `-1` counts as a form of its own, because MinIO also appends it to random ETags.
         let form =
             |object: &Self| (object.source, object.etag.0.contains('-'), object.etag.0.ends_with("-1\""));
         form(self) == form(other)
@@ -130,8 +132,10 @@ pub struct SourceId(pub u16);
 pub struct ETag(String);
 
 impl ETag {
-    /// Wildcard that replaces the modification time in the tag of a local file, if that time is ignored. All tags that
-    /// release 0.3.0 recorded contain the actual time.
+    /// A wildcard for the modification time in the tag of a local file.
+    ///
+    /// A local file has no real ETag, so ossc builds a tag that includes the file's modification time. If that time
+    /// is to be ignored, this wildcard takes its place. All tags that release 0.3.0 recorded contain the actual time.
     pub const ANY_TIME: &str = "*.*";
 
     /// Takes the tag as received; adds the quotes that some listings leave out.
@@ -150,7 +154,8 @@ impl ETag {
         &self.0
     }
 
-    /// Whether it is weak. No `If-Match` succeeds with such a tag (RFC 9110 13.1.1).
+    /// Whether the tag is weak, which means that it begins with `W/`. No `If-Match` succeeds with such a tag (RFC
+    /// 9110 13.1.1).
     #[must_use]
     pub fn is_weak(&self) -> bool {
         self.0.starts_with("W/")
@@ -199,7 +204,7 @@ pub enum InvalidObjectName {
     /// `.` or `..`.
     #[error("its name has a component '.' or '..'")]
     Dots,
-    /// No path can hold it.
+    /// The name contains a NUL byte, which no path can contain.
     #[error("its name contains a NUL byte")]
     Nul,
     /// A component is longer than a file name can be.

@@ -7,8 +7,8 @@
 pub enum Priority {
     /// A reader is blocked until the block has arrived.
     Demand,
-    /// A reader will need the block soon, according to the read order that was learned from earlier runs, or to the
-    /// default order.
+    /// A reader will need the block soon. That is predicted from the order in which earlier runs read the model, or
+    /// else from a default order.
     Planned,
     /// The rest of the model, in file order.
     Background,

@@ -11,14 +11,14 @@ use crate::hint::Message;
 
 /// Byte-order mark of UTF-8 (RFC 3629).
 const UTF_8_BOM: &[u8] = b"\xEF\xBB\xBF";
-/// Opening and closing quotes. Word processors and chat programs insert the round ones.
+/// Pairs of opening and closing quotes. Word processors and chat programs insert the curly quotes.
 const QUOTES: [(char, char); 4] = [('"', '"'), ('\'', '\''), ('“', '”'), ('‘', '’')];
 
 /// The bytes are not text in a known encoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("line {line} is not UTF-8 text; hint: save the file as UTF-8")]
 pub struct TextDecodeError {
-    /// Line of the first such bytes, from 1.
+    /// The number of the line that contains the first undecodable bytes, counted from 1.
     pub line: usize,
 }
 
@@ -97,6 +97,7 @@ pub fn unquote(text: &str) -> &str {
 }
 
 fn trim_invisible(text: &str) -> &str {
+    // The code points are the byte-order mark, the zero-width characters, the direction marks and the word joiner.
     let invisible =
         |c: char| c.is_whitespace() || matches!(c, '\u{feff}' | '\u{200b}'..='\u{200f}' | '\u{2060}');
     text.trim_matches(invisible)
@@ -184,6 +185,8 @@ pub fn natural_order(a: &str, b: &str) -> Ordering {
         }
     }
 
+    // One name has ended, so the shorter name comes first. Names that differ only in leading zeros are compared as
+    // text.
     left.len().cmp(&right.len()).then_with(|| a.cmp(b))
 }
 

@@ -26,8 +26,8 @@ impl fmt::Display for ByteSize {
     }
 }
 
-/// Converts a duration to whole milliseconds. Every log format shows a `u64` as a number, which is not true of the
-/// `u128` that `Duration::as_millis` returns.
+/// Converts a duration to whole milliseconds, for logs. `Duration::as_millis` returns a `u128`, which not every log
+/// format shows as a number.
 #[must_use]
 pub fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
