@@ -96,10 +96,10 @@ pub(super) fn compare_files(
     compared: &HashMap<String, ReadyRecord>,
 ) -> Result<Vec<(UnidentifiedFile, CompareOutcome)>> {
     let mut outcomes = Vec::with_capacity(unidentified.len());
-    let names = count_names(unidentified.iter().map(|found| found.entry.stat.ino));
+    let link_counts = count_names(unidentified.iter().map(|found| found.entry.stat.ino));
     while !unidentified.is_empty() {
         let batch = unidentified.drain(..unidentified.len().min(MAX_OPEN_FILES)).collect();
-        outcomes.extend(compare_batch(directories, batch, &names, inherited, cache_epoch, compared)?);
+        outcomes.extend(compare_batch(directories, batch, &link_counts, inherited, cache_epoch, compared)?);
     }
     Ok(outcomes)
 }
@@ -109,7 +109,7 @@ pub(super) fn compare_files(
 fn compare_batch(
     directories: &Directories,
     unidentified: Vec<UnidentifiedFile>,
-    names: &HashMap<u64, u64>,
+    link_counts: &HashMap<u64, u64>,
     inherited: &InheritedFds,
     cache_epoch: &str,
     compared: &HashMap<String, ReadyRecord>,
@@ -138,14 +138,14 @@ fn compare_batch(
     let sums = read_with_progress(&Reading::resume(directories, cache_epoch, files.collect()), opened.len());
 
     // A file that cannot be read has no checksums, so that it matches no known version.
-    let mut read: HashMap<_, _> =
+    let mut checksums_by_index: HashMap<_, _> =
         opened.iter().zip(sums).filter_map(|((index, ..), sums)| Some((*index, sums.ok()?))).collect();
 
     let mut outcomes = Vec::with_capacity(unidentified.len());
     for ((index, found), known) in unidentified.into_iter().enumerate().zip(known) {
-        let known_links = names.get(&found.entry.stat.ino).copied().unwrap_or(1);
+        let known_links = link_counts.get(&found.entry.stat.ino).copied().unwrap_or(1);
         let is_linked_elsewhere = found.links(directories) > known_links;
-        let checksums = known.or_else(|| read.remove(&index));
+        let checksums = known.or_else(|| checksums_by_index.remove(&index));
         let outcome = found.classify(checksums, is_linked_elsewhere, cache_epoch);
         outcomes.push((found, outcome));
     }
@@ -352,12 +352,12 @@ impl UnidentifiedFile {
         let Self { object, known, entry, .. } = self;
         let loaded = || known.complete_records(&entry.stat);
         if let Some(sums) = sums {
-            let is_loaded = |record: &&ReadyRecord| {
+            let has_recorded_bytes = |record: &&ReadyRecord| {
                 record.object.size == entry.stat.size && record.file_crc64() == sums.file_crc64
             };
             if let Some(object) = object.as_ref().filter(|object| object.size == entry.stat.size) {
                 let same_version =
-                    loaded().find(|record| is_same_version(record, object) && is_loaded(record));
+                    loaded().find(|record| is_same_version(record, object) && has_recorded_bytes(record));
                 let matches_digest = object.crc64() == Some(sums.file_crc64)
                     || (object.digest.is_some() && object.digest == sums.digest);
                 if same_version.is_some() || matches_digest || object.size == 0 {
@@ -379,7 +379,7 @@ impl UnidentifiedFile {
                 record.object.polynomial != sums.polynomial
                     && validate(record, &entry.stat, cache_epoch) == Validity::Complete
             };
-            if loaded().any(|record| is_loaded(&record) || is_untouched(&record)) {
+            if loaded().any(|record| has_recorded_bytes(&record) || is_untouched(&record)) {
                 return CompareOutcome::EarlierVersion;
             }
         }

@@ -207,15 +207,15 @@ impl ModelFiles {
             return Ok(());
         }
 
-        let pending: Vec<_> = self.files.iter().filter(|file| file.is_unsynced()).cloned().collect();
-        let sync_all = || self.directories.model.sync();
+        let unsynced: Vec<_> = self.files.iter().filter(|file| file.is_unsynced()).cloned().collect();
+        let sync_file_system = || self.directories.model.sync();
         // With many files, sync the whole file system twice: first for the data, and then for the updated ready
         // files. If the first sync fails, sync each file instead, because only that shows which file lost bytes.
-        if pending.len() > MAX_SINGLE_SYNCS && sync_all().is_ok() {
-            parallel::for_each(&pending, |file| file.make_durable(/* synced */ true, is_cancelled))
-                .and(sync_all())
+        if unsynced.len() > MAX_SINGLE_SYNCS && sync_file_system().is_ok() {
+            parallel::for_each(&unsynced, |file| file.make_durable(/* synced */ true, is_cancelled))
+                .and(sync_file_system())
         } else {
-            for_each_file(&pending, |file| file.make_durable(/* synced */ false, is_cancelled))
+            for_each_file(&unsynced, |file| file.make_durable(/* synced */ false, is_cancelled))
         }
     }
 
@@ -403,14 +403,14 @@ impl ModelFiles {
 
         let mut hidden: Vec<_> = self.files.iter().filter(|file| !file.is_visible()).collect();
         // If only a single file changes, exchange it atomically, so that its name is never missing.
-        let is_exchanged = hidden.len() + pending.unlisted.len() == 1;
+        let is_single_change = hidden.len() + pending.unlisted.len() == 1;
         // Split the new files, and then the old files, into indexes and other files. `FileRole` sorts indexes first.
         hidden.sort_by_cached_key(|file| file.name.role());
         let index_count = hidden.partition_point(|file| file.name.role() == FileRole::Index);
         let (new_indexes, new_others) = hidden.split_at(index_count);
 
         let mut old = Vec::new();
-        if !is_exchanged {
+        if !is_single_change {
             old.extend(new_others.iter().filter_map(|file| Some((&file.name, file.former()?))));
         }
         old.extend(pending.unlisted.iter().map(|file| (&file.name, file.former)));
@@ -421,11 +421,11 @@ impl ModelFiles {
         // Switch in four steps, so that a visible index always reveals that shards are missing: hide the old files
         // other than indexes, publish the new indexes, hide the remaining old indexes, and publish the other new
         // files.
-        for (old, new) in [(old_others, new_indexes), (old_indexes, new_others)] {
-            for (name, former) in old {
+        for (to_hide, to_publish) in [(old_others, new_indexes), (old_indexes, new_others)] {
+            for (name, former) in to_hide {
                 directories.withdraw(name, *former, &mut switch)?;
             }
-            for file in new {
+            for file in to_publish {
                 file.publish(&mut switch)?;
             }
         }

@@ -117,7 +117,7 @@ pub(super) fn open(
     let has_earlier = records.earlier.values().any(|record| !record.is_unlisted);
 
     let folders: Vec<_> = tree.directories.into_iter().map(|(_, name)| name).collect();
-    let mut lay_out = |start: &mut Start, files, records, scope| {
+    let mut plan_and_apply = |start: &mut Start, files, records, scope| {
         let mut plan = start.scan_and_plan(files, records, scope)?;
         plan.stale_records.extend(damaged.iter().cloned());
         start.apply(plan, folders.clone(), &mut rollback)
@@ -125,17 +125,17 @@ pub(super) fn open(
 
     let spares_other_models = matches!(&scope, Scope::AllExcept(names) if !names.is_empty());
     let model_files = if spares_other_models && !is_adapter(tree.files.iter().map(|(_, object)| object)) {
-        match lay_out(&mut start, tree.files.clone(), records, scope) {
+        match plan_and_apply(&mut start, tree.files.clone(), records, scope) {
             // Retry without sparing the other models. An agent whose URL was changed must be able to take over its
             // directory, even on a disk that has room for only one model.
             Err(Error::NoSpace { .. } | Error::NoMemory { .. }) => {
                 let records = start.directories.state.read_records(&start.directories.model)?;
-                lay_out(&mut start, tree.files, records, Scope::all())?
+                plan_and_apply(&mut start, tree.files, records, Scope::all())?
             }
             result => result?,
         }
     } else {
-        lay_out(&mut start, tree.files, records, scope)?
+        plan_and_apply(&mut start, tree.files, records, scope)?
     };
 
     for record in damaged_models {

@@ -386,12 +386,12 @@ impl ReadyRecord {
         let bits: Vec<u64> = numbers(bits);
         let crcs: Vec<u64> = numbers(crcs);
 
-        let ready: usize = bits.iter().map(|word| word.count_ones() as usize).sum();
+        let ready_count: usize = bits.iter().map(|word| word.count_ones() as usize).sum();
         // If the last word is only partly used, its unused high bits must be zero.
         let used_bits = blocks % 64;
         let last_word = bits.last().copied().unwrap_or(0);
         let has_excess_bits = used_bits != 0 && (last_word >> used_bits) != 0;
-        if has_excess_bits || (header.sealed.is_some() && ready != blocks) {
+        if has_excess_bits || (header.sealed.is_some() && ready_count != blocks) {
             return None;
         }
 
@@ -437,19 +437,19 @@ pub(super) fn combine_crcs(
     }
 
     let power = |bytes| polynomial.power(8 * bytes);
-    let full = power(layout.block_size().bytes());
-    let last = match layout.size() % layout.block_size().bytes() {
+    let full_block_factor = power(layout.block_size().bytes());
+    let last_block_factor = match layout.size() % layout.block_size().bytes() {
         // The size is a multiple of the block size, so the last block is a full one.
-        0 => full,
+        0 => full_block_factor,
         remainder => power(remainder),
     };
 
     let mut crc = 0;
-    let mut left = layout.block_count();
+    let mut blocks_left = layout.block_count();
     for block in blocks {
-        left = left.saturating_sub(1);
-        let shift = if left == 0 { last } else { full };
-        crc = polynomial.multiply(crc, shift) ^ block;
+        blocks_left = blocks_left.saturating_sub(1);
+        let factor = if blocks_left == 0 { last_block_factor } else { full_block_factor };
+        crc = polynomial.multiply(crc, factor) ^ block;
     }
     crc
 }

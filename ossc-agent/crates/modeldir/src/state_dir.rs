@@ -173,7 +173,7 @@ impl StateDir {
     /// Makes a user the owner of the directory and its files. The directories are changed last, because their new owner
     /// can add hard links to them.
     pub(super) fn give_to(&self, owner: Owner, is_team: bool) -> Result<()> {
-        let give = |dir: &File| {
+        let chown_dir = |dir: &File| {
             for name in file_names(dir)? {
                 let entry = open_path(dir, &name)?;
                 if entry.metadata()?.is_file() {
@@ -184,7 +184,7 @@ impl StateDir {
         };
 
         for dir in self.access.directories().into_iter().rev() {
-            give(dir).context("change the owner of", &self.path)?;
+            chown_dir(dir).context("change the owner of", &self.path)?;
         }
         Ok(())
     }
@@ -463,17 +463,17 @@ impl StateDir {
 
     /// Every hidden data file: its file name and the bytes it occupies.
     pub(super) fn list_data(&self) -> Result<Vec<(String, u64)>> {
-        let mut sized = Vec::new();
+        let mut files_with_sizes = Vec::new();
         let names = file_names(&self.incoming).context("list", &self.path.join(INCOMING_DIR))?;
         for name in names.into_iter().filter(|name| !name.ends_with(UNPACKED_SUFFIX)) {
             match open_path(&self.incoming, &name).and_then(|found| FileStat::of(&found)) {
-                Ok(stat) => sized.push((name, stat.allocated)),
+                Ok(stat) => files_with_sizes.push((name, stat.allocated)),
                 // The load of another node may have published it meanwhile.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(Error::io("examine", &self.data_path(&name))(error)),
             }
         }
-        Ok(sized)
+        Ok(files_with_sizes)
     }
 
     /// The directory of hidden data files.
@@ -548,7 +548,8 @@ fn read_records(ready: &File, path: &Path, model: &ModelDir) -> Result<Records> 
     let mut records = Records::default();
     let model_path_len = model.path_len();
     let names = file_names(ready).context("list", path)?;
-    let (marks, names): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| name.ends_with(WRONG_SUFFIX));
+    let (wrong_marks, names): (Vec<_>, Vec<_>) =
+        names.into_iter().partition(|name| name.ends_with(WRONG_SUFFIX));
 
     for hash in names {
         if [TEMPORARY_SUFFIX, JOURNAL_SUFFIX, LAYER_SUFFIX].iter().any(|suffix| hash.ends_with(suffix)) {
@@ -575,7 +576,7 @@ fn read_records(ready: &File, path: &Path, model: &ModelDir) -> Result<Records> 
     }
 
     // Apply the marks that `mark_wrong` created. A mark counts only for the inode that it names.
-    for mark in marks {
+    for mark in wrong_marks {
         let record = records.by_hash.get_mut(mark.trim_end_matches(WRONG_SUFFIX));
         if let Some(record) = record {
             let identity = record.identity.to_text();

@@ -287,9 +287,9 @@ pub(super) fn block_crcs(state: &StateDir, object: &Object, cache_epoch: &str) -
     let bytes = read(state.incoming(), &Part::Checksums.name(&object.etag, cache_epoch)).ok()?;
     let crcs: Vec<_> = bytes.as_chunks().0.iter().map(|bytes| u64::from_le_bytes(*bytes)).collect();
     let layout = Layout::new(object.size, BLOCK_SIZE)?;
-    let fits = crcs.len() == layout.block_count() as usize
+    let matches_object = crcs.len() == layout.block_count() as usize
         && combine_crcs(Polynomial::Xz, layout, crcs.iter().copied()) == crc64;
-    if fits { Some(crcs) } else { None }
+    if matches_object { Some(crcs) } else { None }
 }
 
 fn read(dir: &File, name: &str) -> io::Result<Vec<u8>> {

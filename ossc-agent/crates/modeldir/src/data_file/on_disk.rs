@@ -323,12 +323,12 @@ impl File {
 
         let _recording = lock(&self.record.writer);
         let was_dirty = self.record.set_dirty(true);
-        let is_recorded = !was_dirty;
+        let was_up_to_date = !was_dirty;
         disk.completion = Some(Completion { durable: true, ..completion });
 
         let record = self.to_record(disk.completion);
         let state = &self.directories.state;
-        if is_recorded && synced {
+        if was_up_to_date && synced {
             state.write_synced_record(&record)?;
         } else {
             state.write_record(&record, !synced)?;

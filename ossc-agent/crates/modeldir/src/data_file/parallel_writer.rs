@@ -27,8 +27,9 @@ impl ParallelWriter {
     /// Writes all of `bytes` at `offset`. `size` is the size of the file.
     pub(super) fn write_at(&self, file: &fs::File, size: u64, bytes: &[u8], offset: u64) -> io::Result<()> {
         let take_slot = |count| (count < MAX_PWRITES).then_some(count + 1);
-        let must_wait = self.pwrites.fetch_update(Ordering::AcqRel, Ordering::Acquire, take_slot).is_err();
-        if must_wait && let Some(mapping) = self.mapping(file, size) {
+        let are_slots_taken =
+            self.pwrites.fetch_update(Ordering::AcqRel, Ordering::Acquire, take_slot).is_err();
+        if are_slots_taken && let Some(mapping) = self.mapping(file, size) {
             let was_written = mapping.write_at(bytes, offset);
             if was_written {
                 return Ok(());
@@ -37,7 +38,7 @@ impl ParallelWriter {
 
         // If the mapping could not be used, fall back to pwrite(2) even without a slot.
         let outcome = file.write_all_at(bytes, offset);
-        if !must_wait {
+        if !are_slots_taken {
             self.pwrites.fetch_sub(1, Ordering::Release);
         }
         outcome

@@ -59,10 +59,10 @@ impl WriteClock {
     fn tick(&self) -> bool {
         let now = self.start.elapsed();
         let level = Duration::from_micros(self.empty_at.load(Ordering::Relaxed)).saturating_sub(now);
-        let full = MIN_MEAN_INTERVAL * MAX_BURST;
-        let empty_at = now + level.min(full) + MIN_MEAN_INTERVAL;
+        let capacity = MIN_MEAN_INTERVAL * MAX_BURST;
+        let empty_at = now + level.min(capacity) + MIN_MEAN_INTERVAL;
         self.empty_at.store(u64::try_from(empty_at.as_micros()).unwrap_or(u64::MAX), Ordering::Relaxed);
-        level < full
+        level < capacity
     }
 }
 
@@ -343,14 +343,14 @@ impl File {
 
         let mut target = &*opened;
         let mut copy = || {
-            let is_whole = !has_hole(source)?;
+            let has_no_hole = !has_hole(source)?;
             source.rewind().and(target.rewind())?;
             // This is copy_file_range(2), which makes a reflink on XFS and Btrfs.
             io::copy(&mut source.take(object.size), &mut target)?;
 
             let stat = FileStat::of(source)?;
             if let Some(record) = record
-                && is_whole
+                && has_no_hole
                 && record.layout == layout
                 && validate(record, &stat, &self.cache_epoch) == Validity::Complete
             {

@@ -205,9 +205,9 @@ impl Hasher {
         while !bytes.is_empty() && !self.todo.is_empty() {
             let end = self.segments.start(self.todo.start + 1);
             let room = usize::try_from(end - self.position).unwrap_or(usize::MAX);
-            let (now, later) = bytes.split_at(room.min(bytes.len()));
-            self.state.get_or_insert_with(|| self.segments.begin()).update(now);
-            self.position += now.len() as u64;
+            let (in_segment, later) = bytes.split_at(room.min(bytes.len()));
+            self.state.get_or_insert_with(|| self.segments.begin()).update(in_segment);
+            self.position += in_segment.len() as u64;
 
             if self.position == end {
                 self.finish_segment();
