@@ -207,9 +207,9 @@ impl LockFolder {
     fn create(cache: &HubCache) -> io::Result<Self> {
         let folder = Folder::create(&HubCache { folder: Self::path_in(cache), ..cache.clone() })?;
 
-        let (probe, path) = folder.new_file()?;
-        let locked = try_lock(&probe);
-        drop(probe);
+        let (test_file, path) = folder.new_file()?;
+        let locked = try_lock(&test_file);
+        drop(test_file);
         fs::remove_file(path)?;
         locked.map_err(|error| io::Error::new(error.kind(), format!("flock(2) fails there: {error}")))?;
 

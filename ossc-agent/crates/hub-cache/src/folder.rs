@@ -261,10 +261,10 @@ impl Folder {
     pub(super) fn give_file(&self, entry: &File, model: &Self) -> io::Result<()> {
         // The mode depends on the umask and on the default ACL, so it has to be tried out. The hub's client does the
         // same.
-        let (probe, path) = model.new_file()?;
+        let (test_file, path) = model.new_file()?;
         fs::remove_file(path)?;
 
-        change_mode(entry, probe.metadata()?.mode() & PERMISSIONS)?;
+        change_mode(entry, test_file.metadata()?.mode() & PERMISSIONS)?;
         self.give(entry, 0)
     }
 
@@ -324,7 +324,7 @@ impl Folder {
             return Ok(());
         }
 
-        let give_link = |name: &Path| {
+        let chown_link = |name: &Path| {
             let link = self.entry(name)?;
             if !link.metadata()?.is_symlink() {
                 return Err(io::Error::other("another program replaced a new link"));
@@ -336,11 +336,11 @@ impl Folder {
             Existing::Replace => {
                 let temporary = self.temporary()?;
                 symlink(target, &temporary)?;
-                give_link(temporary_name().as_ref())?;
+                chown_link(temporary_name().as_ref())?;
                 fs::rename(temporary, path)
             }
             Existing::Keep => match symlink(target, path) {
-                Ok(()) => give_link(name),
+                Ok(()) => chown_link(name),
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
                 Err(error) => Err(error),
             },
