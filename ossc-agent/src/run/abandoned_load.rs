@@ -18,7 +18,8 @@ use ossc_sys::file_tree::FileTree;
 
 /// Keeps the program from finding the incomplete files of an abandoned load.
 ///
-/// Returns the reason if this user cannot load the model, but the hub's client can.
+/// Returns `Some` error if this user cannot load the model, but the hub's client can download it instead. The caller
+/// then logs the error, and starts the program without a load.
 ///
 /// # Errors
 /// If the program would read holes.
@@ -29,8 +30,8 @@ pub(super) fn withdraw_abandoned_load(config: &Config) -> Result<Option<Error>, 
     }
 
     if !is_loaded_by_other_user(model_dir) {
-        // Only root's loads make incomplete files visible. A failure to hide them counts only if a file has holes,
-        // because a complete directory may be read-only.
+        // Only root's loads make incomplete files visible. A complete directory may be read-only, and then the attempt
+        // to hide files fails although nothing is wrong. A failure therefore counts only if a file has holes.
         if geteuid().is_root()
             && let Err(error) = hide_incomplete(model_dir)
             && has_holes(model_dir)
@@ -43,7 +44,8 @@ pub(super) fn withdraw_abandoned_load(config: &Config) -> Result<Option<Error>, 
     let abandoned = Error::Load(LoadError::AbandonedLoad { model_dir: model_dir.clone() });
     match &config.hub_cache {
         Some(cache) if ossc_hub_cache::unlink_staged(cache).is_ok() => Ok(Some(abandoned)),
-        // Builds of 0.1.0 before 2026-12-25 left the state directory of a complete model closed.
+        // Builds of 0.1.0 before 2026-12-25 left the state directory of a complete model unreadable for other users.
+        // Such a model only appears to be abandoned.
         None if !has_holes(model_dir) => Ok(None),
         _ => Err(abandoned),
     }
@@ -52,7 +54,7 @@ pub(super) fn withdraw_abandoned_load(config: &Config) -> Result<Option<Error>, 
 /// The files that an agent shows when the program starts.
 pub(super) struct ShownFiles {
     model_dir: PathBuf,
-    /// Empty if the hub's client fetches what is missing.
+    /// The paths of the visible files. Empty if the hub's client is online, because it then fetches any missing file.
     paths: Vec<PathBuf>,
     /// The folder of the blobs, if the program reaches the load's files only through the links in it.
     blobs: Option<PathBuf>,
@@ -95,7 +97,7 @@ impl ShownFiles {
     }
 }
 
-/// Whether a file has a hole, or cannot be opened, as behind a kernel lock.
+/// Whether a file has a hole, or cannot be opened. Opening fails, for example, while a kernel lock protects the file.
 fn is_incomplete(path: &Path) -> bool {
     File::open(path).and_then(|file| has_hole(&file)).unwrap_or(true)
 }

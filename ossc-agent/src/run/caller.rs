@@ -17,7 +17,8 @@ use ossc_sys::start_state;
 
 /// The argument that stands for the program's words.
 const PLACEHOLDER: &str = "PROGRAM";
-/// The bytes that are escaped in those words. A newline separates them.
+/// The bytes that are percent-encoded in the program's words. They include the newline, which separates the words in
+/// the environment variable.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 
 /// Who has started this process.
@@ -25,9 +26,11 @@ const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 pub(crate) enum Caller {
     /// The user, or a script.
     User,
-    /// The preloaded library of this `program`, which is running already and waits for its model.
+    /// The preloaded library in the process with the id `program`. That process is already running, and waits for its
+    /// model.
     Library { program: u32 },
-    /// sudo, for this `launcher`. The process is only an agent, and its standard input and output lead to the launcher.
+    /// sudo, on behalf of the process with the id `launcher`. This process is then only an agent, and its standard
+    /// input and output lead to the launcher.
     Sudo { launcher: u32 },
 }
 
@@ -64,8 +67,10 @@ pub(crate) fn arguments() -> Vec<OsString> {
     arguments
 }
 
-/// Executes this program again without the `command` in its arguments. Returns if that was done before, or if it
-/// fails, as it does for more than 128 KiB (`MAX_ARG_STRLEN`, execve(2)).
+/// Executes this program again without the `command` in its arguments.
+///
+/// The function returns only if the command is already hidden, or if the execution fails. That happens if the command
+/// is longer than 128 KiB (`MAX_ARG_STRLEN`, execve(2)).
 pub(crate) fn hide_command(command: &[OsString]) {
     if env::var_os(OSSC_RUN_COMMAND).is_some() {
         return;
@@ -83,6 +88,7 @@ pub(crate) fn hide_command(command: &[OsString]) {
     relaunch.arg0(name).args(options).arg(PLACEHOLDER).env(OSSC_RUN_COMMAND, words.join("\n"));
     drop(start_state::restore(&mut relaunch).exec());
 
-    // The failed call has restored the initial signal mask. With that mask, `run` still works.
+    // The failed call has restored the initial signal mask, so unblock the signals again. If that fails too, `run`
+    // still works with the initial mask.
     ossc_sys::signals::unblock().ok();
 }

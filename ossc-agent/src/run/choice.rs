@@ -33,7 +33,7 @@ impl Way {
 /// How the launcher can get the privileges of an agent.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Privileges {
-    /// It has them.
+    /// The launcher already has the privileges.
     Own,
     /// The user has passed `--sudo`.
     Sudo,
@@ -48,7 +48,8 @@ pub(super) enum Demand {
     Nothing,
     /// A feature that both an agent and the library's downloader provide, such as peers.
     AgentOrLibrary,
-    /// A feature that an agent provides in its own way or alone, such as `--in-memory` or `--copy-dir`.
+    /// A feature that only an agent provides, or that an agent provides differently from the library, such as
+    /// `--in-memory` or `--copy-dir`.
     Agent,
 }
 
@@ -60,7 +61,7 @@ pub(super) enum Occupant {
     Nobody,
     /// The unfinished load of another user.
     OtherUser,
-    /// Readers of an earlier agent, which only an agent can take over.
+    /// Processes that an earlier agent has left blocked on incomplete files. Only a new agent can take them over.
     WaitingReaders,
 }
 
@@ -75,11 +76,12 @@ pub(super) struct Facts {
     pub(super) is_offline: bool,
     /// The program can wait in the preloaded library for this model.
     pub(super) can_preload: bool,
-    /// The model may belong in memory. If not, a hub's client need not wait for a listing.
+    /// The model may belong in memory. If it cannot, a program with a hub's client starts before the source is listed.
     pub(super) may_fill_memory: bool,
 }
 
-/// What the launcher's plan adds, if the source has confirmed a version.
+/// What the launcher learns from its plan, in addition to the [`Facts`]. It is known only if the source has confirmed a
+/// version.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PlanFacts {
     /// The model belongs in memory, or is in the memory of another `run`.
@@ -98,7 +100,8 @@ pub(super) fn choose(facts: &Facts, plan: Option<PlanFacts>) -> Vec<Way> {
         return vec![fallback];
     }
 
-    // On the disk, an agent and the locks of a hub's client start the program as soon as the library would.
+    // For a model on the disk, the library helps only if the program would otherwise wait for the whole download. With
+    // an agent, or with the locks of a hub's client, the program starts just as early.
     let starts_sooner = fallback == Way::DownloadFirst
         && facts.client == HubClient::None
         && !plan.has_earlier_weights
@@ -123,10 +126,11 @@ impl Facts {
         }
     }
 
-    /// The best way if the library is left aside.
+    /// The best way other than [`Way::Library`].
     pub(super) fn way_without_library(&self) -> Way {
         let unprivileged = self.unprivileged_way();
-        // With locks, each path that the client returns is a whole file, whichever process exits first.
+        // The locks are preferred even if an agent is possible. With locks, the hub's client returns only the paths of
+        // complete files, no matter whether the program or the downloader exits first.
         let locks_suffice = unprivileged == Way::Locks && self.demand == Demand::Nothing;
 
         match self.privileges {

@@ -35,10 +35,11 @@ pub(crate) struct Job {
 /// What all helpers of one program have in common.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Helpers {
-    /// The process id of the program. It is that of the launcher, unless the program is running already.
+    /// The process id of the program. This is normally the launcher's own id, because the launcher becomes the program
+    /// through execve(2). It differs if the program is already running.
     pub(crate) program: u32,
     pub(crate) log: Log,
-    /// Whether the command line sets the log level, which turns the brief log into the usual one.
+    /// Whether the command line sets the log level, in which case the usual log replaces the brief log of `run`.
     pub(crate) is_level_given: bool,
 }
 
@@ -55,11 +56,13 @@ pub(crate) enum Task {
     Seed(Box<ModelSettings>),
     /// Remove the earlier versions of a URL when their programs have exited.
     Clean(Box<ModelSettings>),
-    /// Read the own files of the program with this command line ahead, and record them.
+    /// Read ahead the files of the program itself (not those of its model), and record them for its next start.
+    /// `command` is the program's command line.
     ReadAhead { command: Vec<OsString> },
     /// Report when the program is ready. `began_ns` is the start of `run` on the monotonic clock.
     Time { folder: OsString, began_ns: u64 },
-    /// Report an out-of-memory kill, beyond the `earlier_kills`, while this many `files` are in memory.
+    /// Report an out-of-memory kill that happens while the model is in memory. `files` is the number of files in
+    /// memory, and `earlier_kills` is the number of kills before the watcher started.
     WatchMemory { model_dir: OsString, files: usize, earlier_kills: u64 },
 }
 
@@ -127,7 +130,7 @@ impl Helpers {
     }
 
     fn command(&self, task: &Task, input: OwnedFd) -> io::Result<Command> {
-        // By its real path, because ps(1) would otherwise show the name of a link.
+        // Start this executable by its real path, because ps(1) would otherwise show the name of a link.
         let mut command = Command::new(env::current_exe()?);
         command.args([SUBCOMMAND, task.name()]).env_clear().envs(self.environment(task)).stdin(input);
         Ok(command)

@@ -1,7 +1,7 @@
 //! The launcher of `run`: plans, chooses how the program starts, and starts it.
 //!
-//! [`Launcher::provide`] is the whole procedure for one model. Behind an agent, this process stays the program's
-//! parent. In every other way it becomes the program, which then has its process id.
+//! [`Launcher::provide`] is the whole procedure for one model. If an agent serves the model, this process stays the
+//! program's parent. Otherwise this process executes the program, which therefore keeps the launcher's process id.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -34,7 +34,7 @@ const FIRST_MODEL_ONLY: &str = "reads can wait in the kernel only for the first 
 pub(crate) struct Launcher<'a> {
     pub(crate) flags: &'a Flags,
     pub(crate) environment: &'a Environment,
-    /// The options on the command line that only an agent follows.
+    /// The options on the command line that take effect only with an agent.
     pub(crate) agent_options: Vec<&'static str>,
     pub(crate) ld_preload: LdPreload,
     pub(crate) helpers: Helpers,
@@ -59,7 +59,7 @@ struct Means<'a> {
 enum Next {
     /// Become the program, with these additional environment variables.
     Execute(Variables),
-    /// Become the program as it was typed, without a load.
+    /// Become the program with the command that the user typed, and load nothing for it.
     ExecuteAlone,
     /// Exit, because the program has exited or must not start.
     Exit(Outcome),
@@ -132,7 +132,8 @@ impl Launcher<'_> {
         let has_tmpfs = model.config.in_memory && privileges != Privileges::None;
         let contents = if has_tmpfs { Contents::Empty } else { Contents::EqualFiles };
         if let Err(error) = model.choose_directory(contents, &self.helpers) {
-            // An offline program must not fetch the URL itself.
+            // `after_error` may start the program with its original URL, which the program would then fetch. That must
+            // not happen in offline mode.
             return if model.config.offline { Err(error) } else { after_error(&model.config, error) };
         }
 
@@ -199,7 +200,7 @@ impl Launcher<'_> {
     }
 
     fn start_timer(&self, config: &Config) {
-        // The models of a hub cache may share their blobs.
+        // The models of a hub cache may share their blobs, so the timer looks for weights in the whole cache.
         let hub_folder = config.hub_cache.as_ref().and_then(|cache| cache.folder.parent());
         let Ok(folder) = std::path::absolute(hub_folder.unwrap_or(config.folder())) else { return };
 
@@ -213,7 +214,7 @@ fn is_load_optional(config: &Config) -> bool {
     config.hub_client() != HubClient::None || config.run.command_with_url.is_some()
 }
 
-/// What follows a load that has failed.
+/// Decides how to continue after a failed load: starts the program without a load if possible, and otherwise fails.
 fn after_error(config: &Config, error: Error) -> Result<Next, Error> {
     if matches!(error, Error::Interrupted(_)) || !is_load_optional(config) {
         return Err(error);
@@ -221,7 +222,8 @@ fn after_error(config: &Config, error: Error) -> Result<Next, Error> {
     Ok(start_alone(config, &entries::explain(&error)))
 }
 
-/// What follows a load in another process, which has logged its error and has exited with this status.
+/// Like [`after_error`], for a load that failed in another process. That process has logged its error, and has exited
+/// with `status`.
 fn after_exit(config: &Config, status: u8) -> Next {
     if is_load_optional(config) {
         start_alone(config, "ossc cannot get the model")

@@ -18,13 +18,14 @@ use ossc_load::{Plan, Purpose, SavedListing, SourceAnswer};
 
 /// A model that the command names.
 pub(crate) struct Model {
-    /// What the helpers receive.
+    /// The settings that are sent to the helper processes.
     pub(super) settings: ModelSettings,
     /// The launcher's configuration.
     pub(crate) config: Config,
-    /// `None` until the source is asked.
+    /// The listing of the source, or the error that it returned. `None` until the source is asked.
     answer: Option<SourceAnswer>,
-    /// Whether a download has logged the first line, and has then waited for another load.
+    /// Whether an earlier download has logged the first line of `run`. A download that is repeated after waiting for
+    /// another load must not log that line again.
     pub(super) is_announced: bool,
 }
 
@@ -50,7 +51,7 @@ impl Model {
         let chosen = placement::choose_for_program(config, cache, &version, contents)?;
 
         if cleaner::has_earlier_versions(cache) {
-            // Without the cleaner, the next start removes them.
+            // Without the cleaner, the next start removes the earlier versions.
             helpers.start(Task::Clean(Box::new(self.settings.clone()))).ok();
         }
 
@@ -82,7 +83,7 @@ impl Model {
             }
 
             let mut telemetry = Telemetry::default();
-            // The load reports an audit log that cannot be opened.
+            // If the audit log cannot be opened, the load reports that later.
             telemetry.open_audit_log(config).ok();
 
             let purpose = Purpose::Launch { has_agent };

@@ -4,8 +4,8 @@
 //! process. Its standard input is an inotify descriptor, which tells it when the files are freed. Behind an agent no
 //! watcher is needed, because the launcher outlives the program.
 //!
-//! The watcher also keeps the marker of `ossc_load::setback` current, which sends the next start to the disk. That
-//! works even if the kernel kills the watcher along with its container.
+//! The watcher also updates the marker of `ossc_load::setback`. After a kill, that marker makes the next start load the
+//! model to the disk. That works even if the kernel kills the watcher along with its container.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -21,7 +21,8 @@ use ossc_modeldir::ModelFiles;
 use ossc_sys::memory::OomCounter;
 use ossc_sys::procfs;
 
-/// What inotify(7) reports for a freed file: `IN_DELETE_SELF` and `IN_IGNORED`, with 16 bytes each.
+/// The number of bytes that inotify(7) delivers when a file is freed. There are two events, `IN_DELETE_SELF` and
+/// `IN_IGNORED`, with 16 bytes each.
 const EVENT_BYTES_PER_FILE: usize = 32;
 
 /// Starts the watcher of the anonymous files of `model`, before the program reads them.
@@ -66,7 +67,8 @@ pub(crate) fn watch(model_dir: &Path, program: u32, files: usize, earlier_kills:
             return setback::record_memory_released(model_dir);
         }
 
-        // A kill in another cgroup must not count against this model.
+        // If the machine's count of kills has risen, the kill happened in another cgroup. Record the new count, so that
+        // the next start does not blame this model for that kill.
         if recorded_kills != Some(machine_kills) {
             setback::record_memory_in_use(model_dir, machine_kills);
             recorded_kills = Some(machine_kills);

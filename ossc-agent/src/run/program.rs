@@ -20,7 +20,8 @@ use ossc_sys::{procfs, standard_error};
 /// How often a helper polls its program. huggingface_hub polls its locks as often (`poll_interval` of filelock).
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The lowest descriptor that the program inherits. Scripts use those up to 9 (POSIX, Shell Command Language, 2.7).
+/// The lowest descriptor that the program inherits. Lower numbers are avoided, because shell scripts may use
+/// descriptors 0 to 9 (POSIX, Shell Command Language, 2.7).
 pub(super) const FIRST_DESCRIPTOR: RawFd = 10;
 
 /// The environment variables that ossc adds to those of the program.
@@ -58,10 +59,11 @@ pub(super) fn mark(program: u32) -> (&'static str, OsString) {
     (OSSC_RUN_PID, program.to_string().into())
 }
 
-/// Whether the program is alive, or a process that it has left in the background, as start scripts do.
+/// Whether the program or one of its background processes is alive. Start scripts often leave such processes behind.
 ///
-/// This function also closes the helper's standard error when nobody expects its lines anymore. The caller of a script
-/// may read its pipe until end of file, and a terminal shows the next prompt.
+/// This function also closes the helper's standard error when nobody expects its lines anymore. There are two reasons.
+/// The caller of a script may read the pipe until end of file, and would wait for the helper. On a terminal, a late
+/// line would appear after the next prompt.
 pub(super) fn is_alive(program: u32) -> bool {
     if procfs::is_alive(program) {
         return true;

@@ -28,7 +28,7 @@ pub(crate) fn read_ahead(
     let Some(store) = start_records() else { return Ok(()) };
     let Some(record) = last_record(&store, command) else { return Ok(()) };
 
-    // The working directory would keep its file system from being unmounted.
+    // Leave the working directory, so that its file system can be unmounted.
     std::env::set_current_dir("/").ok();
     observe(&store, record, pid, report)
 }
@@ -51,7 +51,7 @@ fn last_record(store: &PlanStore, command: &[OsString]) -> Option<StartRecord> {
     }
 }
 
-/// The empty record of the shell script that the words run, which is named by the script's text.
+/// Creates an empty record if the words run a shell script. The script's text, not its path, identifies the record.
 fn script_record(words: &[String]) -> Option<StartRecord> {
     let (program, arguments) = words.split_first()?;
     if is_shell(program) {
@@ -64,7 +64,7 @@ fn script_record(words: &[String]) -> Option<StartRecord> {
         return Some(StartRecord::for_script(text.as_ref().unwrap_or(&operands[0]), operands));
     }
 
-    // A script in a folder `bin` is an installed program, whose path does not change.
+    // A script in a folder `bin` is an installed program. Its path does not change, so the path identifies its record.
     let path = find_in_path(program.as_ref())?;
     if path.with_file_name("").ends_with("bin") {
         return None;

@@ -32,7 +32,8 @@ const TICK: Duration = Duration::from_millis(20);
 const MIN_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum pause between two polls of the ports. It bounds the error of the reported time.
 const MAX_PORT_PAUSE: Duration = Duration::from_millis(300);
-/// A program that has worked for this long is not a server.
+/// How long the timer waits for readiness, not counting waits for the model. A program that takes longer is not a
+/// server.
 const MAX_START: Duration = Duration::from_secs(3600);
 
 /// Runs the timer for the process `program`, whose model is in `folder`. `run` started at `began_ns`.
@@ -101,7 +102,7 @@ impl Timer {
             activity: Activity { now, ..Activity::default() },
             readiness: Readiness::new(began_ns),
             command: command_line.map(|line| ReadyCommand::new(&line, OSSC_READY_COMMAND)),
-            // Until now, the launcher has listed or downloaded the model.
+            // All the time so far counts as waiting, because the launcher spent it listing or downloading the model.
             waited: now,
             is_wait_known: true,
             guessed_port: None,
@@ -138,7 +139,7 @@ impl Timer {
         }
     }
 
-    /// Sets the current time, and counts the last tick if the program is waiting for the model.
+    /// Sets the current time, and adds the last tick to the waiting time if the program is waiting for the model.
     fn advance_clock(&mut self) {
         if self.mark_pace.is_due() {
             self.mark_pace.run(|| {
@@ -209,10 +210,10 @@ impl Timer {
     }
 }
 
-/// Updates the time of the weights and the idle period.
+/// Records when the program first used the weights, and for how long it has been idle.
 ///
-/// An open file or a running thread counts only if two consecutive samples show it. A look at a header, or the timer of
-/// an idle server, is over sooner.
+/// An open file or a running thread counts only if two consecutive samples show it. This ignores brief activity, such
+/// as reading a file's header or a timer firing in an idle server.
 fn record_sample(activity: &mut Activity, previous: &Sample, sample: &Sample) {
     let now = activity.now;
     let has_weights = sample.maps_weights || (previous.has_open_weights && sample.has_open_weights);

@@ -16,7 +16,7 @@ use ossc_config::Config;
 use ossc_load::seed::Seed;
 use ossc_sys::standard_error;
 
-/// How often to poll the load. Between its end and the next poll, peers read from the store.
+/// How often to poll the load. Between the end of the load and the next poll, peers read from the store.
 const LOAD_INTERVAL: Duration = Duration::from_millis(50);
 /// How often to poll the program.
 const PROGRAM_INTERVAL: Duration = Duration::from_millis(500);
@@ -35,7 +35,7 @@ pub(super) fn start(model: &Model, helpers: &Helpers) {
 
 /// Serves the model until the process `program` has exited. Logs its error.
 pub(crate) fn seed(config: &Config, program: u32) {
-    // The usual limit is enough for most models.
+    // If the limit cannot be raised, the usual limit is still enough for most models.
     ossc_sys::process::raise_nofile_limit().ok();
 
     let result = block_on(async {
@@ -61,7 +61,7 @@ async fn serve(config: &Config) -> Result<Infallible, Error> {
 
     // Messages about nodes that join and leave do not belong in the program's log.
     standard_error::close();
-    // The working directory would keep its file system from being unmounted.
+    // Leave the working directory, so that its file system can be unmounted.
     std::env::set_current_dir("/").ok();
     std::future::pending().await
 }

@@ -113,7 +113,9 @@ async fn supervise_loader(
     terminate(&mut loader).await
 }
 
-/// Repeats the signal, because a download that has just completed ignores it.
+/// Stops the loader with SIGTERM, or with SIGKILL after [`STOP_TIMEOUT`].
+///
+/// The signal is repeated, because a download that has just completed ignores it.
 async fn terminate(loader: &mut Child) -> io::Result<()> {
     let began = Instant::now();
     while loader.try_wait()?.is_none() {
@@ -133,7 +135,8 @@ pub(crate) fn load(settings: ModelSettings, sidecar: &Helpers) -> Result<(), Err
         model.choose_directory(Contents::EqualFiles, &helpers)?;
     }
 
-    // During an outage, the chosen version is a complete one.
+    // The configuration is also offline during an outage of the source. The chosen version is then already complete, so
+    // there is nothing to load.
     let config = model.settings.for_downloader()?;
     if config.offline {
         return Ok(());
@@ -190,7 +193,9 @@ impl DownloadObserver for Observer {
     }
 }
 
-/// Refuses to take disk space that `--disk-copy` withholds. The engine's `run` may keep the model only in memory.
+/// Fails if `--disk-copy` does not allow writing the `missing` bytes to the disk.
+///
+/// The sidecar must obey that option, because the engine's `run` may keep the model only in memory.
 fn check_disk(rule: CopyRule, model_dir: &Path, missing: u64) -> Result<(), NoCopy> {
     let space = model_dir.ancestors().find_map(|path| File::open(path).and_then(FreeSpace::of).ok());
     let room = space.and_then(|space| {

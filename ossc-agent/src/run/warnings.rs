@@ -5,7 +5,7 @@ use super::reasons::{NoAgent, Reasons};
 use crate::agent::RUN_TARGET;
 use ossc_config::{Config, Flags};
 
-/// The option that only an agent and the library's downloader follow.
+/// The option that takes effect only with an agent or with the library's downloader.
 const EXPIRE_TIME: &str = "--expire-time";
 
 /// Logs the warnings that do not depend on the way.

@@ -25,12 +25,13 @@ use ossc_sys::unix_socket;
 /// Where the Connector's package has its library.
 pub(crate) const LIBRARY_PATH: &str = "/usr/local/lib/libossc_preload.so";
 
-/// The variables that would make a process of ossc a member of the tree, or of another `run`.
+/// The variables that would make a process of ossc count as a part of the program's process tree, or of another `run`.
 const LIBRARY_VARIABLES: [&str; 6] =
     ["LD_PRELOAD", "ENABLE_CONNECTOR", tree::VARIABLE, PROGRAM_VARIABLE, OSSC_RUN_COMMAND, OSSC_RUN_VERSION];
 
 /// Whether the file is a library of any version of ossc.
 pub(crate) fn is_own_library(path: &Path) -> io::Result<bool> {
+    // Every version of the library contains this string constant, by which it finds the agent's executable.
     let mark = AGENTS[1].to_bytes_with_nul();
     Ok(fs::read(path)?.windows(mark.len()).any(|bytes| bytes == mark))
 }
@@ -57,7 +58,8 @@ pub(super) struct Settings {
     command: Vec<OsString>,
     /// The file that `CONNECTOR_CONFIG_PATH` names, unless it is ignored.
     config_file: Option<PathBuf>,
-    /// Variables of a later process of the tree, which replace those of this process.
+    /// Environment variables that were taken from a later process of the program. They override the variables of this
+    /// process.
     adopted: HashMap<String, String>,
     /// `None` if the settings have a mistake, which `run` reports.
     config: Option<Config>,
@@ -71,7 +73,8 @@ impl Settings {
             env::var_os("CONNECTOR_CONFIG_PATH").filter(|path| !path.is_empty()).map(PathBuf::from);
         let mut settings = Self { program, command, config_file, adopted: HashMap::new(), config: None };
 
-        // Manifests for the Connector name files that are absent, or that are mounted for another user.
+        // Manifests that were written for the Connector may name a file that is absent, or that is mounted for another
+        // user. If the settings cannot be read with the file, try again without it.
         let mut file_error = None;
         match settings.resolve(settings.config_file.clone()) {
             Ok(config) => settings.config = Some(config),
@@ -160,7 +163,9 @@ pub(super) fn without_library() -> io::Result<Command> {
     Ok(agent)
 }
 
-/// Asks the coordinator to keep a descriptor open that the program of another `run` would inherit.
+/// Sends a descriptor to the coordinator, which keeps it open.
+///
+/// Normally the program inherits this descriptor from `run`, but here the program is already running.
 pub(in crate::run) fn pass_to_program(descriptor: impl AsFd) -> io::Result<()> {
     unix_socket::send(io::stdout().as_fd(), &[attached::NOT_YET], &[descriptor.as_fd()], true)
 }

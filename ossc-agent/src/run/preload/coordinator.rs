@@ -2,8 +2,8 @@
 //!
 //! A tree is a program with all its descendants. The preloaded library starts one coordinator for each combination of a
 //! tree, a `MODEL_DIR` and a choice of files. Each process asks the coordinator before it uses the directory, even if
-//! the process runs as another user. `request` reads the question, and `model` decides whether the directory is first
-//! compared with its source.
+//! the process runs as another user. `request` parses these requests, and `model` decides whether the directory is
+//! first compared with its source.
 //!
 //! The coordinator lives as long as the tree. It keeps the downloader alive, because the downloader may hold the only
 //! copy of the model. `ossc_preload::protocol::tree` defines the messages.
@@ -44,7 +44,8 @@ pub(crate) fn coordinate(start_log: StartLog) -> io::Result<()> {
 
     // The downloader and the seeder become children of this process, so that it can stop them.
     nix::sys::prctl::set_child_subreaper(true)?;
-    // Each process of the tree takes a descriptor. The usual limit is enough for most trees.
+    // Each process of the tree takes a descriptor. If the limit cannot be raised, the usual limit is still enough for
+    // most trees.
     ossc_sys::process::raise_nofile_limit().ok();
 
     let model_dir = environment.get("MODEL_DIR").unwrap_or_default().into();
@@ -58,7 +59,8 @@ fn detach() -> io::Result<()> {
 
     let mut detached = without_library()?;
     detached.args(["connector", "coordinate"]).env(name, role).stdout(Stdio::null());
-    // With this variable the coordinator counts as a process of the program, so a seeder stays for the tree.
+    // With this variable, the coordinator counts as a process of the program. The seeder (the helper that serves the
+    // model to peers) therefore keeps running for as long as the coordinator does.
     detached.env(PROGRAM_VARIABLE, program.to_string());
     ossc_sys::spawn::spawn_detached(&mut detached)
 }
@@ -85,7 +87,7 @@ struct Served {
 #[derive(PartialEq, Eq)]
 enum Next {
     Serve,
-    /// The next request starts a new coordinator, which has the settings of its process.
+    /// Exit. The next process with a request then starts a new coordinator, which uses the settings of that process.
     Exit,
 }
 
@@ -134,7 +136,8 @@ impl Coordinator {
             return true;
         }
 
-        // The caller of that program may read its output until end of file.
+        // The program has exited. Its caller may read the program's output until end of file, so the coordinator must
+        // not be the only process that keeps the pipe open.
         if standard_error::is_last_writer() {
             standard_error::close();
         }
@@ -165,7 +168,8 @@ impl Coordinator {
             let model = Model::new(self.model_dir.clone(), settings);
             Served { tree: request.tree.clone(), source: request.source.clone(), model }
         });
-        // The library of release 0.6 asks one coordinator for all sources.
+        // The library of release 0.6 asks the same coordinator for all sources. If the source has changed, exit so that
+        // a new coordinator can serve it.
         if served.source != request.source {
             stop_children();
             return Ok(Next::Exit);

@@ -34,7 +34,8 @@ use ossc_modeldir::Error::{Busy, NoMemory, NoSpace};
 use ossc_modeldir::{INCOMING_DIR, STATE_DIR, UsageLock};
 use ossc_sys::start_state;
 
-/// How long a program waits for a load that does not answer. A layout or a downloader's exit takes less time.
+/// How long a program waits for a load that does not answer. A load does not answer while it creates its files or while
+/// it exits, but both take less time than this.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often to poll a program whose load has failed.
 const WITHDRAW_INTERVAL: Duration = Duration::from_millis(200);
@@ -86,7 +87,8 @@ async fn download(
         }
 
         match result {
-            // Since the first choice of memory, the program has taken a part of the free memory.
+            // Memory was chosen for this model earlier, but the running program has since taken a part of the free
+            // memory. Retry, and this time demand memory explicitly.
             Err(LoadError::ModelDir(NoSpace { .. } | NoMemory { .. }))
                 if program.has_started() && !spec.on_disk && !spec.in_memory =>
             {
@@ -152,7 +154,8 @@ async fn attempt(
     AttemptEnd { result, version: observer.version, obstacle: observer.obstacle }
 }
 
-/// Tells the launcher why its program has not started on the library. Returns an error that no other way can avoid.
+/// Tells the launcher why its program has not started on the library. If every other way to start the program would
+/// fail too, returns the error instead.
 fn tell_launcher(config: &Config, result: Result<Download, Error>) -> Result<(), Error> {
     let report = match result {
         Ok(download) if download.is_complete => Report::Complete,
@@ -180,7 +183,7 @@ fn tell_launcher(config: &Config, result: Result<Download, Error>) -> Result<(),
 fn log_end(result: Result<Download, Error>) -> Result<(), Error> {
     match result {
         Ok(download) => log_completion(&download),
-        // The program reports the shards that it needs.
+        // This is only a warning, because the program itself fails if it needs a missing shard.
         Err(Error::Load(error @ LoadError::MissingShards { .. })) => {
             tracing::warn!(event = "shards_missing", "{error}");
         }
@@ -209,7 +212,8 @@ fn withdraw_after_program(config: &Config, program: u32, max_wait: Duration, com
 struct Program<'a> {
     helpers: &'a Helpers,
     stop: StopSignals,
-    /// Tells the library that a downloader is alive (`ossc_preload::protocol`). It is taken before the program starts.
+    /// A shared lock on the folder of the hidden files. It tells the library that a downloader is alive
+    /// (`ossc_preload::protocol`). It is taken before the program starts.
     standby_lock: Option<File>,
 }
 
@@ -218,7 +222,7 @@ impl Program<'_> {
         self.standby_lock.is_some()
     }
 
-    /// Logs the first line and lets the launcher start the program, unless it has started.
+    /// Logs the first line, and lets the launcher start the program. Does nothing if the program has already started.
     fn start(&mut self, config: &Config, first_line: FirstLine<'_>) -> io::Result<()> {
         if self.has_started() {
             return Ok(());
@@ -339,7 +343,8 @@ impl DownloadObserver for Observer<'_, '_> {
         }
         self.shared_order = shared_order::download(plan.client(), &plan.listing.excluded).await;
 
-        // The layout would wait for the lock of a load in another container, whose process it cannot see.
+        // Report a busy directory now. Otherwise the step that creates the files would wait for the lock of a load in
+        // another container, because it cannot see the process of that load.
         let model_dir = &self.config.files.model_dir;
         if UsageLock::is_held(model_dir) {
             return Err(Busy { path: model_dir.clone(), pid: None }.into());
@@ -373,7 +378,8 @@ impl DownloadObserver for Observer<'_, '_> {
 
     async fn stopped(&mut self) {
         while tokio::time::timeout(POLL_INTERVAL, self.program.stop.next_demand()).await.is_err() {
-            // The call closes the standard error once the program has exited.
+            // The result is not needed. The call is made because it closes the standard error once the program has
+            // exited.
             self.program.is_alive();
         }
     }

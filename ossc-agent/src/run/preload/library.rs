@@ -30,7 +30,8 @@ pub(crate) enum LdPreload {
     Auto,
     On,
     Off,
-    /// The program is running already, with the library. With `--on-disk` it is sudo, whose command loses the library.
+    /// The program is running already, with the library. If `--on-disk` is set too, the program is sudo, which does not
+    /// pass the library on to its command.
     #[value(skip)]
     Loaded,
     /// The library belongs to another model of the same command.
@@ -54,7 +55,8 @@ impl LdPreload {
             (Self::Auto, Preload::Unknown) => {
                 Some("only known engines and loaders wait for files without `--ld-preload on`")
             }
-            // Its locks may hold only within a node, and another node's load would then remove the hidden files.
+            // On a shared file system, locks may work only within one node, and another node's load would then remove
+            // the hidden files.
             (Self::Auto, _) if may_be_shared(&config.files.model_dir) => {
                 Some("a folder that machines may share needs `--ld-preload on`")
             }
@@ -129,7 +131,8 @@ fn install_for_user() -> Result<PathBuf, String> {
 fn install_in(folder: &Path) -> io::Result<PathBuf> {
     let path = folder.join(format!("libossc_wait-{:.16}.so", blake3::hash(LIBRARY).to_hex()));
 
-    // The owner of such a folder could replace the code, as after `sudo -E`.
+    // Refuse if the folder, or one of the three above it, belongs to another user, who could replace the library's
+    // code. This happens after `sudo -E`, for example.
     let trusted_users = [0, geteuid().as_raw()];
     let is_foreign =
         |folder: &Path| folder.metadata().is_ok_and(|metadata| !trusted_users.contains(&metadata.uid()));
@@ -145,6 +148,8 @@ fn install_in(folder: &Path) -> io::Result<PathBuf> {
     Ok(path)
 }
 
+/// Installs the library in a folder of the temporary directory.
+///
 /// Any user could create the folder first, so it must belong to this user and must not be a link.
 fn install_in_temp_dir() -> io::Result<PathBuf> {
     let folder = std::path::absolute(std::env::temp_dir())?.join(format!("ossc-{}", geteuid()));

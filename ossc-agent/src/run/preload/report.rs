@@ -10,7 +10,8 @@ use ossc_sys::unix_socket;
 /// Whether the program can start.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Report {
-    /// Each file has its name, or a placeholder.
+    /// Each file is visible under its name, either complete or as a placeholder (a symbolic link at which the library
+    /// waits).
     Ready,
     /// All files are complete, so the program needs no library.
     Complete,

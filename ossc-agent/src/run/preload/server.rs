@@ -24,9 +24,10 @@ use ossc_modeldir::{ConnectOutcome, ControlSocket, File, ModelFiles};
 use ossc_preload::protocol::{FAILED, NO_BYTES, PART_IN_MEMORY, READY, REQUEST_END, WHOLE_IN_MEMORY};
 use ossc_sys::unix_socket;
 
-/// Bytes at the start and at the end of a file that a program may read before the whole file is verified.
-/// GGUF headers take up to about 15 MB, and llama.cpp seeks to the end, which reads a buffer.
+/// The number of bytes at the start of a file that a program may read before the whole file is verified. GGUF headers
+/// take up to about 15 MB, and llama.cpp seeks to the end, which reads a buffer.
 const HEAD_BYTES: u64 = 32 << 20;
+/// The corresponding number of bytes at the end of a file.
 const TAIL_BYTES: u64 = 1 << 20;
 /// How many files are watched for their first open(2): an eighth of a user's 8,192 inotify watches on Linux 5.10.
 const MAX_WATCHES: usize = 1024;
@@ -39,13 +40,14 @@ pub(super) struct Server {
     pub(super) learner: Arc<AccessLearner>,
     /// The files that the library may ask for, by their names in its requests.
     by_name: HashMap<Vec<u8>, Arc<File>>,
-    /// The request by which another `run` joins.
+    /// Identifies the files of this load. Another `run` sends its own identity to find out whether it can join.
     identity: Identity,
     /// Connections that wait for whole files.
     waiting: Mutex<Vec<(FileId, Arc<HeldReader>)>>,
     readers: GateMetrics,
     /// Reports the opens of files that arrived early, for which the library sends no request.
     inotify: Option<Inotify>,
+    /// The file of each inotify watch.
     watched: Mutex<HashMap<WatchDescriptor, Arc<File>>>,
 }
 
@@ -81,7 +83,8 @@ fn reply(socket: &OwnedFd, answer: u8) {
 
 /// Answers that this range has arrived, or the whole file if there is no range.
 ///
-/// Returns false, and sends nothing, if the bytes were evicted meanwhile.
+/// For a file in memory, the answer includes a descriptor of the file. Returns false, and sends nothing, if the bytes
+/// were evicted meanwhile.
 fn reply_with_bytes(socket: &OwnedFd, file: &File, range: Option<ByteRange>) -> bool {
     if !file.is_anonymous() {
         // For a whole file, closing the connection is the answer.
@@ -113,6 +116,7 @@ struct HeldReader {
     id: u64,
     since: Instant,
     is_denied: AtomicBool,
+    /// Tells the timer of `run` that the process is waiting for the model.
     _mark: Option<std::fs::File>,
 }
 
@@ -241,6 +245,7 @@ impl Server {
 
         match request.range {
             None => {
+                // The library only asks where the file is. An empty range needs no bytes, so it is answered at once.
                 reply_with_bytes(&socket, file, Some(ByteRange::new(0, 0)));
             }
             Some(range) if is_served_early(range, file.size()) => {

@@ -10,7 +10,8 @@ use std::time::SystemTime;
 
 use ossc_sys::procfs;
 
-/// Names a tree that holds the bytecode in place of each `__pycache__` (python(1)).
+/// The environment variable that names a separate directory tree for bytecode, which Python then uses instead of
+/// `__pycache__` (python(1)).
 const PREFIX_VARIABLE: &str = "PYTHONPYCACHEPREFIX";
 
 /// The end of the timer's line, if these processes had to compile bytecode since `began`.
@@ -61,8 +62,9 @@ fn had_bytecode(package: &Path, prefix: Option<&str>, began: SystemTime) -> bool
     })
 }
 
-/// The top-level package of a library that is an extension module (PEP 3149). Other libraries are also loaded without
-/// an import.
+/// The top-level package of a library, if the library is a Python extension module (PEP 3149).
+///
+/// Other libraries do not count, because they can be loaded without importing their package.
 fn outermost_package(library: &Path) -> Option<PathBuf> {
     let path = library.to_string_lossy();
     if !path.contains(".cpython-") && !path.contains(".abi3.") {

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use ossc_sys::procfs;
 
-/// Listening sockets: the port of each, by the target of its links in /proc/PID/fd.
+/// The ports of listening sockets. The key is the target of the socket's links in /proc/PID/fd, such as `socket:[123]`.
 type Sockets = HashMap<PathBuf, u16>;
 
 /// The listening sockets of the last poll, of all programs.

@@ -7,18 +7,20 @@ use std::path::Path;
 use ossc_sys::anonymous_file::PATH_IN_PROC;
 use ossc_sys::procfs::{self, OpenFile};
 
-/// Smaller open files of a model are settings or locks.
+/// The size from which an open file of the model counts as weights. Smaller files are settings or locks.
 const MIN_WEIGHT_BYTES: u64 = 1 << 20;
 
 /// What the processes of a program do at one moment.
 #[derive(Default)]
 pub(super) struct Sample {
+    /// The ids of the program's processes.
     pub(super) members: Vec<u32>,
     pub(super) maps_weights: bool,
     pub(super) has_open_weights: bool,
     /// Whether a thread is running, or waiting for a CPU or a disk.
     pub(super) is_active: bool,
-    /// Whether they wait for the model without a mark: at the gate of an agent, or for their own download.
+    /// Whether the processes wait for the model in a way that no downloader marks (see `wait_mark`). They are either
+    /// blocked in the kernel by an agent, or downloading the model themselves.
     pub(super) is_waiting: bool,
 }
 
@@ -62,7 +64,8 @@ impl Sample {
     }
 }
 
-/// The processes of the tree without those of ossc, which a program adopts if it is process 1.
+/// The processes of the tree except those of ossc. A program that is process 1 adopts the helpers of ossc, which then
+/// appear in its tree.
 pub(super) fn members_of(tree: &BTreeSet<u32>) -> Vec<u32> {
     let own_name = procfs::name_of(std::process::id()).ok();
     tree.iter().copied().filter(|pid| procfs::name_of(*pid).ok() != own_name).collect()

@@ -1,8 +1,8 @@
 //! Lets a downloader tell the timer that a process waits for the model.
 //!
-//! The mark is a read lock on one byte of the folder /proc/PID (fcntl(2), "Open file description locks"). It needs no
-//! channel between the two, so any downloader can set it. It never blocks, and it disappears when its descriptor is
-//! closed, also after a kill.
+//! The mark is a read lock on one byte of the folder /proc/PID (fcntl(2), "Open file description locks"). The mark
+//! needs no channel between a downloader and the timer, so any downloader can set it. It never blocks, and it
+//! disappears when its descriptor is closed, also after a kill.
 
 use std::fs::File;
 

@@ -14,12 +14,12 @@ pub(in crate::run) fn has_earlier_versions(cache: &UrlCache) -> bool {
     dirs::versions(cache).len() > 1
 }
 
-/// Removes each earlier version when the new one is complete and its own programs have exited. Returns at the latest
-/// when the process `program` exits.
+/// Removes each earlier version once the new version is complete and the programs that use the earlier version have
+/// exited. Returns at the latest when the process `program` exits.
 pub(crate) fn run(config: &Config, program: u32) {
     let Some(cache) = &config.run.url_cache else { return };
     standard_error::close();
-    // The working directory would keep its file system from being unmounted.
+    // Leave the working directory, so that its file system can be unmounted.
     std::env::set_current_dir("/").ok();
 
     let mut is_alive = true;

@@ -4,10 +4,12 @@
 //! and its modification time is when the source last listed that version. Each program that uses the directory
 //! inherits a shared flock(2) on that file.
 //!
-//! Programs that choose other files of the URL have directories of their own, which are not versions of each other. A
-//! directory from release 0.4 counts as the oldest version of every choice.
+//! A "choice" is the subset of the URL's files that a program needs. Each choice has its own directories, and the
+//! directories of different choices are not versions of each other. A directory from release 0.4 counts as the oldest
+//! version of every choice.
 //!
-//! A new version takes the lowest number that no program uses, because vLLM recompiles its model for each new path.
+//! A new version takes the lowest directory number that no program uses. This reuses earlier paths, which matters
+//! because vLLM recompiles its model for each new path.
 
 use std::cmp::Reverse;
 use std::fs::{self, DirBuilder, File, Permissions};
@@ -56,7 +58,8 @@ impl<'a> LockedFolder<'a> {
         let folder = &cache.folder;
         create_public_dirs(folder.parent().unwrap_or(folder), |_| ())?;
         DirBuilder::new().recursive(true).mode(PRIVATE_MODE).create(folder)?;
-        // Kubernetes opens the folders of a volume to its `fsGroup`. Only their owner can close them again.
+        // Kubernetes makes the folders of a volume accessible to its `fsGroup`, so restore the private mode. The call
+        // fails if this user is not the owner, and the mode then stays.
         fs::set_permissions(folder, Permissions::from_mode(PRIVATE_MODE)).ok();
 
         let mut lock = open_for_lock(&folder.join(URL_FILE))?;
@@ -67,7 +70,8 @@ impl<'a> LockedFolder<'a> {
         Ok(Self { cache, _lock: lock })
     }
 
-    /// Creates an empty directory without a version. An unused directory that has its number moves to a higher one.
+    /// Creates an empty directory without a version. If an unused directory occupies the lowest available number, that
+    /// directory is renamed to a higher number.
     pub(super) fn create(&self) -> io::Result<VersionDir> {
         let dir = self.lowest(|dir| {
             if !dir.path.exists() {
@@ -114,8 +118,10 @@ impl<'a> LockedFolder<'a> {
         }
     }
 
-    /// Removes the unused versions except the newest. Until that is complete, the newest complete version stays, too,
-    /// for a start during an outage.
+    /// Removes the unused versions except the newest.
+    ///
+    /// While the newest version is incomplete, the newest complete version is kept too, so that a program can start
+    /// during an outage of the source.
     pub(super) fn prune(&self) {
         let versions = versions(self.cache);
         let earlier = versions.get(1..).unwrap_or_default();
@@ -130,7 +136,8 @@ impl<'a> LockedFolder<'a> {
     }
 }
 
-/// The directories in one folder of a URL, the newest version first. Like the other lists, it needs no lock.
+/// The directories in one folder of a URL, the newest version first. Like the other functions that list directories,
+/// this one needs no lock.
 pub(super) fn in_folder(folder: &Path) -> Vec<VersionDir> {
     let Ok(entries) = fs::read_dir(folder) else { return Vec::new() };
     let paths = entries.flatten().map(|entry| entry.path()).filter(|path| path.is_dir());
@@ -213,7 +220,7 @@ impl VersionDir {
         self.path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(prefix))
     }
 
-    /// Whether it has another choice of files, which includes the program's.
+    /// Whether the directory belongs to a larger choice of files, which includes all files that the program needs.
     pub(super) fn is_superset(&self, cache: &UrlCache) -> bool {
         cache.superset_prefixes.iter().any(|prefix| self.has_prefix(prefix))
     }

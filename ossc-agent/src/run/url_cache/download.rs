@@ -1,6 +1,6 @@
 //! Lets `download --cache` and `verify URL` use the directory that `run` uses for a URL.
 //!
-//! These commands know no engine, so this file chooses the weights.
+//! These commands are not given an engine that would determine the format of the weights, so this module chooses it.
 //!
 //! With `--try-all-files`, which Python's functions pass, the files that engines do not read are optional. A trainer's
 //! checkpoints may exceed the disk, be unfinished or archived, or be missing from a read-only cache. None of that is a
@@ -62,7 +62,7 @@ pub(crate) fn try_all_files(
 
     let Ok(part) = plan(config, &for_engines, IfIncomplete::UseCopy) else { return Err(cause) };
     if let Some(whole) = &whole {
-        // The source failed during the load, or the model itself is the cause.
+        // A second load is pointless if the source has become unreachable, or if it would fetch the same files.
         let has_same_files = !whole.has_layers() && part.objects.len() == whole.objects.len();
         if part.is_offline() || has_same_files {
             return Err(cause);
@@ -70,7 +70,7 @@ pub(crate) fn try_all_files(
     }
 
     let (outcome, downloaded) = load(config, &for_engines, &part, show)?;
-    // For an earlier version, the plan has logged a warning.
+    // If an earlier version from the cache was used, the plan has already logged a warning.
     if downloaded.is_complete && !part.is_offline() {
         tracing::warn!(
             event = "optional_files_skipped",
@@ -89,7 +89,7 @@ fn may_succeed_with_fewer_files(error: &Error, whole: Option<&Version>) -> bool 
     match error {
         Error::Cache { .. } => true,
         Error::Load(LoadError::Cancelled) => false,
-        // Each choice of files needs the same layers.
+        // Fewer files would not help, because each choice of files needs the same compressed layers.
         Error::Load(LoadError::Missing { .. } | LoadError::Origin(_))
             if whole.is_some_and(Version::has_layers) =>
         {
@@ -150,8 +150,10 @@ fn load(
     result
 }
 
-/// The load that `verify` compares with its source. For a URL in the cache, it is that of the newest directory of any
-/// choice, with the weight formats that this directory contains.
+/// The load that `verify` compares with its source.
+///
+/// For a URL in the cache, the load refers to the newest directory, whichever choice of files that has. It selects the
+/// weight formats that this directory contains.
 pub(crate) fn newest(config: &Config) -> Result<LoadSpec, Error> {
     let Some(cache) = &config.run.url_cache else { return Ok(config.load.clone()) };
     let newest = dirs::everywhere(cache).into_iter().next().ok_or(Error::NotCached { url: config.url() })?;

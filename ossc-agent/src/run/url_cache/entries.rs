@@ -1,7 +1,7 @@
 //! Lists and removes the model directories in all places of a user's cache.
 //!
-//! A place may be a folder that contains other things, too. A directory counts as an entry only if it has a name that
-//! `dirs` or release 0.4 would give it. `cli` prints the entries.
+//! A place is one of the root folders of the cache. It may contain unrelated files, too. A directory counts as an entry
+//! only if it has a name that `dirs` or release 0.4 would give it. `cli` prints the entries.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -40,7 +40,7 @@ pub(crate) struct Entry {
     pub(crate) last_listed: Option<SystemTime>,
     /// Space on the disk. A file that versions share counts for each of them.
     pub(crate) bytes: u64,
-    /// The last start on any version in the folder of the URL.
+    /// When a program last started on any version in the folder of the URL.
     pub(crate) last_used: Timestamp,
     pub(crate) is_complete: bool,
     pub(crate) is_in_use: bool,
@@ -48,7 +48,7 @@ pub(crate) struct Entry {
 
 /// The entries in these places. The most recently used URL comes first, and among its versions the newest.
 pub(crate) fn list(roots: &[PathBuf]) -> Vec<Entry> {
-    // An entry that is listed twice would count as its own earlier version.
+    // Remove duplicate roots, because an entry that is listed twice would count as its own earlier version.
     let roots: BTreeSet<_> = roots.iter().flat_map(fs::canonicalize).collect();
     // Places and entries that cannot be read are skipped.
     let folders = roots.iter().flat_map(fs::read_dir).flatten().flatten();
@@ -166,7 +166,8 @@ pub(crate) fn explain(error: &Error) -> String {
     };
 
     let mut roots = UrlCache::roots(&Environment::from_process()).unwrap_or_default();
-    // An option of the engine may have chosen another place, which only the path of the version shows.
+    // An option of the engine may have chosen another root for the cache. That root is two levels above the version's
+    // directory.
     if let Some(root) = path.ancestors().nth(2) {
         roots.push(root.to_owned());
     }

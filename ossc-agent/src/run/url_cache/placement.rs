@@ -76,7 +76,8 @@ pub(super) fn choose_dir(
 /// lock of its URL.
 fn reserve_if_complete(cache: &UrlCache, dir: &VersionDir, version: &Version) -> bool {
     let is_complete = if version.has_layers() {
-        // The copy for an engine comes from the same layers as one with all files.
+        // An engine's smaller copy is unpacked from the same layers as a copy with all files, so both have the same
+        // version. The version alone therefore does not prove that no file is missing.
         let may_lack_files = cache.dir_prefix == cache.all_files_prefix && dir.is_superset(cache);
         !may_lack_files
             && dir.has_version(&version.name())
@@ -90,7 +91,8 @@ fn reserve_if_complete(cache: &UrlCache, dir: &VersionDir, version: &Version) ->
     };
 
     if is_complete {
-        // In a read-only place, nobody can remove the directory either.
+        // The reservation can fail in a read-only place. That is harmless, because nobody can remove the directory
+        // there.
         dir.reserve_for_program().ok();
     }
     is_complete
@@ -107,7 +109,8 @@ fn reserve_own_dir(
     let folder = LockedFolder::lock(cache, &config.url()).map_err(cache_error)?;
     let name = version.name();
 
-    // A directory whose load never laid out the files may lack links and space. It may have unpacked layers, though.
+    // Reuse a directory only if its load has begun. Otherwise it may lack the hard links and the free space that are
+    // provided below. A version with layers is always reused, because some layers may already be unpacked.
     let has_begun = |dir: &VersionDir| dir.is_in_use() || dir.objects().is_some() || version.has_layers();
     let existing = dirs::versions(cache).into_iter().find(|dir| dir.has_version(&name) && has_begun(dir));
 
@@ -150,7 +153,7 @@ fn discard(dir: &VersionDir) {
 enum Filled {
     /// The load has to fetch this many bytes.
     Except { bytes: u64 },
-    /// A complete copy, whose files cannot be linked, is reserved in its place.
+    /// The new directory is not needed. A complete copy whose files cannot be linked was reserved instead.
     Unneeded { copy: VersionDir },
 }
 
@@ -162,7 +165,8 @@ fn fill(cache: &UrlCache, dir: &VersionDir, version: &Version) -> Result<Filled,
         return Ok(Filled::Except { bytes });
     }
 
-    // The files of an image have new inodes, so they are not linked.
+    // Some files were not linked, as happens in a container image, whose files have new inodes. Use a complete copy
+    // with a larger choice of files instead, if there is one.
     let can_stand_in =
         |other: &VersionDir| other.is_superset(cache) && reserve_if_complete(cache, other, version);
     if let Some(copy) = dirs::in_folder(&cache.folder).into_iter().find(can_stand_in) {
@@ -213,7 +217,8 @@ fn needs_space_of_unused(cache: &UrlCache, bytes: u64, file_count: usize) -> boo
     }
     let Some(free) = FreeSpace::bytes_in(&cache.folder) else { return false };
 
-    // Each file may end with a single byte that takes a whole page.
+    // Assume the worst case, in which each file ends with a single byte that takes a whole page. That is counted as one
+    // extra file of 1 byte for each file.
     let needed = space_needed(std::iter::repeat_n(1, file_count).chain([bytes]));
     let unused = dirs::own(cache).into_iter().filter(|dir| !dir.is_in_use());
     let freed: u64 = unused.map(|dir| dir.unshared_bytes()).sum();

@@ -26,7 +26,7 @@ pub(in crate::run) struct Version {
 }
 
 impl Version {
-    /// Whether the source has not confirmed it.
+    /// Whether the version comes from an earlier load, without confirmation by the source.
     pub(super) fn is_offline(&self) -> bool {
         self.copy.is_some()
     }
@@ -71,7 +71,7 @@ pub(in crate::run) async fn plan(
     if_incomplete: IfIncomplete,
 ) -> Result<Version, LoadError> {
     let mut telemetry = Telemetry::default();
-    // The load reports an audit log that cannot be opened.
+    // If the audit log cannot be opened, the load reports that later.
     telemetry.open_audit_log(config).ok();
 
     let cached = Cached { spec, cache, if_incomplete };
@@ -109,7 +109,8 @@ impl CachedVersions for Cached<'_> {
     fn replaced(&self) -> Vec<PathBuf> {
         let mut replaced = dirs::versions(self.cache);
 
-        // Versions in other places, or of other choices, are never pruned. One counts only while it is the newest.
+        // Versions in other places, or of other choices, are never pruned. Such a version counts as replaced only if it
+        // is the newest complete version.
         if let Some(newest) = dirs::usable(self.cache).into_iter().find(VersionDir::is_complete)
             && !replaced.contains(&newest)
         {

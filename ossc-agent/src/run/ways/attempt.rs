@@ -4,7 +4,7 @@ use crate::agent::Outcome;
 use crate::error::Error;
 use crate::run::program::Variables;
 
-/// How an attempt has ended. A way that returns `Err` instead always ends `run`.
+/// How an attempt has ended. If a way returns `Err` instead of an `Attempt`, `run` always exits.
 #[derive(Debug)]
 pub(in crate::run) enum Attempt {
     /// The program can start, with these additional environment variables.

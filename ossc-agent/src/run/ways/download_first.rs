@@ -27,7 +27,8 @@ use ossc_status::Terminal;
 /// How often to poll the other load.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Returns when the program can read the model, or when another load has ended. `reason` ends the first line.
+/// Returns when the program can read the model, or when another load has ended. `reason` explains why the program
+/// cannot start earlier, and is appended to the first log line.
 pub(in crate::run) fn start(model: &mut Model, reason: &str) -> Attempt {
     // The program has not started, so the progress bar has the terminal to itself.
     Terminal::set_shared(false);
@@ -56,7 +57,7 @@ async fn download_or_join(
 ) -> Result<Attempt, Error> {
     let model_dir = &config.files.model_dir;
     if is_served(config).await? {
-        // The directory of a chosen version holds no other version.
+        // A directory of the URL cache never changes its version, so it needs no check.
         if config.hub_client() == HubClient::None && config.version.is_none() {
             served_version::check(config, answer).await?;
         }
@@ -71,7 +72,7 @@ async fn download_or_join(
             served_version::compare(config, &observer.objects, &[])?;
             FirstLine::OtherLoad.log(config);
         }
-        // The program reports the shards that it needs, as it does behind a gate.
+        // This is only a warning, as it is with an agent. The program itself fails if it needs a missing shard.
         Err(Error::Load(error @ LoadError::MissingShards { .. })) => {
             tracing::warn!(event = "shards_missing", "{error}");
         }

@@ -19,7 +19,7 @@ use crate::run::preload::library::LdPreload;
 use crate::run::preload::report::Report;
 use crate::run::{program, warnings};
 
-/// Returns when the program would find a name for each file, or when the downloader has declined.
+/// Returns when each file is visible, at least as a placeholder, or when the downloader has declined.
 pub(in crate::run) fn start(
     model: &Model,
     ld_preload: LdPreload,

@@ -23,7 +23,8 @@ use ossc_load::{Plan, SourceAnswer};
 
 /// Starts the helper, and does not wait for it.
 pub(in crate::run) fn start(model: &Model, helpers: &Helpers) -> Attempt {
-    // Before the helper starts, because its own load must not count as another one.
+    // Join a load of another process, if there is one. This comes before the helper starts, because the helper's load
+    // would be mistaken for such a load.
     program::join_load(&model.config);
 
     match helpers.start(Task::Locks(model.load_job())).and_then(program::pass_on) {
@@ -76,7 +77,8 @@ fn download_behind_locks(
         let download = with_monitor(config, answer, &mut downloader).await?;
         log_completion(&download);
 
-        // Such a client moves each blob into its snapshot, which leaves files to remove when it is done.
+        // Without symbolic links, the client moves each blob into its snapshot. Wait until the client is done, and then
+        // remove the files that this leaves behind.
         if cache.has_no_symlinks && downloader.stop.received.is_none() {
             while downloader.next_demand().await.is_some() {}
             ossc_hub_cache::remove_moved_blobs(cache);

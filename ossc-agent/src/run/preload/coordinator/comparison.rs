@@ -51,12 +51,12 @@ pub(super) fn compare(config: &Config, loaded: &[Object]) -> Difference {
 
 fn list(config: &Config) -> Option<Listing> {
     let mut telemetry = Telemetry::default();
-    // The load reports an audit log that cannot be opened.
+    // If the audit log cannot be opened, the load reports that later.
     telemetry.open_audit_log(config).ok();
 
     let runtime = ossc_load::runtime().ok()?;
     let plan = runtime.block_on(ossc_load::plan(config, Purpose::Join, telemetry.observers.clone()));
-    // A name lookup that hangs must not hold up the program.
+    // Dropping the runtime would wait for a DNS lookup that hangs, and so delay the program.
     runtime.shutdown_background();
 
     let plan = plan.ok()?;

@@ -25,7 +25,8 @@ pub(super) enum Launched {
 pub(super) fn run(mut command: Command, connection: BorrowedFd<'_>) -> io::Result<Launched> {
     let (own_end, launcher_end) = unix_socket::pair()?;
     let mut launcher = command.stdout(launcher_end).spawn()?;
-    // The command still has the launcher's end of the socket.
+    // The command still owns a copy of the launcher's end of the socket. Close that copy, so that the launcher's exit
+    // can be detected.
     drop(command);
 
     // Wait until either socket is closed by its other side. The call is repeated if a signal interrupts it.
@@ -33,7 +34,8 @@ pub(super) fn run(mut command: Command, connection: BorrowedFd<'_>) -> io::Resul
     while poll(&mut ends, PollTimeout::NONE).is_err() {}
     let has_launcher_exited = is_closed(&own_end);
     if !has_launcher_exited {
-        // The launcher may have just reported a success, but its downloader ends here, too.
+        // The waiting process is gone. This counts as a failure even if the launcher has just reported a success,
+        // because its downloader is stopped as well.
         stop_children();
         return Ok(Launched::Failed(1));
     }

@@ -31,7 +31,7 @@ use ossc_modeldir::{
 pub(super) enum Answer {
     /// It may continue. A process that opens weights receives the lock that keeps their version.
     Ready(Option<VersionLock>),
-    /// The load cannot start, and exits with this status.
+    /// The load cannot start. The waiting process exits with this status.
     Failed(u8),
 }
 
@@ -64,7 +64,7 @@ pub(super) struct Model {
     is_source_down: bool,
 }
 
-/// The weights that a server or a script has given to its workers, one after the other.
+/// One pass over the model's weight files, which a server or a script hands to its workers one after the other.
 struct Pass {
     version: String,
     /// The names of the weight files with which the workers have begun.
@@ -74,7 +74,8 @@ struct Pass {
 /// What a successful run of the launcher has provided.
 struct Start {
     version: String,
-    /// The [`Model::directory_version`]. An update of any URL names this version to ask the downloader to stop.
+    /// The [`Model::directory_version`]. Another tree that wants to update the directory, for any URL, uses this value
+    /// to ask the downloader to stop.
     directory_version: String,
     /// The names and sizes of the files.
     files: HashMap<String, u64>,
@@ -117,7 +118,8 @@ impl Model {
         })
     }
 
-    /// Forgets the processes that have exited. Gives up an unused model in memory if another tree waits to replace it.
+    /// Forgets the processes that have exited. Stops the downloader, which frees a model in memory, if no process uses
+    /// the model and another tree waits to replace it.
     pub(super) fn poll(&mut self) {
         self.forget_ended_users();
 
@@ -172,12 +174,14 @@ impl Model {
 
     /// Continues [`Self::choose`] for a tree in which no process keeps the version.
     fn choose_for_new_start(&mut self, request: &Request, is_served: bool) -> Action {
-        // A shell may list the folder before each worker.
+        // A new start ends the pass over the weights. A listing does not, because a shell may list the folder before it
+        // starts each worker.
         if request.access != Access::List {
             self.pass = None;
         }
 
-        // The process that lists a folder may be a shell, whose exported variables /proc does not show.
+        // Do not adopt the variables of a process that only lists a folder. It may be a shell, and /proc does not show
+        // the variables that a shell has exported.
         if request.is_from_own_user() && matches!(request.access, Access::Start | Access::Open) {
             self.settings.adopt_variables_of(request.pid());
         }
@@ -238,8 +242,9 @@ impl Model {
 
     /// The version that the sender needs if it continues the work of earlier processes.
     ///
-    /// A server or a script may give each shard to a process of its own. A restart begins with a file that was read
-    /// before. A process that begins with other weights therefore continues the earlier work.
+    /// A server or a script may give each shard to a process of its own. All these processes need the same version.
+    /// After a restart, the first weight file to be opened is one that was read before. A process that begins with a
+    /// weight file not yet read therefore continues the earlier work.
     fn version_of_unfinished_pass(&self, request: &Request) -> Option<String> {
         let pass = self.pass.as_ref()?;
         if self.users.is_empty() {
@@ -254,7 +259,7 @@ impl Model {
     /// Whether the request only examines the directory.
     ///
     /// Listing a directory that another user has loaded counts as a look, too. Otherwise root's listing would start an
-    /// update, which would close the directory to the engine's user.
+    /// update, which would make the directory inaccessible to the engine's user.
     fn only_examines(&self, request: &Request) -> bool {
         let has_other_owner = || {
             let state = self.model_dir.join(STATE_DIR).metadata();
@@ -290,7 +295,8 @@ impl Model {
     fn record_usage(&mut self, request: &Request) -> Option<VersionLock> {
         let start = self.start.as_ref()?;
         let size = start.files.get(&request.name).copied();
-        // The names are unknown if the state of another user's load is closed.
+        // The list of files is empty if another user has loaded them and this user cannot read the records. Any name
+        // then counts as a file of the model.
         let is_model_file = size.is_some() || start.files.is_empty();
         let usage = match request.access {
             Access::Look => return None,
@@ -301,7 +307,8 @@ impl Model {
             Access::Open if size.is_some() => Usage::OpenedFile,
             // A folder, or a file of the user.
             Access::Open | Access::List => Usage::Listed,
-            // Such a library never reports weights, so its processes keep the version for as long as they live.
+            // The library of release 0.6 never reports that weights are opened, so its processes keep the version for
+            // as long as they live.
             Access::Unknown => Usage::OpenedFile,
         };
         self.users.add(request.pid(), request.program_id, usage);
@@ -345,8 +352,8 @@ impl Model {
         let mut command = self.settings.launcher(options)?;
         command.env(OSSC_RUN_VERSION, serde_json::to_string(&chosen)?);
 
-        // Take the lock of a standby downloader. While it is held, readers that were waiting for the previous
-        // downloader ask the next one.
+        // Take the same lock that a standby downloader holds. The lock tells the library that a downloader is alive, so
+        // readers that were waiting for the previous downloader ask the next one.
         let hidden_files = File::open(self.model_dir.join(STATE_DIR).join(INCOMING_DIR)).ok();
         let _standby_lock = hidden_files.filter(|folder| folder.lock_shared().is_ok());
         self.launch(command, connection)
@@ -407,7 +414,8 @@ impl Start {
         self.files.keys().all(|name| is_present(model_dir, name, can_wait))
     }
 
-    /// False if the folder has been emptied. True if the files are unknown, because another user's records are closed.
+    /// False if the folder has been emptied. True if the files are unknown, because this user cannot read another
+    /// user's records.
     fn has_any_file(&self, model_dir: &Path) -> bool {
         let accepts_placeholder = true;
         self.files.is_empty()
@@ -419,6 +427,7 @@ fn is_present(model_dir: &Path, name: &str, accepts_placeholder: bool) -> bool {
     model_dir.join(name).symlink_metadata().is_ok_and(|file| accepts_placeholder || !file.is_symlink())
 }
 
+/// The option of `run` that chooses where the model goes. Only a process with the library can read it from memory.
 fn medium_option(request: &Request) -> &'static str {
     if request.loses_library() { "--on-disk" } else { "--in-memory" }
 }

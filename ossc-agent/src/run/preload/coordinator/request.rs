@@ -100,7 +100,10 @@ impl Request {
         self.command.first().is_some_and(|program| program_name(&program.to_string_lossy()) == "sudo")
     }
 
-    /// The answer with which the process continues. Only the owner of a hidden file can open it early.
+    /// The answer that lets the process continue.
+    ///
+    /// Lazy opening, which opens a file before it is complete, is offered only to this user's processes. Other users
+    /// cannot open the hidden file.
     pub(super) fn ready(&self) -> u8 {
         let is_lazy = self.is_from_own_user() && Preload::from_command(&self.command) == Preload::Headers;
         if is_lazy { tree::READY_FOR_LAZY_OPEN } else { tree::READY }

@@ -14,7 +14,8 @@ use ossc_sys::procfs;
 pub(super) enum Usage {
     /// It has listed a folder.
     Listed,
-    /// It was started with a path in the model directory. Its children need no further comparison with the source.
+    /// It was started with a path in the model directory among its arguments. Its children need no further comparison
+    /// with the source.
     Started,
     /// It has opened a file other than weights.
     OpenedFile,
@@ -88,14 +89,15 @@ impl Users {
         self.is_starting() || self.0.values().any(|user| user.usage == Usage::OpenedWeights)
     }
 
-    /// Whether a request of this process belongs to a start that has been compared with the source: its own, or that
-    /// of a wrapper such as `timeout`.
+    /// Whether the directory was already compared with the source for the start of this process.
+    ///
+    /// The comparison may have been made for the process itself, or for a wrapper that started it, such as `timeout`.
     pub(super) fn has_compared(&self, pid: u32) -> bool {
         if self.has_opened(pid) || self.0.get(&pid).is_some_and(|user| user.awaits_weights) {
             return true;
         }
 
-        // Process 1 has the parent 0, which /proc lacks.
+        // The chain of ancestors ends at 0, the parent of process 1, because /proc has no entry for 0.
         let ancestors = std::iter::successors(Some(pid), |child| procfs::parent_pid(*child).ok());
         let mut users = ancestors.filter_map(|ancestor| self.0.get(&ancestor));
         users.any(|user| user.usage == Usage::Started && user.awaits_weights)

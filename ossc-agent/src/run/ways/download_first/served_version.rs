@@ -87,8 +87,9 @@ fn compare_records<'a>(served: &'a [Object], objects: &'a [Object], excluded: &[
 
 /// Compares by modification times, for a user who cannot read the agent's records.
 ///
-/// A load gives each file the modification time of its object, and restores that time after each write. A different
-/// time therefore proves another version, unless it is later than the file's creation and may come from a write.
+/// A load gives each file the modification time of its object, and restores that time after each write. A file with a
+/// different time therefore belongs to another version. The exception is a time that is not earlier than the file's
+/// creation, because a write in progress may have set it.
 fn compare_times<'a>(model_dir: &Path, objects: &'a [Object]) -> Difference<'a> {
     let has_other_time = |object: &&Object| {
         let Ok(file) = fs::metadata(model_dir.join(&object.name)) else { return false };

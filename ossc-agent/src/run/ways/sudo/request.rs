@@ -41,7 +41,8 @@ pub(super) struct Request {
 impl Request {
     /// The request of this process.
     pub(super) fn new(config: &Config, listing: Option<SavedListing>) -> io::Result<Self> {
-        // Root must not load the engine's libraries, and the service manager expects messages from the program.
+        // Omit the `LD_` variables, because root must not load the engine's libraries. Omit systemd's variables,
+        // because systemd expects messages from the program and not from the agent.
         let is_passed = |(name, _): &(OsString, OsString)| {
             !name.as_bytes().starts_with(b"LD_") && !systemd::ENV_VARS.iter().any(|variable| name == variable)
         };

@@ -113,8 +113,9 @@ impl Supervisor<'_> {
 
     fn start_program(&self) -> io::Result<ChildProcess> {
         let Config { command, run, .. } = self.config;
-        // The agent is not the parent of an engine that a script leaves behind, and would free its memory. The program
-        // therefore inherits this lock.
+        // A script may exit and leave its engine running. The agent is not that engine's parent, so it would not notice
+        // the engine, and would free the model's memory. The program therefore inherits a lock that keeps the load
+        // alive.
         let _joined = if self.config.in_memory { join_load(&self.config.files.model_dir) } else { None };
 
         let program =
@@ -169,7 +170,7 @@ async fn keep_running(sudo: Pid) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         if let Ok(WaitStatus::Stopped(..)) = waitid(Id::Pid(sudo), flags) {
-            // Any process of the session may send this signal (kill(2)).
+            // Although sudo runs as root, any process of the same session may send it SIGCONT (kill(2)).
             kill(sudo, Signal::SIGCONT).ok();
         }
     }
