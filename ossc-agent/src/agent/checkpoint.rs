@@ -13,8 +13,8 @@ use ossc_modeldir::ModelFiles;
 
 /// The interval at which complete files are synced while other files are still being fetched.
 ///
-/// Writing to the disk takes CPU time and memory from the load, and the kernel's own writeback does not start earlier
-/// either (vm.dirty_expire_centisecs).
+/// Syncing more often would take CPU time and memory from the load. By default, the kernel's own writeback waits just
+/// as long (`vm.dirty_expire_centisecs`).
 const SYNC_EVERY: Duration = Duration::from_secs(30);
 
 /// Runs one save at a time, and remembers the time of the last sync.
@@ -42,8 +42,9 @@ impl Checkpointer {
 
         let model = Arc::clone(&self.model);
         self.running = Some(spawn_blocking(move || {
-            // Only a load that was already complete may call `persist`. The last file may complete during this save,
-            // and the source must be listed again before the old version is removed.
+            // `persist` removes the old version of a complete model, which must not happen before the source has been
+            // listed again. The last file may complete during this save, so call `persist` only if the load was
+            // complete beforehand.
             let saved = if is_complete {
                 model.persist()
             } else if with_sync {

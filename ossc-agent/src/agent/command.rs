@@ -114,6 +114,7 @@ impl<'a> LoadCommand<'a> {
                 if inherited.is_none() {
                     io::stdout().write_all(READY_LINE.as_bytes())?;
                 }
+                // The launcher stands in for the program, and reports the program's exit status through the pipe.
                 ChildProcess::with_waiter(launcher, |_| Ok(status_from_launcher())).map(Some)
             }
             (None, Some(pid)) => {
@@ -188,8 +189,8 @@ impl<'a> LoadCommand<'a> {
     /// Records the exit of the program.
     pub(super) fn on_exit(&mut self, status: ExitStatus) {
         self.child = None;
-        // A status with a code means that the launcher is alive. A killed launcher cannot ask the agent to exit, so in
-        // that case the load continues for the remaining programs.
+        // Under sudo, an exit code can only have come from the launcher, so the launcher is alive and may later ask the
+        // agent to exit. Without a code, the launcher was killed. The load then continues for the remaining programs.
         if self.launcher.is_some() && status.code().is_some() {
             interrupt_when_launcher_asks();
         }
@@ -199,8 +200,9 @@ impl<'a> LoadCommand<'a> {
 
     /// Whether the load must be completed because a hub client may have handed out paths into the cache.
     ///
-    /// These paths must stay readable after the program has exited by itself. Every client treats the link to an
-    /// incomplete file as the file itself, so this holds for links whatever the program's exit status is.
+    /// These paths must stay readable after the program has exited by itself. There are two cases. If the cache has
+    /// links to incomplete files, a client treats each link as a finished file, so any exit status counts. Otherwise
+    /// only a successful program with an online client counts.
     fn has_promised_model(&self) -> bool {
         let has_links =
             Destination::of(self.config).moves_files() && !self.waits_at_locks && !self.config.in_memory;
@@ -216,7 +218,8 @@ impl<'a> LoadCommand<'a> {
     }
 
     /// Returns the exit status and the reason why the model is still needed. Returns `None` if the program has not
-    /// exited yet. `is_awaited` means that the load could deliver more files.
+    /// exited yet. `readers` are the processes that have read the model. `is_awaited` means that the load could deliver
+    /// more files.
     pub(super) fn ended(
         &mut self,
         readers: &[u32],

@@ -1,4 +1,4 @@
-//! Compares existing files with their objects, if other programs created or changed them.
+//! Compares files that other programs created or changed with the source's objects.
 //!
 //! The model is visible during the comparison, but a process that reads such a file is blocked until the file is
 //! compared. Files with blocked readers are compared first.
@@ -27,8 +27,8 @@ pub(super) struct Comparison {
     /// Number of files that are not compared yet.
     left: AtomicUsize,
     has_differing_file: AtomicBool,
-    /// The files whose readers must get an error. The text is the error of the comparison, or `None` if the file
-    /// differs and a restart will replace it.
+    /// The files whose readers must get an error. Each file comes with the error message of its comparison, or with
+    /// `None` if the file differs and a restart will replace it.
     failed: Mutex<Vec<(FileId, Option<String>)>>,
 }
 

@@ -26,8 +26,9 @@ const THREADS: usize = 4;
 const FLUSH_BYTES: u64 = 16 << 20;
 /// Interval at which the copy thread polls for the completion of the load.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Timeout and poll interval for joining the copy thread at the end of a load.
+/// How long the end of a load waits for the copy thread to exit.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// The interval at which the copy thread is polled during that wait.
 const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The copy of a load, and the thread that writes it.
@@ -44,8 +45,9 @@ struct CopyState {
 }
 
 impl DiskCopy {
-    /// Starts the thread that fills the model from the copy and then writes the copy. `None` if no copy is configured,
-    /// or if there can be none.
+    /// Starts the thread that fills the model from the copy and then writes the copy.
+    ///
+    /// Returns `None` if no copy is configured, if the model is already on a disk, or if the thread cannot start.
     pub(super) fn start(config: &Config, model: &Arc<ModelFiles>, fetcher: &Fetcher) -> Option<Self> {
         let directory = config.copy_dir.clone()?;
         if model.files().iter().any(|file| file.is_on_disk()) {
@@ -121,6 +123,7 @@ impl Drop for DiskCopy {
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
+/// The work of the copy thread: fills memory from the copy, waits for the load, and then writes what the copy lacks.
 fn run_copy(
     state: &CopyState,
     directory: &Path,
@@ -227,7 +230,8 @@ fn write_missing_blocks(state: &CopyState, model: &ModelFiles, copy: &ModelFiles
                 break;
             }
             let (Some(source), Some(target)) = (model.file(id), copy.file(id)) else { continue };
-            // Skip the block if it is gone, because the file may be evicted at any time.
+            // The file in memory may be evicted at any time. Its block then has no checksum or fails the check, and is
+            // skipped.
             let Some(expected) = source.block_crc64(block) else { continue };
             match target.copy_block(&*source.open()?, block, Some(expected), &mut buffer) {
                 Err(CopyError::Checksum) => continue,
@@ -259,6 +263,7 @@ fn write_missing_blocks(state: &CopyState, model: &ModelFiles, copy: &ModelFiles
     Ok(written)
 }
 
+/// Verifies the checksum of a file of the copy that has all its blocks, and marks the file as complete.
 fn finalize(file: &Arc<File>) -> Result<(), BoxError> {
     while file.hash_next_block()? {}
     file.sync_and_drop_page_cache()?;

@@ -27,15 +27,17 @@ use ossc_sys::procfs;
 ///
 /// The value is several times as long as a container with an inference engine takes to start reading.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long an engine's worker processes may take to exit after the engine, before the model's memory can be freed.
+/// How long an engine's worker processes may take to exit after the engine, so that the model's memory can then be
+/// freed.
 pub(super) const END_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between two scans of /proc.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of programs that a log line names.
 const MAX_NAMED: usize = 5;
-/// The number of attempts to join a load, and the pause between them. An attempt can fail because
-/// [`has_joined_program`] holds the lock for a moment.
+/// The number of attempts to join a load. An attempt can fail because [`has_joined_program`] holds the lock for a
+/// moment.
 const JOIN_TRIES: u32 = 100;
+/// The pause between two attempts to join a load.
 const JOIN_INTERVAL: Duration = Duration::from_millis(10);
 
 /// What is known about the programs of a load.
@@ -49,16 +51,21 @@ pub(crate) struct Evidence {
     pub(crate) is_stopped: bool,
     /// The PROGRAM, one of its descendants, or a reader of the model is alive.
     pub(crate) has_programs: bool,
-    /// The PROGRAM may have started a program elsewhere that has not read yet.
+    /// The PROGRAM may have started a program elsewhere, such as in a container, and that program has not read the
+    /// model yet.
     pub(crate) expects_reader: bool,
 }
 
 /// Why a load is still needed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Need {
+    /// See [`Evidence::has_returned_paths`].
     ReturnedPaths,
+    /// See [`Evidence::has_joined_program`].
     OtherRun,
+    /// See [`Evidence::has_programs`].
     Programs,
+    /// See [`Evidence::expects_reader`].
     FirstReader,
 }
 
@@ -112,6 +119,8 @@ fn lock_shared_with_retry(directory: &File) -> bool {
 }
 
 /// Whether a program that joined the load in this directory is alive.
+///
+/// Such a program holds a shared lock on the directory, so an attempt to take the exclusive lock fails.
 pub(crate) fn has_joined_program(model_dir: &Path) -> bool {
     File::open(model_dir).is_ok_and(|directory| matches!(directory.try_lock(), Err(TryLockError::WouldBlock)))
 }

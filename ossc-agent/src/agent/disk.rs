@@ -19,7 +19,7 @@ use ossc_sys::{file, memory};
 const WINDOW: Duration = Duration::from_secs(4);
 /// The percentage of the time for which a disk must be busy to count as the bottleneck.
 const MIN_BUSY_PERCENT: u64 = 80;
-/// The minimum remaining time of a load for which a warning is logged.
+/// The number of seconds that a load must still need for a slow disk to be worth a warning.
 const MIN_SECONDS_LEFT: u64 = 10;
 /// Bytes of a sector in the kernel's counters, on every disk (Documentation/block/stat.rst).
 const SECTOR_BYTES: u64 = 512;
@@ -107,6 +107,8 @@ fn parse_stat(counts: &str, at: Duration, fetched: u64) -> Option<Sample> {
 }
 
 /// The bottleneck, if the disk limited the load between two samples. Updates `peak_network_rate`.
+///
+/// `left` is the number of bytes that are still missing, and `total` is the size of the model.
 fn detect_bottleneck(
     last: Sample,
     now: Sample,
@@ -123,8 +125,9 @@ fn detect_bottleneck(
 
     let busy_percent = now.busy_ms.saturating_sub(last.busy_ms).saturating_mul(100) / millis;
     let is_busy = busy_percent >= MIN_BUSY_PERCENT;
-    // The network sets the rate until the page cache reaches its limit of dirty pages, so the peak rate is the
-    // network's. A rate that is a quarter below that peak is then caused by the disk.
+    // At first, writes only fill the page cache, so the download runs at the network's speed and reaches its peak rate.
+    // Once the page cache is at its limit of dirty pages, writes wait for the disk. A rate more than a quarter below
+    // the peak is therefore blamed on the disk.
     let slow_rate = *peak_network_rate - *peak_network_rate / 4;
     let is_slow = network_rate < slow_rate && disk_rate > 0;
     let left_seconds = left.checked_div(disk_rate).unwrap_or(0);

@@ -58,7 +58,7 @@ pub(crate) fn log_completion(download: &Download) {
 
 /// Runs `work` on its own event loop, and fails with [`Error::Interrupted`] if SIGINT or SIGTERM arrives.
 ///
-/// This also works in process 1 of a container, for which signals have no default actions.
+/// The signals are caught explicitly, because process 1 of a container would otherwise ignore them.
 pub(crate) fn unless_stopped<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
     block_on(async {
         let mut stop = StopSignals::listen()?;
@@ -91,6 +91,7 @@ pub(crate) fn block_on<T>(download: impl Future<Output = Result<T, Error>>) -> R
 pub(super) fn catch_file_signals() -> Result<(), Error> {
     signals::catch_file_size_signal().map_err(ossc_sys::Error::context("receive SIGXFSZ"))?;
     // The kernel sends SIGIO when another process opens a file on which this process has a lease (`sys::lease`).
+    // Tokio's handler stays installed after the stream is dropped.
     drop(signal(SignalKind::io()).map_err(ossc_sys::Error::context("receive SIGIO"))?);
     Ok(())
 }
@@ -113,7 +114,8 @@ impl StopSignals {
         Ok(Self { interrupt, terminate, received: None })
     }
 
-    /// Restores the original signal actions. Returns the signal that arrived, even while the event loop was blocked.
+    /// Restores the original signal actions. Returns the signal that has arrived, if any. This includes a signal that
+    /// arrived while the event loop was blocked.
     pub(crate) async fn finish(mut self) -> Option<Signal> {
         start_state::suspend_handlers([Signal::SIGINT, Signal::SIGTERM]).ok();
 

@@ -33,7 +33,8 @@ use ossc_telemetry::metrics::{self, EvictionCause};
 struct FileUse {
     /// When the file became complete, or was last seen in use.
     last_used: Instant,
-    /// Whether the file was evicted since then, or its eviction failed.
+    /// Whether an eviction has succeeded or failed since `last_used`. In both cases, scans skip the file until its next
+    /// use.
     is_evicted: bool,
 }
 
@@ -50,11 +51,11 @@ struct EvictionTask {
 #[derive(Debug)]
 pub(super) enum JobResult {
     Scanned {
-        /// Memory that all files take.
+        /// The total number of bytes that the model's files occupy in memory.
         memory_bytes: u64,
-        /// Files that are open or mapped.
+        /// The indexes of the files that are open or mapped.
         in_use: Vec<usize>,
-        /// Files to evict.
+        /// The index of each file to evict, and the reason.
         selected: Vec<(usize, EvictionCause)>,
     },
     Evicted(Result<EvictOutcome, ossc_modeldir::Error>),
@@ -66,10 +67,12 @@ pub(super) struct Evictor {
     limits: ossc_config::EvictionLimits,
     model: Arc<ModelFiles>,
     open_watch: Option<OpenWatch>,
+    /// The last use of each file, by the file's index.
     file_uses: Vec<FileUse>,
     queue: VecDeque<EvictionTask>,
     /// The file that is being evicted; `None` during a scan.
     current: Option<EvictionTask>,
+    /// The scan or eviction that is running on another thread.
     job: Option<JoinHandle<JobResult>>,
     metrics: metrics::EvictionMetrics,
 }
@@ -179,6 +182,7 @@ impl Evictor {
                 let is_kept = task.is_data_removed() && task.file.is_complete();
                 let kept = is_kept.then(|| Arc::clone(&task.file));
 
+                // Undo the preparations of `start_next`. If the data is still there, readers need not be blocked.
                 if task.is_data_removed() {
                     if let Some(protection) = protection
                         && task.file.is_complete()
@@ -328,6 +332,7 @@ fn watch_opens(model: &ModelFiles) -> Option<OpenWatch> {
     }
 }
 
+/// Measures the memory that the files occupy, finds the files in use, and selects the files to evict.
 fn scan(model: &ModelFiles, file_uses: &[FileUse], limits: ossc_config::EvictionLimits) -> JobResult {
     let now = Instant::now();
     let mut memory_bytes = 0;

@@ -40,7 +40,7 @@ pub(crate) enum FirstLine<'a> {
     ClientIsLoading,
     /// The load has failed while the program runs, and the hub's client fetches the rest.
     LeftToClient { cause: &'a str },
-    /// The program starts as it was typed, without a load.
+    /// The program starts with the command that the user typed, and ossc loads nothing.
     Alone { cause: &'a str },
 }
 

@@ -20,7 +20,7 @@ const MAX_HEADER: u64 = 64 << 20;
 /// Bytes that are read first. They suffice to detect an unknown format, and contain most safetensors headers.
 const SHORT_HEADER: u64 = 64 << 10;
 
-/// A message that the first bytes of a file, up to `end`, have arrived.
+/// The message that is sent when the first `end` bytes of a file have arrived.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HeaderReady {
     file: FileId,
@@ -38,6 +38,8 @@ pub(crate) struct HeaderPrefetch {
 impl HeaderPrefetch {
     /// Queues the initial order of the load. First come the header and the end of every file, then the order in which
     /// earlier runs read the model, and then the weights.
+    ///
+    /// `opens_wait` means that open(2) waits for the whole file, so files are best fetched one after the other.
     pub(crate) fn start(
         model: &ModelFiles,
         fetcher: &Fetcher,
@@ -123,7 +125,8 @@ pub(super) fn opens_wait(protection: Option<&ReaderProtection>) -> bool {
     protection.is_some_and(|protection| protection.gate().mode() == Mode::Open)
 }
 
-/// Reads the first bytes of a file, which are ready. `None` if there are too many or the read fails.
+/// Reads the first `end` bytes of a file, which must have arrived. `None` if `end` exceeds [`MAX_HEADER`] or the read
+/// fails.
 fn read_prefix(file: &File, end: u64) -> Option<Vec<u8>> {
     if end > MAX_HEADER {
         return None;

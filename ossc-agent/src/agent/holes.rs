@@ -1,8 +1,9 @@
 //! Logs programs that search incomplete files for holes.
 //!
 //! The gate is the fanotify listener that blocks readers until their bytes have arrived. If it uses fanotify's
-//! pre-content events, it cannot block a search for holes. The program then sees the missing bytes as holes, and a copy
-//! that the program makes contains zeros there. The agent's eBPF programs report these searches.
+//! pre-content events, it cannot block a search for holes (lseek(2) with `SEEK_HOLE` or `SEEK_DATA`). The program then
+//! sees the missing bytes as holes, and a copy that the program makes contains zeros there. The agent's eBPF programs
+//! report these searches.
 
 use std::collections::HashSet;
 

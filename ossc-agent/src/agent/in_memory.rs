@@ -19,9 +19,9 @@ use ossc_sys::file::{FileSystem, create_public_dirs};
 use ossc_sys::procfs::fd_path;
 use ossc_sys::{memory, tmpfs};
 
-/// Determines how much of the memory (one twentieth) stays free for other programs.
+/// The total memory is divided by this number to get the reserve (5 %) that stays free for other programs.
 const RESERVE_DIVISOR: u64 = 20;
-/// Minimum size in bytes, because 0 would mean no limit.
+/// The minimum size of the tmpfs in bytes. The size must not be 0, which tmpfs takes to mean no limit.
 const MIN_SIZE: u64 = 1 << 20;
 /// How long the unmount is retried. It can fail at first, because the keeper (the process that keeps readers blocked
 /// while the agent restarts) has files open until it exits.
@@ -43,8 +43,8 @@ pub(super) struct TmpfsModelDir {
 impl TmpfsModelDir {
     /// Mounts a tmpfs at the model directory, unless it is already on one.
     ///
-    /// If another user can change where the path leads, the caller passes the open `directory`, which is then used
-    /// instead of the path.
+    /// Another user may be able to redirect the path, for example with a symbolic link. In that case the caller passes
+    /// the open `directory`, which is then used instead of the path.
     pub(super) fn mount_if_needed(
         model_dir: &Path,
         directory: Option<File>,
@@ -152,6 +152,8 @@ impl TmpfsModelDir {
     fn unmount_with_retry(self) {
         let started = Instant::now();
         let model_dir = self.model_dir.display();
+        // Retry for longer while processes of the program remain, because they may be about to exit and close their
+        // files.
         let may_retry = || {
             started.elapsed() < UNMOUNT_TIMEOUT
                 || (started.elapsed() < END_TIMEOUT && dependents::has_children())
@@ -206,7 +208,7 @@ fn used_and_size(model_dir: &Path) -> io::Result<(u64, u64)> {
     Ok((used, bytes(stat.blocks())))
 }
 
-/// Largest size for a tmpfs that holds `used` bytes.
+/// The largest size that the available memory allows for a tmpfs that already holds `used` bytes.
 fn tmpfs_size(used: u64) -> u64 {
     let meminfo = fs::read_to_string(memory::MEMINFO).unwrap_or_default();
     let limit = memory::cgroup_limit().map(|(_, limit)| limit);

@@ -42,17 +42,21 @@ pub(crate) struct AccessLearner {
     recorder: AccessRecorder,
     readahead: Mutex<Readahead>,
     positions: Arc<PositionTracker>,
+    /// The learned order at the start of the load.
     plan: Plan,
+    /// The description of the model under which its runs are stored.
     model: Model,
+    /// The name under which this load's order is stored (see [`command_key`]).
     command: String,
+    /// When the load started, in milliseconds since the Unix epoch.
     started_ms: u64,
     /// Locked while a run is saved.
     plan_store: Mutex<PlanStore>,
 }
 
 impl AccessLearner {
-    /// Loads the learned order of this model and command. `shared` is the content of the object with learned orders in
-    /// the bucket, if there is one.
+    /// Loads the learned order of this model and command. The bucket may have an object with the orders that other
+    /// nodes have learned. `shared` is the content of that object.
     pub(crate) fn start(
         config: &Config,
         model_files: &Arc<ModelFiles>,
@@ -299,8 +303,10 @@ pub(super) fn command_line(pid: u32) -> Vec<OsString> {
     words.take_while(|word| !word.is_empty()).collect()
 }
 
-/// Stores the orders that another node learned, for the commands that this node does not know. Returns whether there
-/// were any.
+/// Stores the orders that another node learned, for the commands that this node does not know. Returns whether any
+/// order was stored.
+///
+/// `text` is the encoded orders, and `from` names their origin for the log.
 fn add_shared(plan_store: &PlanStore, model: &Model, text: &[u8], from: &str, now_ms: u64) -> bool {
     let mut recorded = match plan_store.load(&model.id()) {
         Ok(recorded) => recorded.unwrap_or_else(|| RecordedRuns::new(model)),

@@ -96,17 +96,19 @@ struct AgentLoop<'a> {
     copy: Option<DiskCopy>,
     checkpointer: Checkpointer,
     disk: DiskBottleneckDetector,
+    /// Collects the state that the status server shows.
     view: Arc<StatusCollector>,
     reporter: ProgressReporter,
     service: ServiceNotifier,
+    /// The timer for saving the progress and for other periodic work.
     persist: Interval,
     /// When the last file became complete.
     complete_at: Option<Instant>,
-    /// The readers that are already recorded in the destination.
+    /// The process ids of the readers that `record_readers` has already recorded.
     known_readers: Vec<u32>,
-    /// Why the complete files are not a whole model.
+    /// The error if all listed files are complete, but some shards of the model are missing from the source.
     missing_shards: Option<Error>,
-    /// Why the complete files must not replace the previous version.
+    /// The error if a second listing of the source shows that the loaded files must not replace the previous version.
     refusal: Option<ossc_load::Error>,
     /// Whether the loaded version has been made final, so that it is no longer rolled back.
     is_confirmed: bool,
@@ -116,6 +118,7 @@ struct AgentLoop<'a> {
     restart_at: Option<Instant>,
     /// When to retry starting a keeper.
     next_keeper_at: Option<Instant>,
+    /// True until `drop_setup_capabilities` has done its work.
     has_setup_capabilities: bool,
     shutdown_mode: ShutdownMode,
     /// Neither another agent nor later readers need the model.
@@ -172,7 +175,7 @@ async fn wait_until(moment: Option<Instant>) {
     }
 }
 
-/// Waits until the keeper exits or resigns and a new one may be started, or forever if there is no keeper.
+/// Waits until the keeper exits or resigns, and then until `next_keeper_at`. Waits forever if there is no keeper.
 async fn keeper_ended(protection: Option<&ReaderProtection>, next_keeper_at: Option<Instant>) {
     let Some(protection) = protection else { return std::future::pending().await };
     protection.keeper_ended().await;
@@ -287,6 +290,8 @@ impl<'a> AgentLoop<'a> {
         let readers = self.parts.learner.positions().readers();
         if let Some((status, need)) = self.command.ended(&readers, self.is_complete(), is_awaited) {
             if need == Some(Need::ReturnedPaths) {
+                // A hub's client has returned paths of incomplete files, so the load continues unless it cannot be
+                // completed. Without such an error, the `?` below returns `None`, which keeps the loop running.
                 self.load.pending.give_up_if_idle(&self.load.fetcher, IdleTimeouts::for_client(self.config));
                 let error = self.load.pending.completion_error()?;
                 return Some(if status.success() {

@@ -15,14 +15,15 @@ use ossc_sys::signals::Signals;
 
 /// The parts that accompany a load whose files are visible.
 pub(super) struct LoadParts {
-    /// The client for listing the source again when the load is complete. `None` if no file is fetched, and after that
-    /// listing.
+    /// The client for listing the source again when the load is complete. It is `None` if no file is fetched, and
+    /// becomes `None` once that listing is made.
     pub(super) source: Option<ossc_origin::Client>,
     pub(super) learner: Arc<AccessLearner>,
     pub(super) probes: ProbeSession,
     /// The parts that block the readers of incomplete files. `None` if every file was complete from the start.
     pub(super) protection: Option<ReaderProtection>,
-    /// Name, size and descriptor of each complete model file that the hub cache holds outside of the load.
+    /// Name, size and descriptor of each complete model file that is already in the hub cache, and is therefore not a
+    /// part of the load.
     pub(super) downloaded: Vec<(String, u64, File)>,
     /// The comparison of existing files with their objects.
     pub(super) comparison: Arc<Comparison>,

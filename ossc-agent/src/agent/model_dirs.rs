@@ -42,8 +42,9 @@ pub fn hide_incomplete(model_dir: &Path) -> Result<HideOutcome, Error> {
     }
 
     kernel_lock::exempt(model_dir);
-    // A keeper whose agent has exited passes its descriptors to this process. Closing them here does no harm, because
-    // the keeper remains responsible for the readers.
+    // `take_over` is called only to find out whether there is a keeper. A keeper whose agent has exited passes its
+    // descriptors to this process. Closing them here does no harm, because the keeper remains responsible for the
+    // readers.
     let has_keeper = !matches!(ossc_keeper::take_over(model_dir, &mut None)?, Takeover::NoKeeper);
     if has_keeper {
         return Ok(HideOutcome::Guarded);

@@ -24,7 +24,7 @@ use ossc_status::{ProgressReporter, Server, StatusCollector};
 /// The reports of one download, or of an agent that is starting.
 pub(crate) struct Monitor<'a> {
     config: &'a Config,
-    /// The programs that wait in the preloaded library.
+    /// The metrics of the processes that wait in the preloaded library.
     pub(crate) readers: GateMetrics,
     /// A function that is called with the progress, in place of the progress bar.
     pub(crate) show: Option<fn(&LoadProgress)>,

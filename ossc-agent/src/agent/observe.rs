@@ -21,8 +21,8 @@ use ossc_sys::privileges;
 
 /// How long the probes stay attached after the load is complete, if no new block is accessed.
 ///
-/// This is longer than a started server waits for its first request. That request may access blocks that the server's
-/// startup did not access.
+/// The timeout is meant to include the first request to a server that has just started. That request may access blocks
+/// that the server's startup did not access.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The probes of a load.
@@ -50,12 +50,14 @@ struct NamedCgroup {
     inode: Option<u64>,
 }
 
-/// What the probes observe. The references are weak, because the load may end before the probes are attached, and its
-/// files must not stay open until then.
+/// What the probes observe.
+///
+/// The references are weak, because the load may end before the probes are attached. Strong references would keep its
+/// files open until then.
 struct Observed {
     model: Weak<ModelFiles>,
     learner: Weak<AccessLearner>,
-    /// Whether programs that search incomplete files for holes can see them.
+    /// Whether the missing bytes of an incomplete file appear as holes to a program that searches for holes.
     shows_holes: bool,
 }
 
@@ -68,7 +70,7 @@ pub(super) fn start(config: &Config) -> ProbeSession {
         return ProbeSession::new(None);
     }
 
-    // A target that does not exist must not keep the probes from observing the others.
+    // Omit the processes that do not exist, so that the probes still observe the other targets.
     let named = &config.agent.targets;
     let targets = if config.observes_all_processes() {
         ossc_bpf::Targets::AllProcesses
@@ -178,8 +180,7 @@ impl ProbeSession {
         }
     }
 
-    /// Tells the probes to observe the files of a load. `shows_holes` means that programs that search incomplete files
-    /// for holes can see them.
+    /// Tells the probes to observe the files of a load. For `shows_holes`, see [`Observed::shows_holes`].
     pub(super) fn watch(&mut self, model: &Arc<ModelFiles>, learner: &Arc<AccessLearner>, shows_holes: bool) {
         let model = Arc::downgrade(model);
         let learner = Arc::downgrade(learner);

@@ -7,7 +7,7 @@ use nix::sys::signal::Signal;
 /// Result of a run that did not fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// SIGTERM, SIGINT or an operator stopped the agent, which served readers. The fetched bytes are kept.
+    /// SIGTERM, SIGINT or an operator stopped an agent that was serving readers. The fetched bytes are kept.
     Stopped,
     /// This signal stopped a download before every file was complete. The fetched bytes are kept.
     Interrupted(Signal),

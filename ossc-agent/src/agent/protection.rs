@@ -1,6 +1,6 @@
-//! Starts and owns the holders of a load's readers: gate, keeper, kernel lock, descriptor store.
+//! Starts and owns the four *holders*, which keep processes from reading incomplete files.
 //!
-//! They are started together before the first file is visible, or taken over together from an agent that died.
+//! The holders are started together before the first file is visible, or taken over together from an agent that died.
 //!
 //! The keeper receives its copies of the descriptors before the gate marks any file, so this process is never the only
 //! one that holds the readers of a visible file. Before it exits, the agent asks [`ReaderProtection::is_last_holder`].
@@ -87,9 +87,10 @@ impl ReaderProtection {
         let capacity = Capacity::for_process()?;
         let is_takeover = inherited.is_some();
 
-        // If the agent runs in a container, its readers have mounted the directory, and a restarted reader keeps that
-        // mount. So enable placeholders, the links that keep the names of hidden files. A hub's cache needs none,
-        // because the hub's client fetches the files that the cache lacks.
+        // If the agent runs in a container, its readers have mounted the directory. A reader that restarts keeps that
+        // mount, and would see a model that merely seems to have fewer files. So enable placeholders, the links that
+        // keep the names of hidden files. A hub's cache needs none, because the hub's client fetches the files that the
+        // cache lacks.
         if ossc_keeper::is_supervised()
             && !Destination::of(config).moves_files()
             && let Err(error) = ossc_modeldir::enable_placeholders(model.model_dir())
@@ -255,9 +256,9 @@ impl ReaderProtection {
 
     /// Whether no other process will hold the readers after this shutdown of the agent.
     ///
-    /// A result of false means that a keeper has just confirmed that it holds the readers. If the earlier keeper has
-    /// died or resigned, this function first starts a new keeper. After a result of true, the agent must hide the
-    /// incomplete files and fail their readers before it exits.
+    /// If the result is true, the agent must hide the incomplete files and fail their readers before it exits. If it is
+    /// false, a keeper has just confirmed that it holds the readers. This function first replaces a keeper that has
+    /// died or resigned.
     pub(super) fn is_last_holder(&mut self, model: &ModelFiles, shutdown: Shutdown) -> bool {
         let has_keeper = self.confirm_keeper(model, shutdown);
         let is_outlived = has_keeper && self.keeper.outlives(shutdown);
@@ -287,7 +288,7 @@ impl ReaderProtection {
         drop(self.keeper);
     }
 
-    /// Leaves the readers held until this process re-executes itself, for up to `deadline`.
+    /// Tells the keeper to hold the readers for up to `deadline`, while this process re-executes itself.
     pub(super) fn announce_restart(self, deadline: Duration) {
         self.keeper.announce_exit(deadline);
         // Dropping the gate would fail the held readers.
@@ -369,8 +370,9 @@ fn absolute(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
 
-/// A channel that is closed when the keeper exits or resigns. A thread watches the keeper's socket, because registering
-/// a blocking socket with tokio would need `unsafe` code.
+/// Creates a channel that is closed when the keeper exits or resigns.
+///
+/// A thread watches the keeper's socket, because registering a blocking socket with tokio would need `unsafe` code.
 fn watch_keeper(keeper: &Keeper) -> Result<watch::Receiver<()>, Error> {
     let watch = || -> io::Result<_> {
         let socket = keeper.socket().try_clone_to_owned()?;

@@ -16,8 +16,8 @@ use super::Error;
 use ossc_base::env_vars::internal::{OSSC_RESTARTED, OSSC_RUN_VERSION};
 use ossc_config::{Config, Environment};
 
-/// The minimum time between the agent's start and a restart. An upload that replaces objects one by one then causes
-/// only one restart.
+/// The minimum time between the agent's start and a restart. An upload may replace several objects one by one, and the
+/// delay lets one restart cover all changes within this time.
 pub(super) const MIN_UPTIME: Duration = Duration::from_secs(5);
 
 /// Whether this program was restarted in its process.

@@ -7,7 +7,7 @@
 //! The *group* is the fanotify group, and the *record* lists the fanotify events that are not answered yet. Their
 //! descriptors are named `ossc-group-DEV-INO`, with the device and inode of the model directory, and `ossc-record`.
 //! These two are enough to keep readers blocked. Each incomplete file is stored as `ossc-file-DEV-INO`. The manager
-//! stores only a limited number of descriptors, so the agent opens any other files again.
+//! stores only a limited number of descriptors, so the next agent reopens the files that were not stored.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -35,15 +35,18 @@ const NOTIFY_SOCKET: &str = "NOTIFY_SOCKET";
 const STATUS_EVERY: Duration = Duration::from_secs(1);
 /// The number of watchdog pings that are sent within one watchdog timeout of the manager.
 const WATCHDOG_PINGS: u32 = 3;
-/// The interval at which a starting agent asks the manager for more time, and the time that it asks for. The listing of
-/// a large model and its retries may take minutes.
+/// The interval at which a starting agent asks the manager for more time. It needs that time because the listing of a
+/// large model and its retries may take minutes.
 const EXTEND_EVERY: Duration = Duration::from_secs(10);
+/// The additional time that a starting agent asks for.
 const EXTENSION: Duration = Duration::from_secs(60);
 /// The time that the agent asks for when it shuts down. It covers the wait for blocks in flight, and the writing of the
 /// progress records to the disk.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Descriptors that the manager stored and passed to this process.
+///
+/// The string is the name of the group's descriptor, which identifies the model directory.
 #[derive(Debug)]
 pub struct ListenFds(io::Result<Option<(String, RestoredFds)>>);
 

@@ -19,7 +19,8 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of bytes that are taken from the response at once.
 const CHUNK: usize = 256 << 10;
 
-/// Reads the object with learned orders, if that object is among the objects beside the model.
+/// Downloads the object with learned orders, if there is one. `beside_model` lists the source's objects that are not a
+/// part of the model.
 pub(crate) async fn download(client: &ossc_origin::Client, beside_model: &[Object]) -> Option<Vec<u8>> {
     let object = beside_model.iter().find(|object| object.name == ORDER_OBJECT && object.size > 0)?;
     let problem = if object.size > MAX_BYTES as u64 {

@@ -46,10 +46,11 @@ pub(super) async fn prepare(
         .map_err(|source| Error::StateDir { path: config.state_dir.clone(), source })?;
 
     // Catch signals early when loading into a hub's cache. A signal's default action would kill the agent, and leave
-    // files of root in a user's cache.
+    // root-owned files in a user's cache.
     let is_in_cache = destination.moves_files() && inherited.is_none();
     let mut early_signals = if is_in_cache { Signals::listen().ok() } else { None };
 
+    // At boot, the status address may not be assigned yet. A service waits for it.
     let mut wait = NetworkWait::default();
     let status_listener = loop {
         match super::status_server::listen(config) {
@@ -168,7 +169,7 @@ async fn start(
     }
 }
 
-/// Awaits `work`, unless one of these signals interrupts the start. SIGHUP only reopens the log.
+/// Awaits `work`, and fails if one of `signals` arrives first. SIGHUP is ignored here, because it only reopens the log.
 async fn unless_stopped<T>(signals: &mut Option<Signals>, work: impl Future<Output = T>) -> Result<T, Error> {
     let Some(signals) = signals else { return Ok(work.await) };
     let mut work = std::pin::pin!(work);

@@ -1,7 +1,7 @@
 //! Starts the status server of a load.
 //!
-//! This module passes the server the parts whose state it shows, the host names that it answers to, and its port. An
-//! agent, a download and a load that unpacks layers all use the same server.
+//! This module passes the server the parts whose state it shows, the host names that the server accepts, and its port.
+//! An agent, a download and a load that unpacks layers all use the same server.
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -93,7 +93,7 @@ pub(super) fn components(load: &Load) -> LoadComponents {
     }
 }
 
-/// The host names that clients of the port may use.
+/// The host names that HTTP clients may use in their requests to the status server.
 pub(super) fn hosts(config: &Config) -> Vec<String> {
     let mut hosts: Vec<String> = config.status_hosts.clone();
     if config.status_address.is_some() {

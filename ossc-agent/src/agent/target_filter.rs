@@ -80,8 +80,8 @@ fn canonicalize_existing_part(path: &Path) -> Option<PathBuf> {
     Some(existing.canonicalize().ok()?.join(missing))
 }
 
-/// The path by which /proc/PID/cgroup names this directory, which need not exist yet. `None` if it is outside the
-/// cgroup v2 tree.
+/// Converts a directory, which need not exist yet, to the cgroup path that /proc/PID/cgroup shows. `None` if the
+/// directory is outside the cgroup v2 tree.
 fn cgroup_name(directory: &Path, mounts: &str) -> Option<PathBuf> {
     let directory = canonicalize_existing_part(directory)?;
     cgroup_mounts(mounts).find_map(|mount| {
@@ -121,6 +121,7 @@ impl TargetFilter {
         self.is_match_all || self.look_up(&mut lock(&self.cache), pid)
     }
 
+    /// Walks up the ancestors of `pid` until one of them is in the cache or in a target cgroup, and caches the result.
     fn look_up(&self, cache: &mut HashMap<u32, bool>, pid: u32) -> bool {
         let mut visited = Vec::new();
         let mut ancestor = pid;

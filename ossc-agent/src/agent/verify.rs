@@ -53,7 +53,7 @@ pub struct FileReport {
     pub size: u64,
     /// Loaded bytes.
     pub ready: u64,
-    /// ETag of the same object as `size`.
+    /// The ETag of the object that `size` describes.
     pub etag: String,
     /// Whether the file's checksum matched the object's checksum when the file was loaded. With `--deep`, it must also
     /// match now.
@@ -286,8 +286,8 @@ fn check_metadata(object: &Object, found: &Result<InspectedFile, InvalidReason>)
     file
 }
 
-/// Whether copying the directory, for example into a container image, can cause this fault in a file with the right
-/// bytes.
+/// Whether a file with the right bytes can be invalid for this `reason` just because its directory was copied, for
+/// example into a container image.
 fn may_be_copy(reason: &InvalidReason) -> bool {
     use InvalidReason::{ForeignFile, InodeChanged, Modified, Unsynced};
     matches!(reason, ForeignFile { .. } | InodeChanged | Modified | Unsynced)
@@ -306,7 +306,7 @@ struct Scrubbed<'a> {
     /// Index of the file's report.
     index: usize,
     found: &'a InspectedFile,
-    /// The object as the store describes it.
+    /// The object's current metadata, from a new request to the store.
     current: Object,
     scrub: Scrub,
 }
@@ -319,8 +319,8 @@ impl Scrubbed<'_> {
 
     /// Whether the file is proven wrong if its digest differs from `expected`.
     ///
-    /// An ETag is not always an MD5. If the load did not treat this ETag as an MD5, it counts as one only if another
-    /// file's MD5 equals an ETag of the same kind.
+    /// An ETag is not always an MD5, so a mismatch may mean nothing. If the load did not treat this ETag as an MD5,
+    /// further proof is needed: another file in `all` must have an ETag of the same kind that does equal its MD5.
     fn is_mismatch_conclusive(&self, expected: &Digest, all: &[Self]) -> bool {
         let is_md5 = |digest: &Digest| digest.algorithm() == Algorithm::Md5;
         let proves_md5 = |other: &Self| {

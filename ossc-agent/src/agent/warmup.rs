@@ -51,6 +51,7 @@ impl Warmup {
             })
             .collect();
 
+        // Give the other files the ids that follow those of the load's own files.
         let ids = (0..).skip(model.files().len()).map(FileId);
         let others = others.into_iter().zip(ids);
         sources.extend(others.map(|((name, size, file), id)| WarmupFile {

@@ -56,7 +56,7 @@ impl AgentLoop<'_> {
     }
 
     /// Lists the source again if this load has completed an update, to detect an upload that was still running at the
-    /// first listing.
+    /// first listing. If the check fails, sets `refusal`.
     pub(super) async fn check_source(&mut self) {
         if let Some(client) = self.parts.source.take() {
             self.refusal = update::check_shown(self.config, &client, &self.load.model).await.err();

@@ -19,8 +19,8 @@ use ossc_load::End;
 use ossc_modeldir::File;
 use ossc_sys::signals::Signals;
 
-/// How long blocks in flight may still arrive when the container or the machine shuts down. An evicted pod may be given
-/// only 2 s in total, and the keeper must exit within that time as well.
+/// How long blocks in flight may still arrive when the container or the machine shuts down. The time is short because
+/// an evicted pod may be given only 2 s in total, and the keeper must exit within that time as well.
 const LAST_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The result of a shutdown, and the parts that outlive the load.
@@ -190,7 +190,8 @@ impl<'a> AgentLoop<'a> {
         LoadEnd::Finished { outcome, is_model_unneeded: need.is_none() }
     }
 
-    /// Records new readers in the destination at once, because a killed agent cannot do so later.
+    /// Records new readers in the destination at once, because a killed agent cannot do so later. This applies only
+    /// until the load is complete.
     pub(super) fn record_readers(&mut self) {
         let readers = self.parts.learner.positions().readers();
         if self.complete_at.is_none() && readers.iter().any(|pid| !self.known_readers.contains(pid)) {
@@ -199,7 +200,7 @@ impl<'a> AgentLoop<'a> {
         }
     }
 
-    /// Whether this is an update that has no readers to hand over.
+    /// Whether this load replaces an earlier version, and no process is reading the model or waiting for it.
     ///
     /// The agent must roll such an update back itself. A keeper cannot do that, because it does not see the readers of
     /// complete files.
@@ -236,7 +237,8 @@ impl<'a> AgentLoop<'a> {
         true
     }
 
-    /// Fails the readers early if the container or the machine is shutting down, and no keeper outlives that shutdown.
+    /// Fails the readers before the program exits, if no keeper will outlive the current shutdown of the container or
+    /// the machine.
     ///
     /// This applies once a signal has asked the program to exit. A program with blocked reads might otherwise not exit
     /// in the time that is left. Call this after a signal, and for each new keeper.

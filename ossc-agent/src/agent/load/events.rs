@@ -30,6 +30,8 @@ impl AgentLoop<'_> {
                 None
             }
             Some(Outcome::Stopped) => {
+                // A service manager sends SIGTERM also for a restart, so another agent may follow. Keep the model, and
+                // hand the readers over if the settings allow that.
                 self.is_model_unneeded = !caught.is_sigterm();
                 if caught.is_sigterm() && !self.config.agent.restart_deadline.is_zero() {
                     self.shutdown_mode = ShutdownMode::HandOver;
@@ -105,7 +107,8 @@ impl AgentLoop<'_> {
         }
 
         if self.load.pending.count() == pending_before {
-            // The file was evicted, and is complete again.
+            // The number of pending files has not changed, so this file was complete before. It was evicted and fetched
+            // again.
             return self.place_files(&[file]);
         }
 
@@ -180,6 +183,7 @@ impl AgentLoop<'_> {
         tokio::task::spawn_blocking(move || learner.save())
     }
 
+    /// Schedules a restart for the earliest time that `reexec::MIN_UPTIME` allows, unless one is already scheduled.
     fn restart_soon(&mut self) {
         let at = (self.load.started + reexec::MIN_UPTIME).max(Instant::now());
         self.restart_at.get_or_insert(at);

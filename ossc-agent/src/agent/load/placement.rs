@@ -1,4 +1,4 @@
-//! Moves a running load's complete files to their destination or a waiting client.
+//! Moves complete files to their destination, and releases them to a waiting hub client.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use ossc_modeldir::File;
 /// How long a file keeps its name in the model directory after it has been moved into a hub's cache.
 ///
 /// Until that move, the cache had a symbolic link to this name. A reader may have resolved the link without having
-/// opened the file yet.
+/// opened the file yet. The old name stays for a moment, so that this reader's open(2) succeeds.
 const SECOND_NAME_TIME: Duration = Duration::from_secs(2);
 
 impl AgentLoop<'_> {
@@ -23,6 +23,7 @@ impl AgentLoop<'_> {
         }
     }
 
+    /// Schedules [`Self::unstage`], if this load moves its files into a hub's cache.
     pub(super) fn schedule_unstage(&mut self) {
         self.unstage_at =
             self.load.placement.destination.moves_files().then(|| Instant::now() + SECOND_NAME_TIME);

@@ -36,6 +36,7 @@ pub(super) fn serve(
         protection.show(&view);
     }
 
+    // An operator can cancel the load only if the agent has no program of its own.
     let cancel = config.command.is_empty().then(|| load.cancel_sender.clone());
     let state = ServerState { view: Arc::clone(&view), cancel, evict: Some(evict), hosts: hosts(config) };
     let server = start(state, &load.model, parts.status_listener.take());

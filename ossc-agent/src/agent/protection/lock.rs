@@ -23,7 +23,8 @@ use ossc_modeldir::{File, Inode, STATE_DIR};
 use ossc_sys::kernel_lock::LockState;
 use ossc_sys::privileges::{self, Capability};
 
-/// How long an agent searches the machine for the model directories that belong to the leftover locks of other agents.
+/// The time limit of the search for model directories. Other agents may have left locks behind, and such a lock is
+/// removed if its directory no longer exists.
 const SEARCH_LIMIT: Duration = Duration::from_secs(60);
 /// Capabilities of the search thread, which reads all directories, and the mounts and descriptors of all processes.
 const SEARCH: &[Capability] = &[Capability::CAP_DAC_OVERRIDE, Capability::CAP_SYS_PTRACE];
@@ -32,7 +33,9 @@ const SEARCH: &[Capability] = &[Capability::CAP_DAC_OVERRIDE, Capability::CAP_SY
 #[derive(Debug)]
 pub(super) struct FileLock {
     model_dir: PathBuf,
+    /// The gate's fanotify group.
     group: OwnedFd,
+    /// The system calls at which the gate blocks readers.
     held: HeldCalls,
     programs: ReadOnlyPrograms,
     state: Mutex<LockedFiles>,
@@ -100,7 +103,10 @@ impl FileLock {
         self.add(file, |lock, fd| lock.add_readable(fd).map(|()| false));
     }
 
-    /// Attaches the lock if necessary, and returns the result of `add`. Returns `false` without a lock or on an error.
+    /// Attaches the lock if necessary, and calls `add` to lock the file.
+    ///
+    /// Returns the result of `add`, which tells whether the gate can hold single reads of the file. Returns `false`
+    /// without a lock or on an error.
     fn add(&self, file: &File, add: fn(&KernelLock, BorrowedFd<'_>) -> Result<bool, LockError>) -> bool {
         let mut state = lock(&self.state);
         if state.lock.is_none() && !state.is_refused {
@@ -342,9 +348,10 @@ impl GatedFile for LockedFile {
 
     fn covers(&self, range: ByteRange) -> bool {
         let covers = self.file.ready().covers(range);
-        // The range may exceed the file: if an earlier agent did not record which range a reader waits for, that reader
-        // waits for an unbounded range.
+        // The range may extend beyond the end of the file. If an earlier agent did not record which range a reader
+        // waits for, that reader waits for an unbounded range.
         let is_whole = range.start() == 0 && range.end() >= self.file.size();
+        // The gate is about to let a reader continue, so the kernel lock must stop refusing reads of this file first.
         if covers && is_whole && self.lock.held != HeldCalls::Accesses {
             self.lock.allow_reads(&self.file);
         }

@@ -17,18 +17,21 @@ use ossc_base::lock;
 
 /// File in the state directory with the names of programs that mapped a file, one per line.
 const MAPPING_PROGRAMS: &str = "mapping-programs";
-/// The module, the process title and the file extension by which vLLM's server process is recognized.
+/// The Python module by which vLLM's server process is recognized.
 ///
 /// That process only reads the headers of the safetensors files, to find data types and layers. It then starts the
 /// processes that map the weights (`parse_safetensors_file_metadata`, vllm/transformers_utils/utils.py). Those
 /// processes use other titles: `VLLM::EngineCore`, `VLLM::Worker`.
 const VLLM_MODULE: &str = "vllm.entrypoints.openai.api_server";
+/// The process title of vLLM's server process.
 const VLLM_TITLE: &str = "VLLM::APIServer";
+/// The extension of the files that vLLM's server process reads without mapping them.
 const VLLM_FILES: &str = "safetensors";
 
 /// The programs that are known to read certain files without mapping them.
 #[derive(Debug)]
 pub(super) struct ReadOnlyPrograms {
+    /// The path of the file [`MAPPING_PROGRAMS`].
     record: PathBuf,
     /// Names of the programs that mapped a file after all.
     mapping: Mutex<BTreeSet<String>>,
