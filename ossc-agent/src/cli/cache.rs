@@ -75,7 +75,9 @@ impl Cache {
             }
             Self::Prune { dry_run } => {
                 entries.sort_by_key(|entry| Reverse(entry.last_listed));
-                // The newest entries come first, so the first complete entry of each series is the one to keep.
+                // The newest entries come first, so the first complete entry of each series is the one to keep. A
+                // series consists of the versions of one model (see `Entry::series`). The entries that are retained
+                // here are those to remove.
                 let mut seen_series = HashSet::new();
                 entries.retain(|entry| {
                     let is_newest_complete = entry.is_complete && seen_series.insert(entry.series.clone());

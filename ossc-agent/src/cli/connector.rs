@@ -42,7 +42,7 @@ pub(super) enum Connector {
 impl Connector {
     /// Runs the subcommand.
     pub(super) fn run(self) -> Exit {
-        // The text completes the message "cannot ...".
+        // The log may not have started, so an error must be printed on standard error.
         let log_on_stderr = false;
         let cannot_load = |source| {
             exit::from_system_error(
@@ -105,7 +105,7 @@ fn start_log(log: &Log) {
     let is_level_given = false;
     let started = logging::start_brief(log, is_level_given);
     if started.is_err() {
-        // This cannot fail, because only opening a log file can.
+        // This call cannot fail, because it opens no log file.
         logging::start_brief(&Log { path: None, ..log.clone() }, is_level_given).ok();
     }
 }

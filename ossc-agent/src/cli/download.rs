@@ -22,7 +22,8 @@ use ossc_load::{Purpose, unverified_note};
 use ossc_origin::Observers;
 use ossc_sys::privileges;
 
-/// The flags of a load that apply to a download, besides those for peers and for access to the store.
+/// The ids of the flags of a load that the help of `download` shows, in addition to the flags for peers and for access
+/// to the store.
 const SHOWN: [&str; 14] = [
     "fsync",
     "keep_edited",
@@ -145,7 +146,7 @@ impl Download {
             tracing::warn!(event = "option_ignored", "{option} has no effect on a download; hint: {advice}");
         }
 
-        // The config holds the secrets from here on.
+        // The secrets are now in `config`, so they can be wiped from the environment.
         privileges::wipe_env_vars(&ossc_config::secret_variables());
         if self.dry_run {
             let preview = agent::download::block_on(async {

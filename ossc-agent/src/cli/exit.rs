@@ -35,8 +35,9 @@ Exit status:
   N  with a PROGRAM: its own status; 128 + signal if a signal killed it; 127 if it cannot be started;
      run: 126 if it exists but cannot be executed";
 
-/// Installs a panic hook that exits the process when tokio cannot spawn a thread. Tokio reports that failure by a panic
-/// in one task, and a load would wait forever for that task.
+/// Installs a panic hook that exits the process when tokio cannot spawn a thread.
+///
+/// Tokio reports that failure only by a panic in one task. Without the hook, the load would wait forever for that task.
 #[expect(clippy::exit, reason = "a panic hook cannot return an error; the stored state survives any exit")]
 pub(super) fn exit_at_thread_limit() {
     let default_hook = std::panic::take_hook();
@@ -132,7 +133,7 @@ pub(super) fn report(error: &Error, log_on_stderr: bool) -> Exit {
     from_error(error)
 }
 
-/// The status for this kind of error.
+/// The status for this kind of error. [`HELP`] explains the numbers.
 pub(super) fn from_error(error: &Error) -> Exit {
     Exit(match error {
         Error::Load(error) => load_error_status(error),

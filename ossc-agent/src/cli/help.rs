@@ -1,8 +1,8 @@
 //! Selects and groups what `-h` and `--help` show.
 //!
 //! `-h` fits one screen. `--help` adds the options that operators use, under headings. Tuning options appear only in
-//! the reference, the manual pages and the completions. So do the commands that only systemd units and container images
-//! call. Those three documents use [`grouped`] without [`abridged`].
+//! the reference, the manual pages and the completions. The same goes for the commands that only systemd units and
+//! container images call. Those three documents use [`grouped`] without [`abridged`].
 
 use std::fmt::Write as _;
 
@@ -103,6 +103,7 @@ pub(super) fn grouped(command: Command) -> Command {
         ids.map(|id| (id, Some(group.heading)))
     });
 
+    // The offset of 100 leaves the lower positions to the command's own options.
     // `mut_arg` moves an option to the end, which puts the headings in order.
     for (position, (id, heading)) in main.chain(others).enumerate() {
         if has_argument(&command, id) {
@@ -151,7 +152,7 @@ fn abridged_options(command: Command) -> Command {
 
     // The first source of `download` is a positional argument, and `--from` names further sources.
     let is_download = has_argument(&command, "source");
-    // `run` shows `--on-disk`, and so also its opposite.
+    // The short help of `run` shows `--on-disk`, so it also shows the opposite option, `--in-memory`.
     let is_run = has_argument(&command, "on_disk");
 
     command.mut_args(|arg| match arg.get_id().as_str() {
@@ -166,6 +167,7 @@ fn abridged_options(command: Command) -> Command {
 
 fn abridged_option(arg: Arg) -> Arg {
     let id = arg.get_id().as_str();
+    // The first test is only a shortcut. The second one matches whole ids.
     let is_in = |ids: &str| ids.contains(id) && ids.split_whitespace().any(|listed| listed == id);
     if let Some((_, short)) = MAIN_OPTIONS.iter().find(|(main, _)| *main == id) {
         let long = arg.get_help().cloned().unwrap_or_default();

@@ -59,7 +59,8 @@ pub(super) fn start_brief(log: &Log, is_level_given: bool) -> Result<Option<Arc<
 
     let shown = [agent::RUN_TARGET, "ossc_status::progress"].map(|target| (target, Level::INFO));
     // Hide warnings that need no action. The load works without its eBPF programs, and `doctor` reports why they are
-    // missing. `chitchat` warns about the name of the first node, which may simply be the last name to resolve.
+    // missing. `chitchat`, the library that discovers peers, warns if it cannot resolve the name of the first node.
+    // That name may simply appear later than the others.
     let hidden = ["ossc_bpf", "ossc_agent::agent::observe", "chitchat"].map(|target| (target, Level::ERROR));
     // Hide the retries of a listing. If they all fail, the line that says how the program starts names the cause.
     let is_retry = |metadata: &Metadata<'_>| {
@@ -126,6 +127,8 @@ fn start_with(log: &Log, file: Option<Arc<LogFile>>) {
 }
 
 /// Standard error when it is connected to the journal.
+///
+/// The field is the level of the event that is being written.
 struct Journal(Level);
 
 impl<'w> MakeWriter<'w> for Journal {
@@ -207,7 +210,9 @@ where
     }
 }
 
-/// The modules whose `target` in the log is below `ossc_agent::agent`, each with the name that it has there.
+/// The modules that the JSON log shows below `ossc_agent::agent`, as earlier releases did.
+///
+/// Each pair is the start of a module's real path, and the text that replaces it.
 const PARTS_OF_AGENT: [(&str, &str); 6] = [
     ("load::", ""),
     ("load", "pipeline"),
@@ -217,8 +222,9 @@ const PARTS_OF_AGENT: [(&str, &str); 6] = [
     ("hub_cache", "hub_cache"),
 ];
 
-/// Rewrites the field `target` of a JSON line to begin with `ossc_agent::`. A text search is safe, because quotation
-/// marks in values are escaped, so that no value looks like this field.
+/// Rewrites the field `target` of a JSON line to begin with `ossc_agent::`.
+///
+/// Searching the text is safe. Quotation marks in values are escaped, so no value can look like this field.
 fn with_common_target(mut line: String) -> String {
     const CRATE: &str = r#""target":"ossc_"#;
     let crate_name_at = line.rfind(CRATE).map(|start| start + CRATE.len());
@@ -247,7 +253,7 @@ fn with_common_target(mut line: String) -> String {
 /// Formats the fields of a plain-text line.
 ///
 /// Omits `event` and `way`, which repeat the message, and `held`, which repeats `waiting`. Control characters are
-/// escaped, so that no name starts a line or controls a terminal.
+/// escaped, so that a file name cannot forge a log line or send commands to a terminal.
 struct TextFields(Hints);
 
 /// Where a plain-text line shows the hints of its message and of its fields.

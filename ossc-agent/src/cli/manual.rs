@@ -46,8 +46,8 @@ fn completions(command: &mut clap::Command, shell: Shell) -> io::Result<String> 
     Ok(match shell {
         // The script spells the hyphen in the program's name in two different ways, so unify them.
         Shell::Bash => script.replace("ossc__subcmd__agent", "ossc__agent"),
-        // The script takes the PROGRAM after `--` for the first word, and the subcommand for the second. Remove the
-        // PROGRAM.
+        // The script expects the PROGRAM after `--` as the first word, and the subcommand as the second. Remove the
+        // line for the PROGRAM, so that the subcommand is the first word.
         Shell::Zsh => {
             let lines =
                 script.lines().filter(|line| !line.starts_with("'::command -- Program to start when"));

@@ -29,7 +29,7 @@ pub(super) fn print_hint(hint: impl Display) {
 
 /// Prints the error that ends the program on standard error.
 pub(super) fn print_error(message: impl Display) {
-    // The journal priority, as in the lines of the log.
+    // The prefix `<3>` marks the line as an error for the journal (sd-daemon(3)).
     let priority = if is_journal() { "<3>" } else { "" };
     print_lines(priority, message);
 }

@@ -187,7 +187,8 @@ fn write(path: &Path, text: &[u8]) -> Result<(), Error> {
     written.map_err(|source| Error::Io { what: "write", path: path.to_owned(), source })
 }
 
-/// The one model that `text` refers to. A damaged file is still found by its id, so that it can be deleted.
+/// Finds the model that `text` refers to, by its URL or by a prefix of its id. Fails unless exactly one model matches.
+/// A damaged file is still found by its id, so that it can be deleted.
 fn select(store: &PlanStore, text: &str) -> Result<ModelId, Error> {
     let is_url = text.contains("://");
     let is_match = |id: &ModelId| {
@@ -277,6 +278,7 @@ fn load(store: &PlanStore, model: Option<&str>) -> Result<Vec<RecordedRuns>, Err
     Ok(known)
 }
 
+/// The `version` field of the JSON output.
 const JSON_VERSION: u32 = 1;
 /// The number of digits of an id that are shown. This many tell models apart in practice.
 const SHORT_ID: usize = 12;
@@ -361,7 +363,8 @@ fn model_json(orders: &RecordedRuns, with_order: bool) -> Value {
     })
 }
 
-/// The order for the version that was loaded last: the key, start and end of each range.
+/// Merges the runs of the most recently loaded version into one order. Returns the object's key, the start and the end
+/// of each range.
 fn merged<'a>(orders: &'a RecordedRuns, runs: &[Run]) -> Vec<(&'a str, u64, u64)> {
     let block_size = BlockSize::for_model(orders.size());
     let layouts: Option<Vec<_>> =

@@ -23,6 +23,9 @@ pub fn reference(mut command: clap::Command) -> String {
     text
 }
 
+/// Appends the section of `command` to `text`, followed by the sections of its subcommands.
+///
+/// `name` is the command's full name. Options that it shares with `root` are only listed by name.
 fn describe(root: &clap::Command, command: &clap::Command, name: &str, text: &mut String) {
     let mut shown = command.clone();
     if name != root.get_name() && super::help::loads(command) {

@@ -128,6 +128,7 @@ impl Run {
 }
 
 fn find_privileges(may_use_sudo: bool) -> Privileges {
+    // Creating a fanotify group tests whether this process has the privileges of an agent.
     match ossc_gate::new_group() {
         Ok(_) => Privileges::Own,
         Err(_) if may_use_sudo => Privileges::Sudo,
@@ -159,8 +160,10 @@ fn take_over_from_sidecar(environment: &Environment) {
     }
 }
 
-/// Handles an error in the settings by starting the program as it was typed. If a setting names a model, the error is
-/// reported instead, because the user has to correct that setting.
+/// Handles an error in the settings by starting the program as it was typed.
+///
+/// If the user has explicitly configured a source, the error is reported instead, because the user has to correct that
+/// setting.
 fn start_without_model(error: ossc_config::Error, flags: &Flags, environment: &Environment) -> Exit {
     let has_variable = [OSSC_FROM, "OSS_PATH"].iter().any(|name| environment.get(name).is_some());
     let names_source = !flags.from.is_empty() || flags.config.is_some() || has_variable;
@@ -218,7 +221,8 @@ fn run_elevated_agent(flags: &Flags, environment: &Environment, launcher: u32) -
             Ok(config) => config,
             Err(error) => return exit::report(&error.into(), false),
         };
-    // The agent can wipe all secrets, because the launcher starts the program and passes the secrets on to it.
+    // The agent can wipe all secrets from its environment, because the launcher starts the program and passes the
+    // secrets on to it.
     privileges::wipe_env_vars(&ossc_config::secret_variables());
 
     let log_file = match start_log(&config.log, flags) {

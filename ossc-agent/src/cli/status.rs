@@ -124,10 +124,12 @@ impl Status {
     /// Shows one load, once or until it ends.
     async fn show(&self, model_dir: &Path, client: &Client) -> Exit {
         let mut has_answered = false;
+        // Whether the load has stopped answering in the middle of a request, after earlier answers.
         let mut has_broken_off = false;
         let first = client.status().await.ok();
         let kind = first.as_ref().map(|snapshot| snapshot.agent.kind);
-        // Remember this, because a download that ends before it has unpacked an image layer leaves no state to examine.
+        // Remember whether image layers were being unpacked. A download that ends during that phase leaves no state in
+        // the directory, so `is_unfinished` could not detect the interruption.
         let was_unpacking = first.is_some_and(|snapshot| snapshot.unpacking);
 
         loop {
@@ -231,6 +233,7 @@ impl Status {
 
 /// Size of the terminal that shows the output; `None` if it is not known.
 fn window_size() -> Option<WindowSize> {
+    // A terminal whose size was never set reports zeros.
     let (Width(columns), Height(rows)) = terminal_size_of(io::stdout())?;
     if columns == 0 || rows == 0 {
         return None;
@@ -241,6 +244,7 @@ fn window_size() -> Option<WindowSize> {
 /// Checks whether a load is in this state, once or until it is.
 async fn check_ready(which: &AgentSelector, ready: ReadyCondition, wait: bool) -> Exit {
     use ossc_status::Error::{AgentDied, NoAgent, NoResponse};
+    // The kind of the load that answered last: an agent or a download. `None` until a load has answered.
     let mut seen_kind = None;
     let mut last_message: Option<Instant> = None;
     let mut model_dir = which.model_dir().await;
@@ -332,7 +336,7 @@ fn unready_reason(snapshot: &Snapshot, ready: ReadyCondition) -> Option<String> 
         ));
     }
 
-    // Only an agent's state can be trusted here. A download may still have to make its complete files visible.
+    // For a download, the state does not prove readiness, because it may still have to make its complete files visible.
     let is_agent = snapshot.agent.kind == LoaderKind::Agent;
     let is_ready = is_agent && (snapshot.state == LoadState::Complete || ready == ReadyCondition::Visible);
     // A model that is whole in memory is ready too. Its download keeps running for the disk copy or for its programs,
@@ -410,6 +414,7 @@ impl Cancel {
             let mut polls = 0;
             while client.status().await.is_ok_and(|snapshot| snapshot.agent.pid == pid) {
                 polls += 1;
+                // Explain the wait once, if the load has not exited after the first interval.
                 if polls == 2 {
                     print_message("waiting: the load is writing the fetched data to the disk");
                 }

@@ -16,8 +16,8 @@ pub(super) struct Supervise {
 
 impl Supervise {
     pub(super) fn run(mut self, command: &clap::Command) -> Exit {
-        // Execute a subcommand directly, as in `docker run IMAGE download ...`. It needs no restarts, and any user may
-        // run it.
+        // Execute a subcommand directly, as in `docker run IMAGE download ...`. A subcommand needs no supervisor to
+        // restart it, and any user may run it.
         if self.arguments.first().is_some_and(|first| command.find_subcommand(first).is_some()) {
             // `exec` returns only if it fails.
             let error = match std::env::current_exe() {

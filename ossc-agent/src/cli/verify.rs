@@ -63,8 +63,8 @@ impl Verify {
 
 /// Like [`resolve_config`], for a command that compares files with their source.
 ///
-/// Such a command accepts the command line of the load unchanged, and names the options that it ignores. It logs only
-/// errors, unless the flags say otherwise.
+/// Such a command accepts all options of a load, so that users can reuse the load's command line. It prints a message
+/// for each of the options that it ignores. It logs only errors, unless the flags say otherwise.
 pub(super) fn resolve_access(AccessFlags(flags): AccessFlags) -> Result<Config, Exit> {
     let others = [
         (flags.offline, "--offline"),

@@ -96,6 +96,7 @@ fn open_files(paths: &[PathBuf]) -> Result<Vec<WarmupFile>, (PathBuf, io::Error)
 fn warm(sources: Vec<WarmupFile>, may_reclaim: bool) -> io::Result<WarmupProgress> {
     let plan = default_plan(sources.iter().map(|source| (source.id, source.size)));
     let memory = MemoryUse { may_reclaim, max_bytes: None };
+    // There are no readers whose positions the warmer should follow, so the callback returns an empty list.
     let warmer = Warmer::start(sources, &plan, Box::new(Vec::new), memory, IoPriority::Normal)?;
 
     let mut lacks_memory_since = None;

@@ -32,8 +32,8 @@ pub(in crate::cli) struct Helper {
 impl Helper {
     /// Runs the subcommand.
     pub(in crate::cli) fn run(self) -> Exit {
-        // Lower the priority before reading the job. Only a dumpable process can lower the priority of its group, and
-        // the process must become non-dumpable before it reads the job.
+        // Lower the priority before reading the job. The job contains secrets, so the process must become non-dumpable
+        // before it reads the job. After that, it could no longer lower the priority of its group.
         if self.name == job::READ_AHEAD_NAME {
             ossc_sys::process::lower_priority();
         }

@@ -31,8 +31,10 @@ pub(super) fn report(error: &Error, log_on_stderr: bool) -> Exit {
     }
 }
 
-/// Dies from the same signal as the program, if one killed it. That matters because a shell aborts its script only if
-/// SIGINT has killed the process that it waits for.
+/// If a signal has killed the program, kills this process with the same signal. Otherwise returns the exit status.
+///
+/// An exit status would not be enough. After Ctrl-C, a shell aborts its script only if SIGINT has killed the process
+/// that it waits for.
 fn exit_like(outcome: Outcome) -> Exit {
     if let Outcome::CommandExited(status) = outcome
         && let Some(signal) = status.signal()

@@ -12,7 +12,8 @@ use ossc_trace::{Config, Outcome};
 
 /// Clients whose containers are started by a daemon.
 const CONTAINER_CLIENTS: [&str; 2] = ["docker", "nerdctl"];
-/// The slice that the hint proposes for a container. Both cgroup drivers of Docker accept this name.
+/// The systemd slice (a parent cgroup) that the hint proposes for a container. Both cgroup drivers of Docker accept
+/// this name.
 const SLICE: &str = "inference.slice";
 
 /// Warns if the trace will miss the real program, or will start it differently than the user normally does.
