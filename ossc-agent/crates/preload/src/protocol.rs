@@ -3,9 +3,10 @@
 //! The downloader is the process of `run` that fetches the model. It writes each file as a *hidden file* in the state
 //! directory, and *publishes* the file under its real name when the file is complete.
 //!
-//! Until then, the name is a *placeholder*: a symbolic link to `NAME/HIDDEN` and [`PLACEHOLDER_SUFFIX`], where `HIDDEN`
-//! is the relative path of the hidden file. The link leads through itself, so every access fails with ELOOP. In a hub's
-//! cache the link begins with [`DANGLING_PREFIX`] instead of `NAME`, so accesses fail with ENOENT.
+//! Until then, the name is a *placeholder*: a symbolic link whose target is `NAME/HIDDEN` followed by
+//! [`PLACEHOLDER_SUFFIX`]. `NAME` is the link's own name, and `HIDDEN` is the relative path of the hidden file. The
+//! link leads through itself, so every access fails with ELOOP. In a hub's cache the link begins with
+//! [`DANGLING_PREFIX`] instead of `NAME`, so accesses fail with ENOENT.
 //!
 //! A connection to [`SOCKET`] carries one request: offset and length as native 64-bit integers, the name of the hidden
 //! file, and [`REQUEST_END`]. The answer is [`READY`] or [`FAILED`]. The connection closes without an answer when the
@@ -38,8 +39,9 @@ pub const PLACEHOLDER_SUFFIX: &str = "/ossc-incomplete-file";
 pub const DANGLING_PREFIX: &str = "ossc-absent";
 /// Name of the socket in the state directory, of the type `SOCK_SEQPACKET`.
 pub const SOCKET: &str = "readers";
-/// The environment variable that is set for a program that maps or reads its weights through the C library, so that
-/// open(2) need not wait for them.
+/// The environment variable that lets open(2) return before the weights are complete.
+///
+/// It is set only for a program that maps or reads its weights through the C library, where the hooks can wait instead.
 pub const LAZY_OPEN_VARIABLE: &str = env_vars::internal::OSSC_LAZY_OPEN;
 /// The environment variable that holds the absolute path of the load's model directory.
 pub const MODEL_DIR_VARIABLE: &str = env_vars::internal::OSSC_RUN_DIR;
@@ -110,7 +112,8 @@ pub mod tree {
     pub const START: u8 = 3;
     /// The process opens the path.
     pub const OPEN: u8 = 4;
-    /// The largest answer that means a failure. Such an answer is the exit status of the load that failed to start.
+    /// The largest answer that means a failure. An answer up to this value is the exit status of the load that failed
+    /// to start.
     pub const MAX_STATUS: u8 = 127;
     /// Every file of the model is visible, or has a placeholder.
     pub const READY: u8 = 128;

@@ -12,7 +12,7 @@ use crate::sys::{self, AT_FDCWD, CPath};
 /// (`copy_reg` in copy.c).
 const COMPARING_PROGRAMS: [&[u8]; 3] = [b"cp", b"install", b"mv"];
 
-/// Waits until these bytes of an open file are in memory. Returns `None` if no load puts them there.
+/// Waits until a range (offset and length) of an open file is in memory. Returns `None` if no load puts them there.
 pub(crate) fn wait(fd: i32, range: [isize; 2]) -> Option<Bytes> {
     let stat = sys::fstat(fd)?;
     if stat.size < MIN_ANONYMOUS_BYTES {
@@ -22,8 +22,10 @@ pub(crate) fn wait(fd: i32, range: [isize; 2]) -> Option<Bytes> {
     ask(ColdFile { device: stat.device, inode: stat.inode, modified: stat.modified }, range)
 }
 
-/// Asks the load for the copy in memory. This is not inlined, so that calls for smaller files use no stack for its path
-/// buffers.
+/// Asks the load for the copy in memory.
+///
+/// This function has large path buffers on its stack. It is not inlined, so that calls for smaller files do not pay for
+/// them.
 #[inline(never)]
 fn ask(file: ColdFile, range: [isize; 2]) -> Option<Bytes> {
     let model_dir = connector::served_model_dir()?;

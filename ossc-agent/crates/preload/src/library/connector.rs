@@ -20,8 +20,10 @@ use crate::protocol::{
 };
 use crate::sys::{self, AT_FDCWD, CPath, Fd, O_CLOEXEC, errno, variable};
 
-/// Programs that bypass the library, and see the directory as it is. The last four start an engine as another user, and
-/// that user should own the files.
+/// Programs that bypass the library, and see the directory as it is.
+///
+/// The last four programs start an engine as another user. They must not start the load themselves, because that user
+/// should own the files.
 const EXCLUDED_PROGRAMS: [&[u8]; 14] = [
     b"ossc-agent",
     b"rm",
@@ -50,22 +52,27 @@ const FAILURE_PAUSE_MILLISECONDS: u64 = 1000;
 
 /// Whether this process has joined the load. The value is one of the constants below.
 static STATE: AtomicU8 = AtomicU8::new(WITHOUT_VARIABLES);
+/// The process is not in a tree: the Connector's variables are not set, or `run` has started it.
 const WITHOUT_VARIABLES: u8 = 0;
+/// The program is one of the [`EXCLUDED_PROGRAMS`].
 const EXCLUDED: u8 = 1;
+/// The process is in a tree, but has not joined the load yet.
 const NOT_JOINED: u8 = 2;
+/// The process has joined the load.
 const JOINED: u8 = 3;
+/// The process has joined the load, and may open weights before they are complete (see `lazy_file`).
 const JOINED_FOR_LAZY_OPEN: u8 = 4;
 
 /// The time on the monotonic clock at which this process may try again, after the load has failed to start.
 static NEXT_TRY: AtomicU64 = AtomicU64::new(0);
 
-/// Whether a request other than [`tree::LOOK`] has succeeded.
+/// Whether a request other than [`tree::LOOK`] has succeeded, which means that the coordinator has started the load.
 static HAS_STARTED: AtomicBool = AtomicBool::new(false);
 /// This process holds the lock that pins the version of the weights.
 static HAS_WEIGHTS: AtomicBool = AtomicBool::new(false);
 
-/// The random part of the tree's name, used if this process is the first of its tree. The first half also identifies
-/// the current program in requests.
+/// The random part of the tree's name, used if this process is the first of its tree. The first half is also sent with
+/// each request. Because execve(2) renews it, the coordinator can tell that the process runs another program.
 static SECRET: [AtomicU64; 2] = [const { AtomicU64::new(0) }; 2];
 
 /// Why a process could not join.
@@ -76,7 +83,7 @@ enum Failure {
     Interrupted,
 }
 
-/// A `posix_spawn_file_actions_t`, which is 80 bytes long.
+/// Storage for a `posix_spawn_file_actions_t`, which needs 80 of these 128 bytes.
 type FileActions = [usize; 16];
 
 // SAFETY: the signatures are those of the manual pages, and functions are marked safe by the same rule as in `sys`.
@@ -109,7 +116,7 @@ static CONSTRUCTOR: extern "C" fn() = on_library_load;
 /// Runs when the library is loaded. Only this function may change the environment: later, another thread could be
 /// reading the environment, and Python has already copied it.
 extern "C" fn on_library_load() {
-    // The Connector uses 2 for a node that fetches the model from another node.
+    // Both values enable the Connector. It uses 2 for a node that fetches the model from another node.
     let is_enabled =
         matches!(variable("ENABLE_CONNECTOR"), Some(b"1" | b"2")) && variable("OSS_PATH").is_some();
     let Some(model_dir) = model_dir() else { return };
@@ -157,8 +164,8 @@ fn enter_tree(model_dir: &[u8]) {
 
 /// Sets an environment variable that is unset.
 ///
-/// This calls the C library's setenv(3), even if the program defines its own. If bash's version were called before
-/// `main`, it would hide all other variables.
+/// This calls the C library's setenv(3), even if the program defines its own. Bash does define its own, and calling
+/// that one before `main` would hide all other variables.
 fn export(name: &str, value: &[u8]) {
     type SetEnv = extern "C" fn(&CPath, &CPath, i32) -> i32;
 
@@ -239,8 +246,10 @@ pub(crate) fn provide(access: u8, at: i32, path: &[u8]) -> bool {
     join_for_path(access, at, path).unwrap_or(true)
 }
 
-/// Starts the load if a process has only examined files so far, and now fails to find a file. The source's current
-/// version may contain that file. Returns whether to retry the call.
+/// Starts the load after a file was not found, if the process has so far only examined files.
+///
+/// Examining files does not update the directory, but the source's current version may contain the missing file.
+/// Returns whether to retry the call.
 pub(crate) fn provide_absent_file(at: i32, path: &[u8]) -> bool {
     let has_only_looked = joined_model_dir().is_some() && !HAS_STARTED.load(SeqCst);
     has_only_looked && join_for_path(tree::LIST, at, path).is_some()
@@ -260,6 +269,7 @@ fn join_for_path(access: u8, at: i32, path: &[u8]) -> Option<bool> {
     Some(join(access, name).is_ok())
 }
 
+/// Makes `path` absolute. A relative path starts at the folder with the descriptor `at`, as in openat(2).
 fn absolute(at: i32, path: &[u8]) -> Option<CPath> {
     if path.starts_with(b"/") {
         return CPath::join(&[path]);
@@ -320,7 +330,8 @@ struct Answer {
 
 /// Sends a request to the coordinator, and starts one if none is listening.
 ///
-/// Returns `None` if a process that joined earlier cannot reach the coordinator, as in a sandbox that it entered since.
+/// Returns `None` if the process has joined earlier and only reports an open file, but cannot reach the coordinator.
+/// That happens if the process has entered a sandbox in the meantime.
 fn ask_coordinator(access: u8, name: &[u8]) -> Result<Option<Answer>, Failure> {
     let (address, request) = address_and_request(access, name).ok_or(Failure::Status(1))?;
     let may_skip_coordinator = access == tree::OPEN && HAS_STARTED.load(SeqCst);
@@ -363,6 +374,7 @@ fn address_and_request(access: u8, name: &[u8]) -> Option<(CPath, CPath)> {
     let bytes = parts.flat_map(|part| part.iter().copied().chain([tree::SEPARATOR]));
     let hash = bytes.fold(FNV_OFFSET_BASIS, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(FNV_PRIME));
 
+    // A `struct sockaddr_un` is the address family followed by the name. A leading zero makes the name abstract.
     let address = CPath::format(format_args!("\0ossc-tree-{hash:016x}"))?;
     let address = CPath::join(&[&AF_UNIX.to_ne_bytes(), address.bytes()])?;
 

@@ -40,9 +40,9 @@ const ELOOP: i32 = 40;
 /// The bits of a mode that hold the file type (inode(7)).
 const S_IFMT: u16 = 0o170_000;
 const S_IFLNK: u16 = 0o120_000;
-/// O_WRONLY, O_RDWR and O_PATH.
+/// The flags that show that a file is not opened only for reading: `O_WRONLY`, `O_RDWR` and `O_PATH`.
 const NOT_FOR_READING: i32 = 0o10_000_003;
-/// MAXSYMLINKS (include/linux/namei.h).
+/// The number of symbolic links that the kernel follows in one path (`MAXSYMLINKS` in include/linux/namei.h).
 const MAX_LINKS: u32 = 40;
 /// The result of a failed function that returns a pointer.
 const FAILS_WITH_NULL: isize = 0;
@@ -52,7 +52,8 @@ const FAILS_WITH_MINUS_ONE: isize = -1;
 const HUGE_PAGE: isize = 2 << 20;
 /// Bytes that a lazy stream reads at once.
 const STREAM_BUFFER: usize = 128 << 10;
-/// The offset of the buffer in the cookie of a lazy stream. The descriptor comes first in the cookie.
+/// The offset of the buffer in the cookie of a lazy stream. The cookie is the stream's private memory (fopencookie(3)),
+/// and begins with the descriptor.
 const STREAM_BUFFER_OFFSET: usize = 64;
 /// Offset of `_fileno` in glibc's `FILE` (bits/types/struct_FILE.h).
 const FILENO_OFFSET: usize = 112;
@@ -221,11 +222,15 @@ fn fail(cause: i32, result: isize) -> isize {
     result
 }
 
-/// Whether the call with this result failed with this errno. An `int` leaves the upper half of its register undefined.
+/// Whether the call with this result failed with this errno.
+///
+/// Only the lower 32 bits are compared, because a function that returns an `int` leaves the upper half of the register
+/// undefined.
 fn has_failed(result: isize, cause: i32) -> bool {
     result as i32 == -1 && errno().get() == cause
 }
 
+/// The bytes of the C string at `pointer`. Empty for a null pointer.
 unsafe fn text<'a>(pointer: isize) -> &'a [u8] {
     if pointer == 0 { b"" } else { CStr::from_ptr(pointer as _).to_bytes() }
 }
@@ -254,11 +259,13 @@ impl Call {
     /// Whether a placeholder may have caused the last error. Preserves errno.
     unsafe fn has_met_placeholder(self, path: PathArg) -> bool {
         match errno().get() {
-            // A looping placeholder leads through its own name, so the kernel reports ENOTDIR instead of ELOOP if the
-            // file is published during the call.
+            // The target of a placeholder normally begins with the placeholder's own name, which causes ELOOP. If the
+            // complete file replaces the placeholder during the call, that name is a regular file, which causes
+            // ENOTDIR.
             ELOOP | ENOTDIR => true,
-            // Programs look for many files that do not exist, so rule out a placeholder with a single system call.
-            // EINVAL means that a real file has replaced a dangling placeholder since the program's call.
+            // In a hub's cache, a placeholder is a dangling link, which causes ENOENT. But programs also look for many
+            // files that really do not exist, so a single readlink(2) tells the two cases apart. EINVAL from that call
+            // means that a real file has replaced the placeholder since the program's call.
             ENOENT => {
                 let mut byte = 0;
                 let length =
@@ -283,8 +290,10 @@ impl Call {
 
     /// Retries a call that failed on a placeholder, once the file is complete.
     ///
-    /// `instead` is tried first, with the path of the hidden file. If it returns a result, there is no wait. If the
-    /// complete file is in memory, `in_memory` makes the call, whose path then names a descriptor of that file.
+    /// `instead` is tried first, with the path of the hidden file. If it returns a result, there is no wait.
+    ///
+    /// If the complete file is in memory, the call's path is replaced by /proc/self/fd/N of that file, and `in_memory`
+    /// makes the call.
     #[inline(never)]
     unsafe fn retry(
         mut self,
@@ -308,6 +317,7 @@ impl Call {
 
         let result = self.run();
         let cause = errno().get();
+        // If the placeholder is still there, the load has not delivered the file. Report that as an I/O error.
         let is_incomplete = match cause {
             ELOOP => true,
             ENOENT => hidden_file(at, self.path(path), MAX_LINKS).is_some(),
@@ -317,6 +327,7 @@ impl Call {
         result
     }
 
+    /// The hook of open(2). It waits for an incomplete file or opens it lazily, and redirects a file that is in memory.
     unsafe fn open(self, path: PathArg) -> isize {
         if !self.may_access(tree::OPEN, path) || !lazy_file::may_open(self.path(path)) {
             return fail(EIO, -1);
@@ -370,6 +381,7 @@ impl Call {
         }
     }
 
+    /// The hook of fopen(3). A GGUF file that is opened for reading may get a lazy stream.
     unsafe fn open_stream(self) -> isize {
         let [path, mode, ..] = self.words;
         let may_be_lazy = text(mode) == b"rb" && text(path).ends_with(b".gguf");
@@ -390,6 +402,7 @@ impl Call {
         stream
     }
 
+    /// The hook of realpath(3), which also resolves placeholders and the descriptors of files in memory.
     unsafe fn real_path(mut self, result_in: ResultIn) -> isize {
         let buffer = if result_in == ResultIn::BufferArg { self.words[1] } else { 0 };
         // Before glibc 2.36, dlsym(3) finds the oldest version of realpath(3), which cannot allocate its result (glibc
@@ -442,6 +455,7 @@ impl Call {
         self.on_hidden_file(path, links_to_follow, metadata).unwrap_or_else(|| self.run())
     }
 
+    /// Repeats the call on the hidden file. Returns `None` if there is no placeholder or no hidden file.
     #[inline(never)]
     unsafe fn on_hidden_file(
         mut self,
@@ -565,8 +579,10 @@ impl Call {
         if has_failed(result, EBADF) { self.run_readable(fd, FAILS_WITH_MINUS_ONE) } else { result }
     }
 
+    /// The hook of mmap(2). It waits for the whole file if the descriptor is lazy.
     unsafe fn map(self) -> isize {
         let [address, length, protection, flags, fd, offset] = self.words;
+        // The original function has not been resolved yet (see `hooks!`), so make the system call directly.
         if self.next == 0 {
             return syscall(SYS_MMAP, address, length, protection, flags, fd, offset);
         }
@@ -575,6 +591,7 @@ impl Call {
         if !has_failed(result, EACCES) {
             return result;
         }
+        // The kernel refuses to map a lazy descriptor with EACCES. Wait for the file, and try again.
         if lazy_file::complete(fd as i32) { self.with_aligned_address().run() } else { fail(EIO, -1) }
     }
 
@@ -588,7 +605,10 @@ impl Call {
 
         let saved_errno = errno().get();
         let [address, length, _, _, fd, offset] = self.words;
+        // Only mappings of at least eight huge pages count. The upper bound keeps the sum below from overflowing.
         let is_large = (8 * HUGE_PAGE..1 << 48).contains(&length);
+        // `F_GET_SEALS` identifies a sealed file in memory. It fails for a file on a disk, and returns 1
+        // (`F_SEAL_SEAL`) for an ordinary file on a tmpfs.
         if address == 0 && is_large && sys::fcntl(fd as i32, F_GET_SEALS) > 1 {
             // Find a free range by mapping and unmapping it.
             let room = length + HUGE_PAGE;

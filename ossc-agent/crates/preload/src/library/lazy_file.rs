@@ -14,15 +14,17 @@ use crate::sys::{
 };
 use crate::{cold_file, connector};
 
-/// Access mode 3, and O_DSYNC as a mark that distinguishes lazy descriptors from those of devices.
+/// The flags of a lazy descriptor: access mode 3 and `O_DSYNC`.
+///
+/// Programs also use access mode 3 for devices, so `O_DSYNC` is added as a mark that only lazy descriptors have.
 const LAZY_FLAGS: i32 = 0o10_003;
 const F_GETFD: i32 = 1;
 const F_GETFL: i32 = 3;
 
 /// Opens a hidden file lazily. Returns `None` if the program must wait for the whole file.
 pub(crate) fn open(at: i32, hidden: &CPath) -> Option<Fd> {
-    // Another library that comes before this library may make a system call directly, as tcmalloc does for mmap(2).
-    // That call would bypass the hooks, and fail on a lazy descriptor.
+    // A library that is loaded before this one may define the same functions and make the system calls directly, as
+    // tcmalloc does for mmap(2). That call would bypass the hooks, and fail on a lazy descriptor.
     let are_calls_hooked = [c"mmap", c"mmap64", c"read", c"pread64"].into_iter().all(is_own_function);
     let is_allowed = variable(LAZY_OPEN_VARIABLE).is_some() || connector::allows_lazy_open();
     if !is_allowed || !are_calls_hooked {
@@ -116,7 +118,8 @@ fn is_hidden(path: &CPath) -> bool {
     folder.ends_with(b"/.ossc/incoming/")
 }
 
-/// Whether a load has ended, and has renamed this hidden file to a partial download in the cache of a hub's client.
+/// Whether the file is now a partial download of a hub's client. A load that ends early renames its hidden files to
+/// such names.
 fn is_partial(path: &CPath) -> bool {
     let path = path.bytes().strip_suffix(b" (deleted)").unwrap_or(path.bytes());
     path.ends_with(b".incomplete") || path.ends_with(b".downloadInProgress")

@@ -14,7 +14,7 @@ use crate::sys::{self, CPath, Fd, LOCK_EX, LOCK_UN, O_RDONLY, SignalSet, Timespe
 /// An offset and a length that cover any file.
 pub(crate) const WHOLE: [isize; 2] = [0, isize::MAX];
 /// The signals that are blocked during a wait. These are all signals except the ones that end or stop a program:
-/// SIGHUP, SIGINT, SIGQUIT, SIGTERM and SIGTSTP.
+/// SIGHUP, SIGINT, SIGQUIT, SIGTERM and SIGTSTP. Signal N is bit N - 1, so the cleared bits are 0, 1, 2, 14 and 19.
 const DEFERRED_SIGNALS: u64 = !0x8_4007;
 const ALL_SIGNALS: SignalSet = [!0; 16];
 const NO_SIGNALS: SignalSet = [0; 16];
@@ -94,7 +94,8 @@ pub(crate) fn wait(at: i32, hidden: &CPath, range: [isize; 2]) -> Option<Bytes> 
     let (folder, name) = hidden.split();
     let [offset, length] = range;
 
-    // Reach the socket through a descriptor, because an address is limited to 108 bytes (unix(7)).
+    // The socket's real path may exceed the 108 bytes of an address (unix(7)). So use the short path
+    // /proc/self/fd/N/../SOCKET, where N is the folder of the hidden files.
     let folder = Fd::open(at, &CPath::join(&[folder])?, O_RDONLY)?;
     let address = CPath::join(&[
         &AF_UNIX.to_ne_bytes(),
@@ -104,11 +105,14 @@ pub(crate) fn wait(at: i32, hidden: &CPath, range: [isize; 2]) -> Option<Bytes> 
     ])?;
     let request = CPath::join(&[&offset.to_ne_bytes(), &length.to_ne_bytes(), name, &[REQUEST_END]])?;
 
-    // Block all signals outside of ppoll(2), so that none can arrive just before the wait.
+    // Block all signals, and let ppoll(2) unblock some of them atomically. Otherwise a signal that arrived just before
+    // the call would not interrupt the wait.
     let mut program_mask = NO_SIGNALS;
     sys::sigprocmask(SIG_BLOCK, &ALL_SIGNALS, Some(&mut program_mask));
     let wait_mask = with_deferred_signals(program_mask);
 
+    // Retry while the file is still hidden and some downloader is alive, because that downloader may be taking over. A
+    // request for no bytes never waits.
     let may_retry = || range != NO_BYTES && Fd::open(at, hidden, O_PATH).is_some() && has_downloader(&folder);
     let answer = loop {
         let answer = ask(&address, &request, &wait_mask);

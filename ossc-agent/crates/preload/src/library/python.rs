@@ -1,9 +1,10 @@
 //! Lets a Python program see KeyboardInterrupt when Ctrl-C ends its wait.
 //!
-//! CPython runs signal handlers between bytecodes. The error of the failed call would unwind the program before the
-//! next bytecode, and safetensors turns every errno into FileNotFoundError. So this module runs the handlers itself,
-//! and installs a trace function that replaces the call's error with the handler's exception. That trace function
-//! displaces any trace function of a debugger. The calls use the Python/C API of 3.8 and later.
+//! CPython runs signal handlers between bytecodes. But the interrupted call fails first, and its error would unwind the
+//! program before the next bytecode. That error is misleading, because safetensors turns every errno into
+//! FileNotFoundError. So this module runs the handlers itself, and installs a trace function that replaces the call's
+//! error with the handler's exception. That trace function displaces any trace function of a debugger. The calls use
+//! the Python/C API of 3.8 and later.
 
 use core::mem::transmute;
 use core::sync::atomic::{AtomicUsize, Ordering::Relaxed};
