@@ -162,7 +162,7 @@ pub fn run() -> Exit {
     ossc_sys::nss::disable_nss_modules();
     ossc_sys::process::reserve_fd_table();
     if let Err(source) = ossc_sys::signals::unblock() {
-        return exit::from_system_error("unblock signals", source, false);
+        return exit::from_system_error("unblock signals", source, exit::NO_LOG_ON_STDERR);
     }
 
     // Error messages quote `arguments`, so the signatures of URLs stay hidden there. Only the parser sees the full
@@ -184,7 +184,7 @@ pub fn run() -> Exit {
     let handles_secrets =
         matches!(cli.task, Some(CliCommand::Download(_) | CliCommand::Doctor(_) | CliCommand::Verify(_)));
     if handles_secrets && let Err(source) = privileges::set_nondumpable() {
-        return exit::from_system_error("exclude memory from core dumps", source, false);
+        return exit::from_system_error("exclude memory from core dumps", source, exit::NO_LOG_ON_STDERR);
     }
     if let Some(task) = cli.task {
         return task.run();
@@ -195,7 +195,7 @@ pub fn run() -> Exit {
     let listen_fds = agent::ListenFds::take();
     let environment = Environment::from_process();
     if let Err(source) = privileges::set_nondumpable() {
-        return exit::from_system_error("exclude memory from core dumps", source, false);
+        return exit::from_system_error("exclude memory from core dumps", source, exit::NO_LOG_ON_STDERR);
     }
 
     let report = |error: &agent::Error, log_on_stderr| {

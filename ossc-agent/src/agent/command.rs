@@ -303,11 +303,11 @@ fn interrupt_when_launcher_asks() {
 /// Environment variables that the program does not inherit.
 fn agent_only_variables(config: &Config) -> Vec<&'static str> {
     // The agent has emptied the secret variables that it used, so an empty value identifies them.
-    let is_used = |name: &&str| {
+    let was_wiped = |name: &&str| {
         !is_started_by_run(config) && std::env::var_os(name).is_some_and(|value| value.is_empty())
     };
     let secrets =
-        ossc_config::secret_variables().into_iter().filter_map(|name| name.to_str().ok()).filter(is_used);
+        ossc_config::secret_variables().into_iter().filter_map(|name| name.to_str().ok()).filter(was_wiped);
     systemd::ENV_VARS.into_iter().chain(secrets).chain(RUN_VARIABLES).collect()
 }
 

@@ -18,7 +18,7 @@ use ossc_order::Plan;
 const MAX_HEADER: u64 = 64 << 20;
 
 /// Bytes that are read first. They suffice to detect an unknown format, and contain most safetensors headers.
-const SHORT_HEADER: u64 = 64 << 10;
+const FIRST_READ_BYTES: u64 = 64 << 10;
 
 /// The message that is sent when the first `end` bytes of a file have arrived.
 #[derive(Debug, Clone, Copy)]
@@ -69,11 +69,11 @@ impl HeaderPrefetch {
         }
 
         // Plan the first bytes of the files again, this time with a notification for when they have arrived.
-        let has_rest = |file, range: &ByteRange| {
+        let may_have_longer_header = |file, range: &ByteRange| {
             model.file(file).is_some_and(|file| file.lacks_bytes() && range.end() < file.size())
         };
         for (file, range) in default {
-            if range.start() == 0 && has_rest(file, &range) {
+            if range.start() == 0 && may_have_longer_header(file, &range) {
                 prefetch.plan_and_notify(fetcher, file, range);
             }
         }
@@ -96,7 +96,7 @@ impl HeaderPrefetch {
         let rest_after = |end| ossc_order::rest_of_header(name, file.size(), &read_prefix(file, end)?);
 
         // A short read rules out most files before the whole prefix is read.
-        if rest_after(ready.end.min(SHORT_HEADER)).is_none() {
+        if rest_after(ready.end.min(FIRST_READ_BYTES)).is_none() {
             return;
         }
         let Some(rest) = rest_after(ready.end) else { return };

@@ -205,8 +205,8 @@ fn file_name(inode: Inode) -> String {
 /// Whether a service manager or a supervisor runs this agent. A service waits for a network that comes up late, whereas
 /// an agent that a user is waiting for exits with an error.
 pub(super) fn is_service(config: &Config) -> bool {
-    let is_awaited = config.agent.exit_when_complete || !config.command.is_empty();
-    !is_awaited && (std::env::var_os(NOTIFY_SOCKET).is_some() || ossc_keeper::is_supervised())
+    let is_user_waiting = config.agent.exit_when_complete || !config.command.is_empty();
+    !is_user_waiting && (std::env::var_os(NOTIFY_SOCKET).is_some() || ossc_keeper::is_supervised())
 }
 
 /// Waits until `start` is done, and meanwhile asks the manager for more time.

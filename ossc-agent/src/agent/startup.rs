@@ -200,7 +200,7 @@ impl Readers for Gated<'_> {
             matches!(condition, Condition::Complete { .. } | Condition::Unsynced)
         })?;
         if let Some(inherited) = self.inherited {
-            release_other_files(plan.destination.model_dir(), &plan.listing.objects, inherited);
+            unmark_compared_files(plan.destination.model_dir(), &plan.listing.objects, inherited);
         }
 
         let files = self.inherited.iter().flat_map(|inherited| &inherited.files);
@@ -218,7 +218,7 @@ impl Readers for Gated<'_> {
 ///
 /// The keeper has no descriptors of these files. Opening a marked file would wait for the gate, which is not running
 /// yet.
-fn release_other_files(model_dir: &Path, objects: &[Object], inherited: &Inherited) {
+fn unmark_compared_files(model_dir: &Path, objects: &[Object], inherited: &Inherited) {
     let held: HashSet<Inode> = inherited.files.iter().map(|(inode, _)| *inode).collect();
     for object in objects {
         let path = model_dir.join(&object.name);

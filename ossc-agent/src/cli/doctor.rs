@@ -58,7 +58,9 @@ impl Doctor {
         let json = if self.json { "--json " } else { "" };
         match run_as(unit, &format!("{json}--measure={}", self.measure)) {
             Ok((text, passed)) => print(&text, passed),
-            Err(source) => exit::from_system_error("run the checks as this unit", source, false),
+            Err(source) => {
+                exit::from_system_error("run the checks as this unit", source, exit::NO_LOG_ON_STDERR)
+            }
         }
     }
 }

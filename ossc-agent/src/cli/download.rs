@@ -153,7 +153,7 @@ impl Download {
                 let plan = ossc_load::plan(&config, Purpose::DryRun(target), Observers::default()).await?;
                 Ok(plan.preview().await)
             });
-            return preview.map_or_else(|error| exit::report(&error, true), print_preview);
+            return preview.map_or_else(|error| exit::report(&error, exit::LOG_ON_STDERR), print_preview);
         }
 
         let show: Option<fn(&LoadProgress)> = if self.json {
@@ -184,7 +184,7 @@ impl Download {
                 report(outcome, &downloaded, started);
                 Exit::from(outcome)
             }
-            Err(error) => exit::report(&error, true),
+            Err(error) => exit::report(&error, exit::LOG_ON_STDERR),
         }
     }
 }
@@ -238,7 +238,7 @@ fn print_preview(Preview { fetched, removed, refusal }: Preview) -> Exit {
     print_result(format_args!("dry run: {} to fetch{removed}", fetched.len()));
 
     match refusal {
-        Some(refusal) => exit::report(&refusal.into(), true),
+        Some(refusal) => exit::report(&refusal.into(), exit::LOG_ON_STDERR),
         None => Exit::SUCCESS,
     }
 }

@@ -120,6 +120,11 @@ impl Termination for Exit {
     }
 }
 
+/// The argument of [`report`] for a log that goes to standard error.
+pub(super) const LOG_ON_STDERR: bool = true;
+/// The argument of [`report`] for a log that goes elsewhere, or that may not have started yet.
+pub(super) const NO_LOG_ON_STDERR: bool = false;
+
 /// Reports an error with its causes, and returns the exit status for this kind of error.
 ///
 /// The error is written to the log. It is also printed on standard error, unless the log already goes there

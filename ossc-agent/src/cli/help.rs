@@ -168,13 +168,13 @@ fn abridged_options(command: Command) -> Command {
 fn abridged_option(arg: Arg) -> Arg {
     let id = arg.get_id().as_str();
     // The first test is only a shortcut. The second one matches whole ids.
-    let is_in = |ids: &str| ids.contains(id) && ids.split_whitespace().any(|listed| listed == id);
+    let is_listed_in = |ids: &str| ids.contains(id) && ids.split_whitespace().any(|listed| listed == id);
     if let Some((_, short)) = MAIN_OPTIONS.iter().find(|(main, _)| *main == id) {
         let long = arg.get_help().cloned().unwrap_or_default();
         arg.long_help(long).help(*short)
-    } else if GROUPS.iter().any(|group| is_in(group.shown)) {
+    } else if GROUPS.iter().any(|group| is_listed_in(group.shown)) {
         arg.hide_short_help(true)
-    } else if GROUPS.iter().any(|group| is_in(group.hidden)) {
+    } else if GROUPS.iter().any(|group| is_listed_in(group.hidden)) {
         arg.hide(true)
     } else {
         arg

@@ -48,7 +48,7 @@ impl Hide {
         let flags = Flags { state_dir: self.state_dir, config: self.config, ..Flags::default() };
         let state_dir = match ossc_config::state_dir(&flags, &Environment::from_process()) {
             Ok(state_dir) => state_dir,
-            Err(error) => return exit::report(&agent::Error::from(error), false),
+            Err(error) => return exit::report(&agent::Error::from(error), exit::NO_LOG_ON_STDERR),
         };
         let report_unreadable = |path: &Path, error| {
             print_error(format_args!("cannot read {}: {error}", path.display()));
@@ -98,7 +98,7 @@ fn hide(model_dir: &Path) -> Exit {
                 "{path}: no model found; it was removed, or its file system is not mounted yet"
             ));
         }
-        Err(error) => return exit::report(&error, false),
+        Err(error) => return exit::report(&error, exit::NO_LOG_ON_STDERR),
     }
     Exit::SUCCESS
 }

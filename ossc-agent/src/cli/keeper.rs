@@ -54,7 +54,7 @@ impl Keeper {
     pub(super) fn run(self) -> Exit {
         let log = Log { level: self.log_level, format: self.log_format, path: self.log_path };
         if let Err(error) = logging::start_auto_reopen(&log) {
-            return exit::report(&error, false);
+            return exit::report(&error, exit::NO_LOG_ON_STDERR);
         }
 
         let result = if self.accepted || self.model_dir.is_some() {
@@ -70,7 +70,7 @@ impl Keeper {
         };
         match result {
             Ok(()) => Exit::SUCCESS,
-            Err(source) => exit::from_system_error("keep readers held", source, true),
+            Err(source) => exit::from_system_error("keep readers held", source, exit::LOG_ON_STDERR),
         }
     }
 }

@@ -62,13 +62,13 @@ impl Manifest {
         match self {
             Self::NewKey { dir } => match manifest::make_keys(&dir) {
                 Ok(()) => Exit::SUCCESS,
-                Err(error) => exit::report(&agent::Error::from(error), false),
+                Err(error) => exit::report(&agent::Error::from(error), exit::NO_LOG_ON_STDERR),
             },
             Self::Create(create) => create.run(),
             Self::Verify { manifest, public_key, model_dir, json } => {
                 match agent::manifest::check(&manifest, &public_key, &model_dir) {
                     Ok(report) => verify::print_report(&report, json),
-                    Err(error) => exit::report(&error, false),
+                    Err(error) => exit::report(&error, exit::NO_LOG_ON_STDERR),
                 }
             }
         }
@@ -92,7 +92,7 @@ impl Create {
                 ));
                 Exit::SUCCESS
             }
-            Err(error) => exit::report(&error, true),
+            Err(error) => exit::report(&error, exit::LOG_ON_STDERR),
         }
     }
 }

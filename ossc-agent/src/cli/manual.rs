@@ -24,7 +24,7 @@ impl Manual {
     pub(super) fn run(&self, command: clap::Command) -> Exit {
         match write(&self.directory, command) {
             Ok(()) => Exit::SUCCESS,
-            Err(source) => exit::from_system_error("write the manual", source, false),
+            Err(source) => exit::from_system_error("write the manual", source, exit::NO_LOG_ON_STDERR),
         }
     }
 }

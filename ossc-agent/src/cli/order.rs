@@ -22,7 +22,7 @@ use ossc_order::{AccessStep, ModelId, PlanFileError, PlanStore, RecordedRuns, Ru
 /// Maximum size of an imported file, in bytes. `PlanStore` does not load larger files.
 const MAX_IMPORT: u64 = 64 << 20;
 /// The path that stands for standard input or standard output.
-const STANDARD: &str = "-";
+const STANDARD_STREAM: &str = "-";
 
 /// Arguments of `ossc-agent order`.
 #[derive(Debug, Args)]
@@ -59,7 +59,7 @@ enum OrderCommand {
         /// ID of the model, a prefix of its ID, or oss://BUCKET/PREFIX/
         model: String,
         /// Output file; - is standard output
-        #[arg(default_value = STANDARD)]
+        #[arg(default_value = STANDARD_STREAM)]
         file: PathBuf,
     },
     /// Import a file that `export` wrote; it replaces the orders of the same commands for the same model
@@ -130,7 +130,7 @@ impl Order {
                 let known = load(&store, model.as_deref())?;
                 let with_order = model.is_some();
                 let text = text(&known, with_order, json);
-                write(Path::new(STANDARD), text.as_bytes())
+                write(Path::new(STANDARD_STREAM), text.as_bytes())
             }
             OrderCommand::Export { model, file } => {
                 let id = select(&store, &model)?;
@@ -171,7 +171,7 @@ fn forget(store: &PlanStore, model: String, command: Option<String>) -> Result<(
 
 fn read(path: &Path) -> Result<Vec<u8>, Error> {
     let failed = |source| Error::Io { what: "read", path: path.to_owned(), source };
-    let source: Box<dyn Read> = if path == Path::new(STANDARD) {
+    let source: Box<dyn Read> = if path == Path::new(STANDARD_STREAM) {
         Box::new(stdin())
     } else {
         Box::new(File::open(path).map_err(failed)?)
@@ -183,7 +183,8 @@ fn read(path: &Path) -> Result<Vec<u8>, Error> {
 }
 
 fn write(path: &Path, text: &[u8]) -> Result<(), Error> {
-    let written = if path == Path::new(STANDARD) { print_all(text) } else { std::fs::write(path, text) };
+    let written =
+        if path == Path::new(STANDARD_STREAM) { print_all(text) } else { std::fs::write(path, text) };
     written.map_err(|source| Error::Io { what: "write", path: path.to_owned(), source })
 }
 
@@ -232,7 +233,7 @@ fn perform_on_starts(task: OrderCommand) -> Result<(), Error> {
                 let object = serde_json::json!({"id": id.as_str(), "command": command(id)});
                 let line =
                     if json { format!("{object}\n") } else { format!("{id}  {}\n", printable(&command(id))) };
-                write(STANDARD.as_ref(), line.as_bytes())?;
+                write(STANDARD_STREAM.as_ref(), line.as_bytes())?;
             }
             Ok(())
         }
@@ -281,7 +282,7 @@ fn load(store: &PlanStore, model: Option<&str>) -> Result<Vec<RecordedRuns>, Err
 /// The `version` field of the JSON output.
 const JSON_VERSION: u32 = 1;
 /// The number of digits of an id that are shown. This many tell models apart in practice.
-const SHORT_ID: usize = 12;
+const SHORT_ID_DIGITS: usize = 12;
 
 /// Describes the learned orders of these models.
 ///
@@ -306,7 +307,7 @@ fn text(known: &[RecordedRuns], with_order: bool, as_json: bool) -> String {
 
 fn model_table(out: &mut String, orders: &RecordedRuns, with_order: bool) -> std::fmt::Result {
     let id = orders.id();
-    let short = id.as_str().get(..SHORT_ID).unwrap_or(id.as_str());
+    let short = id.as_str().get(..SHORT_ID_DIGITS).unwrap_or(id.as_str());
     let size = orders.size();
     writeln!(
         out,

@@ -46,7 +46,7 @@ impl Peers {
         };
         match made {
             Ok(()) => Exit::SUCCESS,
-            Err(error) => exit::report(&agent::Error::from(error), false),
+            Err(error) => exit::report(&agent::Error::from(error), exit::NO_LOG_ON_STDERR),
         }
     }
 }

@@ -85,7 +85,7 @@ impl Run {
         }
 
         if let Err(source) = privileges::set_nondumpable() {
-            return exit::from_system_error("keep memory out of core files", source, false);
+            return exit::from_system_error("keep memory out of core files", source, exit::NO_LOG_ON_STDERR);
         }
 
         let program = match caller {
@@ -102,11 +102,11 @@ impl Run {
         let model = match Model::read(&flags, &environment) {
             Ok(model) => model,
             Err(error) if caller == Caller::User => return start_without_model(error, &flags, &environment),
-            Err(error) => return exit::report(&error.into(), false),
+            Err(error) => return exit::report(&error.into(), exit::NO_LOG_ON_STDERR),
         };
         let (log, log_file) = match start_log(&model.config.log, &flags) {
             Ok(started) => started,
-            Err(error) => return exit::report(&error, false),
+            Err(error) => return exit::report(&error, exit::NO_LOG_ON_STDERR),
         };
         let log_on_stderr = log_file.is_none();
 
@@ -168,11 +168,11 @@ fn start_without_model(error: ossc_config::Error, flags: &Flags, environment: &E
     let has_variable = [OSSC_FROM, "OSS_PATH"].iter().any(|name| environment.get(name).is_some());
     let names_source = !flags.from.is_empty() || flags.config.is_some() || has_variable;
     if names_source && !error.is_no_model() {
-        return exit::report(&error.into(), false);
+        return exit::report(&error.into(), exit::NO_LOG_ON_STDERR);
     }
 
     print_message(format_args!("starting the program without ossc: {}", error_chain(&error)));
-    report(&launch::execute(&flags.command, Vec::new()), false)
+    report(&launch::execute(&flags.command, Vec::new()), exit::NO_LOG_ON_STDERR)
 }
 
 /// Starts the log. Returns the settings that are in effect, and the log file.
@@ -201,13 +201,15 @@ fn run_sidecar(flags: &Flags, environment: &Environment) -> Exit {
         return exit::with_message(message, Exit::USAGE);
     };
 
-    let model = Model::read(flags, environment).map_err(|error| exit::report(&error.into(), false)).ok();
+    let model = Model::read(flags, environment)
+        .map_err(|error| exit::report(&error.into(), exit::NO_LOG_ON_STDERR))
+        .ok();
     let is_level_given = flags.log_level.is_some();
     let _log_file = logging::start_brief(&ossc_config::log(flags), is_level_given);
 
     match sidecar::run(Path::new(lock_path), model, is_level_given) {
         Ok(()) => Exit::SUCCESS,
-        Err(error) => exit::report(&error, false),
+        Err(error) => exit::report(&error, exit::NO_LOG_ON_STDERR),
     }
 }
 
@@ -219,7 +221,7 @@ fn run_elevated_agent(flags: &Flags, environment: &Environment, launcher: u32) -
     let config =
         match ModelSettings::read(flags, environment).and_then(|settings| settings.for_elevated_agent()) {
             Ok(config) => config,
-            Err(error) => return exit::report(&error.into(), false),
+            Err(error) => return exit::report(&error.into(), exit::NO_LOG_ON_STDERR),
         };
     // The agent can wipe all secrets from its environment, because the launcher starts the program and passes the
     // secrets on to it.
@@ -227,7 +229,7 @@ fn run_elevated_agent(flags: &Flags, environment: &Environment, launcher: u32) -
 
     let log_file = match start_log(&config.log, flags) {
         Ok((_, log_file)) => log_file,
-        Err(error) => return exit::report(&error, false),
+        Err(error) => return exit::report(&error, exit::NO_LOG_ON_STDERR),
     };
     let log_on_stderr = log_file.is_none();
 
@@ -255,8 +257,10 @@ pub(super) fn elevate() -> Exit {
 
     match served {
         Ok(()) => Exit::SUCCESS,
-        Err(source) => {
-            exit::from_system_error("take over the task of the process that started sudo", source, false)
-        }
+        Err(source) => exit::from_system_error(
+            "take over the task of the process that started sudo",
+            source,
+            exit::NO_LOG_ON_STDERR,
+        ),
     }
 }

@@ -125,7 +125,7 @@ impl Status {
     async fn show(&self, model_dir: &Path, client: &Client) -> Exit {
         let mut has_answered = false;
         // Whether the load has stopped answering in the middle of a request, after earlier answers.
-        let mut has_broken_off = false;
+        let mut has_stopped_answering = false;
         let first = client.status().await.ok();
         let kind = first.as_ref().map(|snapshot| snapshot.agent.kind);
         // Remember whether image layers were being unpacked. A download that ends during that phase leaves no state in
@@ -135,7 +135,7 @@ impl Status {
         loop {
             match self.describe(client).await {
                 Ok(text) => {
-                    let is_first = !has_answered && !has_broken_off;
+                    let is_first = !has_answered && !has_stopped_answering;
                     if let Some(exit) = self.print(&text, is_first) {
                         return exit;
                     }
@@ -144,9 +144,9 @@ impl Status {
                 // The load ended before it answered; the next query shows how.
                 Err(ossc_status::Error::NoResponse { .. }) if has_answered => {
                     has_answered = false;
-                    has_broken_off = true;
+                    has_stopped_answering = true;
                 }
-                Err(_) if (has_answered || has_broken_off) && kind == Some(LoaderKind::Download) => {
+                Err(_) if (has_answered || has_stopped_answering) && kind == Some(LoaderKind::Download) => {
                     let is_incomplete =
                         is_unfinished(model_dir) || (was_unpacking && !agent::is_loaded(model_dir));
                     return if is_incomplete {
@@ -156,7 +156,7 @@ impl Status {
                     };
                 }
                 // An agent removes its socket only if it exits cleanly, so a missing socket means a clean exit.
-                Err(ossc_status::Error::NoAgent { .. }) if has_answered || has_broken_off => {
+                Err(ossc_status::Error::NoAgent { .. }) if has_answered || has_stopped_answering => {
                     return exit::with_message("the agent has exited", Exit::SUCCESS);
                 }
                 Err(error) => return report_unanswered(&error),

@@ -36,7 +36,7 @@ impl Supervise {
 
         match ossc_keeper::supervise(&self.arguments) {
             Ok(status) => Exit::from_program(status),
-            Err(source) => exit::from_system_error("supervise the agent", source, false),
+            Err(source) => exit::from_system_error("supervise the agent", source, exit::NO_LOG_ON_STDERR),
         }
     }
 }

@@ -96,7 +96,7 @@ impl Trace {
                 Err(source) => {
                     let name = self.command.into_iter().next().unwrap_or_default();
                     let program = name.to_string_lossy().into_owned();
-                    exit::report(&crate::agent::Error::Command { program, source }, true)
+                    exit::report(&crate::agent::Error::Command { program, source }, exit::LOG_ON_STDERR)
                 }
             };
         }

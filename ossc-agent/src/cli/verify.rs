@@ -56,7 +56,7 @@ impl Verify {
         let verify = |spec| agent::verify(&LoadSpec { volume, ..spec }, self.deep, on_read);
         match url_cache::download::newest(&config).and_then(verify) {
             Ok(report) => print_report(&report, self.json),
-            Err(error) => exit::report(&error, true),
+            Err(error) => exit::report(&error, exit::LOG_ON_STDERR),
         }
     }
 }
@@ -87,9 +87,9 @@ pub(super) fn resolve_access(AccessFlags(flags): AccessFlags) -> Result<Config, 
 /// After a failure, returns the exit status.
 pub(super) fn resolve_config(flags: &Flags) -> Result<Config, Exit> {
     let config = ossc_config::resolve(flags, &Environment::from_process())
-        .map_err(|error| exit::report(&agent::Error::from(error), false))?;
+        .map_err(|error| exit::report(&agent::Error::from(error), exit::NO_LOG_ON_STDERR))?;
     let log = ossc_config::Log { path: None, ..config.log.clone() };
-    logging::start(&log).map_err(|error| exit::report(&error, false))?;
+    logging::start(&log).map_err(|error| exit::report(&error, exit::NO_LOG_ON_STDERR))?;
 
     for warning in &config.warnings {
         tracing::warn!(event = "needless_setting_found", "{warning}");

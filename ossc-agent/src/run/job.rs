@@ -156,7 +156,8 @@ impl Helpers {
         let mut line = serde_json::to_vec(&Job { helpers: self.clone(), task })?;
         line.push(b'\n');
 
-        unix_socket::send(socket.as_fd(), &[0], input.as_slice(), true)?;
+        let may_block = true;
+        unix_socket::send(socket.as_fd(), &[0], input.as_slice(), may_block)?;
         socket.write_all(&line)
     }
 }

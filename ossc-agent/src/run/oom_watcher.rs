@@ -48,16 +48,16 @@ pub(crate) fn watch(model_dir: &Path, program: u32, files: usize, earlier_kills:
     let counter = OomCounter::find();
     let mut recorded_kills = None;
     let mut events = [0; 4096];
-    let mut awaited_bytes = files.saturating_mul(EVENT_BYTES_PER_FILE);
+    let mut outstanding_event_bytes = files.saturating_mul(EVENT_BYTES_PER_FILE);
 
     loop {
         // The read fails if no event is pending.
         let event_bytes = nix::unistd::read(io::stdin(), &mut events).unwrap_or(0);
-        awaited_bytes = awaited_bytes.saturating_sub(event_bytes);
+        outstanding_event_bytes = outstanding_event_bytes.saturating_sub(event_bytes);
 
         // The kernel counts a kill before the victim exits. Reading the counters after this check therefore cannot miss
         // the kill that ended the program.
-        let is_over = awaited_bytes == 0 || !procfs::is_alive(program);
+        let is_over = outstanding_event_bytes == 0 || !procfs::is_alive(program);
         let machine_kills = OomCounter::for_machine().kills();
         if counter.kills() > earlier_kills {
             setback::record_kill(model_dir);

@@ -32,9 +32,15 @@ const TICK: Duration = Duration::from_millis(20);
 const MIN_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum pause between two polls of the ports. It bounds the error of the reported time.
 const MAX_PORT_PAUSE: Duration = Duration::from_millis(300);
+/// How many times longer a pause is than the sample before it. Sampling thus takes about 1 % of the time.
+const SAMPLE_PAUSE_RATIO: u32 = 100;
+/// How many times longer a pause is than the poll of the ports before it.
+const PORT_PAUSE_RATIO: u32 = 200;
+/// How many times longer a pause is than the poll of the wait marks before it.
+const MARK_PAUSE_RATIO: u32 = 400;
 /// How long the timer waits for readiness, not counting waits for the model. A program that takes longer is not a
 /// server.
-const MAX_START: Duration = Duration::from_secs(3600);
+const MAX_STARTUP_TIME: Duration = Duration::from_secs(3600);
 
 /// Runs the timer for the process `program`, whose model is in `folder`. `run` started at `began_ns`.
 pub(crate) fn report(folder: &Path, program: u32, began_ns: u64) {
@@ -94,11 +100,11 @@ impl Timer {
             began_ns,
             tree: ProcessTree::new(program),
             sample: Sample::default(),
-            sample_pace: Pace::new(100, MIN_PAUSE..=Duration::MAX),
+            sample_pace: Pace::new(SAMPLE_PAUSE_RATIO, MIN_PAUSE..=Duration::MAX),
             ports: Ports::default(),
-            port_pace: Pace::new(200, MIN_PAUSE..=MAX_PORT_PAUSE),
+            port_pace: Pace::new(PORT_PAUSE_RATIO, MIN_PAUSE..=MAX_PORT_PAUSE),
             is_marked: false,
-            mark_pace: Pace::new(400, Duration::ZERO..=Duration::MAX),
+            mark_pace: Pace::new(MARK_PAUSE_RATIO, Duration::ZERO..=Duration::MAX),
             activity: Activity { now, ..Activity::default() },
             readiness: Readiness::new(began_ns),
             command: command_line.map(|line| ReadyCommand::new(&line, OSSC_READY_COMMAND)),
@@ -114,7 +120,7 @@ impl Timer {
         loop {
             std::thread::sleep(TICK);
             let working_time = self.activity.now.saturating_sub(self.waited);
-            if !procfs::is_alive(self.program) || working_time >= MAX_START {
+            if !procfs::is_alive(self.program) || working_time >= MAX_STARTUP_TIME {
                 return;
             }
 

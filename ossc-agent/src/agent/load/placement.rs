@@ -12,7 +12,7 @@ use ossc_modeldir::File;
 ///
 /// Until that move, the cache had a symbolic link to this name. A reader may have resolved the link without having
 /// opened the file yet. The old name stays for a moment, so that this reader's open(2) succeeds.
-const SECOND_NAME_TIME: Duration = Duration::from_secs(2);
+const OLD_NAME_LIFETIME: Duration = Duration::from_secs(2);
 
 impl AgentLoop<'_> {
     /// Moves files to their destination.
@@ -26,7 +26,7 @@ impl AgentLoop<'_> {
     /// Schedules [`Self::unstage`], if this load moves its files into a hub's cache.
     pub(super) fn schedule_unstage(&mut self) {
         self.unstage_at =
-            self.load.placement.destination.moves_files().then(|| Instant::now() + SECOND_NAME_TIME);
+            self.load.placement.destination.moves_files().then(|| Instant::now() + OLD_NAME_LIFETIME);
     }
 
     /// Unlinks from the model directory the files that are at their destination.

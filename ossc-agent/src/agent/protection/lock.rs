@@ -25,9 +25,9 @@ use ossc_sys::privileges::{self, Capability};
 
 /// The time limit of the search for model directories. Other agents may have left locks behind, and such a lock is
 /// removed if its directory no longer exists.
-const SEARCH_LIMIT: Duration = Duration::from_secs(60);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(60);
 /// Capabilities of the search thread, which reads all directories, and the mounts and descriptors of all processes.
-const SEARCH: &[Capability] = &[Capability::CAP_DAC_OVERRIDE, Capability::CAP_SYS_PTRACE];
+const SEARCH_CAPABILITIES: &[Capability] = &[Capability::CAP_DAC_OVERRIDE, Capability::CAP_SYS_PTRACE];
 
 /// Locks the incomplete files of a load.
 #[derive(Debug)]
@@ -289,8 +289,8 @@ fn remove_others(model_dir: &Path, own: Option<&KernelLock>) {
         return;
     }
 
-    let search = privileges::spawn("ossc-locks", SEARCH, move || {
-        if let Err(error) = leftovers.remove_orphans(STATE_DIR, SEARCH_LIMIT) {
+    let search = privileges::spawn("ossc-locks", SEARCH_CAPABILITIES, move || {
+        if let Err(error) = leftovers.remove_orphans(STATE_DIR, SEARCH_TIMEOUT) {
             log_leftover(&error);
         }
         log_removed(&mut leftovers);

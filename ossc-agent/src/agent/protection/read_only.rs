@@ -26,7 +26,7 @@ const VLLM_MODULE: &str = "vllm.entrypoints.openai.api_server";
 /// The process title of vLLM's server process.
 const VLLM_TITLE: &str = "VLLM::APIServer";
 /// The extension of the files that vLLM's server process reads without mapping them.
-const VLLM_FILES: &str = "safetensors";
+const VLLM_FILE_EXTENSION: &str = "safetensors";
 
 /// The programs that are known to read certain files without mapping them.
 #[derive(Debug)]
@@ -51,8 +51,8 @@ impl ReadOnlyPrograms {
     /// the file.
     pub(super) fn name_of_reader(&self, pid: u32, file: &Path) -> Option<String> {
         let words = command_line(pid);
-        let only_reads =
-            file.extension().is_some_and(|extension| extension == VLLM_FILES) && is_vllm_server(&words);
+        let only_reads = file.extension().is_some_and(|extension| extension == VLLM_FILE_EXTENSION)
+            && is_vllm_server(&words);
         if !only_reads {
             return None;
         }

@@ -38,7 +38,7 @@ impl Helper {
             ossc_sys::process::lower_priority();
         }
         if let Err(source) = privileges::set_nondumpable() {
-            return exit::from_system_error("keep memory out of core files", source, false);
+            return exit::from_system_error("keep memory out of core files", source, exit::NO_LOG_ON_STDERR);
         }
 
         let Job { helpers, task } = match Job::receive() {

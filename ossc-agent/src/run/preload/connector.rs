@@ -167,12 +167,14 @@ pub(super) fn without_library() -> io::Result<Command> {
 ///
 /// Normally the program inherits this descriptor from `run`, but here the program is already running.
 pub(in crate::run) fn pass_to_program(descriptor: impl AsFd) -> io::Result<()> {
-    unix_socket::send(io::stdout().as_fd(), &[attached::NOT_YET], &[descriptor.as_fd()], true)
+    let may_block = true;
+    unix_socket::send(io::stdout().as_fd(), &[attached::NOT_YET], &[descriptor.as_fd()], may_block)
 }
 
 /// Lets the program continue, as if it had these variables.
 pub(crate) fn release_program(variables: &Variables) -> io::Result<()> {
     let is_lazy = variables.iter().any(|(name, _)| *name == LAZY_OPEN_VARIABLE);
     let answer = if is_lazy { attached::READY_FOR_LAZY_OPEN } else { attached::READY };
-    unix_socket::send(io::stdout().as_fd(), &[answer], &[], true)
+    let may_block = true;
+    unix_socket::send(io::stdout().as_fd(), &[answer], &[], may_block)
 }

@@ -187,8 +187,9 @@ impl Coordinator {
             Answer::Failed(status) => (status, None, Next::Exit),
         };
         let descriptors: Vec<_> = lock.iter().map(AsFd::as_fd).collect();
+        let may_block = false;
         // The process may have exited meanwhile.
-        unix_socket::send(connection.as_fd(), &[reply], &descriptors, false).ok();
+        unix_socket::send(connection.as_fd(), &[reply], &descriptors, may_block).ok();
 
         self.members.push(connection);
         Ok(next)

@@ -324,10 +324,11 @@ impl Observer<'_, '_> {
         self.program.start(config, first_line)?;
         self.is_in_memory = is_in_memory;
 
+        let opens_wait = true;
         if let Some(peers) = peers {
-            shared_order::exchange(peers, &learner, true);
+            shared_order::exchange(peers, &learner, opens_wait);
         }
-        self.serving = Some((server, HeaderPrefetch::start(model, fetcher, &learner, true)));
+        self.serving = Some((server, HeaderPrefetch::start(model, fetcher, &learner, opens_wait)));
         Ok(())
     }
 }

@@ -16,7 +16,7 @@ use ossc_preload::protocol::{LAZY_OPEN_VARIABLE, MODEL_DIR_VARIABLE};
 use ossc_sys::file::FileSystem;
 
 /// The size of a program header in a 64-bit ELF file (elf(5)).
-const ELF_HEADER_BYTES: usize = 56;
+const PROGRAM_HEADER_BYTES: usize = 56;
 /// The offset at which linkers put the first program header.
 const ELF_HEADERS_OFFSET: usize = 64;
 /// The offset of `e_phnum`, the number of program headers.
@@ -99,7 +99,7 @@ fn is_static(command: &[OsString]) -> Option<bool> {
     File::open(path).ok()?.read_at(&mut head, 0).ok()?;
 
     let header_count: usize = head[ELF_COUNT_OFFSET].into();
-    let mut headers = head[ELF_HEADERS_OFFSET..].chunks(ELF_HEADER_BYTES).take(header_count);
+    let mut headers = head[ELF_HEADERS_OFFSET..].chunks(PROGRAM_HEADER_BYTES).take(header_count);
     let has_dynamic_linker = headers.any(|header| header.starts_with(&PT_INTERP));
     let is_elf = head.starts_with(b"\x7fELF");
     Some(is_elf && !has_dynamic_linker)

@@ -29,8 +29,9 @@ impl Report {
         let launcher = io::stdin();
         let text = serde_json::to_vec(self).unwrap_or_default();
 
+        let may_block = true;
         // Both calls fail after an earlier report, or if the launcher was killed.
-        unix_socket::send(launcher.as_fd(), &text, &[], true).ok();
+        unix_socket::send(launcher.as_fd(), &text, &[], may_block).ok();
         unix_socket::shut_down_writing(launcher.as_fd()).ok();
     }
 }

@@ -71,14 +71,16 @@ pub(super) fn serves(model_dir: &Path, identity: &Identity) -> bool {
     };
     let socket = socket.as_fd();
 
+    let may_block = true;
     unix_socket::set_timeout(socket, TIMEOUT).is_ok()
-        && unix_socket::send(socket, identity, &[], true).is_ok()
+        && unix_socket::send(socket, identity, &[], may_block).is_ok()
         && matches!(unix_socket::receive(socket, &mut [0]), Ok((1, _)))
 }
 
 fn reply(socket: &OwnedFd, answer: u8) {
+    let may_block = false;
     // The program may have exited.
-    unix_socket::send(socket.as_fd(), &[answer], &[], false).ok();
+    unix_socket::send(socket.as_fd(), &[answer], &[], may_block).ok();
 }
 
 /// Answers that this range has arrived, or the whole file if there is no range.
@@ -104,8 +106,9 @@ fn reply_with_bytes(socket: &OwnedFd, file: &File, range: Option<ByteRange>) -> 
         _ => return false,
     };
 
+    let may_block = false;
     // The program may have exited.
-    unix_socket::send(socket.as_fd(), &[answer], &[opened.as_fd()], false).ok();
+    unix_socket::send(socket.as_fd(), &[answer], &[opened.as_fd()], may_block).ok();
     true
 }
 

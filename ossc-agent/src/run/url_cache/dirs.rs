@@ -73,7 +73,7 @@ impl<'a> LockedFolder<'a> {
     /// Creates an empty directory without a version. If an unused directory occupies the lowest available number, that
     /// directory is renamed to a higher number.
     pub(super) fn create(&self) -> io::Result<VersionDir> {
-        let dir = self.lowest(|dir| {
+        let dir = self.lowest_numbered(|dir| {
             if !dir.path.exists() {
                 return true;
             }
@@ -87,7 +87,7 @@ impl<'a> LockedFolder<'a> {
     }
 
     /// The directory with the lowest number that `fits`.
-    fn lowest(&self, mut fits: impl FnMut(&VersionDir) -> bool) -> VersionDir {
+    fn lowest_numbered(&self, mut fits: impl FnMut(&VersionDir) -> bool) -> VersionDir {
         let UrlCache { folder, dir_prefix, .. } = self.cache;
         let mut number = 0;
         loop {
@@ -101,7 +101,7 @@ impl<'a> LockedFolder<'a> {
 
     /// Gives a directory a free number. Returns false if it cannot be renamed, like the mount of a model in memory.
     fn move_away(&self, dir: &VersionDir) -> bool {
-        let free = self.lowest(|other| !other.path.exists());
+        let free = self.lowest_numbered(|other| !other.path.exists());
         if fs::rename(&dir.path, &free.path).is_err() {
             return false;
         }

@@ -275,9 +275,9 @@ impl Model {
     /// Whether each recorded file of this source exists in the directory, whoever has loaded it.
     fn are_all_files_present(&self) -> bool {
         let objects = self.loaded_objects();
-        let has_load = ossc_modeldir::is_locked(&self.model_dir);
+        let is_load_running = ossc_modeldir::is_locked(&self.model_dir);
         !objects.is_empty()
-            && objects.iter().all(|object| is_present(&self.model_dir, &object.name, has_load))
+            && objects.iter().all(|object| is_present(&self.model_dir, &object.name, is_load_running))
     }
 
     /// The objects that the directory has recorded for the source's URL. Empty if this user cannot read the records.
