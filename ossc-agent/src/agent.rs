@@ -71,9 +71,9 @@ use ossc_load::Destination;
 use ossc_sys::log_file::LogFile;
 use ossc_sys::{kernel_lock, mlock, privileges};
 
-/// How long, and at which interval, a takeover is retried if the keeper refuses it although no agent has the model
-/// directory locked.
+/// How long a takeover is retried if the keeper refuses it although no agent has the model directory locked.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(30);
+/// The pause between two attempts at a takeover.
 const TAKEOVER_RETRY: Duration = Duration::from_millis(50);
 
 /// The result of a load that ran to its end.
@@ -139,8 +139,8 @@ pub fn run(
         None => destination,
     };
 
-    // Remember the earlier version only for a new tmpfs. The tmpfs of an earlier agent still holds that version's
-    // files.
+    // Remember the version from before this load, so that the destination can return to it at the end. This applies
+    // only to a new tmpfs. The tmpfs of an earlier agent still holds that version's files.
     let earlier_version = match &in_memory {
         Some(in_memory) if in_memory.is_new_mount => destination.version(),
         _ => None,
@@ -192,8 +192,8 @@ fn take_over(model_dir: &Path, listen_fds: ListenFds) -> Result<Option<Inherited
     // incomplete files. Exempt this process from it.
     kernel_lock::exempt(model_dir);
 
-    // Do this before anything else opens descriptors, because the descriptor numbers of the blocked readers' events
-    // must be free.
+    // Take over before anything else opens descriptors. The fanotify event of each blocked reader is identified by a
+    // descriptor number, and these numbers must be free in this process.
     let mut restored = listen_fds.for_model_dir(model_dir);
 
     let deadline = Instant::now() + TAKEOVER_TIMEOUT;
@@ -230,8 +230,8 @@ fn load(
     let is_takeover = inherited.is_some();
     target_filter::warn_of_missing(&config.agent.targets);
 
-    // Raise the limit here, before the eBPF programs are attached on another thread. A program that the agent starts
-    // then inherits the same limit whenever it starts.
+    // Raise the limit here, before the eBPF programs are attached on another thread. Otherwise the limit that the
+    // agent's program inherits would depend on whether it starts before or after that thread raises it.
     ossc_bpf::raise_memlock_limit();
     if let Err(error) = mlock::lock_code() {
         tracing::debug!(event = "code_not_locked", %error, "cannot lock the agent's code in memory");

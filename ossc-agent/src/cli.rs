@@ -190,8 +190,8 @@ pub fn run() -> Exit {
         return task.run();
     }
 
-    // Do this before anything opens descriptors, because the descriptor numbers of the blocked readers' events must
-    // stay free.
+    // Do this before anything opens descriptors, because a takeover needs certain descriptor numbers to be free: those
+    // that identify the fanotify events of blocked readers.
     let listen_fds = agent::ListenFds::take();
     let environment = Environment::from_process();
     if let Err(source) = privileges::set_nondumpable() {

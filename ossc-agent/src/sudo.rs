@@ -79,8 +79,8 @@ pub(crate) fn can_provide(capability: Capability) -> bool {
 pub(crate) fn start(task: Task) -> Result<Elevated, Failure> {
     let started = log_in().and_then(|()| spawn(task));
 
-    // Make sudo forget the password. sudo remembers it for the whole terminal, so the user's program could otherwise
-    // become root.
+    // Make sudo forget the password. Normally sudo remembers the password for all processes on the terminal, so the
+    // user's program could otherwise become root.
     Command::new("sudo").arg("-k").stdin(Stdio::null()).status()?;
     started
 }

@@ -336,7 +336,7 @@ fn unready_reason(snapshot: &Snapshot, ready: ReadyCondition) -> Option<String> 
         ));
     }
 
-    // For a download, the state does not prove readiness, because it may still have to make its complete files visible.
+    // Only an agent's state proves readiness. A download may still have to make its complete files visible.
     let is_agent = snapshot.agent.kind == LoaderKind::Agent;
     let is_ready = is_agent && (snapshot.state == LoadState::Complete || ready == ReadyCondition::Visible);
     // A model that is whole in memory is ready too. Its download keeps running for the disk copy or for its programs,
