@@ -54,8 +54,10 @@ pub(super) fn parse(text: &str) -> Result<Json, String> {
     Json::parse(text).map_err(|error| format!("it is not valid JSON: {error}"))
 }
 
-/// Removes the placeholder values of the example file. The example's model directory is kept if the source is a bucket,
-/// because a bucket has no default directory.
+/// Removes the placeholder values of the example file.
+///
+/// The example's model directory is removed only for a hub's model, which then goes into the hub's cache. A model from
+/// a bucket has no such default, so it keeps that directory.
 pub(super) fn remove_placeholders(file: &mut Json, is_for_hub: bool) {
     let Json::Object(entries) = file else { return };
     let mut remove = |key, value| {

@@ -138,8 +138,9 @@ impl Variables for Environment {
     }
 }
 
-/// Strips a trailing comment, which neither systemd's `EnvironmentFile=` nor docker's `--env-file` removes. Only a `#`
-/// between blanks begins a comment, because a path may contain ` #1`.
+/// Strips a trailing comment, which neither systemd's `EnvironmentFile=` nor docker's `--env-file` removes.
+///
+/// A `#` begins a comment only if it has a blank on both sides, because a path may contain ` #1`.
 fn strip_comment(value: &str) -> &str {
     let is_comment = |(before, after): (&str, &str)| {
         let is_quoted = ['"', '\''].iter().any(|quote| before.matches(*quote).count() % 2 == 1);

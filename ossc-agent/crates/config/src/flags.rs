@@ -1,6 +1,6 @@
 //! The settings as users write them: flags, variables and keys of the configuration file.
 //!
-//! `cli` flattens this struct into its parser, and `merge` fills it from the environment and the file. Each key is
+//! `cli` includes [`Flags`] in its parser, and `merge` fills that struct from the environment and the file. Each key is
 //! named like its field, without a leading `no_`. Only the types of the values are checked here.
 
 use std::collections::HashMap;
@@ -15,8 +15,10 @@ use ossc_base::text::{normalize_key, unquote};
 use ossc_base::{ByteSize, Nic, env_vars};
 use ossc_origin::KINDS;
 
-/// Environment variables, and the keys of the JSON file that they override. If several map to one key, the last one
-/// wins. These variables override the variables that belong to one kind of source.
+/// Environment variables, each with the key of the JSON file that it overrides.
+///
+/// If several variables map to one key, the last one wins. Each kind of source, such as S3, has further variables of
+/// its own. The variables in this table override those.
 pub(super) const VARIABLES: &[(&str, &str)] = &[
     ("OSS_PATH", "from"),
     (env_vars::OSSC_FROM, "from"),
@@ -355,6 +357,7 @@ pub struct PrefetchFlags {
 /// program starts.
 static VARIABLES_OF_FLAGS: LazyLock<HashMap<String, Vec<&str>>> = LazyLock::new(|| {
     let mut variables = HashMap::<_, Vec<_>>::new();
+    // Reverse the order, so that the help text lists the variable with the highest precedence first.
     for &(variable, key) in KINDS.iter().flat_map(|kind| kind.variables).chain(VARIABLES).rev() {
         variables.entry(normalize_key(&key.replace('.', ""))).or_default().push(variable);
     }
@@ -371,7 +374,7 @@ fn describe(flag: clap::Arg) -> clap::Arg {
     flag.help(help)
 }
 
-/// Ids of the flags that the help texts of [`AccessFlags`] show. The others are accepted, too, as for a load.
+/// Ids of the flags that the help texts of [`AccessFlags`] show. All other flags of a load are accepted but hidden.
 const SHOWN: [&str; 21] = [
     "config",
     "from",
@@ -424,8 +427,9 @@ impl clap::FromArgMatches for AccessFlags {
     }
 }
 
-/// Strips the quotes that argument files leave around values. Stops at `--`, where another program's command line
-/// begins.
+/// Strips the quotes around the values of flags. Such quotes remain when arguments come from a file.
+///
+/// The arguments after `--` stay unchanged, because they are another program's command line.
 pub fn unquote_values(given: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let mut is_before_separator = true;
     let mut follows_flag = false;

@@ -84,8 +84,9 @@ pub(super) fn use_cache(
     (client, weights)
 }
 
-/// Replaces a URL's path inside a repository with patterns that select the same files. A prefix would be stripped from
-/// the file names, but in the cache the files must stay in their folders.
+/// Replaces a URL's path inside a repository with patterns that select the same files.
+///
+/// As a prefix, that path would be stripped from the file names. In the cache, the files must keep their full paths.
 fn prefix_to_patterns(source: &mut ossc_origin::Config) {
     let part = std::mem::take(&mut source.prefix);
     let part = part.trim_end_matches('/');

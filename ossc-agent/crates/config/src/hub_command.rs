@@ -1,8 +1,10 @@
-//! Finds the models that a PROGRAM names, and the weights that it reads.
+//! Finds the models that the user's command names, and the weights that it reads.
 //!
-//! PROGRAM is the command that ossc starts for the user. Because of this module, `ossc-agent run vllm serve ORG/NAME`
-//! needs no `--from`. This module never guesses: it accepts only the known argument of a known engine, with the name of
-//! a hub's model or the URL of a store. Otherwise it returns the reason. `merge` calls it.
+//! In this module, PROGRAM is the command that ossc starts for the user. The module is the reason why `ossc-agent run
+//! vllm serve ORG/NAME` needs no `--from`.
+//!
+//! It never guesses. It accepts only a known argument of a known engine, whose value is the name of a hub's model or
+//! the URL of a store. For any other command, it returns the reason why it found no model. `merge` calls it.
 
 mod arguments;
 mod engines;
@@ -36,16 +38,18 @@ pub(super) struct Program {
     pub(super) env: Environment,
     #[serde(with = "spec_types::WeightsForm")]
     pub(super) weights: Weights,
-    /// Set by [`Self::read_scripts`].
+    /// Whether the program asks the hub before it reads the cache. [`Self::read_scripts`] sets this field.
     pub(super) cache_use: CacheUse,
     /// See [`engines::Engine::has_own_client`].
     pub(super) has_own_client: bool,
-    /// Set if the model is named by the URL of a store.
+    /// How to give the command a local folder in place of a URL. Set if only the command names the model, by a store's
+    /// URL.
     pub(super) local_copy: Option<LocalCopy>,
-    /// Set if the settings name a source, and the command contains the same URL. The URL is then replaced with the
-    /// folder, but the settings alone describe the load.
+    /// Like `local_copy`, for a command that repeats a URL from the settings. The URL in the command is replaced with
+    /// the folder, but only the settings describe the load.
     pub(super) source_copy: Option<LocalCopy>,
-    /// Only the launcher starts the program, so its helpers do not receive this.
+    /// What the preloaded library can do for the program. This field is not passed to helper processes, because only
+    /// the launcher starts the program.
     #[serde(skip)]
     pub(super) preload: Preload,
     pub(super) nodes: Nodes,
@@ -95,8 +99,8 @@ pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<Nam
         let (wrappers, rest) = command_line::split_wrappers(&words);
         let reason = unknown_engine_reason(rest);
 
-        // The other programs of llama.cpp take the same options as its server, and so do scripts that forward these
-        // options. So such an option indicates llama.cpp's own client.
+        // Other programs of llama.cpp take the same model options as its server, and scripts may forward these options.
+        // So an option such as `-hf` shows that llama.cpp's own client will download the model.
         let has_own_client = words.iter().any(|word| LLAMA_CPP.model.contains(&word.as_str()));
         let env = with_home(rest, environment(wrappers, env));
         let program = Program { env, has_own_client, preload, nodes, memory, ..Program::default() };
@@ -104,8 +108,8 @@ pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<Nam
     };
 
     let (_, weights) = start.split_tag(start.named().map_or("", |(named, _)| named));
-    // Behind a foreign wrapper, the engine may run on another machine or as another user. Its folders would not be
-    // valid here, so ignore its settings.
+    // A foreign wrapper is a program that may run the engine on another machine or as another user. The folders in the
+    // engine's settings would then not be valid here, so ignore these settings.
     let env = match start.foreign_wrapper() {
         Some(_) => {
             let (_, unwrapped) = command_line::split_wrappers(&words);

@@ -41,8 +41,10 @@ pub(crate) trait Layer {
     #[must_use]
     fn over(self, below: Self) -> Self;
 
-    /// Lists the names of the given settings. A single value returns `name` if it is given. A struct returns the names
-    /// of its given fields, in the form `section.field` inside a section.
+    /// Lists the names of the settings that are given.
+    ///
+    /// `name` is the name of this value, and is empty for the top level. A single value returns `name` if it is given.
+    /// A struct returns the names of its given fields, each as `name.field`, or as `field` at the top level.
     fn given(&self, name: &str) -> Vec<String>;
 }
 

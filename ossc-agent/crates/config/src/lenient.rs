@@ -101,10 +101,12 @@ fn list<'de, D: Deserializer<'de>>(
     })
 }
 
-/// A value with the name of its setting.
+/// A deserializer for one JSON value.
 struct JsonDeserializer<'a, 'de> {
     json: &'de Json,
+    /// The name of the value's setting, such as `peers.listen`. It is empty for the top level.
     name: String,
+    /// Collects the names of the keys that match no field.
     unknown: &'a RefCell<Vec<String>>,
 }
 
@@ -139,6 +141,7 @@ impl<'a, 'de> JsonDeserializer<'a, 'de> {
 
         // Spreadsheets and some languages write whole numbers with `.0` at the end.
         let text = text.strip_suffix(".0").unwrap_or(&text);
+        // Try an unsigned integer, then a signed integer, and then a float.
         match (text.parse(), text.parse(), text.parse::<f64>()) {
             (Ok(number), ..) => visitor.visit_u64(number),
             (_, Ok(number), _) => visitor.visit_i64(number),
@@ -157,6 +160,7 @@ impl<'a, 'de> JsonDeserializer<'a, 'de> {
     }
 }
 
+// Implements each of the given `deserialize_*` methods through `number`.
 macro_rules! numbers {
     ($($method:ident)*) => {
         $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {

@@ -17,7 +17,7 @@ use ossc_base::env_vars;
 use ossc_base::text::escape_control;
 use ossc_origin::OSS;
 
-/// Keys of settings that belong to one store.
+/// Keys of the settings that describe one store, and so must not be applied to a source in another store.
 const STORE_KEYS: [&str; 10] = [
     "endpoint",
     "region",
@@ -31,7 +31,7 @@ const STORE_KEYS: [&str; 10] = [
     "ecsRole",
 ];
 
-/// Names of keys in the OSS Connector and in earlier releases, and the keys that they stand for.
+/// Alternative names of keys, from the OSS Connector and earlier releases. Each is paired with the current name.
 pub(super) const KEY_ALIASES: [(&str, &str); 2] = [("ossPath", "from"), ("sources", "nics")];
 
 /// The merged settings of flags, environment and file.
@@ -40,7 +40,8 @@ pub(super) struct Merged {
     /// The settings of the load, including the settings for the store of the first source.
     #[serde(with = "crate::portable")]
     pub(super) settings: Flags,
-    /// The settings for each further source, with the settings for that source's store.
+    /// The settings for each source after the first. Each entry has the endpoint and credentials of that source's
+    /// store.
     #[serde(with = "crate::portable")]
     pub(super) further: Vec<Flags>,
     /// Keys of the file that match no setting.
@@ -88,6 +89,7 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
         || value_of(&mut file, "modelDir").is_some_and(|dir| !lenient::is_unset(dir));
     let chosen_version = ChosenVersion::of(env);
     let mut merged = Merged { program, model_count: 1, service_http, chosen_version, ..Merged::default() };
+    // `a.over(b)` is `a` if that is given, and otherwise `b`.
     let mut urls = merged.select_model(flags, urls.over(file_urls.clone()), named, has_model_dir)?;
     if urls.is_empty() {
         // The missing URL is reported later.
@@ -96,7 +98,7 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
 
     let parse = |url: &String| source_url::parse(url).unwrap_or_default();
     let file_source = file_urls.first().map(parse);
-    // The engine's environment determines which store its URL means.
+    // If the engine's command names the model by a URL, the engine's variables say which store that URL refers to.
     let env = if merged.program.local_copy.is_some() { &merged.program.env } else { env };
     let layers = Layers { flags, env, file, path, file_source, sources: urls.iter().map(parse).collect() };
 
@@ -121,6 +123,7 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
 
 /// Removes the status address from the file, and returns it.
 fn take_http(file: &mut Json) -> Option<String> {
+    // Parse the key alone, so that an invalid value of another key does not matter here.
     let mut alone = Json::Object(Vec::new());
     set(&mut alone, "http", take(file, "http")?);
 
@@ -146,8 +149,8 @@ fn prepare_file(file: &mut Json, flags: &Flags, is_for_hub: bool) {
 }
 
 impl Merged {
-    /// Selects the model to load. The `urls` of the settings take precedence over the models that the program's command
-    /// has `named`.
+    /// Selects the model to load. `urls` come from the settings, and `named` are the models that the program's command
+    /// names. The settings take precedence.
     ///
     /// Returns the URLs of the model's sources.
     fn select_model(
@@ -182,6 +185,7 @@ impl Merged {
             return Ok(vec![selected(urls, flags)?]);
         }
 
+        // If the command names the same URL as the settings, that URL will be replaced with the model's folder.
         if let Ok(models) = named
             && let Some(model) = models.into_iter().next()
             && urls.iter().any(|url| source_url::is_same(url, &model.url))
@@ -192,7 +196,8 @@ impl Merged {
     }
 }
 
-/// Whether this command loads a different model than the node's service, whose model the default file names.
+/// Whether this command loads a different model than the node's service. The service's model is the one that the
+/// default configuration file names.
 ///
 /// Such a command must leave the status port to the service. The service cannot start without that port, and the
 /// programs that monitor the service would see the status of the wrong model.
@@ -258,19 +263,22 @@ struct Override<'a> {
 impl Layers<'_> {
     /// Returns the settings for one source, and the keys of the file that match no setting.
     fn merge_for(&self, source: &SourceUrl, is_further: bool) -> Result<(Flags, Vec<String>), Error> {
-        // Settings that do not name their store apply to the store of the first source.
+        // A setting such as `--endpoint` does not say which store it is for. It applies to the store of the first
+        // source.
         let is_in_first_store = self.sources.first().is_none_or(|first| source.is_in_store_of(first));
         let mut combined = self.file_for(source, is_in_first_store);
 
         let overrides = self.overrides_for(source, is_in_first_store);
         for Override { key, text, .. } in &overrides {
             let value = Json::String((*text).to_owned().into());
-            // Wrap the text in a list, so that a comma in a comment does not split it.
+            // Each string in a list is taken whole, whereas a plain string is split at commas. So wrap a text with
+            // comments in a list, because a comment may contain a comma.
             let has_comments = *key == "peers.seeds" && text.contains('#');
             set(&mut combined, key, if has_comments { Json::Array(vec![value]) } else { value });
         }
 
         let flags = if is_in_first_store { self.flags.clone() } else { without_store(self.flags) };
+        // Remove the keys that a flag overrides, so that their values need not be valid.
         for name in flags.given("") {
             take(&mut combined, name.trim_start_matches("no_"));
         }
@@ -287,6 +295,8 @@ impl Layers<'_> {
 
         let region = flags.region.clone().or_else(|| source.location.region.clone());
         let mut settings = flags.over(given);
+        // The URL itself may contain an endpoint and a region. For a source after the first, they override the
+        // settings. Otherwise the URL's endpoint is only a default, and its region overrides everything but the flag.
         if is_further && source.location.endpoint.is_some() {
             settings.endpoint.clone_from(&source.location.endpoint);
             settings.region.clone_from(&source.location.region);
@@ -306,6 +316,8 @@ impl Layers<'_> {
         let mut file = self.file.clone();
         let is_in_file_store = match &self.file_source {
             Some(file_source) => source.is_in_store_of(file_source),
+            // If the file names no source, its store settings are for the first store. The exception is an OSS endpoint
+            // in the file, which shows that the settings are not meant for another kind of store.
             None => is_in_first_store && (*source.kind == OSS || !has_endpoint_of_oss(&file)),
         };
 
@@ -326,7 +338,8 @@ impl Layers<'_> {
         let mut overrides = Vec::new();
         for &(variable, key) in for_kind.chain(general) {
             let text = match self.env.get_raw(variable) {
-                // Each line of a list of nodes may have a comment, and `get` stops at the first one.
+                // Each line of a list of nodes may end with a comment. Use the raw text, because `get` would cut off
+                // everything after the first comment.
                 Some(lines) if key == "peers.seeds" && lines.contains('\n') => Some(lines),
                 _ => self.env.get(variable),
             };
@@ -347,8 +360,9 @@ impl Layers<'_> {
             return;
         }
 
-        // Without a profile, the credentials in the environment belong to the first store of the same kind. Requests to
-        // any other store of that kind are anonymous.
+        // Without a profile, a source uses the credentials in the environment. The environment has only one set for
+        // each kind of store, such as S3, and that set belongs to the first store of the kind. Requests to any other
+        // store of that kind are anonymous.
         let first_of_kind =
             self.sources.iter().find(|other| other.kind == source.kind && other.location.profile.is_none());
         if first_of_kind.is_some_and(|first| !source.is_in_store_of(first)) {
@@ -397,8 +411,8 @@ fn has_endpoint_of_oss(file: &Json) -> bool {
     endpoint.contains(".aliyuncs.com") && !endpoint.contains("s3.")
 }
 
-/// Clears the values in the section `peers` if blocks are not shared. The keys stay, so that a misspelled key is still
-/// reported.
+/// Clears the values in the section `peers`, unless `peers.listen` turns the sharing of blocks on. The keys stay, so
+/// that a misspelled key is still reported.
 fn forget_unused_peers(combined: &mut Json) {
     if let Some(listen) = take(combined, "peers.listen")
         && !lenient::is_unset(&listen)

@@ -18,7 +18,7 @@ use super::{
 /// How long readers wait while an agent that sudo started re-executes itself.
 const REEXEC_DEADLINE: Duration = Duration::from_secs(10);
 
-/// All input from which the configuration of a model follows. It contains the secrets of the environment.
+/// All the input from which a model's configuration is built. It includes the secrets in the environment.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct ModelSettings {
     #[serde(with = "crate::portable")]
@@ -56,7 +56,8 @@ impl ModelSettings {
         check(&self.flags, &self.merged, &self.env)
     }
 
-    /// The configuration of a helper that downloads or seeds beside the program, without the preloaded library.
+    /// The configuration of a helper process that runs beside the program, without the preloaded library. The helper
+    /// downloads the model, or serves it to peers.
     pub fn for_downloader(&self) -> Result<Config, Error> {
         let mut config = self.for_launcher()?;
         if config.hub_client() == HubClient::Locking {
@@ -101,8 +102,9 @@ impl ModelSettings {
             cache.has_user_umask = true;
         }
 
-        // `run` cannot start another agent, because sudo has forgotten the password. So readers wait after the agent's
-        // exit only if this agent may re-execute itself to load a changed object.
+        // If this agent dies, `run` cannot start another, because sudo has forgotten the password by then. So by
+        // default, readers do not wait for a next agent. The exception is an agent that may re-execute itself to load a
+        // changed object.
         if self.merged.settings.takeover_deadline_sec.is_none() {
             let restarts = config.agent.on_change == OnChange::Restart;
             config.agent.takeover_deadline = if restarts { REEXEC_DEADLINE } else { Duration::ZERO };
@@ -122,8 +124,9 @@ fn audit_to_standard_error(config: &mut Config) {
 
 /// Chooses how the program of an agent waits for incomplete files.
 ///
-/// The locks of a hub's client are preferred, because a killed agent then leaves no link to an incomplete file. An
-/// agent that evicts or replaces files cannot use the locks, because no lock protects a file that becomes incomplete
+/// The program can wait at the lock files of its hub's client, or in the kernel. The lock files are preferred: files
+/// then appear only when they are complete, so a killed agent leaves no link to an incomplete file. An agent that
+/// evicts or replaces files cannot use the lock files, because they do not protect a file that becomes incomplete
 /// again.
 fn agent_wait_mode(client: HubClient, unloads_files: bool) -> WaitMode {
     match client {

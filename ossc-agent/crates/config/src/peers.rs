@@ -16,8 +16,10 @@ use ossc_peer::{Config, DEFAULT_PORT, ManifestFiles, Name, Security, TestHooks, 
 /// block would only arrive later.
 const DEFAULT_SERVE_SLOTS: u32 = 16;
 
-/// Whether a shared key turns sharing on. A key file that only the node's configuration file names does not turn it on,
-/// because that key may be meant for other loads.
+/// Whether a shared key is given in a way that turns sharing on.
+///
+/// A key file that is named only in the node's configuration file does not count, because it may be meant for other
+/// loads.
 pub(super) fn has_key(flags: &Flags, env: &Environment) -> bool {
     let has_file = flags.peers.peers_psk_file.is_some() || env.get(env_vars::OSSC_PEERS_PSK_FILE).is_some();
     let is_volume = env.get(env_vars::internal::OSSC_VOLUME_VERSION).is_some();
@@ -41,8 +43,8 @@ pub(super) fn resolve(
 
     let default_port = settings.peers_listen.map_or(DEFAULT_PORT, |listen| listen.port());
     let mut seeds = seeds(&settings.seeds, default_port)?;
-    // A seed is another node to contact first. All nodes have the same settings, so this node listens on the seed's
-    // port.
+    // A seed is another node to contact first. Without `--peers-listen`, this node listens on the first seed's port,
+    // because all nodes are expected to have the same settings.
     let first_seed_port = seeds.first().and_then(|seed| {
         let (_, port) = seed.rsplit_once(':')?;
         port.parse().ok()
@@ -77,10 +79,11 @@ pub(super) fn resolve(
         weight,
         serve_rate: settings.peers_serve_rate.map(|rate| rate.0),
         serve_slots: settings
+            // This is the scaled default as a `NonZeroU32`, written as `1 + (default - 1)`.
             .peers_serve_slots
             .unwrap_or(NonZeroU32::MIN.saturating_add(ossc_sys::processors::scaled(DEFAULT_SERVE_SLOTS) - 1)),
         manifest: manifest(settings)?,
-        // The default exceeds the usual time between the starts of a deployment's nodes.
+        // The default of 10 minutes is longer than the usual time between the starts of a deployment's nodes.
         linger: Duration::from_secs(settings.peers_linger_sec.unwrap_or(600).into()),
         sources: sources.to_vec(),
         security: security(settings)?.or(key).ok_or(Error::InsecurePeers { listen })?,
@@ -88,8 +91,10 @@ pub(super) fn resolve(
     }))
 }
 
-/// Parses lists of addresses as shells, templates and host files write them: separated by commas, semicolons, blanks or
-/// lines, with quotes or brackets, with the dashes of YAML, with comments, or as URLs. `port` is the default port.
+/// Parses lists of addresses. `port` is the default port.
+///
+/// The addresses may be separated by commas, semicolons, blanks or line breaks. Shells, templates and host files also
+/// add quotes, brackets, YAML's dashes, comments or URL schemes, all of which are accepted.
 fn seeds(texts: &[String], port: u16) -> Result<Vec<String>, Error> {
     let lines = texts.iter().flat_map(|text| text.lines()).filter_map(|line| line.split('#').next());
     let words = lines.flat_map(|line| line.split(|c: char| c.is_whitespace() || ",;\"'".contains(c)));
@@ -103,7 +108,7 @@ fn seeds(texts: &[String], port: u16) -> Result<Vec<String>, Error> {
 fn parse_seed(word: &str, default_port: u16) -> Result<String, Error> {
     let seed = word.split_once("://").map_or(word, |(_, rest)| rest).trim_end_matches([']', '/']);
     let seed = seed.trim_start_matches('[');
-    // An IPv6 address keeps its brackets.
+    // The brackets of a list are gone now. A `]` that is left belongs to an IPv6 address, so restore its `[`.
     let seed = if seed.contains(']') { format!("[{seed}") } else { seed.to_owned() };
 
     if seed.parse::<IpAddr>().is_ok() {
@@ -122,7 +127,8 @@ fn parse_name(setting: &'static str, text: &str) -> Result<Name, Error> {
     label.parse::<Name>().map_err(|error| Error::invalid_value(setting, text, error.to_string()))
 }
 
-/// The advertised address. An IP address alone, as from a pod's `status.podIP`, is paired with port 0.
+/// Parses the advertised address. An IP address alone, as from a pod's `status.podIP`, is paired with port 0, which
+/// stands for the port on which the node listens.
 fn advertise(text: &str) -> Result<SocketAddr, Error> {
     let address = text.parse().or_else(|_| with_port(text, 0).parse());
     address.map_err(|_| Error::invalid_value(env_vars::OSSC_PEERS_ADVERTISE, text, "write IP or IP:PORT"))

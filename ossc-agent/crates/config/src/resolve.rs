@@ -29,8 +29,9 @@ pub const DEFAULT_STATE_DIR: &str = "/var/lib/ossc";
 const MAX_THREADS: u32 = 1024;
 const MAX_CONNECTIONS: u32 = 1024;
 const MAX_ATTEMPTS: u32 = 1000;
-/// The number of tries and the longest pause that [`retry_soon`] sets. Together, the tries last about a minute.
+/// The number of tries, 32, that [`retry_soon`] sets. With the pauses between them, the tries last about a minute.
 const CLIENT_TRIES: NonZeroU32 = NonZeroU32::MIN.saturating_add(31);
+/// The longest pause between two tries that [`retry_soon`] sets.
 const CLIENT_RETRY_PAUSE: Duration = Duration::from_secs(4);
 /// The upper limit for the request timeout and the retry pause: one hour.
 const MAX_TIMEOUT_SECONDS: u32 = 3600;
@@ -48,8 +49,10 @@ pub fn resolve(flags: &Flags, env: &Environment) -> Result<Config, Error> {
     config.map_err(|error| explain_missing(error, env))
 }
 
-/// Merges the settings of `run`. A broken default file is ignored where possible, because it belongs to the node's
-/// service and must not keep a user's program from starting.
+/// Merges the settings of `run`.
+///
+/// A broken default configuration file is ignored where possible. That file belongs to the node's service, and must not
+/// keep a user's program from starting.
 pub(super) fn merge_for_run(flags: &Flags, env: &Environment) -> Result<Merged, Error> {
     let file_error = match read_file(flags, env) {
         Ok((file, path)) => return merge(flags, env, file, &path),
@@ -62,6 +65,8 @@ pub(super) fn merge_for_run(flags: &Flags, env: &Environment) -> Result<Merged, 
         check(flags, merged, env)
             .is_ok_and(|config| config.hub_cache.is_some() || config.run.named_by.is_some())
     };
+    // Ignore a file that cannot be read at all. Ignore an invalid file only if the model needs nothing from it, because
+    // the model goes into a hub's cache or the program's command names it.
     if matches!(file_error, Error::Read { .. }) || without_file.as_ref().is_ok_and(needs_no_file) {
         without_file
     } else {
@@ -124,7 +129,9 @@ fn explain_missing(error: Error, env: &Environment) -> Error {
     }
 }
 
-/// Validates the merged settings. The unmerged `flags` are checked only for a proxy password on the command line.
+/// Validates the merged settings, and builds the configuration.
+///
+/// `flags` holds the command line alone. It shows which settings the user typed there, such as a proxy password.
 pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result<Config, Error> {
     let Merged { settings, program, .. } = merged;
     let mut warnings = config_warnings(env, merged);
@@ -181,6 +188,7 @@ fn for_first_model<T>(setting: Option<T>, flags: &Flags) -> Option<T> {
 struct Placement {
     /// `None` if no setting names a directory.
     model_dir: Option<PathBuf>,
+    /// The version that has already been chosen for this load, if any.
     chosen: Option<ChosenVersion>,
     /// Set if `run` must still choose a version in the cache.
     url_cache: Option<UrlCache>,
@@ -237,7 +245,10 @@ fn copy_rule(settings: &Flags, env: &Environment) -> CopyRule {
     }
 }
 
-/// Builds the settings of the load. Also returns the cache of the PROGRAM's URL, if `run` must still choose a version.
+/// Builds the settings of the load.
+///
+/// If the program's command names the model by a URL, and `run` must still choose a version, also returns the cache
+/// that holds the versions of that URL.
 fn load_spec(
     flags: &Flags,
     merged: &Merged,
@@ -245,8 +256,8 @@ fn load_spec(
     warnings: &mut Vec<String>,
 ) -> Result<(LoadSpec, Option<UrlCache>), Error> {
     let Merged { settings, further, named_by, program, .. } = merged;
-    // Use the program's keys and tokens only if the program's command names the model, and not for a source from the
-    // settings.
+    // If the program's command names the model, use the keys and tokens of the program's environment. A source that the
+    // settings name uses the environment of ossc instead.
     let engine_env = if named_by.is_some() { &program.env } else { env };
     let volume_version = env.get(env_vars::internal::OSSC_VOLUME_VERSION).map(str::to_owned);
     let is_volume = volume_version.is_some();
@@ -345,21 +356,26 @@ fn load_spec(
     Ok((spec, url_cache))
 }
 
-/// Builds the settings that concern readers. `client` is the hub client by which the program of `run` finds the model.
+/// Builds the settings that concern readers, which are the processes that read the model's files.
+///
+/// `client` is the hub's client library through which the program of `run` finds the model.
 fn agent_settings(settings: &Flags, env: &Environment, client: HubClient) -> Result<AgentSettings, Error> {
     let on_change = settings.on_change.unwrap_or_default();
-    // The takeover deadline is how long readers wait for another agent after this agent has died. For an online client
-    // the default is 0. Otherwise a program that is started without ossc before the deadline would find the incomplete
-    // files, wait, and fail. In the other cases, the default is longer than a service manager takes to restart an
-    // agent, and shorter than a person waits before asking why.
+    // The takeover deadline is how long readers wait for another agent after this agent has died.
+    //
+    // If the program uses a hub's client that is online, the default is 0. With a longer deadline, the incomplete files
+    // would stay visible. A program that is started without ossc during that time would find them, wait, and fail.
+    //
+    // In the other cases, the default is 120 s. That is longer than a service manager takes to restart an agent, and
+    // shorter than a person waits before asking why.
     let takeover_seconds = if client.is_online() && on_change == OnChange::Fail { 0 } else { 120 };
 
     Ok(AgentSettings {
         targets: Targets { pids: settings.pids.clone(), cgroups: settings.cgroups.clone() },
         takeover_deadline: seconds(settings.takeover_deadline_sec, takeover_seconds),
         on_change,
-        // The default is many times longer than a restart, but does not delay the readers' error for long if the
-        // service was stopped for good.
+        // The default of 30 s is many times longer than a restart takes. It is also short enough that readers soon
+        // receive their error if the service was stopped for good.
         restart_deadline: seconds(settings.restart_deadline_sec, 30),
         secret_variables: secret_values(env),
         eviction: EvictionLimits {
@@ -372,7 +388,7 @@ fn agent_settings(settings: &Flags, env: &Environment, client: HubClient) -> Res
             .map(NonZeroU64::get),
         },
         warm_page_cache: !settings.no_warm,
-        // Naming targets turns observation on, whatever the file says.
+        // `--pid` and `--cgroup` turn observation on, even if the configuration file turns it off.
         observe: !settings.no_observe || !settings.pids.is_empty() || !settings.cgroups.is_empty(),
         exit_when_complete: settings.exit_when_complete,
         #[cfg(debug_assertions)]
@@ -436,7 +452,9 @@ fn secret_values(env: &Environment) -> SecretVariables {
     SecretVariables(values.collect())
 }
 
-/// The log settings for readahead, or `None` if readahead is off. Also applies to a program without a model.
+/// Returns the log settings for readahead, or `None` if readahead is off.
+///
+/// Readahead also serves a program that has no model, so this function works without a model.
 pub fn warmup(flags: &Flags, env: &Environment) -> Option<Log> {
     let (file, path) = read_file(flags, env).unwrap_or((Json::Null, PathBuf::new()));
     let merged = merge(&Flags { command: Vec::new(), ..flags.clone() }, env, file, &path);
@@ -445,8 +463,9 @@ pub fn warmup(flags: &Flags, env: &Environment) -> Option<Log> {
     if no_warm { None } else { Some(log(flags)) }
 }
 
-/// Returns only the peer settings, for `ossc-agent doctor`. Returns `None` unless a flag or a variable names peers and
-/// nothing names a model.
+/// Returns only the peer settings, for `ossc-agent doctor`.
+///
+/// The result is `None` if neither a flag nor a variable names peers. It is also `None` if any setting names a model.
 ///
 /// # Errors
 /// If the configuration file is absent or invalid, because it may name a model, or if a setting is invalid.
@@ -613,9 +632,11 @@ fn fetch(settings: &Flags, is_volume: bool) -> Result<ossc_fetch::Config, Error>
 
 /// Sets shorter retry pauses and more tries, for a program that waits in a hub's client.
 ///
-/// The request of a blocked reader shortens the pause after a failure. A client that waits at its locks makes no such
-/// request, so the pause itself must be short. With more tries, the bytes already received for unfinished blocks
-/// survive an outage.
+/// After a failed request, the fetcher pauses. A reader that is blocked in a read asks for its bytes, which shortens
+/// that pause. A hub's client waits at its lock files instead and asks for nothing, so the pause itself must be short.
+///
+/// The additional tries let a request outlast an outage. The bytes that it has already received for unfinished blocks
+/// are then not lost.
 fn retry_soon(config: &mut ossc_fetch::Config, settings: &Flags) {
     if settings.request_tries.is_none() {
         config.tries = CLIENT_TRIES;
@@ -639,6 +660,7 @@ fn refuse_visible_password(flags: &Flags) -> Result<(), Error> {
     ))
 }
 
+/// Checks that the size in the setting `name` is not 0. `advice` tells the user what to write instead.
 fn above_zero(
     name: &'static str,
     wanted: &str,
@@ -711,8 +733,9 @@ fn status_address(settings: &Flags) -> Result<Option<SocketAddr>, Error> {
     Ok(Some(address))
 }
 
-/// Host names under which programs may request the status page. A port is dropped, because a name is valid for any
-/// port.
+/// Returns the host names under which programs may request the status page.
+///
+/// If a name is written with a port, the port is dropped, because the name is accepted with any port.
 fn status_hosts(settings: &Flags) -> Result<Vec<String>, Error> {
     let hosts = source::patterns(env_vars::OSSC_HTTP_HOST, &settings.http_host)?;
 

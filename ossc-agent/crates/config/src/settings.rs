@@ -85,7 +85,7 @@ pub struct RunSettings {
     /// Number of hub models that `run` loads, each with its own `Config`; 1 for any other load. [`Flags::model_index`]
     /// selects one.
     pub model_count: usize,
-    /// The words of the PROGRAM that name the model, if no setting does.
+    /// The words of the program's command that name the model. `None` if a setting names the model instead.
     pub named_by: Option<String>,
     /// The command as the user typed it, if [`Config::command`] has the model directory in place of a URL. This
     /// original command works without a load.
@@ -94,13 +94,13 @@ pub struct RunSettings {
     pub url_cache: Option<crate::UrlCache>,
     /// The version that `run` or the Connector's coordinator has chosen.
     pub chosen_version: Option<crate::ChosenVersion>,
-    /// What the preloaded library can do for the PROGRAM.
+    /// What the preloaded library can do for the program.
     pub preload: crate::Preload,
     /// Other machines probably load the same model.
     pub has_other_nodes: bool,
-    /// The PROGRAM is `ray start`, whose workers stay in the background.
+    /// The program is `ray start`, whose workers stay in the background.
     pub is_ray_node: bool,
-    /// Additional environment variables for the PROGRAM, if ossc loads its model.
+    /// Additional environment variables for the program, if ossc loads its model.
     pub variables: Vec<(&'static str, OsString)>,
 }
 
@@ -113,8 +113,10 @@ impl Volume {
     /// changed secret within 90 s (`syncFrequency` and its jitter).
     pub const REFUSAL_TIMEOUT: Duration = Duration::from_secs(180);
 
-    /// The variable with the `credentials`, or the default `endpoint`, of a volume's sources of one kind. The ordinary
-    /// settings of these names apply only to the store of the first source.
+    /// The name of the variable through which the driver passes a setting for all sources of one kind, such as S3.
+    ///
+    /// `key` is `credentials` or `endpoint`. The ordinary settings of these names would not do, because they apply only
+    /// to the store of the first source.
     #[must_use]
     pub fn store_variable(kind: &ossc_origin::Kind, key: &str) -> String {
         format!("{}{}_{key}", env_vars::internal::OSSC_VOLUME_, kind.scheme).to_ascii_uppercase()

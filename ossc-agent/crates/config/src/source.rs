@@ -114,8 +114,9 @@ pub fn secret_variables() -> Vec<&'static CStr> {
 
 /// Returns the secret variables that only this load needs, so that the program need not inherit them.
 ///
-/// The program still inherits the keys of the stores that the load does not use, except for OSS. It also inherits the
-/// tokens of hubs, because an engine needs them to request the model by its name.
+/// The program still inherits the keys of any store that the load does not use. The keys of OSS are the exception, and
+/// count as the load's own even if it does not use OSS. The program also inherits the tokens of hubs, because an engine
+/// needs them to request the model by its name.
 #[must_use]
 pub fn secret_variables_of(config: &Config) -> Vec<&'static CStr> {
     let is_used = |kind: &Kind| config.sources.iter().any(|source| source.kind == kind);
@@ -124,7 +125,8 @@ pub fn secret_variables_of(config: &Config) -> Vec<&'static CStr> {
         *kind == OSS || (is_used(kind) && !is_needed_by_program)
     };
 
-    // An engine that names the URL may read further files from that store.
+    // If the engine's command names the model's URL, the engine may read further files from that store, and keeps all
+    // keys.
     secrets_of(|kind| is_own(kind) && config.run.command_with_url.is_none())
 }
 

@@ -27,8 +27,9 @@ impl SourceUrl {
     }
 }
 
-/// Splits a text into URLs at blanks and commas. An object key may contain these, too, so a URL ends only where another
-/// one begins.
+/// Splits a text into URLs at blanks and commas.
+///
+/// An object key may also contain blanks and commas, so the text is split only where the next part begins like a URL.
 pub(super) fn split(text: &str) -> Vec<String> {
     let mut urls: Vec<String> = Vec::new();
     for part in text.split_inclusive([',', ' ', '\t', '\r', '\n']) {
@@ -77,7 +78,7 @@ pub(super) fn shown(text: &str) -> String {
     escape_control(&without_password(url))
 }
 
-/// Hides what stands before the `@` of `SCHEME://USER:TOKEN@HOST`, as `git clone` takes it.
+/// Hides the credentials in `SCHEME://USER:TOKEN@HOST`, a form that users copy from `git clone`.
 fn without_password(url: &str) -> String {
     let (scheme, rest) = url.split_once("://").unwrap_or_default();
     match rest.split_once('@') {

@@ -20,7 +20,8 @@ const MAX_LEGACY_LETTERS: usize = 200;
 /// The place of a URL in the cache, before `run` has chosen the model directory of a version there.
 #[derive(Debug, Clone)]
 pub struct UrlCache {
-    /// Contains a model directory for each version, and for each choice of files.
+    /// The URL's folder. It contains a model directory for each combination of a version and a choice of files. A
+    /// *choice of files* is the subset of the source's files that an engine reads.
     pub folder: PathBuf,
     /// Directories with this program's choice of files are named by this prefix and a number. The prefix contains only
     /// ASCII letters, digits and `_`, and is the same for all users.
@@ -45,8 +46,9 @@ impl UrlCache {
 
     /// The directories that may contain models. New models go into the first one.
     ///
-    /// In the environment of an engine, `HF_HUB_CACHE` is its `--download-dir`. The folders of Hugging Face are often
-    /// shared or read-only, so a directory that this user cannot write comes last.
+    /// In the environment of an engine, `HF_HUB_CACHE` holds the value of its `--download-dir`, if it has that option.
+    /// The folders of Hugging Face are often shared or read-only, so a directory that this user cannot write comes
+    /// last.
     ///
     /// # Errors
     /// If `OSSC_CACHE_DIR` is not a path, or the user has no home directory and names no other place.
@@ -79,8 +81,9 @@ impl UrlCache {
             .is_ok_and(|metadata| metadata.is_dir() && trusted_users().contains(&metadata.uid()))
     }
 
-    /// If this value chooses all files, returns the same URL with the default choice of `download --cache`. Returns
-    /// `None` if `--include` overrides both choices.
+    /// Returns the same cache entry with the default choice of `download --cache` in place of all files.
+    ///
+    /// Returns `None` if this entry does not choose all files, or if `--include` overrides both choices.
     #[must_use]
     pub fn for_engines(&self) -> Option<Self> {
         let (Weights::All, [prefix]) = (&self.weights, &self.superset_prefixes[..]) else { return None };
@@ -93,7 +96,9 @@ impl UrlCache {
         })
     }
 
-    /// Locates the source in the cache. A hash keeps users, servers and similar URLs apart.
+    /// Locates the source in the cache.
+    ///
+    /// Each folder name ends with a hash, so that different users, servers and similar URLs never share a folder.
     pub(crate) fn of(
         source: &ossc_origin::Config,
         weights: &Weights,
@@ -122,8 +127,8 @@ impl UrlCache {
             _ if !source.include.is_empty() => &[],
             Weights::Consolidated | Weights::Indexed => &[Self::WEIGHTS, Weights::All],
             Weights::AllSafetensors => &[Weights::All],
-            // A copy with the default choice may do: most models have no further files, and the Python functions of
-            // release 0.5 created such copies.
+            // The default choice is not a true superset, but such a copy may still be whole: most models have no
+            // further files. The Python functions of release 0.5 created such copies.
             Weights::All => &[Self::WEIGHTS],
             _ => &[],
         };
@@ -176,8 +181,10 @@ pub struct ChosenVersion {
 }
 
 impl ChosenVersion {
-    /// Environment variable that passes this value as JSON to a `run` that ossc executes: an agent that restarts, the
-    /// agent behind sudo, or the launcher of the Connector's coordinator. The program does not inherit it.
+    /// The environment variable that passes this value, as JSON, to a `run` that ossc itself executes.
+    ///
+    /// That `run` is an agent that restarts, the agent behind sudo, or the launcher of the Connector's coordinator. The
+    /// user's program does not inherit the variable.
     pub const VARIABLE: &str = env_vars::internal::OSSC_RUN_VERSION;
 
     pub(crate) fn of(env: &Environment) -> Option<Self> {

@@ -39,7 +39,7 @@ pub(super) struct Arguments {
     options: Vec<(String, String)>,
     /// Options from the file and from environment variables, which the command line overrides.
     defaults: Vec<(String, String)>,
-    /// The words that are not the value of an option, and whether each comes before all options.
+    /// The words that are not the value of an option. The flag of each word says whether it comes before all options.
     positionals: Vec<(String, bool)>,
 }
 
@@ -49,8 +49,10 @@ fn option_name(word: &str) -> String {
 }
 
 impl Arguments {
-    /// Parses `--option VALUE` and `--option=VALUE`. An unknown option takes a value if one follows. The strings in a
-    /// JSON object also count as `--option.KEY`, which vLLM treats as equivalent.
+    /// Parses `--option VALUE` and `--option=VALUE`. An unknown option takes a value if one follows.
+    ///
+    /// If a value is a JSON object, each string in it is also recorded as the option `--option.KEY`, because vLLM
+    /// treats the two forms as equivalent.
     pub(super) fn new(words: &[String]) -> Self {
         let mut parsed = Self::default();
         let is_value = |word: &&str| !word.starts_with('-');
@@ -99,6 +101,7 @@ impl Arguments {
 
         let parse_line = |line: &str| {
             let (key, value) = line.split(" #").next()?.split_once(':')?;
+            // Skip indented lines, which belong to a nested key, and YAML's two spellings of null.
             let is_set = !key.starts_with([' ', '\t']) && !["null", "~"].contains(&value.trim());
             is_set.then(|| (format!("--{}", option_name(unquote(key))), unquote(value).to_owned()))
         };
@@ -132,8 +135,9 @@ impl Arguments {
 
     /// Returns the positional argument, which is usually the first word.
     ///
-    /// Unless `is_first_only` is set, the argument may also stand among the options. It must then be the only word
-    /// there that could be a name.
+    /// The argument may also follow options, unless `is_first_only` is set. A word in such a position could be another
+    /// value of an unknown option. So it is accepted only if no other word could be a name. A word without letters,
+    /// such as a number, is never a name there.
     pub(super) fn positional(&self, is_first_only: bool) -> Option<&str> {
         let mut names = self
             .positionals

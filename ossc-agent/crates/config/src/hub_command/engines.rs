@@ -10,11 +10,12 @@ type Names = &'static [&'static str];
 pub(super) struct Engine {
     /// File names of the program, or modules after `python -m`.
     pub(super) programs: Names,
-    /// The subcommands that load a model. One of them must follow the program, and an empty string matches any words.
+    /// The subcommands that load a model. One of them must follow the program. An empty string in the list means that
+    /// the subcommand is optional.
     pub(super) subcommands: Names,
     /// Whether the model may be an argument without an option.
     pub(super) is_positional: bool,
-    /// Whether a name that exists as a path means that path.
+    /// Whether the engine treats a model name as a local path if that path exists.
     pub(super) takes_paths: bool,
     /// Settings that name the model, and its revision.
     pub(super) model: Names,
@@ -24,7 +25,8 @@ pub(super) struct Engine {
     pub(super) draft_revision: Names,
     /// Settings that are equivalent to an environment variable of huggingface_hub, each paired with that variable.
     pub(super) variables: &'static [(&'static str, &'static str)],
-    /// Environment variables that are equivalent to an option, each paired with the option's last name in this table.
+    /// Environment variables that are equivalent to an option, each paired with that option. If an option has several
+    /// spellings, the pair uses the spelling that this table lists last.
     pub(super) option_variables: &'static [(&'static str, &'static str)],
     /// Switches that keep the engine offline.
     pub(super) offline: Names,
@@ -32,7 +34,8 @@ pub(super) struct Engine {
     pub(super) other_places: Names,
     /// The environment variable that selects ModelScope, and the values that turn it on.
     pub(super) modelscope: (&'static str, Names),
-    /// Prefixes of the URLs that are valid as `--served-model-name`. Empty if the engine accepts no model URL.
+    /// The prefixes of the model URLs that the engine also accepts as `--served-model-name`. An empty prefix matches
+    /// every URL. The list is empty if the engine accepts no model URL.
     pub(super) served_urls: Names,
     /// Whether the engine downloads without huggingface_hub, and so ignores the locks of that client.
     pub(super) has_own_client: bool,
@@ -41,11 +44,11 @@ pub(super) struct Engine {
     /// The settings for the number of layers on the GPU. The weights count as being on the GPU only if such a setting
     /// covers all layers. `None` if the engine always puts all layers on the GPU.
     pub(super) gpu_layers: Option<Names>,
-    /// Selects the files from the options and the TAG of `ORG/NAME:TAG`.
+    /// Selects the weights that the engine reads, given its options and the `TAG` of a model name `ORG/NAME:TAG`.
     pub(super) weights: fn(&Arguments, Option<&str>) -> Weights,
 }
 
-/// The default values of a row.
+/// The default values for an entry of [`ENGINES`].
 const DEFAULTS: Engine = Engine {
     programs: &[],
     subcommands: &[""],
@@ -63,7 +66,7 @@ const DEFAULTS: Engine = Engine {
     served_urls: &[],
     has_own_client: false,
     // On a GPU with unified memory, vLLM (`utils/mem_utils.py`) and SGLang (`srt/utils/device.py`) treat `MemAvailable`
-    // as the GPU's memory.
+    // as the GPU's memory. So the engine may take all free host memory.
     host_memory: MemoryUse::AllFree,
     gpu_layers: None,
     weights: |_, _| Weights::Indexed,
@@ -184,6 +187,7 @@ pub(super) static ENGINES: &[Engine] = &[
         is_positional: true,
         takes_paths: false,
         host_memory: MemoryUse::Copy,
+        // An empty list, so that the weights never count as being on a GPU.
         gpu_layers: Some(&[]),
         variables: &[("--token", "HF_TOKEN")],
         other_places: &[
@@ -205,13 +209,15 @@ pub(super) static ENGINES: &[Engine] = &[
     },
 ];
 
-/// The GGUF model that a tag names, without a projector.
+/// The GGUF weights that a tag names, without the projector file that multimodal models have. `None` without a tag.
 fn gguf(tag: Option<&str>) -> Option<Weights> {
     Some(Weights::Gguf { tag: Some(tag?.to_owned()), has_projector: false })
 }
 
-/// The weights that `--load-format` selects (`model_loader/default_loader.py` of vLLM). The formats in `engine_formats`
-/// depend on the engine, and select `engine_weights`.
+/// The weights that `--load-format` selects (`model_loader/default_loader.py` of vLLM).
+///
+/// Some formats, such as `auto`, mean different things in different engines. The caller lists these formats in
+/// `engine_formats`, and passes the weights that they select as `engine_weights`.
 fn by_load_format(arguments: &Arguments, engine_formats: Names, engine_weights: Weights) -> Weights {
     match arguments.value("--load-format").unwrap_or("auto") {
         _ if arguments.has("--ignore-patterns") => Weights::Other,

@@ -41,19 +41,21 @@ impl Word {
 impl LocalCopy {
     pub(super) fn new(start: &Start<'_>, url: &str) -> Self {
         let mut words = Vec::new();
+        // Whether the current word belongs to `--served-model-name`. A URL there is only a name, so it is not replaced.
         let mut is_served_name = false;
         for (at, word) in start.words.iter().enumerate() {
             if word.starts_with('-') {
                 is_served_name = word.replace('_', "-").starts_with(SERVED_NAME);
             }
+            // The URL is a word of its own, or the value in `--option=URL`.
             let before_url = word.strip_suffix(url).filter(|head| head.is_empty() || head.ends_with('='));
             let is_engine_argument = at > start.wrappers.len();
             match before_url {
                 Some(head) if is_engine_argument && !is_served_name => {
                     words.push(Word::before_folder(head.to_owned()));
                 }
-                // A `sh -c` command has been rewritten to env(1). Drop `exec`, because env(1) cannot run a shell
-                // builtin.
+                // A `sh -c` command has been rewritten to start with env(1). Drop its `exec`, because that is a shell
+                // builtin, which env(1) cannot run.
                 _ if word == "exec" && ends_in_env(&words) => {}
                 _ => words.push(Word::literal(word.clone())),
             }

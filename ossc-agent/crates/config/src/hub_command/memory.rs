@@ -41,7 +41,8 @@ const HOST_SETTINGS: [&str; 23] = [
 ];
 /// The number of GPU layers that users commonly pass to llama.cpp to mean "all layers".
 const ALL_LAYERS: u32 = 99;
-/// Options of numactl(8) that name nodes, short and long. The memory options precede the CPU option.
+/// The options of numactl(8) that name NUMA nodes, each in its short and long form. The first option of this list that
+/// is present wins, so the memory options come before the CPU option.
 const NUMA_OPTIONS: [(&str, &str); 6] = [
     ("-m", "--membind"),
     ("-i", "--interleave"),
@@ -67,8 +68,8 @@ pub(super) fn of(
     let usage = match start {
         Some(start) if has_gpu && start.loads_to_gpu() => MemoryUse::Gpu,
         Some(start) => start.engine.host_memory,
-        // The command may be a script that starts an engine. That engine would size its cache by the memory of the GPU,
-        // and not by the free memory of the host.
+        // The engine is unknown, but the command may be a script that starts one. With a GPU, such an engine sizes its
+        // cache by the GPU's memory, so it does not take all free memory of the host.
         None if has_gpu => MemoryUse::Conversion,
         None => MemoryUse::AllFree,
     };
@@ -76,7 +77,9 @@ pub(super) fn of(
     ProgramMemory { usage, can_stream: false, job_limit: slurm_limit(&env), numa_nodes: numa_nodes(wrappers) }
 }
 
-/// Whether a device list exposes a GPU. CUDA stops at the first entry that is neither a GPU's index nor its UUID.
+/// Whether a list of visible devices exposes any GPU.
+///
+/// Only the first entry matters, because CUDA stops reading at an entry that is neither a GPU's index nor its UUID.
 fn shows_a_gpu(list: &str, gpus: usize) -> bool {
     let first = list.split(',').next().unwrap_or_default().trim();
     first.parse().is_ok_and(|index: usize| index < gpus)
@@ -107,6 +110,8 @@ fn slurm_limit(env: &Environment) -> Option<u64> {
 
 fn numa_nodes(wrappers: &[String]) -> Option<String> {
     let after_numactl = wrappers.iter().skip_while(|word| program_name(word) != "numactl").skip(1);
+    // The arguments of numactl end at the next program, which is the first word that begins with a letter. `all` is an
+    // exception, because it is a valid list of nodes.
     let numactl_arguments = Vec::from_iter(
         after_numactl.take_while(|word| !word.starts_with(char::is_alphabetic) || *word == "all").cloned(),
     );

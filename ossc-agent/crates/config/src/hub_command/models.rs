@@ -27,7 +27,8 @@ pub(crate) struct NoModel {
     pub(crate) reason: String,
     /// The engine reads a model of a hub, but not from the cache.
     pub(crate) is_hub_model: bool,
-    /// The engine names a model that it has to read by itself, so that no option of ossc would help.
+    /// The engine names a model that it has to read by itself. No option of ossc would help, so the error gives no
+    /// advice.
     pub(crate) is_final: bool,
 }
 
@@ -66,7 +67,8 @@ impl Start<'_> {
         }
 
         let mut model = self.model(name, &format!("{option} {name}"), self.engine.draft_revision).ok()?;
-        // The options that name a GGUF file or a projector apply to the main model.
+        // Choose the draft's GGUF file by its own tag alone, because the options that name a file or a projector apply
+        // to the main model.
         if matches!(model.weights, Weights::Gguf { .. }) {
             model.weights =
                 Weights::Gguf { tag: name.split(':').nth(1).map(str::to_owned), has_projector: false };
@@ -122,14 +124,15 @@ impl Start<'_> {
             return Err("the workers of Ray may run on machines without the model's folder; each node gets one from `ossc-agent run --from URL --model-dir FOLDER ray start`".to_owned());
         }
         if format == Some("remote") || (format.is_none() && arguments.has("--model-loader-extra-config")) {
-            // For a URL, vLLM chooses its streamer. For a folder, it chooses its default loader, which refuses the
-            // streamer's settings.
+            // ossc would replace the URL with a folder. For a URL, vLLM chooses its streamer. For a folder, it chooses
+            // its default loader, which refuses the streamer's settings.
             return Err(format!(
                 "with these options, {program} reads no folder; --load-format runai_streamer does"
             ));
         }
         if has_draft_url && format.is_none_or(|format| format == "auto") {
-            // The draft model uses the main model's loader.
+            // The draft model uses the main model's loader. For a folder, that is the default loader, which reads no
+            // URL.
             return Err(format!(
                 "beside a folder, {program} reads no draft model from a URL unless it has --load-format runai_streamer"
             ));

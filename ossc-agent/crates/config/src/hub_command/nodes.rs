@@ -20,6 +20,7 @@ const VARIABLES: [&str; 3] = ["LWS_LEADER_ADDRESS", "RAY_ADDRESS", "MASTER_ADDR"
 pub(crate) struct Nodes {
     /// Name or IP address of the first node, which may be this one.
     pub(crate) first: Option<String>,
+    /// Whether the engine also runs on other machines.
     pub(crate) has_others: bool,
     /// The PROGRAM is `ray start`.
     pub(crate) is_ray_node: bool,
@@ -48,7 +49,8 @@ impl Nodes {
         let is_remote = |host: &str| {
             host != "localhost" && !host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
         };
-        // A loopback address names no other machine, so it is used only if there is no other address.
+        // Take the first remote host, which `min_by_key` finds because false sorts before true. A loopback address
+        // names no other machine, so it is used only if there is no other address.
         let hosts = addresses.filter_map(host_of).map(str::to_owned).chain(slurm_host);
         let first = hosts.min_by_key(|host| !is_remote(host));
         let has_several_nodes = arguments.value("--nnodes").is_some_and(|count| count != "1");
@@ -86,7 +88,9 @@ fn host_of(address: &str) -> Option<&str> {
     if is_unspecified { None } else { Some(host) }
 }
 
-/// The first of several hosts in a list such as `rack[1-2]-gpu[03-05,9],login` (scontrol(1), "hostnames").
+/// The first host of a Slurm node list. Returns `None` if the list is a single host name.
+///
+/// For `rack[1-2]-gpu[03-05,9],login`, the result is `rack1-gpu03` (scontrol(1), `hostnames`).
 fn first_of_slurm(list: &str) -> Option<String> {
     let mut host = String::new();
     let mut rest = list;

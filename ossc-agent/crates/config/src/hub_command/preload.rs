@@ -41,6 +41,7 @@ impl Preload {
 
     pub(super) fn of(words: &[String], start: Option<&Start<'_>>) -> Self {
         let (wrappers, rest) = command_line::split_wrappers(words);
+        // Pass a dummy value through the wrappers, to see whether one of them replaces or removes `LD_PRELOAD`.
         let inherited: Environment = [("LD_PRELOAD", "ossc")].into_iter().collect();
 
         if matches!(

@@ -1,7 +1,8 @@
 //! Searches a PROGRAM and its scripts for settings that keep a hub's client offline.
 //!
-//! PROGRAM is the command that ossc starts for the user. An offline program cannot fetch a file that the load omits.
-//! Any assignment counts, even a conditional one.
+//! PROGRAM is the command that ossc starts for the user. If it stays offline, it cannot fetch a file that the load
+//! omits, so the load must know. The scripts are searched as text and not run, so even an assignment under a condition
+//! counts.
 
 use std::ffi::OsString;
 use std::path::Path;

@@ -1,4 +1,6 @@
-//! Serializes the types of `spec` that describe a PROGRAM, for the helpers of `run`.
+//! Serde definitions for the types of `ossc-spec` that describe the user's program.
+//!
+//! With them, the launcher of `run` passes these values to its helper processes.
 
 use serde::{Deserialize, Serialize};
 

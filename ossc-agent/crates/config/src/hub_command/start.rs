@@ -1,4 +1,6 @@
-//! Finds a known engine in a PROGRAM, and reads its options and environment variables.
+//! Finds a known inference engine in the user's command, and reads its settings.
+//!
+//! The settings are the engine's options and environment variables.
 
 mod wrappers;
 
@@ -11,18 +13,20 @@ use ossc_base::text::parse_bool;
 use ossc_origin::Variables as _;
 use ossc_spec::Weights;
 
-/// A PROGRAM that starts a known engine.
+/// A command that starts a known engine.
 pub(super) struct Start<'a> {
-    /// All words of the PROGRAM.
+    /// All words of the command.
     pub(super) words: &'a [String],
     /// The words before the engine: wrapper programs such as env(1), with their arguments.
     pub(super) wrappers: &'a [String],
     /// Whether `ossc-agent run` starts the engine.
     pub(super) is_run: bool,
+    /// The entry of `engine.programs` that the command matched.
     pub(super) program: &'static str,
     pub(super) engine: &'static Engine,
     pub(super) arguments: Arguments,
-    /// The engine's environment, in the variables of huggingface_hub.
+    /// The engine's environment. It also contains the engine's own settings for the hub, translated into the equivalent
+    /// variables of huggingface_hub.
     pub(super) env: Environment,
 }
 
@@ -32,6 +36,8 @@ impl<'a> Start<'a> {
     /// The words before the engine need not be known wrappers, because an unknown program such as `uv run` usually
     /// starts the engine on this machine.
     pub(super) fn find(words: &'a [String], is_run: bool, env: &Environment) -> Option<Self> {
+        // Try each position, and each engine at that position. An engine matches if one of its programs stands there,
+        // followed by one of its subcommands.
         (0..words.len()).find_map(|at| {
             let (wrappers, rest) = words.split_at(at);
             ENGINES.iter().find_map(|engine| {
@@ -48,8 +54,9 @@ impl<'a> Start<'a> {
         })
     }
 
-    /// Translates the variables of the engine into its options, and its settings into the variables of huggingface_hub.
+    /// Brings equivalent settings into one form, so that later code has to look in only one place.
     fn with_variables(mut self) -> Self {
+        // A variable that stands for an option, such as `LLAMA_ARG_MODEL`, becomes the default of that option.
         for &(variable, option) in self.engine.option_variables {
             if let Some(value) = self.env.get(variable) {
                 self.arguments.set_default(option, value);
@@ -57,7 +64,9 @@ impl<'a> Start<'a> {
         }
 
         for &(name, variable) in self.engine.variables {
-            // vLLM also takes `--hf-token true`, for the stored token.
+            // A setting that stands for a variable of huggingface_hub, such as `--hf-token`, is copied into that
+            // variable. Booleans are skipped: to vLLM, `--hf-token true` means to use the stored token, and is not a
+            // token itself.
             if let Some((_, value)) = self.setting(&[name])
                 && !value.is_empty()
                 && parse_bool(value).is_none()
@@ -83,11 +92,13 @@ impl<'a> Start<'a> {
 
     /// Returns the name of the model, and the words of the command that specify it (for the log).
     pub(super) fn named(&self) -> Result<(&str, String), &'static str> {
-        // If an option names the model, only the first word can be a positional name. A later word is then one of
+        // The model may be named by an option such as `--model`, or by a positional argument. If the option is present,
+        // a word counts as a second name only if it comes before all options. A later word is more likely one of
         // several values of an unknown option.
         let has_option = self.engine.model.iter().any(|option| self.arguments.is_given(option));
         let positional = if self.engine.is_positional { self.arguments.positional(has_option) } else { None };
-        // Where the subcommand is optional, a name without an organization may be another subcommand.
+        // An empty string among the subcommands means that the subcommand is optional. A word without a slash may then
+        // be some other subcommand, so only `ORG/NAME` counts as a model.
         let requires_subcommand = !self.engine.subcommands.contains(&"");
         let positional = positional.filter(|name| name.contains('/') || requires_subcommand);
 
@@ -101,6 +112,7 @@ impl<'a> Start<'a> {
 
     /// Splits `ORG/NAME[:TAG]` into the name and the weights that the tag selects. Only GGUF models have tags.
     pub(super) fn split_tag<'n>(&self, named: &'n str) -> (&'n str, Weights) {
+        // Both parts are `None` if there is no tag. A colon that is followed by a slash, as in a URL, starts no tag.
         let (name, tag) = named.split_once(':').filter(|(_, tag)| !tag.contains('/')).unzip();
         let weights = (self.engine.weights)(&self.arguments, tag);
 

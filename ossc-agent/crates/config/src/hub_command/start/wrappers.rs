@@ -1,8 +1,8 @@
 //! Decides whether an engine behind a wrapper, such as gosu, finds the loaded model.
 //!
-//! The model that a command names is loaded only into a cache that the engine will read. Behind gosu, that is the
-//! target user's cache. Behind a scheduler, it is a cache on a shared file system. `ossc_base::command_line` lists
-//! the wrappers.
+//! The model that a command names is loaded only into a cache that the engine will read. If gosu starts the engine,
+//! that is the target user's cache. If a job scheduler starts it, the cache must be on a shared file system.
+//! `ossc_base::command_line` lists the wrappers.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
@@ -26,8 +26,9 @@ impl Start<'_> {
             let finds_cache = match wrapper {
                 Wrapper::Local(_) => true,
                 Wrapper::OtherUser => user_finds_cache(user_of(arguments), &self.env),
-                // `run` can skip the load and start the engine anyway, so it loads only into a shared cache. A service
-                // can only load the model or fail, so it always loads.
+                // A scheduler may start the engine on another machine. `run` can skip the load and start the engine
+                // anyway, so it loads only into a shared cache. A service has nothing to do but load, so it always
+                // loads.
                 Wrapper::Scheduler => !self.is_run || self.has_shared_cache(),
                 Wrapper::Elsewhere => false,
             };
@@ -99,8 +100,9 @@ pub(super) fn engine_environment(wrappers: &[String], inherited: &Environment, i
         return env;
     };
 
-    // If a variable names the cache, `HOME` only determines which token is used. A service then uses its own token, and
-    // `run` uses the token of the engine's user.
+    // Decide whether to use the target user's home directory. If a variable names the cache, `HOME` only determines
+    // which token is used: a service then keeps its own token, and `run` takes the token of the engine's user.
+    // Otherwise `HOME` also determines the cache, so the user must really have a home directory.
     let takes_home = if names_cache(&env) { is_run } else { owns_home(&user) };
     if takes_home { env.with("HOME", &user.dir.to_string_lossy()) } else { env }
 }
