@@ -28,6 +28,7 @@ pub struct SavedListing {
     /// The objects that the program reads.
     pub(crate) objects: Vec<Object>,
     pub(crate) excluded: Vec<Object>,
+    /// The state of the client that made the listing, from which another client can continue.
     pub(crate) client: SavedClient,
     /// How long the listing took. A long time indicates a distant store.
     pub(crate) took: Duration,

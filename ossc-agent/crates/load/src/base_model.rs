@@ -2,8 +2,10 @@
 //!
 //! An adapter that is packaged as a ModelKit (an OCI artifact for models) refers to its base model. ossc does not
 //! follow that reference, because the base may be in another registry with other credentials. The user either names the
-//! base as an additional source, or loads it into the directory first. The base may come from a mirror, so any other
-//! weights count as the base. `plan` calls this module.
+//! base as an additional source, or loads it into the directory first.
+//!
+//! The user may have taken the base from a mirror, so its URL cannot be compared. Any other weights therefore count as
+//! the base. `plan` calls this module.
 
 use std::collections::HashSet;
 use std::path::Path;

@@ -24,8 +24,10 @@ const IN_MEMORY: &str = "if the link is faster than that, load into memory, with
 /// The description of a bottleneck, and the advice for it.
 pub type Bottleneck = (String, &'static str);
 
-/// Finds the bottlenecks of a load into `dir`, or into memory if that is `None`. `missing` lists the bytes that each
-/// file lacks. If the disk `is_measured`, there is no warning about its speed.
+/// Finds the bottlenecks of a load into `dir`, or into memory if `dir` is `None`.
+///
+/// `missing` lists the bytes that each file lacks. `is_measured` means that the caller has measured the disk's speed,
+/// so the general warning about the dirty limit is left out.
 #[must_use]
 pub fn find(spec: &LoadSpec, dir: Option<&Path>, missing: &[u64], is_measured: bool) -> Vec<Bottleneck> {
     let total: u64 = missing.iter().sum();
@@ -36,6 +38,7 @@ pub fn find(spec: &LoadSpec, dir: Option<&Path>, missing: &[u64], is_measured: b
     let is_on_disk = !spec.in_memory
         && dir.is_some_and(|dir| File::open(dir).and_then(FileSystem::of).is_ok_and(FileSystem::is_disk));
     let mut found = Vec::new();
+    // The advice for a slow disk is to use memory, so report the disk only if the model would fit there.
     let fits_in_memory = || memory::free_memory().is_some_and(|free| free.reclaimable > total);
     if is_on_disk && fits_in_memory() {
         let dirty_limit = if is_measured { None } else { memory::dirty_limit() };
@@ -76,6 +79,7 @@ fn disk_bottlenecks(missing: &[u64], dirty_limit: Option<u64>) -> Vec<Bottleneck
         found.push((seen, IN_MEMORY));
     }
 
+    // A file is a bottleneck if it is large, and is still being written when the other files could be finished.
     if let Some(&largest) = missing.iter().max()
         && largest >= LARGE.max(total / FILES_FOR_LINK)
     {

@@ -139,8 +139,9 @@ impl Destination {
         ossc_hub_cache::cached_commit(self.target()?)
     }
 
-    /// Hands the destination back to its user, who then owns the files. Without a `model`, does nothing while another
-    /// process holds the model directory.
+    /// Hands the destination back to its user, who then owns the files.
+    ///
+    /// If `model` is `None`, the call does nothing while another process holds the model directory.
     pub fn release(&self, model: Option<&ModelFiles>) {
         let ownership_change = match self {
             Self::HubCache { cache, .. } => return ossc_hub_cache::release_cache(cache, model),
@@ -167,8 +168,10 @@ impl Destination {
         Ok(())
     }
 
-    /// Removes from a hub cache what only a running program needs. After a load into memory, points the branch back to
-    /// the `earlier` commit, or removes the branch if there is no such commit.
+    /// Cleans up a hub cache: removes the files that only a running program needs.
+    ///
+    /// After a load into memory, also points the branch back to the `earlier` commit. If there is no such commit, the
+    /// branch is removed.
     pub fn close(self, spec: &LoadSpec, earlier: Option<&str>) {
         let Some(cache) = self.cache() else { return };
         if spec.in_memory {
@@ -185,7 +188,7 @@ impl Destination {
     }
 }
 
-/// Creates the missing folders of a path on behalf of `owner`, as far as that user could have created them.
+/// Creates the missing folders of a path on behalf of `owner`. Stops at a folder in which that user may not write.
 fn create_for(owner: Owner, path: &Path) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     let existing = path.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(&path);

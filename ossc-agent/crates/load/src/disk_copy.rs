@@ -1,8 +1,10 @@
 //! Decides whether to copy a model from memory to disk, and records the speed.
 //!
 //! Later loads rely on that copy, so the copy is made whenever it fits. The exception is a pod, where the copy must not
-//! make the kubelet evict anything. The speed record tells a later load that the network would deliver the model faster
-//! than the copy (`memory_load`).
+//! make the kubelet evict anything.
+//!
+//! If the copy was slower than the download, a marker file records that. A later load then fetches the model again
+//! instead of reading it from the slow disk (see `memory_load`).
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -20,7 +22,8 @@ const SLOW_DISK: &str = "slow-disk";
 /// The minimum size of a transfer whose speed is compared. The duration of a smaller transfer says more about latency
 /// than about speed.
 const MIN_SAMPLE_BYTES: u64 = 32 << 20;
-/// The minimum delay for which a disk counts as slow. A shorter delay is not worth downloading the model again.
+/// How much longer than the download the copy must take before the disk counts as slow. Saving less time is not worth
+/// downloading the model again.
 const MIN_DELAY: Duration = Duration::from_secs(1);
 
 /// Why a model is not copied to its directory.
@@ -89,6 +92,7 @@ fn is_slower(copy: Transfer, download: Transfer) -> Option<bool> {
         return None;
     }
 
+    // How long the download would have taken for as many bytes as were copied.
     let link_seconds = download.time.as_secs_f64() * copy.bytes as f64 / download.bytes as f64;
     // "Clearly" means by 10 %, in addition to the minimum delay.
     Some(copy.time.saturating_sub(MIN_DELAY).as_secs_f64() > link_seconds * 1.1)

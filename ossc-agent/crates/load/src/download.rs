@@ -66,7 +66,8 @@ pub async fn download_from<O: DownloadObserver>(
     let trace = LoadTrace::start(&observers);
 
     let policy = spec.wait_mode.policy();
-    // Never restart under a running program: it is waiting for the files that the first attempt created.
+    // Never restart under a running program, because it is waiting for the files that the first attempt created.
+    // Starting the count at the maximum leaves no restarts.
     let mut restarts = if policy.has_running_program { MAX_RESTARTS } else { 0 };
     let mut may_fall_back = policy.accepts_earlier_version && !policy.has_running_program;
 
@@ -77,7 +78,7 @@ pub async fn download_from<O: DownloadObserver>(
             return Ok(Download::default());
         };
         let mut plan = planned.inspect_err(|error| {
-            // If a killed load moved the hub's branch, this resets the branch to its earlier commit.
+            // A killed load may have moved the hub's branch to its new commit. `release` moves the branch back.
             if let Error::IncompleteUpdate { .. } = error {
                 Destination::of(spec).release(None);
             }
@@ -142,6 +143,7 @@ pub async fn download_from<O: DownloadObserver>(
             policy.awaits_other_download
                 && other_users::wait_for_other_download(&error, destination.model_dir(), O::is_served).await
         };
+        // `Some(true)` means that another download was in the way and has ended, so the loop tries again.
         match unless_ended(observer, &mut demanded, wait).await {
             Some(true) => {}
             Some(false) => return Err(other_users::explain(error, destination.model_dir())),

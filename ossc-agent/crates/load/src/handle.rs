@@ -103,8 +103,9 @@ impl Load {
         self.placement.model.is_complete()
     }
 
-    /// The path of the marker file that says that the disk is slow. Returns `None` unless that marker makes this load
-    /// fetch files that are already on the disk.
+    /// The path of the marker file that records a slow disk.
+    ///
+    /// Returns `None` unless this load, because of that marker, fetches files that are already on the disk.
     #[must_use]
     pub fn slow_disk_record(&self) -> Option<PathBuf> {
         let stored = &self.placement.model;
@@ -115,6 +116,7 @@ impl Load {
 
     /// Fetches the files of these names before all others, in this order. Ignores unknown names.
     pub fn prioritize(&self, names: &[String]) {
+        // A hub's file with the same contents as another is not loaded itself, so find that other file.
         let find_identical = |name: &String| {
             let duplicate =
                 self.placement.hub.as_ref()?.duplicates.iter().find(|object| object.name == *name)?;

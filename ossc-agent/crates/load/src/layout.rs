@@ -37,8 +37,8 @@ const DESCRIPTORS_BESIDES_FILES: u64 = 512;
 
 /// Creates or resumes the files, on a separate thread.
 ///
-/// That work may read and compare all existing files. Meanwhile, the agent's own thread must stay free to ask the
-/// service manager to extend its timeout.
+/// Laying out may have to read and compare all existing files, which can take long. Meanwhile, the agent's own thread
+/// must stay free, so that it can ask the service manager to extend the start timeout.
 pub(crate) async fn lay_out(
     spec: &LoadSpec,
     destination: &Destination,
@@ -70,15 +70,16 @@ pub(crate) async fn lay_out(
         // All files can stay open, so no budget is needed.
         None
     } else {
-        // Divide by two, because a file may need a second descriptor for its journal.
+        // The budget is the number of files that may be open at once. Divide by two, because a file may need a second
+        // descriptor for its journal.
         usize::try_from(limit.saturating_sub(DESCRIPTORS_BESIDES_FILES) / 2).ok()
     };
 
     let shards = ShardCheck::of(spec, destination, &listing);
     let options = match destination.open()? {
         None => options,
-        // Only a hub's cache returns a directory. There, the model directory holds the files only until they are
-        // complete.
+        // `open` returns a directory only for a hub's cache. It is a staging directory, which holds each file only
+        // until the file is complete.
         Some(staging_dir) => StartOptions {
             directory: Some(staging_dir),
             role: DirectoryRole::Staging,
@@ -92,8 +93,8 @@ pub(crate) async fn lay_out(
         listing.excluded.retain(|object| !comparison.stale_shards.contains(&object.name));
     }
 
-    // If each source is a single object, the other files in the directory probably belong to the same model. They are
-    // then not reported as another model.
+    // If each source names a single object, the other files in the directory probably belong to the same model. So the
+    // warning about another model's files is left out below.
     let names_objects = shards::names_objects(spec, &listing);
     let replaces_commit = update::replaces_commit(spec, &listing);
     let Listing { objects, excluded, is_recorded, hub, layer_bytes, .. } = listing;
@@ -112,8 +113,8 @@ pub(crate) async fn lay_out(
     };
 
     let config = ossc_modeldir::Config { model_dir: destination.model_dir().to_owned(), ..spec.files };
-    // With peers, do not resume from the partial files that the hub's client left: peers must not receive bytes that a
-    // user of this machine provided.
+    // A hub's client may have left partial files in its cache. Resume from them only without peers, because any user of
+    // this machine may have written those bytes, and peers must not receive them.
     let cache = if spec.peers.is_none() { destination.cache().cloned() } else { None };
     let cached_copy = spec.cached_copy.clone();
     let resume = move |model: &ModelFiles| {
@@ -139,7 +140,8 @@ pub(crate) async fn lay_out(
         log_other_models(&model.report().other_url_files);
     }
 
-    // The stand-in receives the bytes in memory, in place of the files on the disk.
+    // For a load into memory, the stand-in is a second set of files in memory. It receives the bytes in place of the
+    // files on the disk.
     let stand_in = if in_memory { model.stand_in(cold_files)? } else { None };
     Ok(Layout {
         stand_in,
@@ -166,6 +168,7 @@ pub(crate) struct Layout {
     /// Whether the descriptor limit allows every file to stay open. Uploads to peers require that.
     has_descriptors: bool,
     started: Instant,
+    /// The bytes of OCI image layers that were fetched to find the files.
     layer_bytes: u64,
 }
 
@@ -177,8 +180,10 @@ pub(crate) struct FetchOptions {
     pub(crate) peers: PeerUse,
     /// The audit log for the requests between peers, and the exporter for the spans of files.
     pub(crate) observers: Observers,
-    /// Whether a keeper (the process that keeps readers blocked while the agent restarts) is blocking readers of these
-    /// files. If so, a load that fails to start does not call `Destination::release`.
+    /// Whether this load takes over readers that a keeper is blocking.
+    ///
+    /// If so, a load that fails to start does not call `Destination::release`. The keeper is the process that keeps
+    /// readers blocked while the agent restarts.
     pub(crate) is_takeover: bool,
     /// Whether the objects come from the records of an earlier load, and not from a listing.
     pub(crate) is_recorded: bool,

@@ -23,8 +23,10 @@ use ossc_modeldir::{Location, is_weights};
 use ossc_origin::{Client, LayerEntry, LayerIndexes, Observers};
 use ossc_spec::{LoadSpec, WaitMode};
 
-/// The number of connections that a node with peers opens in advance. The number is small because the nodes together
-/// need only as many connections as a single node would, and they may share a NAT.
+/// The number of connections that a node with peers opens in advance.
+///
+/// The number is small for two reasons. All nodes together need only as many connections to the store as a single node
+/// would. And the nodes may share a NAT.
 const CONNECTIONS_AMONG_PEERS: u32 = 2;
 
 /// The objects of a model.
@@ -36,11 +38,12 @@ pub struct Listing {
     pub excluded: Vec<Object>,
     /// Whether the objects come from the records of an earlier load. If so, the bucket may now hold different objects.
     pub is_recorded: bool,
-    /// The objects' state in a hub cache. `None` outside such a cache, or if the cache is used as it is.
+    /// Which of the objects a hub's cache already holds. `None` if the load does not go into such a cache, or if it
+    /// leaves the cache unchanged.
     pub hub: Option<HubFiles>,
     /// The bytes of OCI image layers that this load fetched in order to find the objects.
     pub layer_bytes: u64,
-    /// The name of this version, if the source listed layers in place of some files.
+    /// The version as computed from the image layers, before the listing replaced these layers with their files.
     pub(crate) layered_version: Option<String>,
 }
 
@@ -111,19 +114,21 @@ pub enum Preconnect {
 }
 
 impl Preconnect {
-    /// The number of connections to open. The range goes from the number for a near store to the number for a distant
+    /// The number of connections to open, as a range. Its start applies to a near store, and its end to a distant
     /// store.
     fn connections(self, spec: &LoadSpec) -> RangeInclusive<u32> {
         match (self, &spec.peers) {
             (Self::None, _) => 0..=0,
             (Self::ForLoad, Some(_)) => CONNECTIONS_AMONG_PEERS..=CONNECTIONS_AMONG_PEERS,
+            // The sizes of the objects are not known before the listing, so assume the largest size.
             (Self::ForLoad, None) => spec.fetch.initial_connections()..=distant_connections(spec, u64::MAX),
         }
     }
 }
 
-/// The number of connections to open in advance to a distant store. It is capped so that most descriptors remain for
-/// the files.
+/// The number of connections to open in advance to a distant store, for objects of `object_bytes` each.
+///
+/// The number is capped, so that most descriptors remain for the files.
 fn distant_connections(spec: &LoadSpec, object_bytes: u64) -> u32 {
     let descriptors = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft);
     let max_connections = u32::try_from(descriptors / ossc_fetch::DESCRIPTOR_RATIO).unwrap_or(u32::MAX);
@@ -184,6 +189,7 @@ pub(crate) async fn resume(
         matches!(spec.wait_mode, WaitMode::Launcher(_)) && has_earlier_weights(spec.folder());
     if preconnect == Preconnect::ForLoad && !may_be_complete {
         let connections = preconnect.connections(spec);
+        // A slow listing indicates a distant store.
         let opened =
             if listed.took > ossc_origin::DISTANT_FROM { connections.end() } else { connections.start() };
         client.connect_ahead(*opened);
@@ -192,8 +198,9 @@ pub(crate) async fn resume(
     Ok(listed)
 }
 
-/// Opens more connections to a distant store while the files are being created. A model with small objects needs these
-/// connections.
+/// Opens more connections if the store is distant and the `opened` connections are too few for the listed objects.
+///
+/// That is the case for a model with small objects. The connections open while the files are being created.
 fn connect_if_distant(spec: &LoadSpec, client: &Client, listed: &SavedListing, opened: u32) {
     if spec.peers.is_some() || listed.took <= ossc_origin::DISTANT_FROM {
         return;
@@ -231,8 +238,9 @@ pub(crate) async fn select_missing(
 /// The client of all sources of the model.
 pub(crate) fn connect(spec: &LoadSpec, observers: Observers) -> Result<Client> {
     let client = Client::for_sources(spec.sources.iter(), observers)?;
-    // A pinned version was computed from a listing without a model directory, and so without the stored layer indexes.
-    // Use the indexes only if no version is pinned.
+    // Stored layer indexes make the client list a layer's files in place of the layer. A pinned version was computed
+    // without them, because there was no model directory yet. A listing with the indexes would not match that version,
+    // so use them only if no version is pinned.
     if spec.version.is_none() {
         use_layer_indexes(&client, &spec.files.model_dir);
     }

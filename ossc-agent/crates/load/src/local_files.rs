@@ -1,6 +1,7 @@
 //! Starts a program on the files of a directory, offline and without a load.
 //!
-//! The directory may be read-only, a copy, or filled by another program, so only the names of its files are checked.
+//! The directory may be read-only, may be a copy, or may have been filled by another program. So this module checks
+//! only that files with the expected names exist.
 
 use std::collections::HashSet;
 
@@ -20,8 +21,8 @@ impl Plan<'_> {
         let Destination::Directory(model_dir) = &self.destination else { return Ok(()) };
         let objects = &self.listing.objects;
 
-        // Check nothing more if an update was rolled back, or if the rollback fails. It fails if the state directory
-        // belongs to another user or to a running update.
+        // Continue only if there was nothing to roll back. Skip the check below if an update was rolled back, or if the
+        // rollback failed. It fails if the state directory belongs to another user or to a running update.
         let Ok(false) = roll_back_update(model_dir, self.spec().key_prefix(), NewFiles::Keep) else {
             return Ok(());
         };
@@ -30,6 +31,7 @@ impl Plan<'_> {
         // a file.
         let (present, missing): (Vec<_>, Vec<_>) =
             objects.iter().map(|object| &object.name).partition(|name| model_dir.join(name).exists());
+        // A series is the set of shards of one checkpoint. It is *begun* if at least one of its shards is present.
         let begun_series: HashSet<_> = present.iter().filter_map(|name| series_of(name)).collect();
         let is_in_begun_series =
             |name: &str| series_of(name).is_some_and(|series| begun_series.contains(&series));

@@ -1,8 +1,8 @@
 //! Decides whether a model goes to the disk or into memory.
 //!
-//! [`MemoryFacts::choose`] is the rule, and does no I/O. The rule applies only if the program starts during the load
-//! and uses the preloaded library, which can redirect it to *anonymous files*. Such files exist only in memory and have
-//! no path.
+//! [`MemoryFacts::choose`] makes the decision, and does no I/O. There is a choice only if the program starts during the
+//! load and uses the preloaded library, because that library can redirect the program's opens to *anonymous files*.
+//! Such files exist only in memory and have no path.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -20,12 +20,11 @@ use ossc_sys::numa::Nodes;
 
 /// Space for the directories and the lock, which a load creates before it checks the space for its files.
 const STATE_BYTES: u64 = 256 << 10;
-/// Determines how much of the free memory (one twentieth) is reserved for the load and its program. The reserve applies
-/// even with `--in-memory`.
+/// One twentieth of the free memory is reserved for the load and its program, even with `--in-memory`.
 const MEMORY_RESERVE_DIVISOR: u64 = 20;
-/// The memory that a program needs in addition to a small model. The first constant is for llama.cpp with its buffers,
-/// and the second for Python with PyTorch.
+/// The memory that llama.cpp needs for itself and its buffers, in addition to a small model.
 const LLAMA_CPP_BYTES: u64 = 256 << 20;
+/// The memory that Python with PyTorch needs, in addition to a small model.
 const PYTORCH_BYTES: u64 = 1 << 30;
 
 /// The free space that a load of files of these sizes needs.
@@ -73,29 +72,35 @@ pub enum Medium {
 /// The facts on which the choice between disk and memory depends. Sizes are in bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct MemoryFacts {
+    /// The size of the files that still have to be loaded.
     missing: u64,
     /// The size of the model, including the files already on disk.
     whole: u64,
     /// The space that the missing files need in the model directory.
     needed: u64,
+    /// Whether the user demands memory (`--in-memory`).
     in_memory: bool,
+    /// Whether the user demands the disk (`--on-disk`).
     on_disk: bool,
     /// Free space in the model directory, plus the space of its incomplete files.
     free_space: u64,
-    /// Bytes that incomplete files already occupy.
+    /// Bytes that the incomplete files of an earlier load already occupy. These files are hidden in the state
+    /// directory.
     hidden: u64,
     /// How many bytes the kernel buffers before it makes writers wait for the disk. `None` for a directory on a tmpfs.
     dirty_limit: Option<u64>,
     /// Free memory of the machine or the cgroup.
     free_memory: u64,
-    /// The memory that the program's job and its NUMA nodes allow. Exceeding this limit does not prove that
-    /// `--in-memory` would fail.
+    /// The memory that the program's job and its NUMA nodes allow. Only the automatic choice heeds this limit.
+    /// `--in-memory` is not refused for exceeding it, because the load may still succeed.
     program_limit: u64,
     usage: MemoryUse,
     /// Whether the program can read the model's URL by itself, and so can start even if the disk has no room.
     can_stream: bool,
-    /// Whether the user wants no copy on the disk. The real limit of such a disk may be far below its free space.
+    /// Whether the user has turned the disk copy off. The disk is then avoided, because the amount that may really be
+    /// written to it can be far below its free space.
     declines_copy: bool,
+    /// How an earlier load into memory went wrong, if one did.
     setback: Option<Setback>,
 }
 
@@ -121,6 +126,7 @@ impl MemoryFacts {
         let incoming_dir = model_dir.join(STATE_DIR).join(INCOMING_DIR);
         let entries = fs::read_dir(incoming_dir).into_iter().flatten().filter_map(std::io::Result::ok);
         let hidden_files = entries.filter_map(|entry| entry.metadata().ok());
+        // stat(2) counts blocks of 512 bytes.
         let hidden: u64 = hidden_files.map(|metadata| metadata.blocks() * 512).sum();
         let is_tmpfs = space.is_some_and(|space| space.is_memory);
 
@@ -147,8 +153,9 @@ impl MemoryFacts {
         }
     }
 
-    /// Adds `bytes` of complete files that the load also puts into memory. `whole` is the size of the model, including
-    /// the files already in a hub cache.
+    /// Adds `bytes` of cold files: files that are complete on a slow disk, and that the load also puts into memory.
+    ///
+    /// `whole` is the size of the model, including the files already in a hub cache.
     #[must_use]
     pub(crate) fn with_cold_bytes(self, bytes: u64, whole: u64) -> Self {
         Self { missing: self.missing.saturating_add(bytes), whole, ..self }
@@ -185,7 +192,9 @@ impl MemoryFacts {
         let has_room = self.has_room();
         let usable = free_memory - free_memory / MEMORY_RESERVE_DIVISOR;
         let avoids_disk = self.declines_copy && missing > 0;
-        // A tmpfs has no dirty limit. Its files are in memory anyway, so only a lack of room counts there.
+        // Memory is faster if the model exceeds the dirty limit, because writes would then wait for the disk. A
+        // directory on a tmpfs has no dirty limit. Its files are in memory anyway, so anonymous files help there only
+        // if the tmpfs lacks room.
         let prefers_memory =
             self.dirty_limit.is_some_and(|limit| self.in_memory || missing > limit || avoids_disk);
         let wants_memory = !has_room || prefers_memory;
@@ -205,7 +214,9 @@ impl MemoryFacts {
         self.missing == 0 || self.needed <= self.free_space
     }
 
-    /// Whether to avoid memory because an earlier load into memory went wrong. That requires an alternative that works.
+    /// Whether to avoid memory because an earlier load into memory went wrong.
+    ///
+    /// Memory is avoided only if the program can start without it, for example because the disk has room.
     fn heeds_setback(self) -> bool {
         if self.in_memory {
             return false;
@@ -234,10 +245,11 @@ impl MemoryFacts {
             MemoryUse::Gpu => free / 2,
             // The program needs one copy of the model, and twice the model's size for its context.
             MemoryUse::Copy => model_sizes_plus(3, LLAMA_CPP_BYTES),
-            // The program sizes its cache by the free memory, so each byte of the model would shrink that cache. Take
-            // only 1 %, by which the free memory varies anyway.
+            // The program sizes its cache by the free memory, so each byte of the model would shrink that cache. Leave
+            // 99 % to the program. The remaining 1 % is no loss, because the free memory varies by that much anyway.
             MemoryUse::AllFree => free - free / 100,
-            // Weights in float32 take twice the size of bfloat16, and the context takes as much again.
+            // The program may convert bfloat16 weights to float32, which takes twice the model's size. Its context may
+            // take another two times the model's size.
             MemoryUse::Conversion => model_sizes_plus(4, PYTORCH_BYTES),
         };
         self.missing <= free.saturating_sub(for_program)
@@ -245,8 +257,9 @@ impl MemoryFacts {
 
     /// Whether a model for which the disk has no room goes into memory, although its program may need that memory.
     ///
-    /// [`Self::can_spare`] assumes the worst of a program, which is right while there is another way to start it. Here,
-    /// the alternative is a refusal, and many programs only map their weights.
+    /// [`Self::can_spare`] assumes that the program needs as much memory as it possibly could. That caution is right
+    /// while the disk is an alternative. Without room on the disk, the only alternative is to refuse the load. Trying
+    /// is then better, because many programs only map their weights and need little memory besides.
     fn is_worth_trying(self) -> bool {
         let limit = self.program_limit.min(self.free_memory / 2);
         !self.can_stream && self.missing <= limit

@@ -1,7 +1,9 @@
 //! Decides which missing and cold files of a plan go into memory.
 //!
-//! A *cold* file is complete, but lies on a slow disk and is mostly not in the page cache. A *placeholder* is the link
-//! that has a file's name until the file is complete. `medium` defines the rule, which is the same for a first load, an
+//! A *cold* file is complete, but lies on a slow disk and is mostly not in the page cache. A *placeholder* is a link
+//! that stands at a file's name until the file is complete.
+//!
+//! The module `medium` defines the rule that chooses between disk and memory. The same rule applies to a first load, an
 //! update, and a model that is already complete.
 
 use std::collections::HashSet;
@@ -25,8 +27,10 @@ use ossc_sys::lease;
 use ossc_sys::page_cache::cached_bytes;
 
 impl Plan<'_> {
-    /// Whether the preloaded library would give the program files in memory. Also true while the directory has the
-    /// placeholders of another load, whose memory the program can share.
+    /// Whether the program needs the preloaded library to read files in memory.
+    ///
+    /// That is the case if this load puts files into memory. It is also the case while another load into memory has its
+    /// placeholders in the directory, because the program can share that load's memory.
     #[must_use]
     pub fn needs_library(&self) -> bool {
         let model_dir = self.destination.model_dir();
@@ -43,8 +47,8 @@ impl Plan<'_> {
             && (fills_memory() || has_other_load())
     }
 
-    /// Chooses where the missing files go if the preloaded library serves the program. `cold` names the
-    /// [`Self::cold_files`] that go into memory too.
+    /// Chooses where the missing files go, assuming that the program uses the preloaded library. `cold` names the
+    /// [`Self::cold_files`], which go into memory too.
     ///
     /// # Errors
     /// If the settings ask for memory, and the model does not fit there.
@@ -86,9 +90,9 @@ impl Plan<'_> {
 
     /// Whether the disk has room for both versions of an update, and the old one must stay usable.
     ///
-    /// An update into memory puts placeholders at the names of the old files. A program that is already running cannot
-    /// open these placeholders. After a kill, neither can any program that runs without ossc. Therefore the old version
-    /// is hidden only with `--in-memory`, and only if no program is using it.
+    /// An update into memory replaces the old files with placeholders. A program that is already running cannot open
+    /// these placeholders. If the load is killed, programs that run without ossc cannot open them either. So if the
+    /// disk has room, the old version is hidden only with `--in-memory`, and only if no program is using it.
     fn must_keep_old_version_visible(&self) -> bool {
         let model_dir = self.destination.model_dir();
         // The old version is hidden already, and the running programs read the new version.
@@ -102,7 +106,7 @@ impl Plan<'_> {
         has_room && (!self.spec().in_memory || is_in_use())
     }
 
-    /// The names of the [`Self::slow_files`], if they go into memory.
+    /// The names of the [`Self::slow_files`] if they go into memory, and otherwise an empty set.
     pub(crate) fn cold_files(&self) -> HashSet<String> {
         let slow = self.slow_files();
         if slow.is_empty() || matches!(self.medium(&slow), Ok(Medium::Memory)) {
@@ -112,7 +116,7 @@ impl Plan<'_> {
         }
     }
 
-    /// The names of the complete files that the network delivers faster than the disk.
+    /// The names of the complete files that would be faster to fetch again than to read from their disk.
     fn slow_files(&self) -> HashSet<String> {
         let model_dir = self.destination.model_dir();
         if !self.uses_source() || !disk_copy::is_slow(model_dir) || !is_writable(model_dir) {
@@ -151,8 +155,8 @@ impl Plan<'_> {
 
     /// Whether the files must be on the disk for the sake of a hub's client.
     ///
-    /// There are two cases. A client that uses no symbolic links copies the files. And an update of ModelScope's
-    /// snapshot cannot be rolled back.
+    /// There are two cases. First, a client that uses no symbolic links copies the files, so they must be real files.
+    /// Second, an update of ModelScope's snapshot cannot be rolled back if the load into memory ends early.
     fn has_fixed_files(&self) -> bool {
         self.listing.hub.as_ref().is_some_and(|hub| {
             let is_modelscope = hub.cache.hub == Hub::ModelScope;
@@ -171,6 +175,7 @@ pub fn may_need_library(spec: &LoadSpec) -> bool {
     let cached_bytes = |cache| {
         let commit = ossc_hub_cache::cached_commit(cache)?;
         let snapshot = ossc_hub_cache::snapshot_dir(cache, &commit);
+        // The sizes are not known yet. With a size of 0, `is_weights` judges by the name alone.
         let weights = all_files(&snapshot).filter(|name| is_weights(name, 0));
         let metadata = weights.filter_map(|name| snapshot.join(name).metadata().ok());
         let bytes: u64 = metadata.map(|metadata| metadata.len()).sum();

@@ -63,8 +63,10 @@ pub fn is_writable(model_dir: &Path) -> bool {
     is_writable_or_absent(model_dir) && is_writable_or_absent(&model_dir.join(STATE_DIR))
 }
 
-/// Whether the model directory is in use by an unfinished load, or is locked by a process that has no socket in the
-/// state directory.
+/// Whether another process occupies the model directory.
+///
+/// That is the case while an unfinished load is running. It is also the case if the directory is locked by a process
+/// that has no socket in the state directory, and so cannot be queried.
 fn is_taken(model_dir: &Path) -> bool {
     let state = model_dir.join(STATE_DIR);
     let is_loading = is_unfinished(model_dir) && UsageLock::is_held(model_dir);
@@ -81,7 +83,9 @@ fn is_taken(model_dir: &Path) -> bool {
     is_loading || (ossc_modeldir::is_locked(model_dir) && !has_socket())
 }
 
-/// Waits until the download that caused this error ends. Returns false if no other download caused the error.
+/// Waits until the other download that caused this error ends. Returns false if no other download caused the error.
+///
+/// `is_served` says whether an agent answers for the directory. Such an agent is not a download to wait for.
 pub(super) async fn wait_for_other_download(
     error: &Error,
     model_dir: &Path,
@@ -92,8 +96,8 @@ pub(super) async fn wait_for_other_download(
     // The agent of another user cannot be queried, so it counts as a download until its load is complete.
     let has_other_download = async || is_taken(model_dir) && !is_served(model_dir).await;
     if !has_other_download().await {
-        // The other download may have ended since the error, so a retry may succeed. In a hub cache, a download also
-        // releases the lock briefly between two steps.
+        // No other download is running now, but one may have ended since the error, so that a retry would succeed. In a
+        // hub cache, a download also releases the lock briefly between two steps, which is why it is looked for again.
         let has_ended = matches!(error, DirError::Busy { .. } | DirError::HeldByKeeper { .. })
             && (!ossc_modeldir::is_locked(model_dir) || has_other_download().await);
         tokio::time::sleep(if has_ended { POLL_INTERVAL } else { Duration::ZERO }).await;

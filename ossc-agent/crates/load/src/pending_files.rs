@@ -37,8 +37,8 @@ impl IdleTimeouts {
     ///
     /// In the middle of a file, that client retries 5 times with pauses of 1 s, and each attempt waits 10 s on a silent
     /// link (`http_get` in its `file_download.py`). If the load gave up, the client would download that file from its
-    /// start. Therefore the load waits twice as long as the client would, both for a silent link and for a server that
-    /// restarts. Only the flag `--reader-timeout` raises these timeouts.
+    /// start. So the load is more patient than the client: it waits 120 s on a silent link, about twice the client's
+    /// total, and 30 s for a server that restarts. Only the flag `--reader-timeout` raises these timeouts.
     #[must_use]
     pub fn for_client(spec: &LoadSpec) -> Self {
         if let Some(timeout) = spec.client_timeout {
@@ -63,15 +63,17 @@ pub struct PendingFiles {
     incomplete: BTreeSet<FileId>,
     /// Files that the object store refuses or that failed, with the reason.
     refused: BTreeMap<FileId, String>,
-    /// The fetcher's count of steps at the last check.
+    /// The fetcher's progress counter at the last check.
     last_steps: u64,
-    /// When a check last found that count changed.
+    /// When a check last found that the progress counter had changed.
     last_activity: Instant,
 }
 
 impl PendingFiles {
-    /// Collects the incomplete files. Call this before the fetcher starts: the fetcher at once completes the files for
-    /// which an earlier run had downloaded all blocks.
+    /// Collects the incomplete files.
+    ///
+    /// Call this before the fetcher starts. If an earlier run downloaded all blocks of a file, the fetcher completes
+    /// that file immediately, and the file would not count as pending.
     pub fn of(model: &Arc<ModelFiles>) -> Self {
         Self {
             model: Arc::clone(model),
@@ -82,7 +84,8 @@ impl PendingFiles {
                 .map(|file| file.id())
                 .collect(),
             refused: BTreeMap::new(),
-            // The timeout starts at the first check, because the setup before it may be slow.
+            // No real counter has this value, so the first check sees a change and starts the timeout. The setup before
+            // that check may be slow, and must not count as idle time.
             last_steps: u64::MAX,
             last_activity: Instant::now(),
         }

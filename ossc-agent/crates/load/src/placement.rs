@@ -47,7 +47,7 @@ impl Placement {
     /// Creates the placeholders by which the preloaded library finds the files, and records `program` as their reader.
     ///
     /// `load` holds the files that receive the bytes. For a load into memory, they stand in for the files on the disk.
-    /// Returns these files by the names under which the library requests them.
+    /// Returns those files of `load` that are still hidden, each under the name by which the library requests it.
     ///
     /// # Errors
     /// If the folder does not support symbolic links.
@@ -124,7 +124,8 @@ impl Placement {
         Ok(())
     }
 
-    /// Finalizes a version whose files are all complete. After a failure, the end of the load retries.
+    /// Finalizes a version whose files are all complete. A failure is only logged, because the end of the load tries
+    /// again.
     pub fn confirm(&self) {
         setback::record_completion(self.destination.model_dir());
 

@@ -1,12 +1,14 @@
 //! Plans a load: which objects, on what basis, in which place and medium.
 //!
-//! The *basis* says why a version of the model was chosen, and the *medium* is the disk or memory. A *start* is one
-//! attempt to provide the model, which may need several plans. A *pinned* version is a version that programs have
-//! already been given.
+//! The *basis* says why a version of the model was chosen. The *medium* is where the bytes go: the disk or memory. A
+//! *start* is one attempt to provide the model, and may need several plans. A version is *pinned* once programs have
+//! been given it, so that the start must not load another.
 //!
-//! [`plan`] queries the source, reads the records of earlier loads, and writes nothing. `version` chooses among the
-//! results, and `start` carries out the plan. The launcher (the `run` process that the user starts) makes the first
-//! plan. It passes the source's answer on to the process that loads ([`plan_from`]).
+//! [`plan`] queries the source, reads the records of earlier loads, and writes nothing. The module `version` chooses
+//! between the source's version and a local copy, and the module `start` carries out the plan.
+//!
+//! The launcher (the `run` process that the user starts) makes the first plan. It passes the source's answer on to the
+//! process that loads, so that the source is not asked twice ([`plan_from`]).
 
 use std::cell::RefCell;
 use std::collections::HashSet;
@@ -43,8 +45,10 @@ pub enum Purpose<'a> {
     Cache(&'a dyn CachedVersions),
     /// A comparison of local files with the source.
     Comparison,
-    /// The launcher of `run` chooses how its program starts. The load that follows checks an update, and logs why it
-    /// falls back to a copy.
+    /// The launcher of `run` chooses how its program starts.
+    ///
+    /// Such a plan does not check whether an update is a whole model. The load that follows makes that check, and logs
+    /// why it falls back to a copy.
     Launch {
         /// Whether an agent may do the load. An agent can also fall back to the complete copy in a hub cache.
         has_agent: bool,
@@ -84,11 +88,13 @@ pub struct Plan<'a> {
     pub basis: Basis,
     /// Where programs find the files.
     pub destination: Destination,
-    /// The names of the complete files on a slow disk that also go into memory. `start` chooses them.
+    /// The names of files that are already complete, but are loaded into memory too because their disk is slow. The
+    /// module `start` chooses them.
     pub(crate) cold_files: HashSet<String>,
-    /// If set, the plan describes the version before an abandoned update. That version is still hidden.
+    /// Set if an earlier load abandoned an update, and this plan describes the version from before that update. The
+    /// files of that version stay hidden until the rollback is carried out.
     pub(crate) rollback: Option<Rollback>,
-    /// The source's answer, if another plan of the same start follows.
+    /// The source's answer. It is kept only if another plan of the same start follows and can reuse it.
     pub answer: Option<SourceAnswer>,
     pub(crate) planner: Planner<'a>,
 }
@@ -115,6 +121,7 @@ pub(crate) struct Planner<'a> {
 struct Candidate {
     listing: Listing,
     destination: Destination,
+    /// Whether an abandoned update hides this version, so that the update must be rolled back first.
     needs_rollback: bool,
 }
 
@@ -144,6 +151,7 @@ pub async fn plan_from<'a>(
     };
     let planner = Planner { spec, purpose, client, observers, started };
 
+    // `ask` stores the source's listing here as soon as it arrives, so that `silence` and `find_copy` can see it.
     let saved = RefCell::new(None);
     // Boxed, because the futures of a download would otherwise nest deeper than the compiler allows.
     let ask = Box::pin(async {
@@ -156,8 +164,9 @@ pub async fn plan_from<'a>(
     });
     let silence = async {
         let time = version::silence(spec, &planner.client, planner.rules().silence_limit).await;
-        // Once the listing has arrived, silence no longer counts as an outage. The check of an update reads indexes,
-        // whose bytes may take longer to arrive.
+        // `silence` ends when the source has not responded for so long that this counts as an outage. Once the listing
+        // has arrived, it must never end: `ask` may still be reading index files to check an update, and their bytes
+        // may take longer to arrive.
         if saved.borrow().is_some() { pending().await } else { time }
     };
     let find_copy = |basis| match &*saved.borrow() {
@@ -181,8 +190,9 @@ pub async fn plan_from<'a>(
 }
 
 impl<'a> Plan<'a> {
-    /// Builds the launcher's plan from a listing that it made before the version had a model directory. Sends no
-    /// request.
+    /// Builds the launcher's plan from an existing listing, without sending a request.
+    ///
+    /// The launcher made that listing earlier, to choose a version, before the version had a model directory.
     ///
     /// # Errors
     /// None in practice, because the plan's client has no source.
@@ -244,8 +254,9 @@ impl<'a> Plan<'a> {
         Ok(Self { listing, ..self })
     }
 
-    /// Returns the plan for the files that `unpack` finds in this plan's layers. Only those files tell whether the
-    /// source holds a whole model.
+    /// Unpacks this plan's OCI image layers with `unpack`, and returns a plan for the files in them.
+    ///
+    /// The version is chosen again, because only the unpacked files show whether the source holds a whole model.
     pub(crate) async fn with_files(
         self,
         unpack: impl AsyncFnOnce(Listing) -> Result<Listing>,
@@ -260,6 +271,7 @@ impl<'a> Plan<'a> {
         let rules = Rules { is_in_use: false, ..planner.rules() };
         let find_copy = |basis| planner.find_copy(basis, &[]);
         let mut choice = version::choose(planner.spec, rules, ask, pending(), find_copy).await?;
+        // If the source's files were accepted, the original reason for choosing this version still holds.
         if choice.basis == Basis::Current {
             choice.basis = basis;
         }
@@ -342,7 +354,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// The default destination. A target or a cache may override it.
+    /// The default destination. A download's `Target`, or the user's cache, may choose another.
     fn destination(&self) -> Destination {
         match self.purpose {
             Purpose::Agent(agent) => agent.destination.clone(),
@@ -355,7 +367,8 @@ impl<'a> Planner<'a> {
         let spec = self.spec;
         let Listing { objects, excluded, hub, .. } = listing;
 
-        // An offline program that runs without ossc would read the version in the cache. Keep that version for it.
+        // A program whose hub client is offline would read the cached version if it ran without ossc. So a whole
+        // version in the cache counts as pinned, too.
         let keeps_cache = spec.hub_client() == HubClient::Offline
             && hub
                 .as_ref()
@@ -372,7 +385,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Finds the destination of a listing. Layers that were already unpacked there are replaced by their files.
+    /// Finds the destination of a listing. If image layers were already unpacked there, the returned listing names
+    /// their files in place of the layers.
     async fn place(&self, mut listing: Listing) -> Result<Candidate> {
         let spec = self.spec;
         let client = &self.client;
@@ -400,10 +414,11 @@ impl<'a> Planner<'a> {
         Ok(Candidate { listing, destination, needs_rollback: false })
     }
 
-    /// Fails if the listing would replace a model, but is provably not a whole model itself.
+    /// Fails if the listing would replace a loaded model, and there is proof that the listed files are not a whole
+    /// model.
     async fn check_update(&self, mut candidate: Candidate) -> Result<Candidate> {
         let Candidate { listing, destination, .. } = &mut candidate;
-        // A cache gives each URL a directory of its own.
+        // The user's cache gives each URL a directory of its own, so no other model can share that directory.
         let shared_dir = match self.purpose {
             Purpose::Cache(_) => None,
             _ => Some(destination.model_dir()),
@@ -423,8 +438,8 @@ impl<'a> Planner<'a> {
             return Ok(candidate);
         };
 
-        // Hide the excluded files in subfolders, such as `original`, from the check. The engine cannot use the weights
-        // there as its model.
+        // Take the excluded files in subfolders, such as `original`, out of the listing during the check. The check
+        // would count them as present, but the engine cannot use weights in a subfolder as its model.
         let side_files: Vec<_> =
             listing.excluded.extract_if(.., |object| object.name.contains('/')).collect();
         for earlier in cache.replaced() {
@@ -441,8 +456,8 @@ impl<'a> Planner<'a> {
         let is_takeover = matches!(self.purpose, Purpose::Agent(agent) if agent.is_takeover);
 
         let listing = match (self.purpose, basis) {
-            // Only an agent skips the listing for a commit. A download lists even a commit, because its patterns may
-            // differ from the patterns of the earlier load.
+            // A commit cannot change, so an agent uses its recorded files without asking the source. A download asks
+            // the source even for a commit, because its patterns may select other files than the earlier load did.
             (Purpose::Agent(_) | Purpose::Launch { has_agent: true }, Basis::Immutable) => {
                 recorded::immutable_listing(spec, &destination)?
             }
@@ -455,7 +470,8 @@ impl<'a> Planner<'a> {
                 }));
             }
             (Purpose::LocalFiles, _) => recorded::local_listing(spec, &destination),
-            // The other agent knows the objects, and this user may be unable to read its records.
+            // Return an empty listing. The agent that serves the files knows the objects, and this user may be unable
+            // to read that agent's records.
             (Purpose::Join, _) => Some(Listing::recorded(Vec::new())),
             (_, Basis::Pinned) if spec.hub_client() == HubClient::Offline => {
                 recorded::complete_listing(spec, &destination)?
@@ -475,7 +491,7 @@ impl<'a> Planner<'a> {
             (Purpose::Download(Target::Cache), _) => {
                 recorded::complete_listing(spec, &destination)?.filter(|listing| listing.hub.is_some())
             }
-            // Completeness is not checked here, because that is found out when the files are opened.
+            // Do not check here whether the files are complete. The load finds that out when it opens them.
             (_, Basis::Offline) => Some(recorded::listing(spec, &destination)?),
             (_, Basis::Outage | Basis::IncompleteSource) => recorded::complete_listing(spec, &destination)?,
         };

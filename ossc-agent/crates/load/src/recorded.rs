@@ -28,8 +28,8 @@ pub(crate) fn is_pinned_version(spec: &LoadSpec, objects: &[Object]) -> bool {
 pub(crate) fn pinned_listing(spec: &LoadSpec) -> Option<Listing> {
     let model_dir = &spec.files.model_dir;
     let objects = match spec.volume {
-        // Accept all recorded objects, because the CSI driver may have given a different URL to the agent that
-        // recorded them.
+        // Accept all recorded objects, whatever their URL. The CSI driver may have given a different URL to the earlier
+        // agent that recorded them.
         Some(_) => ossc_modeldir::recorded_objects(model_dir).ok()?,
         None => objects(spec, model_dir, None).ok()?,
     };
@@ -87,7 +87,8 @@ pub(crate) fn complete_listing(spec: &LoadSpec, destination: &Destination) -> Re
     }
 
     let missing = missing_files(destination.model_dir(), listing.objects.clone())?;
-    // After a reboot, a file that was not flushed counts as complete only if its checksum matches.
+    // After a reboot, a file that was not flushed appears in `missing`. It still counts as complete if its checksum
+    // matches, which `compare_read_only` checks.
     let are_intact = || {
         destination.cache().is_none()
             && ossc_modeldir::compare_read_only(destination.model_dir(), &missing).is_some()
@@ -114,8 +115,8 @@ pub(crate) fn listing(spec: &LoadSpec, destination: &Destination) -> Result<List
         Vec::new()
     };
     if spec.sources.iter().all(|source| source.include.is_empty()) {
-        // Drop files such as `.gitattributes`, which only the `download` command fetches. The order in which programs
-        // read the model was learned for the model without these files.
+        // Drop files such as `.gitattributes`, which only the `download` command fetches. The read order of the model
+        // was learned without these files, and the listing must describe the same model.
         objects.retain(|object| !ossc_origin::is_default_excluded(&object.name));
     }
 

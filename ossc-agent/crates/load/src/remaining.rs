@@ -18,6 +18,7 @@ impl Plan<'_> {
         let records: HashMap<_, _> = records.iter().map(|record| (&record.object().name, record)).collect();
 
         let remaining_bytes = |object: &Object| {
+            // Both an earlier load and the hub's client may have left a part. Count only the larger one.
             let hidden = match records.get(&object.name) {
                 Some(record) if record.object().etag == object.etag => record.resumable_bytes(),
                 _ => 0,
@@ -41,7 +42,8 @@ impl Load {
     pub fn bytes_to_fetch(&self) -> u64 {
         let mut bytes = 0;
         for (file, stored) in self.model.files().iter().zip(self.placement.model.files()) {
-            // A complete file on a slow disk is fetched again.
+            // If the file on the disk is complete, this load fetches it again because the disk is slow. Only the bytes
+            // in memory count then.
             let ready = if stored.is_complete() { file.ready() } else { stored.ready() };
             bytes += file.size() - ready.bytes();
         }

@@ -1,9 +1,13 @@
 //! Restores the previous version when an update stays incomplete.
 //!
-//! An agent makes a new version visible before its bytes arrive. A Hugging Face branch returns to its earlier commit
-//! however the load ends ([`Destination::release`]). In a directory, both versions use the same names. A program that
-//! is still reading the new version would read a mixture after a rollback, so the directory is rolled back only if no
-//! such program is alive. A ModelScope snapshot cannot be rolled back.
+//! An agent makes a new version visible before its bytes arrive. What happens if the load then ends early depends on
+//! the destination.
+//!
+//! In a Hugging Face cache, the branch always returns to its earlier commit ([`Destination::release`]). A ModelScope
+//! snapshot cannot be rolled back.
+//!
+//! In a plain directory, both versions use the same names. After a rollback, a program that has begun to read the new
+//! version would continue with files of the old one. So the directory is rolled back only if no such program is alive.
 
 use ossc_base::{Object, error_chain};
 use ossc_modeldir::{ModelFiles, NewFiles, has_placeholders, loaded_files, roll_back_update};
@@ -49,8 +53,9 @@ impl Destination {
         log_failure(model.roll_back_update());
     }
 
-    /// The objects that a rollback would restore, if an earlier load abandoned an update of this URL. While a program
-    /// that read the update is alive, only `--offline` returns to these objects. Writes nothing.
+    /// The objects that a rollback would restore, if an earlier load abandoned an update of this URL. Writes nothing.
+    ///
+    /// Returns `None` while a program that has read the update is alive, unless `--offline` is set.
     pub(crate) fn version_before_abandoned_update(&self, spec: &LoadSpec) -> Option<Vec<Object>> {
         if let Some(pid) = self.living_reader(&[])
             && !spec.offline
@@ -68,8 +73,10 @@ impl Destination {
         is_abandoned.then(|| loaded.into_iter().map(|file| file.object).collect())
     }
 
-    /// Whether a load for the preloaded library ended and left placeholders (links that stand in for incomplete files)
-    /// that [`Self::withdraw_load`] removes.
+    /// Whether [`Self::withdraw_load`] has anything to undo.
+    ///
+    /// That is the case if a load for the preloaded library has ended and left placeholders, which are links that stand
+    /// in for incomplete files.
     #[must_use]
     pub fn has_load_to_withdraw(&self, spec: &LoadSpec) -> bool {
         let loaded = || loaded_files(self.model_dir(), &listing::locations(spec), &[]).unwrap_or_default();
@@ -90,8 +97,9 @@ impl Destination {
             Some(cache) => {
                 ossc_modeldir::remove_placeholders(self.model_dir());
                 self.release(None);
-                // The client has moved the branch to a snapshot without weights. Move it back, or `hf cache prune`
-                // would remove the complete snapshot.
+                // The hub's client has moved the branch to the new snapshot, which has no weights now. Move the branch
+                // back. Otherwise `hf cache prune` would remove the earlier, complete snapshot, because no branch names
+                // it.
                 if let Some(commit) = commit {
                     ossc_hub_cache::return_to_commit(cache, commit).ok();
                 }

@@ -1,7 +1,8 @@
 //! Serves a complete model to peers, without locking or writing anything.
 //!
-//! Each block is sent with the checksum that its load recorded, so a peer detects a file that changed since. A file
-//! that a hub's client fetched has no record, so the peer verifies the whole file against the hub's checksum.
+//! Each block is sent with the checksum that was recorded when the block was loaded. A peer can thus detect a file that
+//! has changed since. A file that a hub's client fetched has no such record, so the peer verifies the whole file
+//! against the hub's checksum.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -94,7 +95,7 @@ fn open_in_cache(spec: &LoadSpec, listing: &mut Listing, records: &Records<'_>) 
         return None;
     }
 
-    // Use the block size that a node with an empty cache would choose.
+    // Peers must agree on the block size, so use the size that a node with an empty cache would choose.
     let block_size =
         spec.files.block_size.unwrap_or_else(|| BlockSize::for_model(total_size(&hub.downloaded)));
     let objects: HashMap<_, _> = hub.downloaded.iter().map(|object| (&object.name, object)).collect();
@@ -114,8 +115,10 @@ fn open_in_cache(spec: &LoadSpec, listing: &mut Listing, records: &Records<'_>) 
     Some(hub.open_downloaded().into_iter().filter_map(to_complete_file).collect())
 }
 
-/// Whether a file still matches its record. An unknown inode is accepted, because a copied directory, as in a container
-/// image, has different inodes than were recorded.
+/// Whether a file still matches its record.
+///
+/// A file whose inode differs from the recorded one is accepted. All inodes change when a directory is copied, for
+/// example into a container image.
 fn is_unchanged(record: &FileRecord, file: &File) -> bool {
     file.metadata().is_ok_and(|metadata| metadata.len() == record.object().size)
         && !matches!(record.condition_of(file), Condition::Edited | Condition::Damaged)

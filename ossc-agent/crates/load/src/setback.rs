@@ -15,6 +15,7 @@ use ossc_sys::memory::OomCounter;
 /// The marker that exists while a model is in memory. It holds the boot ID and the machine's count of out-of-memory
 /// (OOM) kills, or [`KILLED`].
 const OOM: Marker = Marker::Oom;
+/// The text of the [`OOM`] marker after a kill was observed.
 const KILLED: &str = "killed";
 
 /// The marker that holds the number of loads into memory that began since the last complete load.
@@ -63,8 +64,10 @@ impl Setback {
     }
 }
 
-/// Whether the text of the [`OOM`] marker shows a kill. Either the watcher process saw the kill, or the watcher
-/// vanished and the machine's count of kills has risen since.
+/// Whether the text of the [`OOM`] marker shows a kill.
+///
+/// If the process that watches the program saw the kill, it wrote [`KILLED`]. If that process was killed too, the
+/// marker still holds the count of kills, and a higher count in the same boot shows the kill.
 fn shows_kill(text: &str) -> bool {
     let Some((boot, recorded_kills)) = text.split_once(' ') else { return text == KILLED };
     let Ok(recorded_kills) = recorded_kills.parse::<u64>() else { return false };
@@ -73,7 +76,8 @@ fn shows_kill(text: &str) -> bool {
     is_same_boot && OomCounter::for_machine().kills() > recorded_kills
 }
 
-/// Records that the model is in memory, and that none of the machine's first `machine_kills` OOM kills hit its program.
+/// Records that the model is in memory. `machine_kills` is the machine's count of OOM kills so far, none of which hit
+/// the model's program.
 pub fn record_memory_in_use(model_dir: &Path, machine_kills: u64) {
     if let Ok(boot) = boot_id() {
         OOM.write(model_dir, &format!("{boot} {machine_kills}")).ok();

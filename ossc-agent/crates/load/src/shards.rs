@@ -1,8 +1,11 @@
 //! Finds the shards that an index or a numbered series names, but the source lacks.
 //!
-//! A first load has nothing to lose, so it does not wait for the indexes: [`ShardCheck`] reads them once they are
-//! loaded. For an update, the module `update` reads the indexes from the source beforehand. Neither check applies to a
-//! program whose own client asks Hugging Face for the newest commit.
+//! A *shard* is one of the files into which a model's weights are split, and an *index* is the JSON file that names
+//! them.
+//!
+//! A first load has no earlier model to lose, so it does not wait for the indexes: [`ShardCheck`] reads them once they
+//! are loaded. For an update, the module `update` reads the indexes from the source beforehand. Neither check applies
+//! if the program's own client asks Hugging Face for the newest commit.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs;
@@ -75,8 +78,8 @@ impl ShardCheck {
 
     /// Fails if an index of the complete load names a shard that is neither in the source nor in the directory.
     ///
-    /// Warns about a gap in other numbered shards. If a `model` is given, the indexes are read through its descriptors,
-    /// on which the agent never blocks a read.
+    /// Only warns about a gap in numbered shards that no index names. If a `model` is given, the indexes are read
+    /// through its descriptors, because the agent never blocks a read on them.
     pub fn run(&self, model: Option<&ModelFiles>) -> Result<()> {
         let mut indexed = Names::new();
         let mut names = self.names.clone();
@@ -127,6 +130,8 @@ impl ShardCheck {
         Some(bytes)
     }
 
+    /// Warns if the directory has an unsplit file for this index, such as `model.safetensors`, that is not from the
+    /// source.
     fn warn_of_foreign_unsplit_file(&self, index: &str) {
         if let Some(single) = index.strip_suffix(".index.json")
             && !self.names.contains(single)
@@ -142,7 +147,7 @@ impl ShardCheck {
     }
 }
 
-/// Whether this load is the one that decides which version programs find.
+/// Whether the checks for a whole model apply. They do only if this load decides which version programs find.
 pub(super) fn applies(spec: &LoadSpec, listing: &Listing) -> bool {
     let has_commits = listing.hub.as_ref().is_some_and(|hub| hub.cache.hub == Hub::HuggingFace);
     let is_decided_by_client = has_commits && spec.hub_client().is_online();
@@ -155,7 +160,8 @@ pub(super) fn names_objects(spec: &LoadSpec, listing: &Listing) -> bool {
     listing.hub.is_none() && listing.objects.iter().all(is_named)
 }
 
-/// Whether an object has been uploaded. Empty weights have not, because some uploaders create an empty object first.
+/// Whether an object has been uploaded. An empty weights file counts as not uploaded, because some uploaders create an
+/// empty object before they send its bytes.
 pub(super) fn is_uploaded(object: &&Object) -> bool {
     object.size > 0 || !is_weights(&object.name, 0)
 }

@@ -108,8 +108,8 @@ pub async fn start<R: Readers>(
 impl Plan<'_> {
     /// Prepares the model directory of a hub cache, and returns whether anything was written.
     ///
-    /// Files that earlier loads have moved from that directory into the cache become part of the load again, if their
-    /// condition is `wanted`.
+    /// Earlier loads have moved complete files from that directory into the cache. Such a file becomes part of the load
+    /// again if `wanted` returns true for its condition.
     ///
     /// # Errors
     /// If a load cannot fill the hub cache.
@@ -174,8 +174,9 @@ fn choose_medium(plan: &Plan<'_>) -> Result<Medium> {
     }
 }
 
-/// Whether a load that does not use the store must restore incomplete files from the disk copy. If that copy lacks any
-/// of them, undoes the layout and fails.
+/// For a load that does not use the store: whether incomplete files must be restored from the disk copy.
+///
+/// If that copy lacks any of them, this function undoes the layout and fails.
 fn needs_copy(spec: &LoadSpec, destination: &Destination, model: &ModelFiles) -> Result<bool> {
     let incomplete: Vec<_> = model.files().iter().filter(|file| !file.is_complete()).collect();
     let objects = incomplete.iter().map(|file| file.object().clone()).collect();

@@ -59,8 +59,9 @@ fn file_name<'a>(target: &'a Path, object: &str) -> Option<&'a str> {
     if is_file { target.file_name()?.to_str() } else { None }
 }
 
-/// The default directory of a download, chosen as `git clone` does. Each tag or digest of a registry uses its own
-/// directory.
+/// The default directory of a download: the last part of the URL, as with `git clone`.
+///
+/// Each tag or digest of a registry has a directory of its own.
 fn default_dir(bucket: &str, prefix: &str, revision: Option<&str>) -> String {
     // The prefix has no file name if it ends in `..`.
     let name = Path::new(prefix).file_name().or(Path::new(bucket).file_name()).unwrap_or_default().display();

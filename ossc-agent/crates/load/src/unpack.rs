@@ -2,9 +2,10 @@
 //!
 //! A layer is an archive in a registry. Layers are unpacked before the load creates its other files.
 //!
-//! An ordinary fetcher downloads the blocks of the layers (`stream`). Each layer uses two threads: one hashes its
-//! blocks, and the other decodes them and writes the files (`archive`). The layer itself is never stored. A layer's
-//! files are valid only once its digest matches, and the load then adopts them (`ossc_modeldir::UnpackedFiles`).
+//! An ordinary fetcher downloads the blocks of the layers (see `stream`). Each layer uses two threads: one hashes its
+//! blocks, and the other decodes them and writes the files (see `archive`). The layer itself is never stored. A layer's
+//! files are valid only once the layer's digest matches. The load then takes them as the model's files
+//! (`ossc_modeldir::UnpackedFiles`).
 
 mod archive;
 mod stream;
@@ -74,7 +75,7 @@ pub(crate) struct Unpacker<'a> {
 }
 
 impl Unpacker<'_> {
-    /// Replaces the layers in a listing by their files, and unpacks those that the directory lacks.
+    /// Returns the listing with each layer replaced by its files. Unpacks the layers whose files the directory lacks.
     ///
     /// # Errors
     /// If a layer cannot be fetched, is no valid archive, or does not fit. Verified layers are kept for the next load.
@@ -85,11 +86,12 @@ impl Unpacker<'_> {
     ) -> Result<Listing> {
         let list = || Box::pin(list_source(self.spec, self.client, Preconnect::None));
         let layered_version = listing.layered_version.take();
+        // The store of unpacked files. It stays `None` until a step has to write, and `lock` opens it.
         let mut files = None;
         let mut fetched = 0;
 
-        // An earlier version in another directory may hold some of the layers. The files of these layers are later
-        // copied from there.
+        // Another directory, with an earlier version, may already have unpacked some of the layers. Take over the index
+        // of each such layer, which lists its files. The files themselves are copied from that directory later.
         let layers = listing
             .objects
             .iter()
@@ -121,6 +123,8 @@ impl Unpacker<'_> {
             }
         }
 
+        // A layer's index may be known although some of its files are missing. Unpack such layers again, and keep only
+        // the missing files.
         let missing = self.missing_files(&listing).await?;
         if !missing.is_empty() {
             let files = self.lock(&mut files).await?;
@@ -142,7 +146,9 @@ impl Unpacker<'_> {
         Ok(Listing { layer_bytes: fetched, ..listing })
     }
 
-    /// Locks the directory, unless it is already locked. A complete model needs no lock, and may be read-only.
+    /// Returns `files`, after opening them and locking the directory if this is the first call.
+    ///
+    /// The lock is taken this late because a complete model needs no lock, and its directory may be read-only.
     async fn lock(self, files: &mut Option<Arc<UnpackedFiles>>) -> Result<Arc<UnpackedFiles>> {
         if let Some(files) = files {
             return Ok(Arc::clone(files));
@@ -154,8 +160,10 @@ impl Unpacker<'_> {
         Ok(Arc::clone(files.insert(Arc::new(opened))))
     }
 
-    /// The files of layers that are neither in the directory nor in another copy. After a reboot, this reads the files
-    /// that were not flushed.
+    /// The files of layers that are neither in the model directory nor in another copy.
+    ///
+    /// After a reboot, a file that was not flushed counts as present only if its checksum matches, so such files are
+    /// read.
     async fn missing_files(self, listing: &Listing) -> Result<Vec<Object>> {
         let objects: Vec<_> = listing
             .objects
@@ -221,12 +229,14 @@ impl Unpacker<'_> {
                     None => break,
                 },
                 _ = tick.tick(), if failure.is_none() => {
-                    // The decoders do not count as readers of the model.
+                    // Report no blocked readers. Only the decoder threads wait for these bytes, and they are not
+                    // readers of the model.
                     let progress = LoadProgress { held: 0, ..fetcher.load_progress() };
                     monitor.unpacking_progressed(&progress).is_break().then_some(Error::Cancelled)
                 }
             };
-            // Keep looping until the other threads have removed their files.
+            // Do not return at the first error. Abort the fetcher, and keep looping until the other threads have ended
+            // and removed their files.
             if let Some(error) = error {
                 failure.get_or_insert(error);
                 fetcher.abort();
@@ -256,8 +266,9 @@ impl Unpacker<'_> {
     }
 }
 
-/// Aborts the fetcher on drop, which makes the reads of the decoder threads fail. Dropping is not enough by itself,
-/// because the decoders and the monitor share the fetcher.
+/// Aborts the fetcher on drop, which makes the reads of the decoder threads fail.
+///
+/// Merely dropping a reference would not stop the fetcher, because the decoders and the monitor also refer to it.
 struct AbortOnDrop<'a>(&'a Fetcher);
 
 impl Drop for AbortOnDrop<'_> {

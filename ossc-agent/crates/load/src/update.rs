@@ -1,7 +1,7 @@
 //! Compares a listing with the loaded version, before a load changes anything.
 //!
 //! A bucket has no commits, so a listing may be taken while an upload is only half done. This module collects the facts
-//! from the destination and the source, and `rules` decides.
+//! from the destination and the source. The submodule `rules` then decides whether the update may proceed.
 
 mod rules;
 mod truncated;
@@ -31,8 +31,10 @@ use ossc_sys::small_file;
 /// Sizes of a Git LFS pointer file (see its specification): 124 bytes, plus the digits of the size.
 const POINTER_BYTES: std::ops::Range<u64> = 125..145;
 
-/// Timeout of an agent's second listing. The agent handles no signal during that listing, and container runtimes kill a
-/// process that has not stopped after 10 s.
+/// Timeout for [`check_shown`], in which an agent lists the source a second time.
+///
+/// The agent handles no signal during that listing. The timeout must therefore stay below the 10 s after which
+/// container runtimes kill a process that has not stopped.
 const SECOND_LISTING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The kind of load, which determines which loaded files it may remove.
@@ -52,12 +54,12 @@ pub(super) struct Comparison {
     directory: PathBuf,
     /// The folder with the loaded files, if they are in the cache of a hub.
     snapshot: Option<PathBuf>,
-    /// The local paths of the listed files whose bytes are on this machine.
+    /// The listed files that this machine already has intact: each name with its local path.
     intact: HashMap<String, PathBuf>,
     /// Files that patterns leave out, and that stay at an earlier version.
     outdated: Vec<String>,
-    /// Excluded shards whose other shards the load replaces. They must be removed, so that shards of two versions are
-    /// not mixed.
+    /// Shards that patterns leave out, although the load replaces other shards of the same series. They must be
+    /// removed, so that shards of two versions are not mixed.
     pub(super) stale_shards: Vec<String>,
 }
 
@@ -67,7 +69,7 @@ impl Comparison {
         self.update.replaced_sizes().fold(0, u64::saturating_add)
     }
 
-    /// The names of the files that the load fetches. Empty unless an earlier load has left weights.
+    /// The names of the files that the load fetches for an update. Empty if no earlier load has left weights.
     pub(super) fn replacing(self) -> BTreeSet<String> {
         if self.update.has_weights() { self.update.fetched.into_iter().collect() } else { BTreeSet::new() }
     }
@@ -99,7 +101,8 @@ impl Comparison {
         Ok(())
     }
 
-    /// The name and the bytes of a listed file. `None` if it is part of a layer, and this machine lacks it.
+    /// The name and the bytes of a listed file. `None` if the file is inside an image layer and has not been unpacked
+    /// here.
     async fn read_listed(
         &self,
         client: &Client,
@@ -114,8 +117,9 @@ impl Comparison {
         Ok(bytes.map(|bytes| (object.name.clone(), bytes)))
     }
 
-    /// For each listed index that cannot be parsed, checks whether the loaded index that it would replace can be
-    /// parsed.
+    /// Records in `readable_before` which loaded indexes can be parsed.
+    ///
+    /// Only the loaded indexes that an unparsable listed index would replace are examined.
     fn read_predecessors(&mut self) {
         let predecessors: BTreeSet<_> =
             self.update.unreadable_indexes().flat_map(|index| self.update.predecessors(index)).collect();
@@ -168,6 +172,7 @@ pub(crate) async fn check(
     if !shards::applies(spec, listing) || keeps_cached_version() {
         return Ok(());
     }
+    // The loaded version is in the model directory or else in its disk copy. Use the first of them that has weights.
     let directories = [Some(destination.model_dir()), recorded::copy_dir(spec, destination)];
     let mut comparisons = directories.into_iter().flatten().map(|dir| compare(spec, dir, listing, loader));
     let Some(mut comparison) = comparisons.find(|comparison| comparison.update.has_weights()) else {
@@ -182,8 +187,8 @@ pub(crate) async fn check(
     if !spec.force_update {
         let mut fault = update.find_fault();
         if fault.is_none() && is_replacement && !is_share {
-            // Check only the files whose size has changed. Retrained weights have the same size as the loaded weights,
-            // so they need no request.
+            // Look for truncated files only among the files whose size has changed. Retrained weights have the same
+            // size as the loaded weights, so checking them would cost requests for nothing.
             let resized =
                 listing.objects.iter().filter(|object| update.loaded.get(&object.name) != Some(&object.size));
             fault = truncated::find(client, destination.model_dir(), resized).await;
@@ -197,8 +202,8 @@ pub(crate) async fn check(
         return Ok(());
     }
 
-    // If the old version must be removed to make room, first check that the new version can be read. A successful
-    // listing does not prove that permission.
+    // If the disk has no room for both versions, the old version will be removed first. So check now that the new
+    // version can be read: the permission to list objects does not imply the permission to read them.
     let fetched = listing
         .objects
         .iter()
@@ -222,8 +227,9 @@ pub(crate) async fn check(
 
 /// Lists the source again before the old version is removed.
 ///
-/// Fails if an upload has meanwhile changed weights, an index or a configuration. The first listing then saw a mixture,
-/// because the files that the upload had not reached yet still belonged to the previous version.
+/// Fails if weights, an index or a configuration have changed since the first listing. An upload was then in progress,
+/// and the first listing may have shown a mixture of two versions: new files that were already uploaded, and old files
+/// that the upload had not reached yet.
 pub(super) async fn check_unchanged(spec: &LoadSpec, client: &Client, model: &ModelFiles) -> Result<()> {
     // A hub lists one commit, which cannot be a mixture of versions.
     if spec.force_update || spec.sources.iter().all(|source| source.is_hub()) {
@@ -237,8 +243,8 @@ pub(super) async fn check_unchanged(spec: &LoadSpec, client: &Client, model: &Mo
         is_essential(&object.name, object.size) && listed_etags.get(&object.key) != Some(&&object.etag)
     };
 
-    // If the version has its own directory, check only the files that it shares with the previous version. Only these
-    // files can have been outdated.
+    // If the version has its own directory, check only the files that are hard links to files of the previous version.
+    // Only these files can be old files that the upload had not reached yet.
     let files = model.files().iter().filter(|file| !spec.has_own_version_dir() || file.has_other_name());
     match files.map(|file| file.object()).find(is_changed) {
         Some(object) => {
@@ -250,8 +256,8 @@ pub(super) async fn check_unchanged(spec: &LoadSpec, client: &Client, model: &Mo
 
 /// Lists the source again after an agent completed an update that is already visible.
 ///
-/// If the source has changed, the update counts as unfinished. If the source does not respond, the update stands, so
-/// that no program is stopped.
+/// If the source has changed, the update counts as unfinished. If the source does not respond, the update is accepted,
+/// so that no program is stopped.
 pub async fn check_shown(spec: &LoadSpec, client: &Client, model: &ModelFiles) -> Result<()> {
     if model.is_complete()
         && (model.has_previous_version() || shares_files(spec, model))
@@ -264,8 +270,9 @@ pub async fn check_shown(spec: &LoadSpec, client: &Client, model: &ModelFiles) -
     Ok(())
 }
 
-/// Whether the version shares files with an earlier version. These files may be outdated, because an upload may not
-/// have reached them by the time of the listing.
+/// Whether the version has hard links to files of an earlier version.
+///
+/// Such a file may be outdated: it may have looked unchanged only because an upload had not reached it yet.
 pub(super) fn shares_files(spec: &LoadSpec, model: &ModelFiles) -> bool {
     spec.has_own_version_dir() && model.files().iter().any(|file| file.has_other_name())
 }
@@ -290,6 +297,7 @@ pub(super) fn compare(spec: &LoadSpec, model_dir: &Path, listing: &Listing, load
     let update = Update {
         listed: listing.all_objects().filter(shards::is_uploaded).map(sized).collect(),
         excluded: listing.excluded.iter().filter(shards::is_uploaded).map(sized).collect(),
+        // Start with all files. The comparison below removes the files that are already loaded.
         fetched: listing.all_objects().map(|object| object.name.clone()).collect(),
         names_objects: shards::names_objects(spec, listing),
         ..Update::default()
@@ -349,6 +357,7 @@ fn compare_with_directory(
     let mut intact = HashMap::new();
     let mut outdated = Vec::new();
     for LoadedFile { object, is_intact, is_in_scope, is_other_model, .. } in loaded {
+        // The successor is the source's object of the same name.
         let successor = listed.get(&object.name);
         let is_excluded =
             update.excluded.contains_key(&object.name) && successor.is_some_and(|new| new.key == object.key);
@@ -369,6 +378,8 @@ fn compare_with_directory(
         update.loaded.insert(object.name, object.size);
     }
 
+    // A series is the set of shards that together hold one checkpoint. An outdated shard is stale if the load fetches
+    // another shard of its series.
     let fetched = listing
         .objects
         .iter()

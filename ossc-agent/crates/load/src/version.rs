@@ -5,8 +5,9 @@
 //! its copies. The caller queries the source, finds the local copies, and logs the result. A *pinned* version is a
 //! version that programs have already been given.
 //!
-//! A refusal is not an outage: if the store rejects the credentials, a start fails unless programs already use its
-//! version. The exception is a temporary refusal, such as status 401, for an agent whose [`Rules`] accept it.
+//! A refusal by the store is treated differently from an outage. If the store rejects the credentials, a start fails
+//! unless programs already use its version. The exception is a refusal that may be temporary, such as status 401: an
+//! agent may then fall back to a copy if its [`Rules`] allow it.
 
 use std::future::pending;
 use std::time::Duration;
@@ -78,8 +79,9 @@ impl SourceError for Error {
     }
 }
 
-/// When a start accepts a version that its source did not confirm. By default, the only such version is a pinned
-/// version that the source has since replaced.
+/// The cases in which a start may use a version that its source did not confirm.
+///
+/// By default there is only one case: the version is pinned, and the source has replaced it since.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Rules {
     /// The source must not be asked.
@@ -170,6 +172,8 @@ pub async fn choose<V, E: SourceError>(
             Ok(None) | Err(_) => Err(cause),
         }
     };
+    // This future wins only if the source stays silent and a copy exists. Without a copy, it never ends, and the start
+    // keeps waiting for the source.
     let copy_during_silence = async {
         let cause = Error::ListingTimeout { url: spec.urls(), seconds: silence.await.as_secs() };
         let Ok(choice) = fall_back(Failure::Outage, cause.into()) else { return pending().await };
@@ -186,7 +190,9 @@ pub async fn choose<V, E: SourceError>(
     }
 }
 
-/// Returns once the sources are silent for long enough to fall back to a copy. A directory has its own timeout.
+/// Returns once the sources have been silent for long enough to fall back to a copy.
+///
+/// Never returns if a source is a directory, because reading a directory has its own timeout.
 pub(crate) async fn silence(spec: &LoadSpec, client: &Client, limit: SilenceLimit) -> Duration {
     if spec.sources.iter().any(|source| source.path().is_some()) {
         return pending().await;
@@ -200,8 +206,8 @@ pub(crate) async fn silence(spec: &LoadSpec, client: &Client, limit: SilenceLimi
     silence_for(client, time).await
 }
 
-/// Returns `time` once the client's sources are silent for that long. A response that indicates an outage counts as
-/// silence.
+/// Waits until the client's sources have been silent for `time`, and returns `time`. A response that indicates an
+/// outage counts as silence.
 pub async fn silence_for(client: &Client, time: Duration) -> Duration {
     let mut answers = client.answers();
     let mut since = Instant::now();

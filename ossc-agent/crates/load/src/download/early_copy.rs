@@ -46,8 +46,8 @@ impl EarlyCopy {
         Self { is_stopped, thread }
     }
 
-    /// Stops the copy, and waits for the write in progress. Returns what was copied, and for how long that kept the
-    /// disk busy.
+    /// Stops the copy, and waits for the write in progress. Returns the bytes that were copied, and the time for which
+    /// the disk was busy with them.
     pub(super) fn stop(&mut self) -> Transfer {
         self.is_stopped.store(true, Ordering::Relaxed);
         let Some(thread) = self.thread.take() else { return Transfer::default() };

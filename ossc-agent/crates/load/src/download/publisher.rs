@@ -3,8 +3,8 @@
 //! An update on disk publishes nothing until all of its files are complete, so programs see the old version until then.
 //! Any other load publishes each file immediately.
 //!
-//! To *publish* a file is to make it visible under its name. In a directory, the indexes are published first, because
-//! an engine that finds some shards without their index would mistake them for the whole model.
+//! To *publish* a file is to make it visible under its name. In a directory, the index files are published first. An
+//! engine that found some shards without their index would mistake these shards for the whole model.
 
 use std::sync::Arc;
 
@@ -21,10 +21,14 @@ use ossc_spec::LoadSpec;
 pub(super) struct Publisher {
     /// The indexes that are not visible yet, and must be published before all other files.
     first: Vec<Arc<File>>,
+    /// The complete files that are not visible yet.
     waiting: Vec<Arc<File>>,
+    /// Whether this load is an update on disk, which publishes nothing until all of its files are complete.
     pub(super) is_update: bool,
-    /// The number of incomplete weight files. It is set only if the source is listed again at the end, and the last
-    /// weight file is not published until that listing.
+    /// The number of incomplete weight files.
+    ///
+    /// It is `None` unless the source is listed again at the end, to detect an upload in progress. When the number
+    /// reaches 0, the last weight file is held back until that listing.
     missing_weights: Option<usize>,
 }
 
@@ -39,8 +43,8 @@ impl Publisher {
             let is_index = |file: &&Arc<File>| FileRole::of(file.name()) == FileRole::Index;
             first.extend(hidden.into_iter().filter(is_index).cloned());
 
-            // A new index beside existing weights also counts as an update, because it may divert engines from those
-            // weights.
+            // Adding an index beside existing weights also counts as an update. Engines would follow the new index, and
+            // stop reading the existing weights.
             let adds_index_to_weights =
                 !first.is_empty() && visible.iter().any(|file| is_weights(file.name(), file.size()));
             stored.is_update() || stored.has_previous_version() || adds_index_to_weights
@@ -118,8 +122,9 @@ impl Publisher {
         files.sort_by_key(|file| FileRole::of(file.name()));
 
         for file in &files {
-            // Flush the ready file (the record of downloaded blocks) first. After a kill, the next load would hide a
-            // file whose ready file is incomplete. An error is harmless here, because the write is retried at the end.
+            // Flush the file's record of downloaded blocks first. If this process were killed while that record is
+            // incomplete, the next load would hide the file again. An error is harmless here, because the write is
+            // retried at the end.
             file.flush_record().ok();
             load.model.publish(file.id())?;
             if let Some(hub) = &load.placement.hub

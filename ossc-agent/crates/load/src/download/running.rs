@@ -25,8 +25,8 @@ use ossc_modeldir::File;
 use ossc_peer::Peers;
 use ossc_spec::LoadSpec;
 
-/// How long an interrupted download waits for the blocks in flight. It is less than a person waits before pressing
-/// Ctrl-C again.
+/// How long an interrupted download waits for the blocks in flight. The time is short, so that the download ends before
+/// a user presses Ctrl-C again.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Hands a complete file to the publisher, and tells the observer which files became visible.
@@ -54,7 +54,8 @@ pub(super) struct RunningDownload {
 
 impl RunningDownload {
     pub(super) fn new(spec: &LoadSpec, load: Load, Totals { whole, is_cached }: Totals) -> Self {
-        // Without a sync, files that were already cached would be compared again after each boot.
+        // A file that was never synced must be compared with its checksum after each boot. So also sync if the files
+        // were already cached, to spare later starts that work.
         let sync = spec.sync_at_exit || is_cached || load.medium == Medium::Memory;
         let timeouts = if spec.hub_client().is_online() {
             IdleTimeouts::for_client(spec)
@@ -87,6 +88,7 @@ impl RunningDownload {
         monitor.started(&self.load);
         observer.started(&self.load, publisher.is_update);
 
+        // The result is `Ok(true)` if all files are complete, and `Ok(false)` if the download was interrupted.
         let result = match self.fetch(&mut publisher, observer, monitor, spec).await {
             Err(error) if self.fills_only_memory() => {
                 let error = error_chain(&error);
@@ -170,6 +172,7 @@ impl RunningDownload {
         Ok(Download { is_complete, model_dir, progress, unverified })
     }
 
+    /// Whether the disk already has all files, so that this load only puts them into memory.
     fn fills_only_memory(&self) -> bool {
         self.load.medium == Medium::Memory && self.load.is_stored()
     }

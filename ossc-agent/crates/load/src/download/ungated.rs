@@ -35,7 +35,7 @@ pub(super) struct Ungated {
 /// The size of a model. A hub cache may hold files that are not part of the load.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Totals {
-    /// The progress of the complete model.
+    /// The progress to report once the model is complete.
     pub(super) whole: LoadProgress,
     /// Whether the cache already holds all files.
     pub(super) is_cached: bool,
@@ -55,6 +55,7 @@ impl Readers for Ungated {
         self.totals.set(Totals { whole, is_cached });
 
         let has_cold_files = !plan.cold_files.is_empty();
+        // Whether a file that is already at the destination still needs a load, to be synced or put into memory.
         let needs_load = |condition| match condition {
             Condition::Complete { durable, .. } => has_cold_files || (spec.sync_at_exit && !durable),
             condition => condition == Condition::Unsynced,
@@ -117,6 +118,8 @@ async fn unverified_if_complete(
         return Ok(None);
     }
 
+    // If the records do not prove that the files are complete, a load can examine them. That needs a writable
+    // directory, so compare the files of a read-only directory here.
     let recorded = unverified_if_recorded(spec, model_dir, listing);
     if recorded.is_some() || other_users::is_writable(model_dir) {
         return Ok(recorded);

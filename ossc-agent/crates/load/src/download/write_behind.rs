@@ -93,6 +93,7 @@ async fn copy(
         disk_copy::check(rule, stored, 0)
             .map_err(|reason| Error::NoCopy { model_dir: stored.model_dir().to_owned(), reason })
     };
+    // If the copy does not fit beside the earlier version, remove that version and check again.
     if check_room().is_err() {
         stored.remove_earlier_version()?;
     }
@@ -121,6 +122,8 @@ async fn copy(
         }
         Ok::<_, Error>(true)
     };
+    // Either the thread ends first, with its `result`, or the wait does. `is_written` is then `Ok(true)` if all files
+    // are on the disk, `Ok(false)` if the download was stopped, and an error if the disk ran out of room.
     let (result, is_written) = tokio::select! {
         result = &mut copied => (Some(result), Ok(false)),
         is_written = wait_until_written => (None, is_written),
@@ -133,8 +136,8 @@ async fn copy(
         return Ok(result??);
     }
 
-    // After the copy, the thread goes on to read ahead the complete files on a slow disk. Only a running program
-    // benefits from that, so wait for the thread only while the program runs.
+    // After the copy, the thread continues: it reads the complete files on a slow disk into the page cache. Only a
+    // running program benefits from that, so wait for the thread only while the program runs.
     if let Ok(true) = is_written {
         tokio::select! {
             result = &mut copied => return Ok(result??),

@@ -45,7 +45,7 @@ pub(crate) async fn add_checksums(
         object.digest = current.digest;
 
         // Read the source's bytes only for a file that another tool created. If an earlier load left a file that cannot
-        // be identified, that file is replaced, which costs no more than this comparison would.
+        // be identified, that file is simply fetched again. Comparing it would need the same download.
         let is_foreign = !recorded.contains(&object.name) && model_dir.join(&object.name).exists();
         if object.digest.is_none() && is_foreign {
             let mut crc64 = Crc64::new(object.polynomial);

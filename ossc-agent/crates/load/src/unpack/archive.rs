@@ -1,7 +1,10 @@
 //! Decodes the stream of a layer, and writes its files.
 //!
-//! Formats: RFC 1952 (gzip), RFC 8878 (zstd), tar(5), and the whiteouts of the OCI Image Specification (layer.md). The
-//! compression is detected from the first bytes, as in containerd, because packers get media types wrong.
+//! The formats are RFC 1952 (gzip), RFC 8878 (zstd) and tar(5). A layer may also contain *whiteouts*, which are entries
+//! that delete files of the layers below it (OCI Image Specification, layer.md).
+//!
+//! The compression is detected from the first bytes, as in containerd, because the tools that pack layers often declare
+//! the wrong media type.
 
 use std::cell::Cell;
 use std::io::{self, BufRead, Read};
@@ -13,9 +16,12 @@ use ossc_base::{ByteSize, validate_object_name};
 use ossc_modeldir::{UnpackedFile, UnpackedFiles};
 use ossc_origin::{LayerEntry, PackedLayer, SparseFile};
 
-/// The two parts of the limit on a layer's unpacked size: a fixed amount, plus a multiple of the layer's size. Weights
-/// compress to half their size at best, whereas gzip packs zeros 1032 to 1.
+/// The bytes that any layer may unpack to, in addition to [`MAX_RATIO`] times its own size.
 const FREE_BYTES: u64 = 1 << 30;
+/// The factor by which a layer may grow when it is unpacked.
+///
+/// Weights compress to half their size at best, so no real model reaches this limit. A layer of zeros exceeds it,
+/// because gzip packs zeros 1032 to 1.
 const MAX_RATIO: u64 = 100;
 /// Limits on a layer's entries in the model's folder, and on the bytes of all their names. The limits are needed
 /// because the entries stay in memory.
@@ -25,7 +31,9 @@ const MAX_NAME_BYTES: usize = 16 << 20;
 const MAX_HEADER_BYTES: u64 = 1 << 20;
 /// Size of a write, which fits into the CPU cache.
 const WRITE_BYTES: usize = 256 << 10;
+/// The prefix of a whiteout: the entry `.wh.NAME` deletes `NAME` of the lower layers.
 const WHITEOUT: &str = ".wh.";
+/// The name of an opaque whiteout, which deletes everything that lower layers have in its directory.
 const OPAQUE: &str = ".wh..wh..opq";
 
 /// Why a layer is not unpacked.
@@ -97,11 +105,13 @@ pub(super) fn unpack<'a>(
         Ok::<_, Fault>(LayerEntry::File { name, size, crc64 })
     };
 
+    // A layer without a folder is not an archive. It is a single file.
     let Some(folder) = layer.folder else {
         let entry = write_file(0, String::new(), layer.object.size, bytes)?;
         return Ok((vec![entry], unpacked));
     };
 
+    // The bytes that the tar library may still read. This limit is reset for the headers and the data of each entry.
     let allowed = Cell::new(MAX_HEADER_BYTES);
     let mut archive = tar::Archive::new(Limited { inner: decoder(bytes)?, allowed: &allowed });
     let limit = layer.object.size.saturating_mul(MAX_RATIO).saturating_add(FREE_BYTES);
@@ -140,6 +150,7 @@ pub(super) fn unpack<'a>(
                 change => change,
             };
 
+        // Skip the unread data of this entry now, so that it does not count against the next entry's header limit.
         io::copy(&mut entry, &mut io::sink())?;
         allowed.set(MAX_HEADER_BYTES);
 
@@ -183,7 +194,9 @@ fn normalize(path: &str) -> Option<String> {
     Some(parts.join("/"))
 }
 
-/// What an entry of a tar archive changes in `folder`. The size and the checksum of a file are left to the caller.
+/// What an entry of a tar archive changes in `folder`, the model's folder.
+///
+/// For a file, the result has a size and a checksum of 0. The caller fills them in.
 fn classify(kind: EntryType, path: &[u8], link: &[u8], folder: &str) -> Result<Option<LayerEntry>, String> {
     let written = String::from_utf8_lossy(path);
     let target = String::from_utf8_lossy(link);
@@ -230,8 +243,9 @@ fn classify(kind: EntryType, path: &[u8], link: &[u8], folder: &str) -> Result<O
             LayerEntry::File { name, size: 0, crc64: 0 }
         }
         (EntryType::Link, _) => LayerEntry::HardLink { name, target: in_model(&target)? },
-        // An absolute target is meaningful only in an image, which has a root directory. Without a `folder`, pass `..`,
-        // which is always refused.
+        // An absolute target is meaningful only in an image, which has a root directory. An empty `folder` means that
+        // the layer is not part of such an image. To refuse the link in that case, pass `..`, which `in_model` always
+        // rejects.
         (EntryType::Symlink, _) if target.starts_with('/') => {
             LayerEntry::Symlink { name, target: in_model(if folder.is_empty() { ".." } else { &target })? }
         }

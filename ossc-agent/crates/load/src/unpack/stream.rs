@@ -24,11 +24,11 @@ use ossc_spec::LoadSpec;
 use ossc_sys::sha256::Sha256;
 use ossc_telemetry::metrics::RequestMetrics;
 
-/// The maximum number of layers that are unpacked at a time. This many decoders together already consume blocks faster
-/// than the windows in memory can deliver them.
+/// The maximum number of layers that are unpacked at a time. More would not be faster, because this many decoders
+/// already consume blocks faster than the windows can deliver them.
 pub(super) const MAX_PARALLEL_LAYERS: usize = 8;
-/// The total number of 2 MiB blocks in all windows. At a round trip of 100 ms, this many blocks deliver more than a
-/// gzip decoder consumes.
+/// The total number of 2 MiB blocks in all windows. At a round trip of 100 ms, these 48 MiB allow 480 MiB/s, which is
+/// more than a gzip decoder consumes.
 const MAX_BLOCKS: NonZeroU32 = NonZeroU32::new(24).unwrap();
 /// The smallest window: one block is decoded while the next one arrives.
 const MIN_WINDOW: u64 = 2;
@@ -56,8 +56,8 @@ impl LayerStreams {
     ) -> Result<Self> {
         let model = Arc::new(files.streams(layers)?);
         let settings = ossc_fetch::Config {
-            // Use at most one connection per block. More connections would take turns, and would lose their congestion
-            // windows while they are idle (RFC 5681, section 4.1).
+            // Use at most one connection per block. Additional connections would often be idle, and TCP slows a
+            // connection down after it was idle (RFC 5681, section 4.1).
             max_connections: spec.fetch.max_connections.min(MAX_BLOCKS),
             // Give up early: no program is blocked on the files yet, so a failure loses nothing.
             reader_timeout: Some(spec.fetch.reader_timeout.unwrap_or(IDLE_TIMEOUT).min(IDLE_TIMEOUT)),
@@ -124,8 +124,10 @@ impl LayerStreams {
     }
 }
 
-/// Blocks that a layer of this size may have in memory. The `active` layers share [`MAX_BLOCKS`] by their sizes, so
-/// that they finish at the same time.
+/// The number of blocks that a layer of this size may have in memory.
+///
+/// `active` holds the sizes of the layers that are being read. Each layer receives [`MIN_WINDOW`] blocks. The rest of
+/// [`MAX_BLOCKS`] is divided in proportion to the sizes, so that the layers finish at the same time.
 fn window(size: u64, active: &[u64]) -> u32 {
     let shared = u64::from(MAX_BLOCKS.get()).saturating_sub(MIN_WINDOW * active.len() as u64);
     let total_size = active.iter().sum::<u64>().max(size).max(1);
@@ -139,8 +141,9 @@ pub(super) struct LayerReader<'a> {
     streams: &'a LayerStreams,
     layer: &'a File,
     hasher: SyncSender<Arc<StreamedBlock>>,
-    /// `next` is the block after `current`, and `planned` is the first block that the fetcher has not been asked for.
+    /// The index of the block after `current`.
     next: u32,
+    /// The index of the first block that the fetcher has not been asked for.
     planned: u32,
     current: Option<Arc<StreamedBlock>>,
     /// Bytes of `current` that are consumed.
@@ -169,6 +172,7 @@ impl LayerReader<'_> {
                 return Some(block);
             }
 
+            // The block has not arrived yet. Demand it, wait for the outcome, and then try again.
             let (done, result) = channel();
             fetcher.demand(
                 id,

@@ -1,15 +1,15 @@
 //! Decides whether a listing may replace the loaded version.
 //!
 //! An update mirrors its source, so it is refused only on proof that the source is not a whole model. Sizes, formats
-//! and folders may change in any way. This module does no I/O. `truncated` provides the one proof that needs the bytes
-//! of the weights.
+//! and folders may change in any way. This module does no I/O. One kind of proof, a truncated weights file, can be
+//! found only by reading the weights, so the module `truncated` looks for it.
 //!
-//! Files that patterns leave out count as present, but are not themselves examined for faults. Missing shards prove
-//! nothing if the index's folder also has the model as a single file. A new file of an unknown kind may be weights in
-//! another format.
+//! These rules prevent false refusals. Files that patterns leave out count as present, but are not examined for faults.
+//! Missing shards prove nothing if the index's folder also has the model as a single file. A new file of an unknown
+//! kind counts as possible weights in another format.
 //!
-//! An index that cannot be parsed is proof only if it replaces an index that can be parsed, because other tools use the
-//! same file names for other formats.
+//! An index that cannot be parsed is not proof by itself, because other tools use the same file names for other
+//! formats. It is proof only if it replaces an index that can be parsed.
 
 use std::collections::BTreeMap;
 
@@ -44,10 +44,10 @@ pub(super) struct Update {
     pub(super) excluded: Sizes,
     /// Loaded files that stay although they are not listed.
     pub(super) kept: Names,
-    /// The bytes of listed indexes, and of weights that are as small as a pointer.
+    /// The contents of the listed indexes, and of the weights files that are small enough to be Git LFS pointers.
     pub(super) contents: BTreeMap<String, Vec<u8>>,
-    /// The loaded indexes that are known to be readable. Only the [`Self::predecessors`] of unreadable ones are
-    /// examined.
+    /// The loaded indexes that are known to be parsable. A loaded index is examined only if an unparsable listed index
+    /// would replace it (see [`Self::predecessors`]).
     pub(super) readable_before: Names,
     /// Each source is a single object, so the listing says nothing about the files beside it.
     pub(super) names_objects: bool,
@@ -97,7 +97,8 @@ impl Update {
             .collect()
     }
 
-    /// Describes the proof that the source is not whole. `None`: the listing may replace the loaded version.
+    /// Describes the proof that the source is not a whole model. Returns `None` if there is no such proof, so that the
+    /// listing may replace the loaded version.
     pub(super) fn find_fault(&self) -> Option<String> {
         let names: Names =
             self.listed.keys().chain(self.excluded.keys()).chain(&self.kept).cloned().collect();
@@ -111,7 +112,9 @@ impl Update {
                 return Some(format!("{name} lists a missing component: {component}"));
             }
 
-            // An upload may replace the index before its first shard, while the source still has the old shards.
+            // A gap is a shard that an index names but the source lacks. A gap normally proves nothing if the source
+            // has other weights. But if the index has changed and no weights have, those other weights are the old
+            // shards: an upload has replaced the index, and has not sent its first shard yet.
             let is_ahead_of_shards =
                 self.loaded.contains_key(name) && self.fetched.contains(name) && !has_new_weights;
             if let Some(gap) =
@@ -179,7 +182,7 @@ pub(super) fn is_readable_index(name: &str, bytes: &[u8]) -> bool {
         weight_map: Entries,
     }
 
-    // Python's `json` module accepts a byte order mark in bytes, and writes `NaN` and `Infinity` as numbers.
+    // Accept what Python's `json` module accepts: a leading byte order mark, and `NaN` and `Infinity` as numbers.
     let text = String::from_utf8_lossy(bytes);
     let text = text.trim_start_matches('\u{feff}').replace("NaN", "0").replace("Infinity", "0");
 
@@ -197,10 +200,11 @@ fn find_absent_component(index: &str, bytes: &[u8], names: &Names) -> Option<Str
     let (folder, PIPELINE_INDEX) = split_folder(index) else { return None };
     let entries: BTreeMap<String, serde_json::Value> = serde_json::from_slice(bytes).ok()?;
 
-    // A component is `[LIBRARY, CLASS]`, and one that the pipeline does without is `[null, null]`.
+    // The entry of a component has the value `[LIBRARY, CLASS]`. An unused component has `[null, null]`.
     let components = entries.iter().filter(|(key, value)| !key.starts_with('_') && value[1].is_string());
     let is_content = |name: &&String| FileRole::of(name) == FileRole::Data && !name.ends_with('/');
     let is_absent = |component: &String| {
+        // The names are sorted, so the files of a folder follow each other.
         let mut files = names.range(component.clone()..).take_while(|name| name.starts_with(component));
         !files.any(|name| is_content(&name))
     };

@@ -1,7 +1,7 @@
 //! Finds weights that are shorter than their own headers say.
 //!
-//! `update` chooses the files. A header that cannot be read or parsed proves nothing, and the load reports the errors
-//! of its source.
+//! `update` chooses the files to check. A header that cannot be read or parsed proves nothing, so such a file passes.
+//! If the source has a real problem, the load that follows reports it.
 
 use std::path::Path;
 use std::sync::LazyLock;
@@ -17,9 +17,9 @@ use ossc_origin::Client;
 
 /// The size of the first request, which is enough for most safetensors headers. GGUF headers are several MiB long.
 const FIRST_BYTES: u64 = 64 << 10;
-/// The factor by which each further request at least grows.
+/// The minimum factor by which each further request is larger than the previous one.
 const GROWTH: u64 = 4;
-/// Timeout for one header. The load itself recovers from a stalled request in other ways.
+/// Timeout for checking one header. After it, the check is skipped, so that a stalled request does not delay the load.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Describes the first truncated file among these objects. Skips the files that were once complete in `model_dir`.
