@@ -43,6 +43,7 @@ impl HubCache {
     /// Describes the cache in which the model is stored in this folder.
     #[must_use]
     pub fn new(hub: Hub, folder: PathBuf, revision: String) -> Self {
+        // ModelScope's layout with snapshots is `models/ORG--NAME`, so the folder's path shows which layout is in use.
         let has_both_names = folder.file_name().is_some_and(|name| name.to_string_lossy().contains("--"));
         let is_in_models = folder.parent().is_some_and(|parent| parent.ends_with("models"));
         let has_snapshots = has_both_names && is_in_models;

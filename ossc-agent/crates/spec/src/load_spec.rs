@@ -13,8 +13,8 @@ use crate::weights::Weights;
 pub struct LoadSpec {
     /// Location and settings of each source of the model, by `SourceId`. There is at least one.
     pub sources: Vec<ossc_origin::Config>,
-    /// The block size, and the model directory as the settings name it. Code in `load` asks its `Destination` for the
-    /// actual directory.
+    /// The block size, and the model directory as the settings name it. The files may really go elsewhere, such as into
+    /// a hub's cache, so code in `load` asks its `Destination` for the actual directory.
     pub files: ossc_modeldir::Config,
     /// The hub's cache, if the model is loaded into it. Engines look there for a model by its name.
     pub hub_cache: Option<HubCache>,
@@ -64,8 +64,8 @@ pub struct LoadSpec {
     pub copy_dir: Option<PathBuf>,
     /// How long the program's hub client waits while no byte arrives. `None` means the default timeouts.
     ///
-    /// The reader timeout in `fetch` can only shorten these defaults, because that timeout may be meant for the readers
-    /// of a service.
+    /// The reader timeout in `fetch` cannot take the place of this field. It may be meant for the readers of a service,
+    /// so it can shorten the default timeouts but never lengthen them.
     pub client_timeout: Option<Duration>,
     /// Before the load ends, wait until the disk has stored all complete files.
     pub sync_at_exit: bool,
@@ -76,8 +76,8 @@ pub struct LoadSpec {
 /// When a model in anonymous files is copied into its directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum CopyRule {
-    /// Copy the model if the disk keeps the free space that the kubelet demands, but never into the pod's writable
-    /// layer.
+    /// The rule for a Kubernetes pod. Copy the model only if the disk then still has the free space that the kubelet
+    /// demands. Never copy it into the pod's writable layer.
     InPod,
     /// Copy the model if it fits.
     #[default]
@@ -89,8 +89,8 @@ pub enum CopyRule {
 /// How the files are arranged in a model directory that the CSI driver mounts as volumes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VolumeLayout {
-    /// Folder of the model directory that contains the files, so that volumes do not show `.ossc`; None = the directory
-    /// itself.
+    /// The subfolder of the model directory that contains the files, or `None` for the directory itself. With a
+    /// subfolder, volumes do not show the state directory `.ossc`.
     pub folder: Option<String>,
 }
 

@@ -1,6 +1,6 @@
 //! What the program of `run` does with memory, as far as its command shows.
 
-/// The memory of the host that a program takes for a model, besides the model's files.
+/// How much host memory a program needs for a model, in addition to the model's files.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum MemoryUse {
     /// The weights go to a GPU with memory of its own.
@@ -21,7 +21,8 @@ pub struct ProgramMemory {
     pub usage: MemoryUse,
     /// The program reads the URL in its command by itself if the load cannot start.
     pub can_stream: bool,
-    /// Memory limit of the program's job, in bytes. A container does not see the cgroup that enforces it.
+    /// Memory limit of the program's Slurm job, in bytes. It comes from environment variables, because a process in a
+    /// container does not see the cgroup that enforces it.
     pub job_limit: Option<u64>,
     /// The NUMA nodes that numactl(8) names in the command, such as `0-1,3`.
     pub numa_nodes: Option<String>,

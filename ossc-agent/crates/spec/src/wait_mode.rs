@@ -1,13 +1,15 @@
 //! Who waits for a load, and how.
 //!
 //! A load has one [`WaitMode`]. `config` sets the mode that needs no privileges, and `run` may choose a different mode
-//! before the load begins. The crates below `run` mostly read the mode's [`Policy`]. `load` also matches on the mode
-//! itself, for the steps that only the preloaded library, `download` or the service needs.
+//! before the load begins.
+//!
+//! Most code does not look at the mode itself, but at the [`Policy`] that follows from it. The crate `load` also
+//! matches on the mode, for steps that only the preloaded library, `download` or the service needs.
 
 use std::time::Duration;
 
-/// How long the listing of a hub may delay a program: as long as huggingface_hub waits before it uses its cache
-/// (`DEFAULT_ETAG_TIMEOUT` in its `constants.py`).
+/// How long the listing of a hub may delay a program. huggingface_hub waits equally long before it falls back to its
+/// cache (`DEFAULT_ETAG_TIMEOUT` in its `constants.py`).
 const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The client by which the program of `run` finds a model in the cache of a hub.
@@ -58,7 +60,8 @@ pub enum WaitMode {
 pub struct Policy {
     /// The client of the program.
     pub client: HubClient,
-    /// The load holds the client's lock of each incomplete file, and shows no such file in the cache.
+    /// The load holds the client's lock file for each incomplete file, so that the client waits. Incomplete files do
+    /// not appear in the cache.
     pub holds_locks: bool,
     /// New files reserve no disk space, because the client needs that space for its own download if the load is killed.
     pub is_sparse: bool,

@@ -12,8 +12,8 @@ pub enum Weights {
     /// The files that `model.safetensors.index.json` lists. Without that index, all safetensors files, or else all
     /// `.bin` files.
     Indexed,
-    /// The files of [`Self::Indexed`], plus all other safetensors files. The other files are not fetched if the
-    /// snapshot already contains the indexed files.
+    /// The files of [`Self::Indexed`], plus all other safetensors files. If the cached snapshot already contains the
+    /// indexed files, the other files are not fetched.
     AllSafetensors,
     /// One GGUF model.
     Gguf {
