@@ -30,8 +30,8 @@ pub fn create(name: &str, size: u64) -> io::Result<File> {
     created.set_len(size)?;
     fcntl(&created, FcntlArg::F_ADD_SEALS(SealFlag::F_SEAL_SHRINK | SealFlag::F_SEAL_GROW))?;
 
-    // Reopen the file, because the kernel does not count the first open file description as a writer, and would refuse
-    // a lease on that description.
+    // Reopen the file, so that leases work on it. The kernel does not count the open file description from
+    // memfd_create(2) as a writer, and would therefore refuse a lease on it.
     File::options().read(true).write(true).open(fd_path(&created))
 }
 

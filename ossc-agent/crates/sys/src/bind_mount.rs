@@ -24,6 +24,7 @@ use super::selinux::{self, SHARED_LABEL};
 /// Name of the directory where the source is mounted when the top level consists of links. The kubelet uses the same
 /// name in ConfigMap volumes.
 pub const DATA: &str = "..data";
+/// An absent argument of mount(2). The constant supplies the type, which a bare `None` would lack.
 const NONE: Option<&str> = None;
 
 /// How a mount is kept read-only.
@@ -32,8 +33,10 @@ pub enum Protection {
     /// Relies on the mount's read-only flag, which is enough if the runtime also mounts the volume read-only.
     Flag,
     /// Stays read-only even if the runtime clears the flag, as runc does from version 1.2
-    /// (github.com/opencontainers/runc/issues/4824). The top level is a read-only file system of symbolic links. The
-    /// links point into a mount of the source, and the read-only flag of that mount is locked.
+    /// (github.com/opencontainers/runc/issues/4824).
+    ///
+    /// The volume's top level is a read-only file system that holds symbolic links. The links point into a mount of the
+    /// source. The read-only flag of that inner mount is locked, so the runtime cannot clear it.
     Locked,
     /// Also stays read-only if the runtime clears the flag, but needs no user namespace: the mount is an overlay with
     /// no upper layer. The mount table shows the path of the files as the overlay's source. The files must not change
@@ -73,8 +76,9 @@ pub fn mount_read_only(
         }
         mount_files(source, &target.join(DATA), masked)?;
 
-        // Make the super block read-only, and then clear the read-only flag of this mount. If that flag were set and
-        // locked, runc would refuse the container.
+        // Make the tmpfs itself (its super block) read-only. The first call also sets the read-only flag of the mount,
+        // and the second call clears that flag again. Otherwise the flag would be locked too, and runc would refuse the
+        // container because it cannot clear the flag.
         mount(NONE, target, NONE, MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY, NONE)?;
         mount(NONE, target, NONE, MsFlags::MS_REMOUNT | MsFlags::MS_BIND, NONE)?;
 
@@ -113,6 +117,7 @@ fn attach(target: &Path, prepare: impl FnOnce() -> io::Result<()> + Send) -> io:
 
 /// Detaches all mounts at a path. Does nothing if there is none.
 pub fn unmount(at: &Path) -> io::Result<()> {
+    // Each call detaches only the topmost mount. EINVAL means that no mount is left.
     loop {
         match umount2(at, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
             Ok(()) => {}
@@ -140,7 +145,8 @@ fn mask(source: &Path, target: &Path, masked: &str) -> io::Result<()> {
 fn mount_new(source: &Path, target: &Path, kind: &str, flags: MsFlags, options: &str) -> io::Result<()> {
     let mount_with = |options: &str| mount(Some(source), target, Some(kind), flags, Some(options));
 
-    // A disk keeps its labels when SELinux is turned off, so fall back to a mount without the label.
+    // A source may have a label although SELinux is off, because a disk keeps its labels. The mount with a label then
+    // fails, so fall back to a mount without it.
     if selinux::label(source).is_some() && mount_with(&format!("{options},context={SHARED_LABEL}")).is_ok() {
         return Ok(());
     }
@@ -171,8 +177,10 @@ fn link_entries(source: &Path, target: &Path, masked: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Moves this thread into a copy of its mount namespace that belongs to a new user namespace. The kernel locks the
-/// flags of all mounts in such a copy, and of their clones (mount_namespaces(7), "Restrictions on mount namespaces").
+/// Locks the flags of this thread's mounts, so that nobody can clear them.
+///
+/// The thread moves into a copy of its mount namespace that belongs to a new user namespace. The kernel locks the flags
+/// of all mounts in such a copy, and of their clones (mount_namespaces(7), section Restrictions on mount namespaces).
 fn lock_flags() -> io::Result<()> {
     let (mut reader, writer) = io::pipe()?;
 
@@ -185,6 +193,7 @@ fn lock_flags() -> io::Result<()> {
         };
         // The child has no other way to report a failure of this write.
         write(&writer, &errno.to_ne_bytes()).ok();
+        // Stay alive until the parent has opened the namespace and kills this child.
         loop {
             pause();
         }

@@ -26,8 +26,10 @@ thread_local! {
 /// The action of SIGBUS before the first call of [`guard`].
 static PREVIOUS_ACTION: OnceLock<Result<SigAction, Errno>> = OnceLock::new();
 
-/// Calls `read`, which reads `addresses`. Returns `None` if pages were missing. Those pages are private memory from
-/// then on, so the mapping must not be used to write them.
+/// Calls `read`, which reads `addresses`. Returns `None` if pages were missing.
+///
+/// Missing pages are replaced with private memory. Writes to them would no longer reach the file, so the caller must
+/// stop writing through the mapping.
 ///
 /// # Safety
 /// The addresses are part of a mapping of the caller.
@@ -53,8 +55,10 @@ pub(crate) unsafe fn guard<R>(addresses: Range<usize>, read: impl FnOnce() -> R)
     if was_lost { None } else { Some(result) }
 }
 
-/// Sets the addresses that this thread is reading. Only the signal handler looks at them, so without the fences the
-/// compiler could move reads of the mapping across this change.
+/// Sets the addresses that this thread is reading.
+///
+/// The compiler does not know that the signal handler reads these addresses. Without the fences, it could move reads of
+/// the mapping across this change.
 fn set_guarded(addresses: [usize; 2]) {
     compiler_fence(Ordering::SeqCst);
     GUARDED.with(|guarded| {

@@ -41,8 +41,10 @@ pub fn exit_status(code: u8) -> ExitStatus {
 pub enum OnParentDeath {
     /// The program keeps running.
     Continue,
-    /// The program is killed too, because whoever started this process treats it as the program. For the same reason,
-    /// the less common signals are also forwarded. Only the main thread may start a program with this setting.
+    /// The program is killed too, because whoever started this process treats it as the program.
+    ///
+    /// For the same reason, the less common signals are also forwarded. Only the main thread may start a program with
+    /// this setting, because the kernel kills the program when the thread that started it exits.
     Kill,
 }
 
@@ -93,6 +95,7 @@ impl ChildProcess {
         let pid = spawn_paused(&mut command, watch)?.id();
         tracing::info!(event = "command_started", program = %program.to_string_lossy(), pid, "command started");
 
+        // Pass `Continue`, so that `from_pid` does not listen for the other signals a second time.
         let child = Self::from_pid(pid, OnParentDeath::Continue)?;
         Ok(Some(Self { other_signals, ..child }))
     }

@@ -12,8 +12,8 @@
 
 #[cfg(target_arch = "x86_64")]
 mod fold;
-/// Other architectures do not fold, because crc-fast is already as fast as 64-bit Arm allows. It takes 31 instructions
-/// for 128 bytes, of which 16 are the multiplications.
+/// On other architectures, `fold` does nothing. On 64-bit Arm, crc-fast is already as fast as the CPU allows: it takes
+/// 31 instructions for 128 bytes, of which 16 are the multiplications.
 #[cfg(not(target_arch = "x86_64"))]
 mod fold {
     pub(super) fn most(_: ossc_base::Polynomial, _: u64, _: &[u8]) -> Option<([u8; 0], &[u8])> {

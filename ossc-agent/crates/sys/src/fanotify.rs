@@ -210,9 +210,9 @@ impl Group {
     /// The kernel opens a descriptor for each event. If that fails (`EMFILE`), the kernel denies the event by itself,
     /// so `max_events` must not exceed the number of free descriptors.
     ///
-    /// `mark` is the kind of mark that the group is used with, and determines the length of a record. A pre-content
-    /// record without a range is half as long as one with a range, so the call may return up to twice `max_events`
-    /// events.
+    /// `mark` is the kind of mark that the group is used with. It determines the expected length of a record, and so
+    /// the number of bytes to read. With pre-content marks, records are expected to have a range. A record without a
+    /// range is only half as long, so the call may then return up to twice `max_events` events.
     ///
     /// The caller must consume all events. Otherwise the descriptors of the remaining events leak.
     pub fn read<'b>(
@@ -295,8 +295,9 @@ pub fn map_and_unmap(file: BorrowedFd<'_>, range: ByteRange) -> io::Result<()> {
 /// Buffer for one batch of event records. The records can also be kept in shared memory, where a later process finds
 /// them.
 ///
-/// The kernel writes a record before it counts the event as read (`fanotify_read`). So no record in shared memory is
-/// lost, no matter when this process is killed. The records stay there until `clear` is called.
+/// The kernel writes a record into the buffer before it counts the event as read (`fanotify_read`). So every event that
+/// has been read has its record in shared memory, no matter when this process is killed. The records stay there until
+/// `clear` is called.
 #[derive(Debug)]
 pub struct EventBuffer {
     bytes: Box<[u8]>,
@@ -320,7 +321,7 @@ impl EventBuffer {
     }
 
     /// An empty buffer whose records the kernel first writes into `memory`. The records take up to [`MAX_BATCH_BYTES`]
-    /// there, starting at the word with index `at`.
+    /// there, starting at the word with index `first_word`.
     #[must_use]
     pub fn shared(memory: Arc<SharedMemory>, at: usize) -> Self {
         Self { batch_area: Some(SharedBatchArea { memory, first_word: at, used_words: 0 }), ..Self::new() }
@@ -336,6 +337,8 @@ impl EventBuffer {
         }
     }
 
+    /// Reads up to `len` bytes of records from a group into `self.bytes`, and returns their length. If there is a
+    /// shared area, the kernel writes the records there, and they are then copied.
     fn fill(&mut self, from: &OwnedFd, len: usize) -> io::Result<usize> {
         let Some(area) = &mut self.batch_area else {
             return Ok(nix::unistd::read(from, &mut self.bytes[..len])?);
@@ -358,7 +361,7 @@ impl Default for EventBuffer {
     }
 }
 
-/// The events that a process read into `memory`, starting at word `at`, and did not clear before it exited.
+/// The events that a process read into `memory` at index `first_word`, and did not clear before it exited.
 #[must_use]
 pub fn unanswered_events(memory: &SharedMemory, at: usize) -> Vec<EventRecord> {
     let bytes: Vec<u8> =
@@ -368,12 +371,12 @@ pub fn unanswered_events(memory: &SharedMemory, at: usize) -> Vec<EventRecord> {
 
 /// Creates descriptors that send no fanotify events.
 ///
-/// Before Linux 6.14, `FAN_ACCESS_PERM` also reports reads through descriptors that were opened before the mark. An
-/// agent that reads its own files would therefore wait for its own response, and would hang forever once its gate
-/// stops.
+/// Before Linux 6.14, `FAN_ACCESS_PERM` also reports reads through descriptors that were opened before the mark. When
+/// an agent reads its own files, it would therefore have to wait for a response from its own gate. Once the gate has
+/// stopped, the agent would hang forever.
 ///
-/// The only silent descriptors are those that the kernel creates for fanotify events. So `silence` opens the file to
-/// cause an event, and takes the descriptor of that event.
+/// The only descriptors that send no events are those that the kernel creates for fanotify events. So `silence` opens
+/// the file to cause an event, and takes the descriptor of that event.
 #[derive(Debug)]
 pub struct Silencer {
     group: Group,

@@ -47,7 +47,7 @@ pub const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 /// Unit of st_blocks, whatever the block size of the file system (stat(3type)).
 const STAT_BLOCK_BYTES: u64 = 512;
 
-/// The type of a file system. Each type on which the model directory is tested has a variant of its own.
+/// The type of a file system. The types that are tested for a model directory have their own variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileSystem {
     /// ext2, ext3 and ext4 share one magic number.
@@ -150,6 +150,7 @@ impl FreeSpace {
         let block_size = u64::try_from(stats.block_size()).unwrap_or(0);
 
         Ok(Self {
+            // A file system without a limit reports a total of 0 blocks, or of 0 inodes.
             bytes: (stats.blocks() > 0).then(|| stats.blocks_available().saturating_mul(block_size)),
             total: stats.blocks().saturating_mul(block_size),
             inodes: (stats.files() > 0).then(|| stats.files_free()),
@@ -261,8 +262,9 @@ pub fn create_public_dirs(path: &Path, mut on_created: impl FnMut(&Path)) -> io:
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         let created = File::from(open(directory, flags, Mode::empty())?);
 
-        // A directory that a group shares passes on its set-group-ID bit (inode(7)), so pass on the group's right to
-        // write as well. Such a directory is set-group-ID (0o2000) and group-writable (0o020), but not sticky (0o1000).
+        // If a group shares the parent directory, let that group write to the new directory as well. The new directory
+        // already inherits the parent's set-group-ID bit (inode(7)). A parent counts as shared if it is set-group-ID
+        // (0o2000) and group-writable (0o020), but not sticky (0o1000).
         let is_group_directory =
             |parent: &Path| parent.metadata().is_ok_and(|metadata| metadata.mode() & 0o3020 == 0o2020);
         let is_shared = !geteuid().is_root() && directory.parent().is_some_and(is_group_directory);
@@ -289,7 +291,8 @@ pub fn preallocate(file: &File, bytes: u64) -> io::Result<bool> {
 
 /// Checks whether writing any byte of this file to disk failed.
 ///
-/// Reports errors since the file was opened or last checked, and earlier errors that no process has received yet.
+/// Reports the errors that occurred since the file was opened or last checked. Also reports an earlier error if no
+/// process has received it yet.
 ///
 /// The call waits only for the first page, whereas fsync(2) would wait for all pages and flush the disk's cache. One
 /// page is enough, because file_fdatawait_range() in mm/filemap.c checks the whole file for errors, whatever the range.
@@ -300,8 +303,9 @@ pub fn check_writeback(file: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// Writes a range of a file back to its disk, and waits until that is done. To survive a power loss, the file also
-/// needs fsync(2), which then finishes quickly.
+/// Writes a range of a file from the page cache to its disk, and waits until that is done.
+///
+/// The data survives a power loss only after an additional fsync(2), which then finishes quickly.
 pub fn write_back(file: &File, range: ByteRange) -> io::Result<()> {
     let to_i64 = |bytes| i64::try_from(bytes).map_err(|_| Errno::EFBIG);
     let offset = to_i64(range.start())?;
@@ -319,6 +323,7 @@ pub fn write_back(file: &File, range: ByteRange) -> io::Result<()> {
 /// as written. Moves the position of the descriptor.
 pub fn has_hole(file: &File) -> io::Result<bool> {
     match lseek(file, 0, Whence::SeekHole) {
+        // The end of a file counts as a hole for lseek(2), so only a hole before the end is a real one.
         Ok(hole) => Ok(hole.cast_unsigned() < file.metadata()?.len()),
         // The file is empty.
         Err(Errno::ENXIO) => Ok(false),
@@ -377,6 +382,7 @@ pub const ALIGNMENT: usize = 4096;
 #[derive(Debug, Default)]
 pub struct AlignedBuffer {
     bytes: Vec<u8>,
+    /// The index of the first aligned byte in `bytes`. The bytes before it are padding.
     start: usize,
 }
 
@@ -469,7 +475,8 @@ pub fn punch_hole(file: &File, size: u64) -> io::Result<()> {
     Ok(uninterrupted(|| fallocate(file, flags, 0, size))?)
 }
 
-/// The following constants and layouts come from linux/fiemap.h and linux/fs.h.
+/// The ioctl that lists the extents of a file. This and the following definitions come from linux/fiemap.h and
+/// linux/fs.h.
 const FS_IOC_FIEMAP: u32 = 0xc020_660b;
 const FIEMAP_EXTENT_SHARED: u32 = 0x2000;
 /// Maximum number of extents that one FIEMAP call returns.
@@ -522,6 +529,7 @@ pub fn has_shared_extents(file: &File) -> bool {
             return true;
         }
 
+        // Continue after the last extent of this batch. An empty batch means that the whole file has been examined.
         match extents.last().map(|last| last.logical.saturating_add(last.length)) {
             Some(end) if end > start => start = end,
             _ => return false,

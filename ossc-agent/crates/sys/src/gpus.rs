@@ -7,8 +7,9 @@ use std::path::Path;
 
 use nix::unistd::{AccessFlags, access};
 
-/// NVIDIA's vendor id, and the prefix of the classes of display controllers (pci.ids).
+/// NVIDIA's PCI vendor id (pci.ids).
 const NVIDIA: &str = "0x10de";
+/// The prefix of the PCI classes of display controllers (pci.ids).
 const DISPLAY_CLASS: &str = "0x03";
 /// Prefixes of the PCI ids of NVIDIA's devices with unified memory: Jetson Thor is 2b00, and DGX Spark is 2e12
 /// (pci.ids). Earlier Jetsons need no entry, because their GPU is not a PCI device.

@@ -40,6 +40,7 @@ pub fn speed(interface: &str) -> Option<u32> {
 
 fn speed_at(interface: &Path) -> Option<u32> {
     let speed = crate::procfs::read_number::<u32>(interface.join("speed"));
+    // 0 and `u32::MAX` both mean that the speed is unknown.
     speed.filter(|mbits| (1..u32::MAX).contains(mbits) && is_physical(interface))
 }
 
@@ -50,6 +51,7 @@ fn is_physical(interface: &Path) -> bool {
         return !VIRTUAL_DRIVERS.iter().any(|name| driver.ends_with(name));
     }
 
+    // A bond or VLAN has a link `lower_NAME` to each interface below it.
     let entries = fs::read_dir(interface).into_iter().flatten().flatten();
     let mut lower_interfaces =
         entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("lower_")).peekable();

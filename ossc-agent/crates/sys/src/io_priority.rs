@@ -7,8 +7,9 @@ use std::io;
 
 use nix::errno::Errno;
 
-/// `IOPRIO_WHO_PROCESS` and `IOPRIO_CLASS_SHIFT` in include/uapi/linux/ioprio.h.
+/// `IOPRIO_WHO_PROCESS` in include/uapi/linux/ioprio.h: the call applies to one thread.
 const WHO_PROCESS: libc::c_int = 1;
+/// `IOPRIO_CLASS_SHIFT`: the position of the class within a priority value.
 const CLASS_SHIFT: u32 = 13;
 
 /// Scheduling class.

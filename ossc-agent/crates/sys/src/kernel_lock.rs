@@ -1,8 +1,8 @@
 //! Finds, queries and removes the kernel locks of incomplete files.
 //!
-//! A kernel lock is a set of eBPF programs that refuse reads of incomplete files when no process is left to block their
-//! readers. `ossc-bpf` builds the locks. This module is used by the agent, by the commands, and by the keeper (the
-//! process that keeps readers blocked while the agent restarts).
+//! A kernel lock is a set of eBPF programs. It makes reads of incomplete files fail once no process is left that could
+//! block the readers. `ossc-bpf` builds the locks. This module is used by the agent, by the commands, and by the keeper
+//! (the process that keeps readers blocked while the agent restarts).
 //!
 //! A lock is pinned as a directory in the bpf file system. The lock works as long as that directory exists, whatever
 //! happens to the processes that created it. The directory's name contains the device and inode number of the model
@@ -35,8 +35,8 @@ const ROOT: &str = "/sys/fs/bpf";
 const MAX_LOCKS: u32 = 64;
 /// How long to wait for another process that is creating a lock. Attaching the programs takes a fraction of this time.
 const EXCLUSION_TIMEOUT: Duration = Duration::from_secs(5);
-/// How many times to send a request if no eBPF program answers it. A retry can help, because a preemptive kernel may
-/// skip programs.
+/// How many times to send a request if no eBPF program answers it. A retry can help, because a preemptive kernel
+/// occasionally does not run a program for a call.
 const ATTEMPTS: u32 = 4;
 /// Pause between two attempts.
 const PAUSE: Duration = Duration::from_millis(2);
@@ -141,7 +141,7 @@ impl PinnedLock {
         self.model_dir
     }
 
-    /// Path of a program, a map or a note of the lock.
+    /// Path of the entry `name` in the lock's directory. An entry is a program, a map or a note.
     #[must_use]
     pub fn entry(&self, name: &str) -> PathBuf {
         self.path.join(format!("{:016x}-{name}", self.id))
@@ -163,6 +163,8 @@ impl PinnedLock {
     }
 
     /// Sends a request about the file behind `fd`. Needs no privileges.
+    ///
+    /// The request is an ioctl(2) on that file, which the lock's eBPF program intercepts.
     ///
     /// # Errors
     /// The lock does not answer (ENOTTY), or did not carry out the request (ENOSPC).
@@ -190,6 +192,7 @@ impl PinnedLock {
     pub fn is_abandoned(&self) -> io::Result<Option<bool>> {
         Ok(match self.request(File::open(ROOT)?.as_fd(), LOCK_IS_ABANDONED) {
             Err(error) if is_unanswered(&error) => None,
+            // The request succeeds if the lock is abandoned, and fails with another error if it is not.
             answer => Some(answer.is_ok()),
         })
     }
@@ -206,7 +209,8 @@ impl PinnedLock {
             // Ignore a failure: a lock that lacks some of its programs does not answer, and covers no files.
             self.request(File::open(&self.path)?.as_fd(), LOCK_DISABLE).ok();
 
-            // Remove the entries by id, because a new lock may already use the same directory.
+            // Remove only the entries that begin with this lock's id, because a new lock may already use the same
+            // directory.
             for name in &self.entry_names()? {
                 fs::remove_file(self.entry(name))?;
             }
@@ -226,8 +230,9 @@ fn model_dir_in_name(lock: &Path) -> Option<DirectoryId> {
     Some(DirectoryId { device: next_number()?, inode: next_number()? })
 }
 
-/// Keeps other processes from creating locks, and from removing unfinished locks, until the result is dropped. Returns
-/// `None` if waiting for another process times out.
+/// Keeps other processes from creating locks and from removing unfinished locks.
+///
+/// The exclusion lasts until the returned file is dropped. Returns `None` if waiting for another process times out.
 #[must_use]
 pub fn exclude_others() -> Option<File> {
     let root = File::open(ROOT).ok()?;
@@ -268,6 +273,7 @@ pub fn find(model_dir: &Path) -> io::Result<Vec<PinnedLock>> {
     Ok(all()?.into_iter().filter(|lock| lock.model_dir == model_dir).collect())
 }
 
+/// Turns the errors for a missing or forbidden path into `None`.
 fn unless_absent<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => Ok(None),
@@ -302,6 +308,7 @@ fn try_exempt(model_dir: &Path) -> io::Result<()> {
 
 /// Removes a lock that did not answer, unless an agent is still creating it.
 fn remove_unfinished(lock: &PinnedLock) -> io::Result<()> {
+    // A process holds the exclusion while it creates a lock. So take the exclusion, and then ask the lock again.
     let _exclusion = exclude_others();
     match unless_absent(PinnedLock::open(lock.path.clone()))?.flatten() {
         Some(lock) if lock.is_abandoned()?.is_none() => lock.remove(),
@@ -311,8 +318,9 @@ fn remove_unfinished(lock: &PinnedLock) -> io::Result<()> {
 
 /// Removes the locks of this model directory that belong to this fanotify group.
 ///
-/// The last process that has the group open calls this function, once the incomplete files are hidden (moved out of the
-/// readers' view) and no process has them open. The lock of an agent that just started stays in place.
+/// The last process that has the group open calls this function. By then, the incomplete files must be hidden (moved
+/// out of the readers' view), and no process may have them open. An agent that has just started has another group, so
+/// its lock stays in place.
 ///
 /// # Errors
 /// As for [`find`] and [`PinnedLock::remove`].

@@ -7,9 +7,11 @@
 //! description open (`check_conflicting_open`, fs/locks.c), and descriptors opened with `O_PATH` do not count. This
 //! module releases the lease at once.
 //!
-//! A process inside open(2) counts even before the kernel queries a fanotify group and decides whether the descriptor
-//! is watched (`do_dentry_open`, fs/open.c). So if a file has a fanotify mark, and this check then finds no other
-//! process that has it open, every process that opens the file later is watched.
+//! A process that is still inside open(2) already counts as having the file open. That is so even before the kernel
+//! queries the fanotify groups and decides whether the descriptor is watched (`do_dentry_open`, fs/open.c).
+//!
+//! So no reader can slip through if the caller first marks a file and then runs this check. Either the check finds the
+//! reader, or the reader opens the file later and is watched.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};

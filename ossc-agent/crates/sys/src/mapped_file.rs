@@ -136,12 +136,18 @@ impl MappedFile {
 
 /// The offset of the page to fault in first for the huge page with this index.
 ///
-/// The kernel allocates the huge page on the NUMA node of that first page. It interleaves pages over the nodes by their
-/// index in the file (`shmem_get_pgoff_policy`). To interleave the huge pages too, this function chooses a page whose
-/// index equals the huge page's index, modulo every usual number of nodes.
+/// The kernel allocates the huge page on the NUMA node of that first page. It assigns pages to the nodes in turn, by
+/// their index in the file (`shmem_get_pgoff_policy`). With 512 pages per huge page and 2 nodes, the first page of
+/// every huge page would therefore be on the same node.
+///
+/// To spread the huge pages too, this function chooses a page whose index equals the huge page's index, modulo every
+/// usual number of nodes.
 fn seed_offset(huge_page: u64) -> u64 {
+    // A multiple of every usual number of nodes: 2, 3, 4, 6, 8, 12, 16 and others.
     const MULTIPLE_OF_NODES: u64 = 240;
     let pages = PIECE_SIZE / page_size() as u64;
+    // The chosen page has the index `huge_page * pages + within`. Solve for the `within` that makes this index equal to
+    // `huge_page`, modulo `MULTIPLE_OF_NODES`.
     let within = (MULTIPLE_OF_NODES - huge_page * (pages - 1) % MULTIPLE_OF_NODES) % MULTIPLE_OF_NODES;
     huge_page * PIECE_SIZE + within % pages * page_size() as u64
 }

@@ -2,9 +2,9 @@
 //!
 //! The memory is a memfd that is mapped shared and accessed as 64-bit words.
 //!
-//! Used by `keeper::PendingEvents`, which defines what the words mean. A process that maps the memory later sees the
-//! stores in the order in which they were made, no matter when the writing process was killed. A word out of range
-//! reads as 0, and a store to such a word is ignored.
+//! Used by `keeper::PendingEvents`, which defines what the words mean. The stores take effect in the order in which
+//! they were made. So if the writing process is killed, a process that maps the memory later never sees a store without
+//! the stores before it. A word out of range reads as 0, and a store to such a word is ignored.
 
 use std::ffi::CStr;
 use std::io;

@@ -18,7 +18,7 @@ pub fn available_bytes() -> Option<u64> {
 /// Memory that this process can still use, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct FreeMemory {
-    /// All memory of the machine, or the limit.
+    /// All memory of the machine, or the cgroup's limit if that is lower.
     pub total: u64,
     /// Memory that nothing uses.
     pub unused: u64,
@@ -52,8 +52,9 @@ pub fn free_memory() -> Option<FreeMemory> {
 
 /// The number of dirty bytes in the page cache at which writers start to wait for the disk.
 ///
-/// This is the midpoint of the kernel's two thresholds (`dirty_freerun_ceiling` in mm/page-writeback.c). Their ratios
-/// also apply within a cgroup (cgroup-v2.rst, "Writeback").
+/// The kernel has a background threshold and a hard threshold, and slows writers from the midpoint between them
+/// (`dirty_freerun_ceiling` in mm/page-writeback.c). Each threshold is set in bytes, or as a percentage of the
+/// available memory. The percentages also apply within a cgroup (cgroup-v2.rst, section Writeback).
 #[must_use]
 pub fn dirty_limit() -> Option<u64> {
     let free = free_memory()?.reclaimable;
@@ -67,13 +68,14 @@ pub fn dirty_limit() -> Option<u64> {
 
     let hard = threshold("dirty", 20);
     let background = threshold("dirty_background", 10);
-    // The kernel applies the same correction in `domain_dirty_limits`.
+    // The background threshold must be below the hard one. The kernel corrects it likewise in `domain_dirty_limits`.
     let background = if background < hard { background } else { hard / 2 };
     Some(hard.midpoint(background))
 }
 
-/// Whether so many pages of the machine are dirty that the kernel slows writers down to the speed of their disk
-/// (`dirty_freerun_ceiling` in mm/page-writeback.c).
+/// Whether the kernel currently slows writers down to the speed of their disk.
+///
+/// It does so when too many pages of the machine are dirty (`dirty_freerun_ceiling` in mm/page-writeback.c).
 #[must_use]
 pub fn throttles_writers() -> bool {
     let table = fs::read_to_string("/proc/vmstat").unwrap_or_default();
@@ -89,7 +91,9 @@ pub fn throttles_writers() -> bool {
 pub fn cgroup_limit() -> Option<(PathBuf, u64)> {
     limited_cgroups(&own_cgroups().ok()?, &own_mount_table().ok()?)
         .iter()
-        // A v1 cgroup repeats the limits of its ancestors. Start at the root, because the first of equal limits wins.
+        // A v1 cgroup also reports the limits of its ancestors, so the same limit can appear several times.
+        // `min_by_key` returns the first of equal limits. Start at the root, to name the file that really sets the
+        // limit.
         .rev()
         .filter_map(|cgroup| cgroup.limit().map(|(file, limit)| (cgroup.dir.join(file), limit)))
         .min_by_key(|(_, limit)| *limit)
@@ -106,7 +110,7 @@ pub struct FullCgroup {
     pub refaults: Option<u64>,
 }
 
-/// The innermost cgroup of a process that uses at least nine tenths of its memory limit.
+/// The innermost of a process's cgroups whose memory usage has reached nine tenths of its limit.
 #[must_use]
 pub fn full_cgroup_of(pid: u32) -> Option<FullCgroup> {
     let membership = super::procfs::read(pid, "cgroup").ok()?;
@@ -167,7 +171,7 @@ struct MemoryFiles {
     usage: &'static str,
     /// The file with the field `oom_kill`.
     events: &'static str,
-    /// Fields of `memory.stat` that add up to the page cache on disks, without that on a tmpfs.
+    /// Fields of `memory.stat` whose sum is the page cache of files on disks. Files on a tmpfs are not included.
     page_cache: [&'static str; 2],
     /// Fields of `memory.stat` that count the evicted pages that were read again.
     refaults: [&'static str; 2],
@@ -202,7 +206,7 @@ impl MemoryCgroup {
     fn limit(&self) -> Option<(&'static str, u64)> {
         let limits = self.files.limits.iter().filter_map(|file| Some((*file, self.number(file)?)));
 
-        // cgroup v1 also reports the limits of the ancestors, which a container cannot see.
+        // A container cannot see the ancestors of its cgroup. In cgroup v1, `memory.stat` reports their lowest limit.
         let stat = fs::read_to_string(self.dir.join("memory.stat")).unwrap_or_default();
         let inherited = field(&stat, "hierarchical_memory_limit ").and_then(|limit| limit.parse().ok());
         let limits = limits.chain(inherited.map(|limit| ("memory.stat", limit)));
@@ -231,11 +235,14 @@ fn sum_of_fields(stat: &str, names: &[&str]) -> u64 {
     wanted.filter_map(|(_, value)| value.parse::<u64>().ok()).fold(0, u64::saturating_add)
 }
 
-/// The cgroups that may limit a process with this membership, from its own cgroup up to the root (cgroups(7)).
+/// The cgroups that may limit a process's memory, from its own cgroup up to the root (cgroups(7)).
+///
+/// `cgroups` is the text of the process's /proc/PID/cgroup, and `mounts` is the mount table.
 fn limited_cgroups(cgroups: &str, mounts: &str) -> Vec<MemoryCgroup> {
     let mut found = Vec::new();
     for cgroup in parse_cgroup(cgroups) {
         let (kind, files) = match cgroup.controllers {
+            // The line for cgroup v2 lists no controllers.
             "" => ("cgroup2", &V2),
             list if list.split(',').any(|name| name == "memory") => ("cgroup", &V1),
             _ => continue,

@@ -12,8 +12,11 @@ use super::procfs::file_mappings;
 
 /// Locks each page of the program and its libraries when it is first used.
 ///
-/// The call itself reads no pages (`MLOCK_ONFAULT`, mlock(2)). Call it before other files are mapped. This function
-/// avoids mlockall(2), because a locked stack cannot grow beyond `RLIMIT_MEMLOCK` once the capabilities are dropped.
+/// The call itself reads no pages (`MLOCK_ONFAULT`, mlock(2)). It locks every file that is mapped, so call it before
+/// other files are mapped.
+///
+/// mlockall(2) is not used, because it would lock the stack too. A locked stack cannot grow beyond `RLIMIT_MEMLOCK`
+/// once the capabilities are dropped.
 ///
 /// # Errors
 /// ENOMEM or EPERM if the process has neither CAP_IPC_LOCK nor a sufficient `RLIMIT_MEMLOCK`.

@@ -26,8 +26,10 @@ pub fn unique_mount_id(file: BorrowedFd<'_>) -> io::Result<u64> {
     Ok(status.stx_mnt_id)
 }
 
-/// Whether the mount of a file is in the mount table of process `pid` or of this process. The kernel reuses the ids in
-/// these tables, but the open file keeps its mount alive, so that id stays valid.
+/// Whether the mount of a file is in the mount table of process `pid` or of this process.
+///
+/// The kernel reuses the id of a removed mount. That cannot cause a wrong match here, because the open file keeps its
+/// mount alive.
 pub fn is_in_mount_table(file: BorrowedFd<'_>, pid: u32) -> io::Result<bool> {
     let mount = procfs::mount_id_in_table(file)?;
     let lists_mount = |table: &str| procfs::parse_mounts(table).any(|known| Some(known.id) == mount);

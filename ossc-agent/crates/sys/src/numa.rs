@@ -26,8 +26,9 @@ pub struct Nodes(BTreeSet<usize>);
 impl Nodes {
     /// Chooses the nodes for a model. Returns `None` on a machine with one node.
     ///
-    /// The first choice is the list `named`, and the second is this process's memory policy. The third choice is the
-    /// nodes of this process's CPUs, which leaves out the memory of GPUs and CXL devices.
+    /// The first choice is the list `named`, and the second is the nodes of this process's memory policy. The third
+    /// choice is the nodes that contain this process's CPUs. That choice leaves out the memory of GPUs and CXL devices,
+    /// whose nodes have no CPUs.
     #[must_use]
     pub fn for_model(named: Option<&str>) -> Option<Self> {
         let list_in = |file: &str| parse_list(&fs::read_to_string(format!("{NODES_DIR}/{file}")).ok()?);
@@ -49,6 +50,7 @@ impl Nodes {
         };
 
         let preferences = [named, own_policy(), Some(near)].into_iter().flatten();
+        // Take the first choice that contains an allowed node, reduced to its allowed nodes.
         let chosen = preferences.map(|nodes| &nodes & &allowed).find(|nodes| !nodes.is_empty());
         Some(Self(chosen.unwrap_or(allowed)))
     }

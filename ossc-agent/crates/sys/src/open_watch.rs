@@ -2,8 +2,8 @@
 //!
 //! Used by `agent`.
 //!
-//! A file that stays open for hours raises no event in that time, so the caller also uses `lease` to check whether the
-//! file is open now. The descriptors that come with fanotify events raise no inotify events.
+//! A file that stays open for hours raises no event in that time. So the caller must also check whether the file is
+//! open now, with the module `lease`. The descriptors that come with fanotify events raise no inotify events.
 
 use std::collections::HashMap;
 use std::io;

@@ -1,9 +1,9 @@
 //! Reads ranges of files into the page cache. Nothing is copied to this process.
 //!
-//! Since Linux 5.18, a page fault in a mapping with `MADV_HUGEPAGE` reads a whole huge page (`do_sync_mmap_readahead`
-//! in mm/filemap.c). Some file systems support large folios: XFS since Linux 5.18, and ext4 since 6.16. There, reading
-//! a huge page takes far less CPU time than reading single pages, and programs can later map the file with few page
-//! faults.
+//! There are two methods. Since Linux 5.18, a page fault in a mapping with `MADV_HUGEPAGE` reads a whole huge page
+//! (`do_sync_mmap_readahead` in mm/filemap.c). This pays off on file systems that cache files in large units (large
+//! folios): XFS since Linux 5.18, and ext4 since 6.16. There, reading a huge page takes far less CPU time than reading
+//! single pages, and programs can later map the file with few page faults.
 //!
 //! On older kernels, posix_fadvise(2) with `POSIX_FADV_WILLNEED` starts the reads and returns. Each call reads at most
 //! one disk request (`force_page_cache_ra` in mm/readahead.c), whose size is the larger of `max_sectors_kb` and
@@ -47,6 +47,7 @@ pub fn readahead_size(file: &impl AsFd) -> u64 {
 
     let kib = read_kib("max_sectors_kb").max(read_kib("read_ahead_kb")).unwrap_or(0);
     let bytes = kib.saturating_mul(1024).clamp(MIN_READAHEAD, MAX_READAHEAD);
+    // Round down to a power of two.
     1 << bytes.ilog2()
 }
 
@@ -54,9 +55,10 @@ pub fn readahead_size(file: &impl AsFd) -> u64 {
 fn map_huge_pages(file: BorrowedFd<'_>, range: ByteRange) -> Option<Mapping> {
     let mapping = Mapping::new(file, range, ProtFlags::PROT_READ).ok()?;
 
-    // Without `MADV_RANDOM`, the kernel reads the next huge page as well. Huge pages above `PIECE_SIZE` are not used,
-    // because the kernel would read far beyond the range. Such a kernel also has larger normal pages, and so fewer page
-    // faults anyway.
+    // Without `MADV_RANDOM`, the kernel would read the next huge page as well.
+    //
+    // Huge pages are not used if they are larger than `PIECE_SIZE`, because the kernel would read far beyond the range.
+    // Little is lost: such a kernel also has larger normal pages, which cause fewer page faults anyway.
     let use_huge_pages = huge_page_size(page_size() as u64) <= PIECE_SIZE;
     let advise = |advice| {
         // SAFETY: exactly the mapping just made; the advice changes neither memory nor file.
@@ -146,7 +148,8 @@ pub fn read_ahead(path: &Path, start: u64, length: u64) -> Option<u64> {
     let advice = PosixFadviseAdvice::POSIX_FADV_WILLNEED;
     posix_fadvise(&file, start.cast_signed(), length.cast_signed(), advice).ok()?;
 
-    // Wait for the last page. Before Linux 5.14, only mlock(2) waits for a page without reading it.
+    // Wait for the last page. `populate_page` needs Linux 5.14. On older kernels, mlock(2) is the only call that waits
+    // for a page without counting as a read.
     let last_page = ByteRange::new((start + length - 1) / page * page, start + length);
     let mapping = Mapping::new(&file, last_page, ProtFlags::PROT_READ).ok()?;
     if populate_page(&mapping, 0).is_err() {
@@ -172,9 +175,11 @@ pub fn cached_bytes(file: &impl AsFd, range: ByteRange) -> Option<u64> {
 
 /// Like [`cached_bytes`], but uses mincore(2), for kernels before 6.5 and for files of other users.
 ///
-/// The range must start on a page boundary. If this process may not write the file, the kernel reports every page as
-/// resident (`can_do_mincore`, mm/mincore.c), so this function returns `None`. It detects that case by asking about a
-/// page far past the end of the file, because such a page is never cached.
+/// The range must start on a page boundary.
+///
+/// Returns `None` if this process may not write the file, because the kernel then reports every page as resident
+/// (`can_do_mincore`, mm/mincore.c). To detect that case, the function asks about a page far past the end of the file.
+/// Such a page is never really cached.
 fn resident_bytes(file: BorrowedFd<'_>, range: ByteRange) -> Option<u64> {
     let size = fstat(file).ok()?.st_size.cast_unsigned();
     let past_end = size.next_multiple_of(PIECE_SIZE) + PIECE_SIZE;

@@ -25,8 +25,10 @@ pub fn page_size() -> usize {
     })
 }
 
-/// The huge page size for a given page size. A huge page is what one page table maps: a table fills a page, and each
-/// entry takes 8 bytes.
+/// The huge page size for a given page size.
+///
+/// A huge page is as large as the memory that one page table maps. A table fills one page with entries of 8 bytes, and
+/// each entry maps one page. For example, 4 KiB / 8 = 512 entries map 2 MiB.
 #[must_use]
 pub const fn huge_page_size(page_size: u64) -> u64 {
     page_size / 8 * page_size

@@ -90,7 +90,8 @@ pub fn has(capability: Capability) -> bool {
     caps::has_cap(None, CapSet::Effective, capability).unwrap_or(false)
 }
 
-/// Whether a set-user-ID program such as sudo would gain a capability. Containers forbid that by default.
+/// Whether a set-user-ID program such as sudo would gain this capability if this thread started it. Containers forbid
+/// that by default.
 #[must_use]
 pub fn may_gain(capability: Capability) -> bool {
     prctl::get_no_new_privs() == Ok(false)
@@ -140,11 +141,11 @@ pub fn spawn<T: Send + 'static>(
     })
 }
 
-/// Makes this thread, and the threads that it starts, access files as `user`, with that user's supplementary groups.
+/// Makes this thread access files as `user`, with that user's supplementary groups. Threads that it starts do the same.
 ///
-/// With `all_ids`, the real and the saved ids change, too. Access to a FUSE mount without `allow_other` requires this
-/// (`fuse_allow_current_process()` in fs/fuse/dir.c). The drawback is that the user can then send signals to this
-/// process (kill(2)).
+/// By default, only the effective ids change. With `all_ids`, the real and the saved ids change, too. Access to a FUSE
+/// mount without `allow_other` requires that (`fuse_allow_current_process()` in fs/fuse/dir.c). The drawback is that
+/// the user can then send signals to this process (kill(2)).
 pub fn access_files_as(user: u32, group: u32, all_ids: bool) -> io::Result<()> {
     let groups =
         groups_of_ancestor(user).unwrap_or_else(|| groups_of_account(user, group).unwrap_or_default());
@@ -152,12 +153,14 @@ pub fn access_files_as(user: u32, group: u32, all_ids: bool) -> io::Result<()> {
     let group = Gid::from_raw_unchecked(group);
     let user = Uid::from_raw_unchecked(user);
 
-    // The C library's wrappers would change all threads. `None` leaves the real and the saved id unchanged.
+    // Use the raw system calls, because the C library's wrappers would change all threads. The arguments are the real,
+    // the effective and the saved id, and `None` leaves an id unchanged.
     set_thread_groups(&groups)?;
     set_thread_res_gid(all_ids.then_some(group), group, all_ids.then_some(group))?;
     set_thread_res_uid(all_ids.then_some(user), user, all_ids.then_some(user))?;
 
-    // Changing ids resets this flag to `fs.suid_dumpable`, which may let the user trace the thread (prctl(2)).
+    // Changing ids resets the dumpable flag to the value of `fs.suid_dumpable`. That value may let the user trace the
+    // thread (prctl(2)), so clear the flag again.
     Ok(prctl::set_dumpable(false)?)
 }
 
@@ -169,8 +172,9 @@ fn groups_of_account(user: u32, group: u32) -> Option<Vec<libc::gid_t>> {
     Some(groups.into_iter().map(unistd::Gid::as_raw).collect())
 }
 
-/// The supplementary groups of the nearest ancestor process that runs as `user` (proc_pid_status(5)). They are
-/// preferred to the account database, because a static build cannot query LDAP.
+/// The supplementary groups of the nearest ancestor process that runs as `user` (proc_pid_status(5)).
+///
+/// These groups are preferred to the account database. The accounts may be in LDAP, which a static build cannot query.
 fn groups_of_ancestor(user: u32) -> Option<Vec<libc::gid_t>> {
     let mut pid = std::os::unix::process::parent_id();
     loop {

@@ -16,6 +16,8 @@ use rustix::process::{nice, setpriority_process};
 
 /// The path of a program, as execvp(3) finds it with this `PATH` and working directory.
 pub fn find_program(name: &Path, folders: &std::ffi::OsStr, directory: &Path) -> Option<PathBuf> {
+    // A name with a slash is not searched in `PATH`. An empty list yields one empty folder, which leaves the name
+    // relative to `directory`.
     let folders = if name.components().count() > 1 { "".as_ref() } else { folders };
     let mut paths = std::env::split_paths(folders).map(|folder| directory.join(folder).join(name));
     std::path::absolute(paths.find(|path| path.is_file())?).ok()
@@ -64,7 +66,8 @@ impl OwnLimit {
 /// Raises the soft limit of open descriptors (`RLIMIT_NOFILE`), and returns the new limit.
 ///
 /// The new limit is the hard limit, but at most [`MAX_OPEN_FILES`]. Each blocked reader, file and connection takes one
-/// descriptor. The usual soft limit of 1024 protects programs that use select(2), and the agent does not use that call.
+/// descriptor. The usual soft limit of 1024 exists only for programs that use select(2). The agent does not use that
+/// call, so raising the limit is safe.
 pub fn raise_nofile_limit() -> io::Result<u64> {
     OPEN_FILES.set(MAX_OPEN_FILES as u64)
 }
@@ -93,8 +96,8 @@ pub(crate) fn disable_core_files() -> io::Result<()> {
 
 /// Restores the soft limits of open descriptors and core files in a program that is about to start.
 ///
-/// A program that uses select(2) breaks on descriptors from 1024 on. This function calls only getrlimit(2) and
-/// setrlimit(2), so it may run between fork and exec.
+/// The limit matters to a program that uses select(2), which cannot handle a descriptor of 1024 or above. This function
+/// calls only getrlimit(2) and setrlimit(2), so it may run between fork and exec.
 pub(crate) fn restore_limits() -> io::Result<()> {
     OPEN_FILES.restore()?;
     CORE_BYTES.restore()
@@ -187,9 +190,9 @@ pub fn monotonic_ns() -> u64 {
 
 /// Lowers the CPU priority of this process.
 ///
-/// Call this function before starting threads, and only in a process with its own session, because the scheduler may
-/// treat a session as one group (sched(7), "The autogroup feature"). The process must still be dumpable, because its
-/// files in /proc otherwise belong to root (proc_pid(5)).
+/// Call this function before starting threads. Call it only in a process with its own session: the scheduler may treat
+/// a session as one group (sched(7), The autogroup feature), and this function lowers the priority of that whole group.
+/// The process must still be dumpable, because its files in /proc otherwise belong to root (proc_pid(5)).
 pub fn lower_priority() {
     // Fails only if the priority is already lower.
     setpriority_process(None, 10).ok();

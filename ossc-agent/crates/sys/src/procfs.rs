@@ -48,6 +48,8 @@ fn numeric_entries(dir: impl AsRef<Path>) -> io::Result<Vec<u32>> {
 /// The start time of a process, in clock ticks since boot (field 22, proc_pid_stat(5)).
 pub fn start_time(pid: u32) -> io::Result<u64> {
     let stat = read(pid, "stat")?;
+    // The name in field 2 may contain blanks, so count from its closing parenthesis. Field 3 then has index 0, and
+    // field 22 has index 19.
     let field = stat.rsplit_once(')').and_then(|(_, fields)| fields.split_whitespace().nth(19));
     field.and_then(|ticks| ticks.parse().ok()).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
@@ -150,6 +152,7 @@ pub fn is_alive(pid: u32) -> bool {
 
 /// Whether a process holds `CAP_SYS_ADMIN` and runs in this pid namespace, not in a nested one (`CapEff`, `NSpid`).
 pub fn is_local_administrator(pid: u32) -> io::Result<bool> {
+    // `NSpid` lists the id of a process in each nested pid namespace, separated by tabs.
     let has_one_id = |status: &str| parse_field(pid, status, "NSpid", |ids| Some(!ids.contains('\t')));
     let status = read(pid, "status")?;
     let capabilities = parse_field(pid, &status, "CapEff", |value| u64::from_str_radix(value, 16).ok())?;

@@ -24,6 +24,7 @@ pub fn without_files<T: Send>(function: impl FnOnce() -> T + Send) -> Option<T> 
 /// Installs the filter for the rest of the calling thread's life (seccomp(2)).
 #[expect(clippy::cast_possible_truncation, reason = "operation codes and system call numbers are small")]
 fn deny_open() -> io::Result<()> {
+    // `jf` is the number of instructions to skip if a comparison is false, and `k` is the operand.
     let instruction = |code: u32, jf, k| libc::sock_filter { code: code as u16, jt: 0, jf, k };
     let mut filter = [
         // The number of the call is the first member of `seccomp_data`.

@@ -22,9 +22,9 @@ pub(super) fn is_from_terminal(signal: libc::c_int) -> bool {
 
 /// Unblocks all signals for this thread and the threads that it starts, and resets SIGCHLD.
 ///
-/// The signal mask is inherited (signal(7)), for example from a supervisor, and an agent that SIGTERM cannot reach
-/// never exits. An ignored SIGCHLD is inherited too, and makes the kernel discard the exit statuses of children
-/// (wait(2)).
+/// A process inherits its signal mask (signal(7)), for example from a supervisor. If SIGTERM were blocked, the agent
+/// would never exit. An ignored SIGCHLD is inherited too, and would make the kernel discard the exit statuses of
+/// children (wait(2)).
 pub fn unblock() -> io::Result<()> {
     // SAFETY: no handler is installed.
     unsafe { nix::sys::signal::signal(Signal::SIGCHLD, SigHandler::SigDfl) }?;
@@ -32,8 +32,9 @@ pub fn unblock() -> io::Result<()> {
     Ok(())
 }
 
-/// Runs `work`, and defers any SIGINT until it returns. `work` waits for a program that must restore the terminal
-/// before this process exits.
+/// Runs `work`, and defers any SIGINT until it returns.
+///
+/// This is for `work` that waits for another program, which must restore the terminal before this process exits.
 ///
 /// # Errors
 /// Those of `work`, and of sigaction(2).
@@ -82,7 +83,7 @@ impl Signals {
         crate::start_state::resume_handlers()?;
 
         for (number, is_key) in &KEYS {
-            // kill(2) sends `SI_USER` (sigaction(2)).
+            // A signal from the terminal has the code `SI_KERNEL`, whereas kill(2) sends `SI_USER` (sigaction(2)).
             let record =
                 |info: &libc::siginfo_t| is_key.store(info.si_code == libc::SI_KERNEL, Ordering::SeqCst);
             // SAFETY: the handler only stores an atomic value, which is async-signal-safe.
@@ -111,8 +112,10 @@ impl Signals {
     }
 }
 
-/// Receives the signals that would kill a process and that [`Signals`] does not cover. A signal counts only if another
-/// process sent it, because this process also causes SIGPIPE, SIGIO and SIGXFSZ itself.
+/// Receives the signals that would kill a process and that [`Signals`] does not cover.
+///
+/// A signal counts only if another process sent it. This process also causes SIGPIPE, SIGIO and SIGXFSZ itself, and
+/// those are not meant for the program.
 #[derive(Debug)]
 pub(super) struct OtherSignals(Vec<CountedSignal>);
 
@@ -122,7 +125,7 @@ struct CountedSignal {
     number: libc::c_int,
     /// Deliveries that [`OtherSignals::next`] has yet to return.
     pending: Arc<AtomicU32>,
-    /// Only wakes the task.
+    /// Wakes the task when the signal arrives. Only `pending` says whether the delivery counts.
     listener: Listener,
 }
 

@@ -18,6 +18,7 @@ pub fn read(path: &Path, limit: u64) -> io::Result<Zeroizing<Vec<u8>>> {
 /// Like [`read`], for an open file, from its current position.
 pub fn read_open(file: &File, limit: u64) -> io::Result<Zeroizing<Vec<u8>>> {
     let size = file.metadata()?.len().min(limit);
+    // Reserve and read one byte more than expected. That byte reveals a file that exceeds the limit.
     let mut bytes = Zeroizing::new(Vec::with_capacity(usize::try_from(size).unwrap_or_default() + 1));
 
     let read = file.take(limit + 1).read_to_end(&mut bytes)?;

@@ -20,7 +20,8 @@ use ossc_base::{Nic, TcpSample};
 
 /// Bit of `tcpi_options` (include/uapi/linux/tcp.h).
 const TCPI_OPT_TIMESTAMPS: u8 = 1;
-/// Largest IP packet (RFC 791). It bounds the mean size of a segment after the counter of segments has wrapped.
+/// The size of the largest IP packet (RFC 791). It caps the computed mean size of a segment, which would be far too
+/// high once the kernel's counter of segments has wrapped.
 const MAX_PACKET_BYTES: u64 = 65_535;
 /// Length of an int socket option.
 const INT_LEN: libc::socklen_t = 4;
@@ -121,8 +122,12 @@ impl TcpSampler {
         let in_order = info.tcpi_bytes_received.saturating_sub(self.in_order_bytes);
         self.in_order_bytes = info.tcpi_bytes_received;
 
-        // Neither count is exact. `at_most` is too high if segments are shorter than the maximum, and `in_order` jumps
-        // when a lost segment finally arrives.
+        // There are two counts of the new bytes, and neither is exact. The estimate from the segments is too high if
+        // segments are shorter than the maximum. `in_order` stalls while a lost segment is missing, and jumps when it
+        // arrives.
+        //
+        // So use the estimate while segments arrive out of order. Otherwise keep it between `in_order` and the part of
+        // `in_order` that earlier samples have not reported yet.
         let bytes = if out_of_order_bytes == 0 {
             at_most.clamp(in_order.saturating_sub(self.ahead), in_order)
         } else {
@@ -132,8 +137,8 @@ impl TcpSampler {
 
         // `u32::MAX` means that no round trip was measured (`minmax_reset(&tp->rtt_min, .., ~0U)` in net/ipv4/tcp.c).
         let min_rtt = if info.tcpi_min_rtt == u32::MAX { 0 } else { info.tcpi_min_rtt };
-        // Without timestamps, `tcpi_rcv_rtt` is the time that a whole window took to arrive (`tcp_rcv_rtt_measure()` in
-        // net/ipv4/tcp_input.c).
+        // Without TCP timestamps, `tcpi_rcv_rtt` is no round trip, but the time that a whole window took to arrive
+        // (`tcp_rcv_rtt_measure()` in net/ipv4/tcp_input.c). Use 0 then, so that no queueing delay is reported.
         let rtt = if info.tcpi_options & TCPI_OPT_TIMESTAMPS == 0 { 0 } else { info.tcpi_rcv_rtt };
 
         TcpSample {

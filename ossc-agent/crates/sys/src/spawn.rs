@@ -103,12 +103,15 @@ pub fn spawn_detached(command: &mut Command) -> io::Result<()> {
     Ok(())
 }
 
-/// Like [`spawn_detached`], but for a caller that is process 1 of a pid namespace, and would therefore adopt the daemon
-/// as an orphan.
+/// Like [`spawn_detached`], but for a caller that is process 1 of a pid namespace.
 ///
-/// The program's parent is an intermediate child without an exit signal, so the caller's wait(2) does not see it
-/// (`__WCLONE`). The intermediate child sleeps until the namespace ends, so it never becomes a zombie. Standard output
-/// is /dev/null. Standard input is `input`, or else /dev/null. A failure of execve(2) goes unnoticed.
+/// Process 1 adopts all orphans, so an ordinary daemon would become the caller's child again.
+///
+/// Instead, the program's parent is an intermediate child that stays alive. That child has no exit signal, so the
+/// caller's wait(2) does not see it (`__WCLONE`). It sleeps until the namespace ends, so it never becomes a zombie.
+///
+/// The program's standard output is /dev/null. Its standard input is `input`, or else /dev/null. A failure of execve(2)
+/// goes unnoticed.
 ///
 /// # Errors
 /// Returns the errors of clone(2).
@@ -148,6 +151,7 @@ pub fn spawn_detached_from_init(
         unsafe { libc::close(stream) };
     }
 
+    // Reap the program when it exits, and then sleep forever.
     loop {
         if wait() == Err(Errno::ECHILD) {
             pause();

@@ -15,7 +15,8 @@ use nix::sys::stat::fstat;
 use crate::procfs;
 use crate::wait::uninterrupted;
 
-/// How long a line waits for the reader. After one timeout, later lines do not wait.
+/// How long a write waits for the reader of standard error. After a timeout, later writes do not wait until the reader
+/// has caught up.
 const WRITE_TIMEOUT_MS: u16 = 1000;
 
 static IS_STALLED: AtomicBool = AtomicBool::new(false);
@@ -49,8 +50,9 @@ pub fn close() {
     }
 }
 
-/// Whether standard error is a pipe or socket that no other program uses as its output. Other processes with the same
-/// name as this process do not count.
+/// Whether standard error is a pipe or socket that no other program uses as its output.
+///
+/// Processes with the same name as this process do not count as other programs.
 #[must_use]
 pub fn is_last_writer() -> bool {
     let target = |pid, fd| fs::read_link(format!("/proc/{pid}/fd/{fd}")).ok();

@@ -57,8 +57,9 @@ pub fn restore_actions(signals: impl IntoIterator<Item = Signal>) -> io::Result<
     Ok(())
 }
 
-/// Like [`restore_actions`], but [`resume_handlers`] can undo it. tokio installs its handler of a signal only once in a
-/// process.
+/// Like [`restore_actions`], but saves the handlers so that [`resume_handlers`] can install them again.
+///
+/// That is needed for tokio, which installs its handler of a signal only once per process.
 ///
 /// # Errors
 /// For a signal whose action cannot be changed.

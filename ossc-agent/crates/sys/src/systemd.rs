@@ -1,9 +1,9 @@
 //! Interface to systemd: service notifications, watchdog and file descriptor store.
 //!
-//! The agent reports its progress to systemd, the service manager, and tells it that it is alive. The service manager
-//! also keeps copies of descriptors while neither the agent nor its keeper is running. The keeper is the process that
-//! keeps readers blocked while the agent restarts. See sd_notify(3), sd_listen_fds(3), and "File Descriptor Store" in
-//! systemd's documentation.
+//! The agent reports its progress to systemd, the service manager, and regularly confirms that it is still alive. The
+//! service manager also stores copies of descriptors, which stay open while neither the agent nor its keeper is
+//! running. The keeper is the process that keeps readers blocked while the agent restarts. See sd_notify(3),
+//! sd_listen_fds(3), and the page File Descriptor Store in systemd's documentation.
 //!
 //! Used by `agent`, which decides what is reported when, and which descriptors are kept under which names. Without a
 //! service manager every call does nothing. The agent never waits for an answer of the manager and does not depend on
@@ -18,8 +18,8 @@ use sd_notify::NotifyState;
 use super::procfs;
 use ossc_base::text::escape_control;
 
-/// Name of process 1 in the last step of a shutdown (systemd-shutdown(8)), as truncated by the kernel. That program
-/// kills all remaining processes.
+/// Name of process 1 in the last step of a shutdown (systemd-shutdown(8)), which kills all remaining processes. The
+/// last letter is missing because the kernel truncates names to 15 bytes.
 const SHUTDOWN_PROGRAM: &str = "systemd-shutdow";
 
 /// Environment variables that the service manager sets for the agent. Programs that the agent starts must not inherit

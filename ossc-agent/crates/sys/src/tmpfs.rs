@@ -20,11 +20,11 @@ const FLAGS: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV);
 
 /// Mounts a tmpfs of at most `size` bytes, and returns its mount options.
 ///
-/// If the kernel rejects the options, this retries without the optional ones, dropping the last one first: `noswap`
-/// needs Linux 6.4, and huge pages need CONFIG_TRANSPARENT_HUGEPAGE (tmpfs(5)).
+/// If the kernel rejects the options, this function drops the optional ones one by one, starting with the last, and
+/// retries. `noswap` needs Linux 6.4, and huge pages need CONFIG_TRANSPARENT_HUGEPAGE (tmpfs(5)).
 pub fn mount(at: &Path, size: u64, nodes: Option<&Nodes>) -> io::Result<String> {
-    // Use huge pages only if they are small, because programs read one huge page at a time (`st_blksize`). On a kernel
-    // with pages of 64 KiB, Python would read 512 MiB for the header of a file.
+    // Use huge pages only if they are small. The tmpfs reports their size as `st_blksize`, which programs take as the
+    // size of their reads. On a kernel with pages of 64 KiB, Python would read 512 MiB for the header of a file.
     let has_small_huge_pages = huge_page_size(page_size() as u64) <= PIECE_SIZE;
     let mut optional = if has_small_huge_pages { vec!["huge=within_size"] } else { Vec::new() };
     let policy = nodes.map(|nodes| format!("mpol=interleave:{nodes}"));

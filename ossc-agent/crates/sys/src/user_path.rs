@@ -43,7 +43,8 @@ pub fn open(path: &Path) -> io::Result<File> {
 
 /// The user, other than root, whose symbolic link may have redirected `path` to the file `found`.
 ///
-/// Returns `None` if this process is not root, because the kernel then checks each of its accesses.
+/// Returns `None` if this process is not root. The kernel then enforces the file permissions, so a link cannot give the
+/// process access to a file that it could not read anyway.
 pub fn redirecting_user(path: &Path, found: &File) -> io::Result<Option<u32>> {
     if !geteuid().is_root() {
         return Ok(None);

@@ -1,4 +1,6 @@
-//! Folds bytes for a CRC-64, 256 bits at a time, on x86-64.
+//! Speeds up a CRC-64 on x86-64 by folding, 256 bits at a time.
+//!
+//! To *fold* is to reduce a long input to a short one that has the same CRC.
 
 use std::arch::x86_64::{
     __m256i, _mm256_clmulepi64_epi128, _mm256_loadu_si256, _mm256_setr_epi64x, _mm256_storeu_si256,
@@ -10,7 +12,9 @@ use ossc_base::Polynomial;
 /// The number of bytes that one step of the loop folds. A step covers eight vectors, because a multiplication takes
 /// several cycles and the CPU starts two multiplications per cycle.
 const STEP: usize = LANES * LANE;
+/// The number of vectors in a step.
 const LANES: usize = 8;
+/// The bytes of one vector.
 const LANE: usize = 32;
 
 /// The two factors that carry the remainder across one step, which multiplies the remainder by x^(8 * STEP).
@@ -34,6 +38,7 @@ pub(super) fn most(polynomial: Polynomial, state: u64, bytes: &[u8]) -> Option<(
     }
 
     let is_supported = is_x86_feature_detected!("avx2") && is_x86_feature_detected!("vpclmulqdq");
+    // With AVX-512, the crate crc-fast already uses wide vectors, so folding here would not help.
     if !is_supported || is_x86_feature_detected!("avx512vl") {
         return None;
     }
@@ -53,6 +58,7 @@ pub(super) fn most(polynomial: Polynomial, state: u64, bytes: &[u8]) -> Option<(
 fn fold([earlier, later]: [i64; 2], state: u64, first: &[u8; STEP], others: &[[u8; STEP]]) -> [u8; STEP] {
     let factors = _mm256_setr_epi64x(earlier, later, earlier, later);
 
+    // Mix `state` into the first vector only. `begin` is zero for the other vectors.
     let mut begin = _mm256_setr_epi64x(state.cast_signed(), 0, 0, 0);
     let mut folded = [begin; LANES];
     for (lane, bytes) in folded.iter_mut().zip(first.as_chunks().0) {

@@ -1,8 +1,10 @@
 //! Parser for the records that a read from a fanotify group returns (include/uapi/linux/fanotify.h).
 //!
-//! Any input yields a finite list of records and errors, never a panic. If the optional part of a record cannot be
-//! parsed, a reader is still waiting for a response. Such a record is yielded without a range, and callers assume that
-//! the reader needs the whole file.
+//! Any input yields a finite list of records and errors, never a panic.
+//!
+//! A record has a fixed part, and an optional part with the byte range. If only the optional part cannot be parsed, the
+//! record is still yielded, because its reader is waiting for a response. The record then has no range, and callers
+//! assume that the reader needs the whole file.
 //!
 //! The list ends after a record with an impossible length. The bytes after that record cannot be interpreted, and a
 //! guess could make the caller close unrelated descriptors.
@@ -71,7 +73,8 @@ pub struct EventRecord {
 #[derive(Debug)]
 pub(super) struct EventRecords<'b> {
     rest: &'b [u8],
-    /// Error to yield after the record that was cut short.
+    /// An error to yield next. A record with an impossible length is still yielded first, so that its reader can be
+    /// answered.
     pending: Option<MalformedRecord>,
 }
 
@@ -124,6 +127,7 @@ impl Iterator for EventRecords<'_> {
 struct Metadata {
     length: usize,
     version: u8,
+    /// Where the optional info records begin, counted from the start of the record.
     info_offset: usize,
     mask: u64,
     fd: RawFd,
@@ -162,6 +166,7 @@ fn find_range(mut infos: &[u8]) -> Option<EventRange> {
     }
 }
 
+/// The `N` bytes at offset `at`, or `None` if `bytes` is too short.
 fn field<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
     bytes.get(at..)?.first_chunk().copied()
 }

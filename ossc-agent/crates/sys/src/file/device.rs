@@ -44,9 +44,9 @@ pub fn disk_stat_path(file: &File) -> io::Result<Option<PathBuf>> {
 
 /// A number that identifies this mount: the inode number of the file system's directory in sysfs.
 ///
-/// ext4, xfs and btrfs create this directory at the first mount and remove it at the last unmount. kernfs uses no inode
-/// number twice in a boot, because it assigns them cyclically, with a generation in the upper bits (`__kernfs_new_node`
-/// in fs/kernfs/dir.c).
+/// ext4, xfs and btrfs create this directory at the first mount and remove it at the last unmount. A new directory
+/// always has a new inode number within a boot: kernfs, on which sysfs is built, assigns the numbers cyclically, with a
+/// generation in the upper bits (`__kernfs_new_node` in fs/kernfs/dir.c).
 fn mount_number(dev: u64) -> Option<u64> {
     let device = fs::canonicalize(in_sysfs(dev)).ok()?;
     let name = device.file_name()?;
@@ -71,6 +71,7 @@ fn disk_sequence(dev: u64) -> Option<u64> {
 /// The block device that the file's mount names as its source; `None` if the source is not a block device.
 fn disk_of(file: &File) -> io::Result<Option<u64>> {
     let dev = file.metadata()?.dev();
+    // Major number 0 marks an anonymous device, as on btrfs. Any other number is the disk itself.
     if major(dev) != 0 {
         return Ok(Some(dev));
     }

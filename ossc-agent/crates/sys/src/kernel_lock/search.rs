@@ -46,6 +46,8 @@ impl DirectoryId {
             return Err(io::Error::other("this pid namespace hides processes"));
         }
 
+        // The subtrees that were searched, as pairs of a device and the root of a mount. Many namespaces show the same
+        // one.
         let mut walked = HashSet::new();
         let mut is_mounted = false;
         for thread in one_thread_of_each_view()? {
@@ -109,7 +111,9 @@ impl DirectoryId {
         Ok(false)
     }
 
-    /// Whether another process has a file on this device open that is locked and no longer has a path.
+    /// Whether another process has a locked file of this device open, although the file no longer has a path.
+    ///
+    /// A locked file is recognized by reopening it, which the lock refuses with EIO.
     fn has_refused_open_file(self, is_mounted: bool) -> io::Result<bool> {
         let is_refused = |descriptor: &Path| -> io::Result<bool> {
             let target = fs::read_link(descriptor)?;

@@ -12,11 +12,12 @@ const LISTEN: &str = "0A";
 
 /// The kernel function in which a busy thread waits (proc_pid_wchan(5)).
 ///
-/// Returns `0` if the thread is running or the kernel lacks symbol names, and `None` if the thread is sleeping or has
-/// exited.
+/// Returns the text `0` if the thread is running or the kernel lacks symbol names. Returns `None` if the thread is idle
+/// (in interruptible sleep) or has exited.
 #[must_use]
 pub fn activity(tid: u32) -> Option<String> {
     let status = read(tid, "status").ok()?;
+    // `R` means running, and `D` means an uninterruptible wait, usually for I/O.
     let is_active = field(&status, "State:")?.starts_with(['R', 'D']);
     is_active.then(|| read(tid, "wchan").unwrap_or_default())
 }

@@ -15,8 +15,8 @@ pub struct FileMapping {
     pub memory: ByteRange,
     /// Start of the mapped range in the file, in bytes.
     pub offset: u64,
-    /// Major and minor number of the super block's device (`show_map_vma`, fs/proc/task_mmu.c). On btrfs, fstat(2)
-    /// returns another one.
+    /// Major and minor number of the file system's device (`show_map_vma`, fs/proc/task_mmu.c). On btrfs, fstat(2)
+    /// returns a different device number for the same file.
     pub device: (u32, u32),
     /// Inode number.
     pub inode: u64,
@@ -45,9 +45,11 @@ pub fn path_mapped_at(pid: u32, address: u64) -> io::Result<Option<PathBuf>> {
 
 /// Finds the parts of its programs and libraries that a process touched.
 ///
-/// Returns one entry per mapped range: the file's path, and the indexes of the touched grains, of `grain` bytes each. A
-/// page is present only if the process used it or a neighbour (bit 63, proc_pid_pagemap(5)). At most 8 GiB of each
-/// range are examined.
+/// Each file is divided into chunks of `chunk_bytes`. The result has one entry per mapped range: the file's path, and
+/// the indexes of the chunks that the process touched. At most 8 GiB of each range are examined.
+///
+/// A chunk counts as touched if one of its pages is present in the page table (bit 63, proc_pid_pagemap(5)). The kernel
+/// makes a page present only when the process uses that page or a page near it.
 pub fn touched_code(pid: u32, grain: u64) -> io::Result<Vec<(String, Vec<u32>)>> {
     let maps = super::read(pid, "maps")?;
     let pagemap = File::open(format!("/proc/{pid}/pagemap"))?;
@@ -65,7 +67,7 @@ pub fn touched_code(pid: u32, grain: u64) -> io::Result<Vec<(String, Vec<u32>)>>
     Ok(touched)
 }
 
-/// The indexes of the file's grains that contain a present page of `mapping`.
+/// The indexes of the file's chunks that contain a present page of `mapping`.
 fn touched_grains(pagemap: &File, mapping: FileMapping, grain: u64) -> io::Result<Vec<u32>> {
     let FileMapping { memory, offset, .. } = mapping;
     let page = crate::pages::page_size() as u64;

@@ -91,8 +91,9 @@ pub fn own_mount_table() -> io::Result<String> {
     super::read(super::OWN, "mountinfo")
 }
 
-/// [`Mount::id`] of the mount through which a file was opened (proc_pid_fdinfo(5)). That mount may be in the table of
-/// another mount namespace only.
+/// The [`Mount::id`] of the mount through which a file was opened (proc_pid_fdinfo(5)).
+///
+/// That mount may belong to another mount namespace, and is then missing from this process's table.
 pub fn mount_id_in_table(file: BorrowedFd<'_>) -> io::Result<Option<u32>> {
     Ok(parse_mount_id(&super::fd_info(file)?))
 }

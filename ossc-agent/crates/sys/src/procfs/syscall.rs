@@ -1,6 +1,7 @@
 //! Parser of /proc/PID/syscall (proc_pid_syscall(5)): what a thread does, and which bytes a waiting one reads.
 //!
-//! `FAN_ACCESS_PERM` events have no range. A thread cannot change its arguments while it waits.
+//! A `FAN_ACCESS_PERM` event does not say which bytes are read, so the range is taken from the arguments of the
+//! reader's system call. These arguments cannot change while the thread waits.
 
 use std::os::unix::fs::MetadataExt;
 use std::{fs, io};
@@ -72,8 +73,10 @@ impl WaitingCall {
         self.number == libc::SYS_preadv2 && self.arguments.is_some_and(|arguments| arguments[5] & NOWAIT != 0)
     }
 
-    /// Offset and length of the read of this thread from the file with this device and inode number. `None` for calls
-    /// whose range is not in their arguments, such as readv(2) and those of io_uring.
+    /// The offset and length that the thread `tid` is reading. `dev` and `ino` identify the file that it should be
+    /// reading.
+    ///
+    /// Returns `None` for calls whose range is not in their arguments, such as readv(2) and those of io_uring.
     #[must_use]
     pub fn read_range(self, tid: u32, (dev, ino): (u64, u64)) -> Option<(u64, u64)> {
         let (start, length) = self.range()?;
@@ -100,13 +103,14 @@ impl WaitingCall {
         match self.number {
             libc::SYS_read => Some((position_of(first), third)),
             libc::SYS_pread64 => Some((Start::Offset(fourth), third)),
+            // With a null pointer as its offset, sendfile(2) reads at the position of its second descriptor.
             libc::SYS_sendfile if third == 0 => Some((position_of(second), fourth)),
             _ => None,
         }
     }
 }
 
-/// Parses `running`, or `NUMBER ARGUMENT... STACK PROGRAM`.
+/// Parses `running`, or the call's number followed by its arguments, the stack pointer and the program counter.
 fn parse(text: &str) -> Option<ThreadState> {
     let mut words = text.split_ascii_whitespace();
     let number = match words.next()? {
@@ -116,7 +120,8 @@ fn parse(text: &str) -> Option<ThreadState> {
 
     let value = |word: &str| u64::from_str_radix(word.strip_prefix("0x")?, 16).ok();
     let arguments = match words.map(value).collect::<Option<Vec<_>>>().as_deref() {
-        // A kernel thread reports zero for both pointers, and shows the call of another thread or none.
+        // A kernel thread reports zero for both pointers. Its arguments are useless: they belong to another thread's
+        // call, or to none.
         Some([arguments @ .., stack, program]) if *stack != 0 && *program != 0 => arguments.try_into().ok(),
         _ => None,
     };

@@ -1,8 +1,9 @@
 //! SHA-256 with the rotations and the ternary logic of AVX-512.
 //!
 //! Names and section numbers are those of FIPS 180-4. The message schedules of eight blocks are computed side by side.
-//! A round computes the variables `e` and `a` in two lanes of one vector. The code avoids 512-bit vectors, which would
-//! lower the CPU's clock.
+//!
+//! Each round of SHA-256 computes two new variables, `e` and `a`. Here, both are computed at once, in two lanes (32-bit
+//! elements) of one vector. The code avoids 512-bit vectors, which would lower the CPU's clock.
 
 use std::arch::asm;
 use std::arch::x86_64::{
@@ -19,10 +20,11 @@ const BLOCK_BYTES: usize = 64;
 const ROUNDS: usize = 64;
 /// Blocks whose message schedules are computed at a time.
 const BATCH: usize = 8;
-/// Masks of the two lanes.
+/// The masks that select the lane of `e` and the lane of `a`.
 const LANE_E: u8 = 1;
 const LANE_A: u8 = 2;
-/// Truth tables for the functions of section 4.1.2.
+/// Truth tables for the ternary logic instruction, which computes any bitwise function of three inputs. They describe
+/// the functions Ch and Maj of section 4.1.2, and the XOR of three values.
 const CH: i32 = 0xCA;
 const MAJ: i32 = 0xE8;
 const XOR: i32 = 0x96;
@@ -58,6 +60,7 @@ impl Sha256 {
     pub(super) fn update(&mut self, bytes: &[u8]) {
         self.length += bytes.len() as u64;
 
+        // The bytes that would fill the pending block, or 0 if no bytes are pending.
         let missing = (BLOCK_BYTES - self.pending.len()) % BLOCK_BYTES;
         let (head, rest) = bytes.split_at(missing.min(bytes.len()));
         self.pending.extend(head);
@@ -75,6 +78,7 @@ impl Sha256 {
     pub(super) fn finish(mut self) -> Vec<u8> {
         let mut last = std::mem::take(&mut self.pending);
         let bits = (self.length << 3).to_be_bytes();
+        // Append a 1 bit, then zeros, and then the length in bits, so that the message ends on a block boundary.
         last.push(0x80);
         last.resize((last.len() + bits.len()).next_multiple_of(BLOCK_BYTES) - bits.len(), 0);
         last.extend(bits);
@@ -97,8 +101,10 @@ fn fractions_of_primes<const N: usize>(root: fn(f64) -> f64) -> [i32; N] {
     array::from_fn(|_| primes.next().map_or(0, |prime| (root(prime.into()) * 2_f64.powi(32)) as i64 as i32))
 }
 
-/// The hash computation (6.2.2). The caller provides the scratch space `words`, because if it were a local variable
-/// here, the compiler would clear it with 512-bit vectors.
+/// The hash computation (6.2.2).
+///
+/// The caller provides the scratch space `words`. If it were a local variable here, the compiler would clear it with
+/// 512-bit vectors.
 #[target_feature(enable = "avx512f,avx512vl")]
 fn compress(state: &mut [i32; 8], blocks: &[Block], words: &mut [Words; ROUNDS]) {
     let pair = |at: usize| _mm_setr_epi32(state[at + 4], state[at], 0, 0);
@@ -127,7 +133,7 @@ fn read_words(batch: &[Block], words: &mut [Words; ROUNDS]) {
     }
 }
 
-/// Turns the first 16 words into `W + K` of all rounds.
+/// Computes the message schedule `W` from the first 16 words, and adds the round constant `K` to each word.
 #[target_feature(enable = "avx512f,avx512vl")]
 fn schedule(words: &mut [Words; ROUNDS]) {
     // SAFETY: both types have the same size and alignment, and any bits are valid for them.
@@ -172,7 +178,8 @@ fn rounds(state: [__m128i; 4], words: &[Words; ROUNDS], block: usize) -> [__m128
     }
 
     latest = next(next(latest, 2), 3);
-    // Do four rounds per iteration, because after four rounds each vector is back in its original register.
+    // Each round shifts the four vectors by one place. With four rounds per iteration, each vector ends in its original
+    // register, so no moves are needed.
     for t in (4..ROUNDS).step_by(4) {
         latest = next(next(next(next(latest, t), t + 1), t + 2), t + 3);
     }
@@ -194,6 +201,7 @@ fn rounds(state: [__m128i; 4], words: &[Words; ROUNDS], block: usize) -> [__m128
 #[target_feature(enable = "avx512f,avx512vl")]
 #[inline]
 fn round([ea, fb, gc, hd]: [__m128i; 4], word: i32, [lane_e, lane_a]: [u8; 2]) -> [__m128i; 4] {
+    // Sum the terms that do not depend on the newest vector: `h + word + d` in one lane, `new e - d` in the other.
     let older = _mm_sign_epi32(hd, _mm_setr_epi32(1, -1, 0, 0));
     let older = _mm_mask_add_epi32(older, lane_e, older, _mm_set1_epi32(word));
     let older = optimization_barrier(_mm_add_epi32(older, _mm_shuffle_epi32::<SWAP>(fb)));
@@ -206,8 +214,9 @@ fn round([ea, fb, gc, hd]: [__m128i; 4], word: i32, [lane_e, lane_a]: [u8; 2]) -
     [_mm_add_epi32(optimization_barrier(_mm_add_epi32(older, ch_maj)), sigma), ea, fb, gc]
 }
 
-/// Fixes the order of a round's additions. The compiler would otherwise reorder them so that each waits for the
-/// previous one.
+/// Returns `sum` unchanged, but keeps the compiler from reordering additions across the call.
+///
+/// The compiler would otherwise arrange a round's additions so that each has to wait for the previous one.
 fn optimization_barrier(mut sum: __m128i) -> __m128i {
     // SAFETY: the assembly is only a comment.
     unsafe { asm!("/* {} */", inout(xmm_reg) sum, options(pure, nomem, nostack, preserves_flags)) };

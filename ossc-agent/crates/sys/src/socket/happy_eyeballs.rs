@@ -25,7 +25,7 @@ use ossc_base::{Nic, lock};
 
 /// Time between two attempts (RFC 8305 section 5, "Connection Attempt Delay").
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
-/// How long an outcome is remembered. It expires because networks change.
+/// How long the outcome of an address is remembered. An outcome must expire, because networks change.
 const OUTCOME_TTL: Duration = Duration::from_secs(600);
 
 /// Dialer that remembers which addresses work. Threads with runtimes of their own can share it.
@@ -92,7 +92,7 @@ impl Remote {
     /// Waits for a `response` from the address. `is_answer` says whether the result shows that the address works.
     ///
     /// The caller may give up by dropping the future. The address then counts as silent, unless it has answered another
-    /// request meanwhile.
+    /// request since this wait began.
     pub async fn watch<T>(&self, response: impl Future<Output = T>, is_answer: impl FnOnce(&T) -> bool) -> T {
         let mut wait = Wait { remote: self, since: Some(Instant::now()) };
         let result = response.await;
@@ -180,7 +180,9 @@ impl HappyEyeballs {
                     self.outcomes.record(address, Outcome::Unreachable);
                     failures.push((address, error));
                 }
+                // No attempt is left, or an attempt's task has failed.
                 Ok(_) => break,
+                // The wait has timed out.
                 Err(_) => {
                     // Record the slow address as unreachable. Its attempt keeps running, and may still be the first to
                     // connect.
@@ -208,16 +210,19 @@ impl HappyEyeballs {
 
     /// Orders the addresses that `source` can reach.
     ///
-    /// Working addresses come first, together with untried addresses of the same family (IPv4 or IPv6). Unreachable and
-    /// silent addresses come last. Within each rank the families alternate, beginning with the family that the resolver
-    /// prefers.
+    /// The addresses are sorted into four ranks. First come the working addresses, together with untried addresses
+    /// whose family (IPv4 or IPv6) has a working address. Then come the other untried addresses, then the unreachable
+    /// addresses, and last the silent addresses.
+    ///
+    /// Within each rank the families alternate, beginning with the family that the resolver prefers.
     fn order(&self, addresses: &[SocketAddr], source: Option<&Nic>) -> Vec<SocketAddr> {
         let is_usable =
             |address: &&SocketAddr| source.is_none_or(|source| source.can_connect_to(address.ip()));
         let usable: Vec<SocketAddr> = addresses.iter().filter(is_usable).copied().collect();
         let Some(first) = usable.first() else { return usable };
 
-        // Rotate each family, and number its addresses so that sorting interleaves the families.
+        // Rotate each family by `turn`, so that successive connections start at different addresses. Then number the
+        // addresses of each family from 0. Sorting by that number makes the families alternate.
         let turn = self.turn.fetch_add(1, Ordering::Relaxed);
         let (mut preferred, mut others): (Vec<_>, Vec<_>) =
             usable.iter().partition(|address| address.is_ipv4() == first.is_ipv4());
@@ -233,7 +238,8 @@ impl HappyEyeballs {
         let family_works =
             |is_ipv4| usable.iter().any(|address| address.is_ipv4() == is_ipv4 && works(address));
 
-        // Each key is computed once, because other threads record outcomes meanwhile.
+        // Sort by rank, and then by the number within the family. Each key is computed only once, because other threads
+        // may record outcomes during the sort, and the keys must not change.
         order.sort_by_cached_key(|(place, address): &(usize, SocketAddr)| match outcome(address) {
             Some(Outcome::Silent) => (3, *place),
             Some(Outcome::Unreachable) => (2, *place),
