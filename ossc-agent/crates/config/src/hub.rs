@@ -88,17 +88,17 @@ pub(super) fn use_cache(
 ///
 /// As a prefix, that path would be stripped from the file names. In the cache, the files must keep their full paths.
 fn prefix_to_patterns(source: &mut ossc_origin::Config) {
-    let part = std::mem::take(&mut source.prefix);
-    let part = part.trim_end_matches('/');
-    if part.is_empty() {
+    let subpath = std::mem::take(&mut source.prefix);
+    let subpath = subpath.trim_end_matches('/');
+    if subpath.is_empty() {
         return;
     }
 
     for pattern in source.include.iter_mut().chain(&mut source.exclude) {
-        *pattern = format!("{part}/{pattern}");
+        *pattern = format!("{subpath}/{pattern}");
     }
     if source.include.is_empty() {
-        source.include.push(part.to_owned());
+        source.include.push(subpath.to_owned());
     }
 }
 

@@ -96,9 +96,9 @@ fn check_directories(spec: &mut LoadSpec, flags: &Flags, env: &Environment) -> R
             return Err(Error::OssPath { text: escape_control(text), kind: "an OSS path", why });
         }
 
-        let has_no_target = flags.subcommand == Subcommand::Download && flags.model_dir.is_none();
+        let has_no_directory_flag = flags.subcommand == Subcommand::Download && flags.model_dir.is_none();
         let model_dir =
-            if has_no_target { PathBuf::from(&source.prefix) } else { spec.files.model_dir.clone() };
+            if has_no_directory_flag { PathBuf::from(&source.prefix) } else { spec.files.model_dir.clone() };
         let mut targets = [&model_dir].into_iter().chain(&spec.copy_dir);
         if let Some(written) = targets.find(|target| !source.keep_apart(target)) {
             let wanted = format!(
@@ -268,10 +268,11 @@ fn load_spec(
         None => ossc_origin::DEFAULT_REQUEST_TIMEOUT,
     };
 
-    let source = |settings| {
+    let check_source = |settings| {
         source::check(settings, engine_env, &fetch.nics, timeout, flags.profile.is_some(), warnings)
     };
-    let sources: Vec<_> = std::iter::once(settings).chain(further).map(source).collect::<Result<_, _>>()?;
+    let sources: Vec<_> =
+        std::iter::once(settings).chain(further).map(check_source).collect::<Result<_, _>>()?;
 
     let Placement { model_dir, chosen, url_cache } = place_model(flags, merged, &sources, engine_env)?;
     let block_size = block_size(settings.block_size)?;
@@ -399,7 +400,7 @@ fn agent_settings(settings: &Flags, env: &Environment, client: HubClient) -> Res
 /// Warnings about sources whose requests are anonymous although the user may expect otherwise.
 fn anonymous_warnings(sources: &[ossc_origin::Config], merged: &Merged, env: &Environment) -> Vec<String> {
     let mut warnings = Vec::new();
-    let wants_keys = merged.settings.credentials.is_none()
+    let lacks_key_settings = merged.settings.credentials.is_none()
         && ["OSS_ACCESS_KEY_ID", "AWS_ACCESS_KEY_ID"].iter().all(|name| env.get_raw(name).is_none());
     let has_no_keys = |source: &ossc_origin::Config| {
         !source.is_hub()
@@ -407,7 +408,7 @@ fn anonymous_warnings(sources: &[ossc_origin::Config], merged: &Merged, env: &En
             && matches!(source.credentials, CredentialSource::Anonymous)
     };
 
-    if env.is_from_sudo() && wants_keys && sources.iter().any(has_no_keys) {
+    if env.is_from_sudo() && lacks_key_settings && sources.iter().any(has_no_keys) {
         warnings.push(
             "no credentials found, so requests are anonymous; hint: sudo removes variables: keep them with `sudo -E \
              ossc-agent`, or use `ossc-agent run --sudo`"
@@ -663,10 +664,10 @@ fn refuse_visible_password(flags: &Flags) -> Result<(), Error> {
 /// Checks that the size in the setting `name` is not 0. `advice` tells the user what to write instead.
 fn above_zero(
     name: &'static str,
-    wanted: &str,
+    advice: &str,
     given: Option<ByteSize>,
 ) -> Result<Option<NonZeroU64>, Error> {
-    let fail = || Error::invalid_value(name, "0", wanted);
+    let fail = || Error::invalid_value(name, "0", advice);
     given.map(|bytes| NonZeroU64::new(bytes.0).ok_or_else(fail)).transpose()
 }
 

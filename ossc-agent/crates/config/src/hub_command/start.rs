@@ -38,16 +38,18 @@ impl<'a> Start<'a> {
     pub(super) fn find(words: &'a [String], is_run: bool, env: &Environment) -> Option<Self> {
         // Try each position, and each engine at that position. An engine matches if one of its programs stands there,
         // followed by one of its subcommands.
-        (0..words.len()).find_map(|at| {
-            let (wrappers, rest) = words.split_at(at);
+        (0..words.len()).find_map(|position| {
+            let (wrappers, command) = words.split_at(position);
             ENGINES.iter().find_map(|engine| {
-                let (program, rest) = engine.programs.iter().find_map(|program| {
-                    let after_program = strip_command(rest, program)?;
-                    Some((*program, after_program))
+                let (program, after_program) = engine.programs.iter().find_map(|program| {
+                    let rest = strip_command(command, program)?;
+                    Some((*program, rest))
                 })?;
-                let rest =
-                    engine.subcommands.iter().find_map(|subcommand| strip_command(rest, subcommand))?;
-                let arguments = Arguments::with_config_file(rest);
+                let after_subcommand = engine
+                    .subcommands
+                    .iter()
+                    .find_map(|subcommand| strip_command(after_program, subcommand))?;
+                let arguments = Arguments::with_config_file(after_subcommand);
                 let env = wrappers::engine_environment(wrappers, env, is_run);
                 Some(Self { words, wrappers, is_run, program, engine, arguments, env }.with_variables())
             })
@@ -124,8 +126,8 @@ impl<'a> Start<'a> {
 
     /// Whether the engine looks up model names on ModelScope.
     pub(super) fn uses_modelscope(&self) -> bool {
-        let (variable, values) = self.engine.modelscope;
-        self.env.get(variable).is_some_and(|value| values.contains(&&*value.to_lowercase()))
+        let (variable, enabling_values) = self.engine.modelscope;
+        self.env.get(variable).is_some_and(|value| enabling_values.contains(&&*value.to_lowercase()))
     }
 
     pub(super) fn has_ray_workers(&self) -> bool {
