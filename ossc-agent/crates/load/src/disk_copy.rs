@@ -93,9 +93,9 @@ fn is_slower(copy: Transfer, download: Transfer) -> Option<bool> {
     }
 
     // How long the download would have taken for as many bytes as were copied.
-    let link_seconds = download.time.as_secs_f64() * copy.bytes as f64 / download.bytes as f64;
+    let download_seconds = download.time.as_secs_f64() * copy.bytes as f64 / download.bytes as f64;
     // "Clearly" means by 10 %, in addition to the minimum delay.
-    Some(copy.time.saturating_sub(MIN_DELAY).as_secs_f64() > link_seconds * 1.1)
+    Some(copy.time.saturating_sub(MIN_DELAY).as_secs_f64() > download_seconds * 1.1)
 }
 
 /// The file whose existence marks the disk of a model directory as slow.

@@ -158,8 +158,8 @@ async fn offer(observer: &mut impl DownloadObserver, plan: &mut Plan<'_>) -> Res
     observer.planned(plan).await?;
 
     let Listing { objects, excluded, hub, .. } = &mut plan.listing;
-    let claimed: HashSet<&str> = objects.iter().map(|object| object.name.as_str()).collect();
-    for object in offered.into_iter().filter(|object| !claimed.contains(object.name.as_str())) {
+    let kept_names: HashSet<&str> = objects.iter().map(|object| object.name.as_str()).collect();
+    for object in offered.into_iter().filter(|object| !kept_names.contains(object.name.as_str())) {
         if let Some(hub) = hub {
             hub.left_to_client.push(object.clone());
         }

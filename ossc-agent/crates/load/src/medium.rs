@@ -241,7 +241,7 @@ impl MemoryFacts {
         let free = self.free_memory.min(self.program_limit);
         let model_sizes_plus =
             |count: u64, extra_bytes: u64| self.whole.saturating_mul(count).saturating_add(extra_bytes);
-        let for_program = match self.usage {
+        let program_needs = match self.usage {
             MemoryUse::Gpu => free / 2,
             // The program needs one copy of the model, and twice the model's size for its context.
             MemoryUse::Copy => model_sizes_plus(3, LLAMA_CPP_BYTES),
@@ -252,7 +252,7 @@ impl MemoryFacts {
             // take another two times the model's size.
             MemoryUse::Conversion => model_sizes_plus(4, PYTORCH_BYTES),
         };
-        self.missing <= free.saturating_sub(for_program)
+        self.missing <= free.saturating_sub(program_needs)
     }
 
     /// Whether a model for which the disk has no room goes into memory, although its program may need that memory.

@@ -98,10 +98,10 @@ pub(super) async fn wait_for_other_download(
     if !has_other_download().await {
         // No other download is running now, but one may have ended since the error, so that a retry would succeed. In a
         // hub cache, a download also releases the lock briefly between two steps, which is why it is looked for again.
-        let has_ended = matches!(error, DirError::Busy { .. } | DirError::HeldByKeeper { .. })
+        let should_retry = matches!(error, DirError::Busy { .. } | DirError::HeldByKeeper { .. })
             && (!ossc_modeldir::is_locked(model_dir) || has_other_download().await);
-        tokio::time::sleep(if has_ended { POLL_INTERVAL } else { Duration::ZERO }).await;
-        return has_ended;
+        tokio::time::sleep(if should_retry { POLL_INTERVAL } else { Duration::ZERO }).await;
+        return should_retry;
     }
 
     tracing::warn!(

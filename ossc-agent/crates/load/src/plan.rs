@@ -152,11 +152,11 @@ pub async fn plan_from<'a>(
     let planner = Planner { spec, purpose, client, observers, started };
 
     // `ask` stores the source's listing here as soon as it arrives, so that `silence` and `find_copy` can see it.
-    let saved = RefCell::new(None);
+    let arrived_listing = RefCell::new(None);
     // Boxed, because the futures of a download would otherwise nest deeper than the compiler allows.
     let ask = Box::pin(async {
         let listed = planner.ask(answer).await?;
-        saved.replace(Some(listed.clone()));
+        arrived_listing.replace(Some(listed.clone()));
 
         let listing = listing::select_missing(spec, &planner.client, listed).await?;
         planner.check_pinned(&listing)?;
@@ -167,15 +167,15 @@ pub async fn plan_from<'a>(
         // `silence` ends when the source has not responded for so long that this counts as an outage. Once the listing
         // has arrived, it must never end: `ask` may still be reading index files to check an update, and their bytes
         // may take longer to arrive.
-        if saved.borrow().is_some() { pending().await } else { time }
+        if arrived_listing.borrow().is_some() { pending().await } else { time }
     };
-    let find_copy = |basis| match &*saved.borrow() {
+    let find_copy = |basis| match &*arrived_listing.borrow() {
         Some(listed) => planner.find_copy(basis, &listed.excluded),
         None => planner.find_copy(basis, &[]),
     };
 
     let mut choice = version::choose(spec, planner.rules(), ask, silence, find_copy).await?;
-    let listed = saved.take().map(SourceAnswer::Listed);
+    let listed = arrived_listing.take().map(SourceAnswer::Listed);
     let answer = match purpose {
         Purpose::Launch { .. } => listed.or(choice.cause.take().map(SourceAnswer::Failed)),
         Purpose::Cache(_) if choice.basis == Basis::Current => listed,
@@ -369,13 +369,14 @@ impl<'a> Planner<'a> {
 
         // A program whose hub client is offline would read the cached version if it ran without ossc. So a whole
         // version in the cache counts as pinned, too.
-        let keeps_cache = spec.hub_client() == HubClient::Offline
+        let must_keep_cached_version = spec.hub_client() == HubClient::Offline
             && hub
                 .as_ref()
                 .is_some_and(|hub| hub.replaces_version(objects, excluded) && hub.has_whole_version())
             && recorded::complete_listing(spec, &Destination::of(spec))?.is_some();
-        let is_pinned = recorded::is_pinned_version(spec, &Vec::from_iter(listing.all_objects().cloned()));
-        if is_pinned && !keeps_cache {
+        let matches_pinned_version =
+            recorded::is_pinned_version(spec, &Vec::from_iter(listing.all_objects().cloned()));
+        if matches_pinned_version && !must_keep_cached_version {
             return Ok(());
         }
 

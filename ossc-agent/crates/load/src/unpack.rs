@@ -88,7 +88,7 @@ impl Unpacker<'_> {
         let layered_version = listing.layered_version.take();
         // The store of unpacked files. It stays `None` until a step has to write, and `lock` opens it.
         let mut files = None;
-        let mut fetched = 0;
+        let mut fetched_bytes = 0;
 
         // Another directory, with an earlier version, may already have unpacked some of the layers. Take over the index
         // of each such layer, which lists its files. The files themselves are copied from that directory later.
@@ -118,7 +118,7 @@ impl Unpacker<'_> {
             let jobs: BTreeMap<_, _> =
                 layers.map(|layer| (layer.id.clone(), Job { layer, wanted: None })).collect();
             if !jobs.is_empty() {
-                fetched += self.unpack(self.lock(&mut files).await?, jobs, monitor).await?;
+                fetched_bytes += self.unpack(self.lock(&mut files).await?, jobs, monitor).await?;
                 listing = list().await?;
             }
         }
@@ -134,7 +134,7 @@ impl Unpacker<'_> {
                 let job = jobs.entry(layer.id.clone()).or_insert(Job { layer, wanted: None });
                 job.wanted.get_or_insert_default().insert(object.etag.as_str().to_owned());
             }
-            fetched += self.unpack(files, jobs, monitor).await?;
+            fetched_bytes += self.unpack(files, jobs, monitor).await?;
         }
 
         if let Some(version) = layered_version
@@ -143,7 +143,7 @@ impl Unpacker<'_> {
         {
             self.lock(&mut files).await?.record_version(&listing.objects, &version)?;
         }
-        Ok(Listing { layer_bytes: fetched, ..listing })
+        Ok(Listing { layer_bytes: fetched_bytes, ..listing })
     }
 
     /// Returns `files`, after opening them and locking the directory if this is the first call.

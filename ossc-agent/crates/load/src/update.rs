@@ -160,8 +160,8 @@ pub(crate) async fn check(
 
     // A source directory, such as a network share, lists a file while it is still being written. The file's header is
     // cheap to read there, so always check it.
-    let is_share = spec.sources.iter().any(|source| source.path().is_some());
-    if is_share
+    let has_directory_source = spec.sources.iter().any(|source| source.path().is_some());
+    if has_directory_source
         && !spec.force_update
         && let Some(fault) = truncated::find(client, destination.model_dir(), listing.objects.iter()).await
     {
@@ -186,7 +186,7 @@ pub(crate) async fn check(
     let is_replacement = update.is_replacement();
     if !spec.force_update {
         let mut fault = update.find_fault();
-        if fault.is_none() && is_replacement && !is_share {
+        if fault.is_none() && is_replacement && !has_directory_source {
             // Look for truncated files only among the files whose size has changed. Retrained weights have the same
             // size as the loaded weights, so checking them would cost requests for nothing.
             let resized =
@@ -397,12 +397,12 @@ fn compare_with_directory(
 
 /// Whether a load of these objects replaces no version that programs could use.
 pub(crate) fn is_first_load(model_dir: &Path, objects: &[Object]) -> bool {
-    let continues_records = || {
+    let matches_records = || {
         let listed: HashSet<_> = objects.iter().map(|object| (&object.name, object.etag.as_str())).collect();
         let recorded = ossc_modeldir::recorded_objects(model_dir).unwrap_or_default();
         recorded.iter().all(|object| listed.contains(&(&object.name, object.etag.as_str())))
     };
-    !has_earlier_weights(model_dir) && (continues_records() || ossc_modeldir::has_placeholders(model_dir))
+    !has_earlier_weights(model_dir) && (matches_records() || ossc_modeldir::has_placeholders(model_dir))
 }
 
 /// What a download would change.
@@ -431,8 +431,9 @@ pub(super) async fn preview(
 
     let refusal = check(spec, destination, client, listing, Loader::Download).await.err();
     let update = compare(spec, destination.model_dir(), listing, Loader::Download).update;
-    let removes = listing.hub.is_none() || replaces_commit(spec, listing);
-    let removed = if removes { update.removed().map(|(name, _)| name.clone()).collect() } else { Vec::new() };
+    let can_remove_files = listing.hub.is_none() || replaces_commit(spec, listing);
+    let removed =
+        if can_remove_files { update.removed().map(|(name, _)| name.clone()).collect() } else { Vec::new() };
 
     let is_fetched = |(name, _): &(String, u64)| update.fetched.contains(name) && !name.ends_with('/');
     Preview {

@@ -17,7 +17,7 @@ use ossc_modeldir::{UnpackedFile, UnpackedFiles};
 use ossc_origin::{LayerEntry, PackedLayer, SparseFile};
 
 /// The bytes that any layer may unpack to, in addition to [`MAX_RATIO`] times its own size.
-const FREE_BYTES: u64 = 1 << 30;
+const BASE_ALLOWANCE_BYTES: u64 = 1 << 30;
 /// The factor by which a layer may grow when it is unpacked.
 ///
 /// Weights compress to half their size at best, so no real model reaches this limit. A layer of zeros exceeds it,
@@ -114,17 +114,17 @@ pub(super) fn unpack<'a>(
     // The bytes that the tar library may still read. This limit is reset for the headers and the data of each entry.
     let allowed = Cell::new(MAX_HEADER_BYTES);
     let mut archive = tar::Archive::new(Limited { inner: decoder(bytes)?, allowed: &allowed });
-    let limit = layer.object.size.saturating_mul(MAX_RATIO).saturating_add(FREE_BYTES);
+    let limit = layer.object.size.saturating_mul(MAX_RATIO).saturating_add(BASE_ALLOWANCE_BYTES);
     let mut total = 0u64;
     let mut name_bytes = 0;
     for entry in archive.entries()? {
         let mut entry = entry?;
-        let stored = entry.size();
+        let stored_size = entry.size();
         let sparse = SparseFile::of(&mut entry)?;
-        let size = sparse.as_ref().map_or(stored, |sparse| sparse.size);
+        let size = sparse.as_ref().map_or(stored_size, |sparse| sparse.size);
 
         // The size of a sparse file includes its holes.
-        total = total.max(entry.raw_file_position()).saturating_add(size.max(stored));
+        total = total.max(entry.raw_file_position()).saturating_add(size.max(stored_size));
         if total > limit {
             let size = ByteSize(layer.object.size);
             let limit = ByteSize(limit);
@@ -133,7 +133,7 @@ pub(super) fn unpack<'a>(
             )));
         }
 
-        allowed.set(stored.saturating_add(MAX_HEADER_BYTES));
+        allowed.set(stored_size.saturating_add(MAX_HEADER_BYTES));
         let path = match &sparse {
             Some(sparse) => sparse.path.clone(),
             None => entry.path_bytes().into_owned(),
@@ -143,7 +143,7 @@ pub(super) fn unpack<'a>(
             match classify(entry.header().entry_type(), &path, &link, folder).map_err(Fault::Invalid)? {
                 Some(LayerEntry::File { name, .. }) => Some(match sparse {
                     Some(sparse) => {
-                        write_file(entries.len(), name, size, &mut sparse.expand(&mut entry, stored)?)?
+                        write_file(entries.len(), name, size, &mut sparse.expand(&mut entry, stored_size)?)?
                     }
                     None => write_file(entries.len(), name, size, &mut entry)?,
                 }),
@@ -204,12 +204,12 @@ fn classify(kind: EntryType, path: &[u8], link: &[u8], folder: &str) -> Result<O
         Some(normal) if !written.split('/').any(|part| part == "..") => normal,
         _ => return Err(format!("{written} has '..' in its name")),
     };
-    let (above, leaf) = normal.rsplit_once('/').unwrap_or(("", &normal));
+    let (parent, leaf) = normal.rsplit_once('/').unwrap_or(("", &normal));
 
     // A file or link with the same name as the model's folder also replaces that whole folder.
     let replaces_folder =
         kind != EntryType::Directory && folder.strip_suffix('/') == Some(leaf.trim_start_matches(WHITEOUT));
-    if above.is_empty() && (leaf == OPAQUE || replaces_folder) {
+    if parent.is_empty() && (leaf == OPAQUE || replaces_folder) {
         return Ok(Some(LayerEntry::Opaque { name: String::new() }));
     }
 
@@ -250,7 +250,7 @@ fn classify(kind: EntryType, path: &[u8], link: &[u8], folder: &str) -> Result<O
             LayerEntry::Symlink { name, target: in_model(if folder.is_empty() { ".." } else { &target })? }
         }
         (EntryType::Symlink, _) => {
-            LayerEntry::Symlink { name, target: in_model(&format!("{above}/{target}"))? }
+            LayerEntry::Symlink { name, target: in_model(&format!("{parent}/{target}"))? }
         }
         _ => return Err(format!("{written} is a device or another special file")),
     }))

@@ -100,7 +100,7 @@ impl Update {
     /// Describes the proof that the source is not a whole model. Returns `None` if there is no such proof, so that the
     /// listing may replace the loaded version.
     pub(super) fn find_fault(&self) -> Option<String> {
-        let names: Names =
+        let present: Names =
             self.listed.keys().chain(self.excluded.keys()).chain(&self.kept).cloned().collect();
         let has_new_weights = self.fetched.iter().any(|name| is_weights(name, 0));
 
@@ -108,7 +108,7 @@ impl Update {
             if bytes.starts_with(POINTER) {
                 return Some(format!("{name} is only a Git LFS pointer, which `git lfs pull` resolves"));
             }
-            if let Some(component) = find_absent_component(name, bytes, &names) {
+            if let Some(component) = find_absent_component(name, bytes, &present) {
                 return Some(format!("{name} lists a missing component: {component}"));
             }
 
@@ -118,7 +118,7 @@ impl Update {
             let is_ahead_of_shards =
                 self.loaded.contains_key(name) && self.fetched.contains(name) && !has_new_weights;
             if let Some(gap) =
-                find_gap(name, bytes, &names).filter(|gap| !gap.has_other_weights || is_ahead_of_shards)
+                find_gap(name, bytes, &present).filter(|gap| !gap.has_other_weights || is_ahead_of_shards)
             {
                 return Some(gap.description);
             }
@@ -126,12 +126,12 @@ impl Update {
 
         if self.is_replacement() && !self.names_objects {
             let indexed = self.contents.iter().flat_map(|(name, bytes)| shards_of(name, bytes)).collect();
-            if let Some(gap) = find_numbering_gap(self.listed.keys(), &names, &indexed) {
+            if let Some(gap) = find_numbering_gap(self.listed.keys(), &present, &indexed) {
                 return Some(gap);
             }
         }
 
-        if let Some(index) = self.find_broken_index(&names) {
+        if let Some(index) = self.find_broken_index(&present) {
             return Some(format!("{index} is empty, truncated or invalid, unlike the loaded index"));
         }
         self.find_last_weights().map(|name| format!("it has no weights at all, and {name} would be removed"))
