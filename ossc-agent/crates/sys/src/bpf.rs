@@ -117,7 +117,7 @@ pub fn load(
     }
 
     // Logging slows the verifier down, so the first attempt requests no log.
-    let refused = match call(BPF_PROG_LOAD, &attributes) {
+    let first_error = match call(BPF_PROG_LOAD, &attributes) {
         Ok(fd) => return Ok(own(fd)),
         Err(source) => source,
     };
@@ -131,7 +131,7 @@ pub fn load(
         Ok(fd) => Ok(own(fd)),
         Err(_) => {
             let log = CStr::from_bytes_until_nul(&log).unwrap_or_default().to_string_lossy().into_owned();
-            Err(LoadError { log, source: refused })
+            Err(LoadError { log, source: first_error })
         }
     }
 }

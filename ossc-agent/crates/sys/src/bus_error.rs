@@ -85,10 +85,10 @@ extern "C" fn on_bus_error(_: c_int, info: *mut libc::siginfo_t, _: *mut c_void)
     }
 
     let default = || SigAction::new(SigHandler::SigDfl, SaFlags::empty(), SigSet::empty());
-    let former = PREVIOUS_ACTION.get().and_then(|former| former.ok()).unwrap_or_else(default);
+    let previous = PREVIOUS_ACTION.get().and_then(|previous| previous.ok()).unwrap_or_else(default);
     // The CPU retries the access when the handler returns, and the previous action then handles the signal.
     // SAFETY: an action that was installed before, or the default one.
-    let _former = unsafe { sigaction(Signal::SIGBUS, &former) };
+    let _former = unsafe { sigaction(Signal::SIGBUS, &previous) };
 }
 
 /// Replaces the page that contains `address` with zeros. A huge page is replaced one small page at a time.

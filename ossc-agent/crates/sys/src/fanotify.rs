@@ -323,8 +323,8 @@ impl EventBuffer {
     /// An empty buffer whose records the kernel first writes into `memory`. The records take up to [`MAX_BATCH_BYTES`]
     /// there, starting at the word with index `first_word`.
     #[must_use]
-    pub fn shared(memory: Arc<SharedMemory>, at: usize) -> Self {
-        Self { batch_area: Some(SharedBatchArea { memory, first_word: at, used_words: 0 }), ..Self::new() }
+    pub fn shared(memory: Arc<SharedMemory>, first_word: usize) -> Self {
+        Self { batch_area: Some(SharedBatchArea { memory, first_word, used_words: 0 }), ..Self::new() }
     }
 
     /// Clears the records in shared memory. Call it before the next read, once every event of the batch is answered or
@@ -363,9 +363,10 @@ impl Default for EventBuffer {
 
 /// The events that a process read into `memory` at index `first_word`, and did not clear before it exited.
 #[must_use]
-pub fn unanswered_events(memory: &SharedMemory, at: usize) -> Vec<EventRecord> {
-    let bytes: Vec<u8> =
-        (0..MAX_BATCH_BYTES / WORD_BYTES).flat_map(|word| memory.load(at + word).to_ne_bytes()).collect();
+pub fn unanswered_events(memory: &SharedMemory, first_word: usize) -> Vec<EventRecord> {
+    let bytes: Vec<u8> = (0..MAX_BATCH_BYTES / WORD_BYTES)
+        .flat_map(|word| memory.load(first_word + word).to_ne_bytes())
+        .collect();
     EventRecords::new(&bytes).map_while(Result::ok).collect()
 }
 

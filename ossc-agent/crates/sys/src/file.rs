@@ -440,7 +440,8 @@ struct CacheStat {
 /// Bytes of the file in the page cache; `None` if the kernel does not report them (before 6.5, or in a sandbox).
 #[must_use]
 pub fn cached_bytes(file: &File) -> Option<u64> {
-    cached_bytes_in_range(file.as_fd(), 0, 0)
+    let length_to_end = 0;
+    cached_bytes_in_range(file.as_fd(), 0, length_to_end)
 }
 
 /// Like [`cached_bytes`], for `length` bytes from `offset` on; a length of 0 means to the end of the file.
@@ -480,7 +481,7 @@ pub fn punch_hole(file: &File, size: u64) -> io::Result<()> {
 const FS_IOC_FIEMAP: u32 = 0xc020_660b;
 const FIEMAP_EXTENT_SHARED: u32 = 0x2000;
 /// Maximum number of extents that one FIEMAP call returns.
-const BATCH: usize = 64;
+const EXTENTS_PER_CALL: usize = 64;
 
 #[repr(C)]
 #[derive(Clone, Copy, Default)]
@@ -501,7 +502,7 @@ struct Fiemap {
     mapped_extents: u32,
     extent_count: u32,
     reserved: u32,
-    extents: [Extent; BATCH],
+    extents: [Extent; EXTENTS_PER_CALL],
 }
 
 /// Whether the file shares any extent with another file. Returns false if the file system does not report that.
@@ -514,9 +515,9 @@ pub fn has_shared_extents(file: &File) -> bool {
             length: u64::MAX - start,
             flags: 0,
             mapped_extents: 0,
-            extent_count: u32::try_from(BATCH).unwrap_or(0),
+            extent_count: u32::try_from(EXTENTS_PER_CALL).unwrap_or(0),
             reserved: 0,
-            extents: [Extent::default(); BATCH],
+            extents: [Extent::default(); EXTENTS_PER_CALL],
         };
         // SAFETY: `map` has the kernel's layout and room for `extent_count` extents, and outlives the call.
         let outcome = unsafe { libc::ioctl(file.as_raw_fd(), FS_IOC_FIEMAP as libc::Ioctl, &raw mut map) };

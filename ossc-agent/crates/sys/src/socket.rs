@@ -116,7 +116,7 @@ impl TcpSampler {
             *last = count;
             u64::from(new_segments) * segment_size
         };
-        let at_most = bytes_since(&mut self.segments, info.tcpi_data_segs_in);
+        let estimate_from_segments = bytes_since(&mut self.segments, info.tcpi_data_segs_in);
         let out_of_order_bytes = bytes_since(&mut self.out_of_order, info.tcpi_rcv_ooopack);
 
         let in_order = info.tcpi_bytes_received.saturating_sub(self.in_order_bytes);
@@ -129,9 +129,9 @@ impl TcpSampler {
         // So use the estimate while segments arrive out of order. Otherwise keep it between `in_order` and the part of
         // `in_order` that earlier samples have not reported yet.
         let bytes = if out_of_order_bytes == 0 {
-            at_most.clamp(in_order.saturating_sub(self.ahead), in_order)
+            estimate_from_segments.clamp(in_order.saturating_sub(self.ahead), in_order)
         } else {
-            at_most
+            estimate_from_segments
         };
         self.ahead = (self.ahead + bytes).saturating_sub(in_order);
 

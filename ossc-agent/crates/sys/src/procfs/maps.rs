@@ -50,42 +50,44 @@ pub fn path_mapped_at(pid: u32, address: u64) -> io::Result<Option<PathBuf>> {
 ///
 /// A chunk counts as touched if one of its pages is present in the page table (bit 63, proc_pid_pagemap(5)). The kernel
 /// makes a page present only when the process uses that page or a page near it.
-pub fn touched_code(pid: u32, grain: u64) -> io::Result<Vec<(String, Vec<u32>)>> {
+pub fn touched_code(pid: u32, chunk_bytes: u64) -> io::Result<Vec<(String, Vec<u32>)>> {
     let maps = super::read(pid, "maps")?;
     let pagemap = File::open(format!("/proc/{pid}/pagemap"))?;
 
     let files = || maps.lines().filter_map(|line| Some((line, path_in_line(line)?)));
-    let code: HashSet<_> =
+    let executable_paths: HashSet<_> =
         files().filter(|(line, _)| line.contains(" r-xp ")).map(|(_, path)| path).collect();
 
     let mut touched = Vec::new();
-    for (line, path) in files().filter(|(_, path)| code.contains(path) && !path.ends_with(" (deleted)")) {
+    for (line, path) in
+        files().filter(|(_, path)| executable_paths.contains(path) && !path.ends_with(" (deleted)"))
+    {
         let Some(mapping) = parse_line(line) else { continue };
-        let grains = touched_grains(&pagemap, mapping, grain)?;
-        touched.push((path.to_owned(), grains));
+        let chunks = touched_chunks(&pagemap, mapping, chunk_bytes)?;
+        touched.push((path.to_owned(), chunks));
     }
     Ok(touched)
 }
 
 /// The indexes of the file's chunks that contain a present page of `mapping`.
-fn touched_grains(pagemap: &File, mapping: FileMapping, grain: u64) -> io::Result<Vec<u32>> {
+fn touched_chunks(pagemap: &File, mapping: FileMapping, chunk_bytes: u64) -> io::Result<Vec<u32>> {
     let FileMapping { memory, offset, .. } = mapping;
-    let page = crate::pages::page_size() as u64;
+    let page_bytes = crate::pages::page_size() as u64;
 
     // The pagemap holds one entry of 8 bytes per page.
-    let page_count = usize::try_from(memory.len().min(8 << 30) / page).unwrap_or(0);
+    let page_count = usize::try_from(memory.len().min(8 << 30) / page_bytes).unwrap_or(0);
     let mut entries = vec![[0; 8]; page_count];
-    pagemap.read_exact_at(entries.as_flattened_mut(), memory.start() / page * 8)?;
+    pagemap.read_exact_at(entries.as_flattened_mut(), memory.start() / page_bytes * 8)?;
 
-    let mut grains = Vec::new();
+    let mut chunks = Vec::new();
     for (index, entry) in (0..).zip(entries) {
         let is_present = u64::from_ne_bytes(entry) >> 63 == 1;
-        if is_present && let Ok(number) = u32::try_from((offset + index * page) / grain) {
-            grains.push(number);
+        if is_present && let Ok(number) = u32::try_from((offset + index * page_bytes) / chunk_bytes) {
+            chunks.push(number);
         }
     }
-    grains.dedup();
-    Ok(grains)
+    chunks.dedup();
+    Ok(chunks)
 }
 
 /// The path at the end of a line, if it names a file.

@@ -122,7 +122,11 @@ fn parse(text: &str) -> Option<ThreadState> {
     let arguments = match words.map(value).collect::<Option<Vec<_>>>().as_deref() {
         // A kernel thread reports zero for both pointers. Its arguments are useless: they belong to another thread's
         // call, or to none.
-        Some([arguments @ .., stack, program]) if *stack != 0 && *program != 0 => arguments.try_into().ok(),
+        Some([arguments @ .., stack_pointer, program_counter])
+            if *stack_pointer != 0 && *program_counter != 0 =>
+        {
+            arguments.try_into().ok()
+        }
         _ => None,
     };
     Some(ThreadState::InSyscall(WaitingCall { number, arguments }))

@@ -147,13 +147,13 @@ impl HappyEyeballs {
     ) -> io::Result<(TcpStream, Remote)> {
         let deadline = Instant::now() + limit;
         let order = self.order(addresses, source);
-        let mut waiting = order.iter().copied();
+        let mut untried = order.iter().copied();
         let mut attempts = JoinSet::new();
         let mut failures: Vec<(SocketAddr, io::Error)> = Vec::new();
 
         while failures.len() < order.len() {
             // Start an attempt on the next address, if one is left.
-            let latest = waiting.next();
+            let latest = untried.next();
             if let Some(address) = latest {
                 match tcp_socket(address, source) {
                     Ok(socket) => {
@@ -170,7 +170,7 @@ impl HappyEyeballs {
 
             // Wait until an attempt finishes, or until the next one is due.
             let next_at =
-                if waiting.len() > 0 { deadline.min(Instant::now() + ATTEMPT_DELAY) } else { deadline };
+                if untried.len() > 0 { deadline.min(Instant::now() + ATTEMPT_DELAY) } else { deadline };
             match timeout_at(next_at, attempts.join_next()).await {
                 Ok(Some(Ok((address, Ok(stream))))) => {
                     self.outcomes.record(address, Outcome::Connected);
