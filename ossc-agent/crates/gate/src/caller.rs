@@ -1,13 +1,14 @@
 //! Reads the system call and the pending signals of a waiting thread from /proc.
 //!
 //! The gate (the fanotify listener that blocks readers until their bytes have arrived) receives one event for each
-//! access. A pre-content event does not say whether mmap(2) or a read caused it, and the kernel rounds the range of
-//! both calls to pages. The difference matters because a mapping can grow with mremap(2), for which the kernel sends no
-//! event. So mmap(2) of an incomplete file waits for the whole file, whatever part it maps, and a read waits for its
-//! own bytes only.
+//! access. On Linux 6.14 and newer this is a pre-content event, which names a range of bytes. But it does not say
+//! whether mmap(2) or a read caused it, and the kernel rounds the range of both calls to pages. The difference matters
+//! because a mapping can grow with mremap(2), for which the kernel sends no event. So mmap(2) of an incomplete file
+//! waits for the whole file, whatever part it maps, and a read waits for its own bytes only.
 //!
-//! If the agent cannot see the system call, it treats the event as a mapping. `opener` makes such a program wait in
-//! open(2), so this case arises only when the program has received its descriptor from another program.
+//! If the agent cannot see the system call, it treats the event as a mapping. This is rare, because `opener` already
+//! makes a program whose calls are hidden wait in open(2) for the whole file. It happens only if the program has
+//! received its descriptor from another program.
 //!
 //! The kernel lock, which some comments mention, is a set of eBPF programs that can fail accesses to incomplete files.
 //!
@@ -34,8 +35,9 @@ use ossc_sys::procfs::{self, SignalMasks, ThreadState, WaitingCall};
 /// the old mmap of x86 (90), and mmap2(2) of x86 and ARM (192). In 64-bit programs, the numbers 90 and 192 belong to
 /// calls that send no events, so the two meanings cannot be confused.
 const MMAP_SYSCALLS: [i64; 3] = [libc::SYS_mmap, 90, 192];
-/// How long to wait for a thread to go to sleep. A thread normally sleeps a few microseconds after it has sent its
-/// event. A thread that still runs after this time is most likely exiting.
+/// How long to wait for a thread to go to sleep. /proc shows a thread's system call only while the thread sleeps. A
+/// thread normally sleeps a few microseconds after it has sent its event. A thread that still runs after this time is
+/// most likely exiting.
 const SLEEP_TIMEOUT: Duration = Duration::from_millis(100);
 /// Maximum number of threads whose process ids are cached.
 const MAX_CACHED_THREADS: usize = 4096;
@@ -104,9 +106,9 @@ pub fn probe_fds(dir: &Path) -> Result<(File, File), Error> {
 
 /// Whether an open(2) of an incomplete file may continue at once. `pid` is the process of the thread that waits.
 ///
-/// In `Mode::Open`, the gate cannot block mmap(2) once a file is open. So an open(2) may continue only if the kernel
-/// lock refuses mappings (`GatedFile::holds_reads`), and the process is known to use reads instead
-/// (`GatedFile::lets_open`).
+/// In `Mode::Open`, the gate cannot block mmap(2) once a file is open, and a mapping would show the missing bytes as
+/// zeros. So the kernel lock must refuse mappings of the file (`GatedFile::holds_reads`). The process must also be
+/// known to use reads only (`GatedFile::lets_open`), because a refused mapping would make it fail.
 pub(super) fn open_may_pass(event: &PermissionEvent, pid: u32, file: &dyn GatedFile) -> bool {
     file.holds_reads()
         && file.lets_open(pid)
@@ -158,7 +160,7 @@ pub(super) fn has_pending_termination(pid: u32) -> bool {
     procfs::thread_ids(pid).unwrap_or_default().into_iter().any(can_receive)
 }
 
-/// The termination signals that are pending and handled.
+/// Returns the mask of the termination signals that are pending, and for which the process has a handler.
 fn pending_handled_signals(masks: SignalMasks) -> u64 {
     // In a signal mask, the signal with the number N is bit N - 1.
     let mut termination: u64 = 0;

@@ -12,8 +12,9 @@
 //! Only after the answer is the access passed on to the observer, which learns the order of reads on its own thread.
 //!
 //! When in doubt, the gate does not let a reader continue:
-//! - An event of an unknown inode is denied with EIO. Every mark belongs to the agent, so the inode can only be a model
-//!   file that the gate fails to recognise. Allowing the event could expose holes.
+//! - An event of an unknown inode is denied with EIO. The kernel sends events only for files with a fanotify mark, and
+//!   the agent marks only model files. So the inode can only be a model file that the gate fails to recognise. Allowing
+//!   the event could expose holes.
 //! - An event of a file whose mark was removed is allowed, because the file is complete. The event was already under
 //!   way when the mark was removed.
 //! - If the thread can no longer read or parse events, it stops listening and logs an error. It still answers the
@@ -47,16 +48,18 @@ use ossc_sys::procfs::is_own_thread;
 
 /// How long the thread polls for the next event before it sleeps.
 ///
-/// Waking the thread is the larger part of an event's cost, and a reader of loaded bytes sends its next event within
-/// this time. Polling reduced the time per read from 51 to 20 us (one reader, reads of 4 KiB, a virtual machine with
-/// two CPUs). The thread yields between the polls, so that it takes no CPU time from threads that have work.
+/// Most of an event's cost is the time that it takes to wake the thread. A reader of loaded bytes sends its next event
+/// within this time, so polling saves the wake-up. Polling reduced the time per read from 51 to 20 us (one reader,
+/// reads of 4 KiB, a virtual machine with two CPUs). The thread yields between the polls, so that it takes no CPU time
+/// from threads that have work.
 const BUSY_POLL_TIME: Duration = Duration::from_micros(20);
 
 enum FileState {
     /// Readers wait for missing bytes.
     Gated {
         file: Arc<dyn GatedFile>,
-        /// Whether a blocked reader of this file was already logged. Only the first reader is logged at level info.
+        /// Whether a blocked reader of this file was already logged. Only the first reader is logged at level info, and
+        /// later readers at level debug.
         logged: bool,
     },
     /// Readers fail with this errno.
@@ -73,6 +76,7 @@ struct ReadRanges {
     required: ByteRange,
 }
 
+/// The state of the gate's thread.
 pub(super) struct GateThread {
     shared: Arc<GateContext>,
     mode: Mode,
@@ -82,6 +86,7 @@ pub(super) struct GateThread {
     messages: Receiver<Message>,
     files: HashMap<Inode, FileState>,
     held: HeldReaders,
+    /// Finds the process id that belongs to the thread id in an event.
     processes: ProcessCache,
     open_policy: OpenPolicy,
     /// Whether the thread knows every marked file, and may therefore read events.
@@ -290,9 +295,10 @@ impl GateThread {
     fn take_over(&mut self, inherited: InheritedEvent) {
         let InheritedEvent { number, pid, wanted, reserved_fd } = inherited;
         let Some(fd) = reserved_fd else {
-            // The kernel identifies the event by its descriptor number, but this process uses that number for another
-            // descriptor. Once that descriptor is closed, the kernel may give the number to a new event, and an answer
-            // would be ambiguous. So fail the reader now.
+            // An answer names its event by the descriptor number that the event had in the earlier agent. This process
+            // could not reserve that number, because it already uses the number for another descriptor. Once that
+            // descriptor is closed, the kernel may give the number to a new event, and an answer would be ambiguous. So
+            // fail the reader now.
             tracing::warn!(
                 event = "reader_takeover_failed",
                 pid,
@@ -332,8 +338,8 @@ impl GateThread {
         }
     }
 
-    /// Returns the incomplete files, any of which an inherited reader of an unknown file may be reading. Returns `None`
-    /// if one of these files can never be completed.
+    /// Returns the files that an inherited reader may be reading, if the earlier agent did not record its file. These
+    /// are all incomplete files. Returns `None` if one of them can never be completed.
     fn candidate_files(&self) -> Option<Vec<Arc<dyn GatedFile>>> {
         let mut candidates = Vec::new();
         for state in self.files.values() {
@@ -374,7 +380,7 @@ impl GateThread {
                 if event.is_open { self.on_open(event, file) } else { self.on_read(event, file) }
             }
             Some(FileState::Released) => self.held.answer(&event, Ok(())),
-            // The agent's own threads may also access a failed or unknown file.
+            // The remaining cases are failed and unknown files. Only the agent's own threads may access them.
             _ if is_own_thread(event.pid) => self.held.answer(&event, Ok(())),
             Some(FileState::Failed(errno)) => self.held.answer(&event, Err(*errno)),
             None => {
@@ -444,6 +450,7 @@ impl GateThread {
             Verdict::Allow => {}
             Verdict::Deny(errno) => self.held.answer(&event, Err(errno)),
             Verdict::Hold if self.expects_eagain(&event) => {
+                // Request the bytes anyway, so that a later attempt of the reader finds them.
                 self.held.fetch(&*file, required);
                 self.held.answer(&event, Err(Errno::EAGAIN));
             }
@@ -451,8 +458,10 @@ impl GateThread {
         }
     }
 
+    /// Finds out which bytes a read or a mapping asks for, and which bytes it must wait for.
     fn read_ranges(&self, event: &PermissionEvent, file: &dyn GatedFile) -> ReadRanges {
         if self.mode == Mode::Open && self.shared.reports_threads {
+            // In this mode the event contains no range, so take the range from the thread's system call.
             let range = caller::range_of_read(event, file);
             return ReadRanges { requested: range, required: range };
         }
@@ -468,6 +477,7 @@ impl GateThread {
         self.mode != Mode::Open && self.shared.reports_threads && caller::is_nowait(event)
     }
 
+    /// Keeps the reader blocked until `range` of the file is loaded.
     fn hold(&mut self, mut event: PermissionEvent, file: Arc<dyn GatedFile>, range: ByteRange) {
         // The event may name a thread. Held readers are listed and interrupted by their process.
         event.pid = self.processes.process_of(event.pid);

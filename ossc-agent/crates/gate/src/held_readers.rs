@@ -2,9 +2,10 @@
 //!
 //! A reader is "held" while its call is blocked in the kernel, waiting for the answer to a fanotify event.
 //!
-//! A ticket number links each reader to the result of its fetch request. The event's descriptor number cannot serve
-//! that purpose, because the kernel reuses descriptor numbers too soon. Each reader is listed in `PendingEvents` from
-//! before its fetch request until after its answer, so that the next agent finds the reader if this agent is killed.
+//! Each fetch request gets a serial number, its ticket, which links the request's result to the waiting reader. The
+//! event's descriptor number cannot serve that purpose, because the kernel reuses descriptor numbers too soon. Each
+//! reader is listed in `PendingEvents` from before its fetch request until after its answer, so that the next agent
+//! finds the reader if this agent is killed.
 //!
 //! `event_loop` calls this module. If the kernel rejects an answer, the error is only logged, because no caller could
 //! act on it. A successful fetch is not enough to release a reader: at the moment of the answer, the reader's blocks
@@ -36,7 +37,8 @@ macro_rules! log_first {
 struct HeldReader {
     event: PermissionEvent,
     file: Arc<dyn GatedFile>,
-    /// If it is unknown which file the reader accesses: the other possible files, in which `range` must be loaded too.
+    /// Usually empty. But the file of a reader that was inherited from an earlier agent may be unknown. That reader
+    /// waits for `range` in every incomplete file: first in `file`, and then in each of these.
     other_files: Vec<Arc<dyn GatedFile>>,
     /// The bytes that the reader waits for.
     range: ByteRange,
@@ -61,6 +63,7 @@ impl HeldReader {
 pub(super) struct HeldReaders {
     shared: Arc<GateContext>,
     fetcher: Box<dyn RangeFetcher>,
+    /// The held readers, by the ticket of the request that each is waiting for.
     readers: HashMap<u64, HeldReader>,
     next_ticket: u64,
     /// Whether a reader stays held when its fetch fails.
@@ -81,7 +84,8 @@ impl HeldReaders {
         self.readers.len()
     }
 
-    /// Holds a reader and requests its bytes. `is_first` says that no reader of this file was held before.
+    /// Holds a reader and requests its bytes. `is_first` says that no reader of this file was held before, and only
+    /// raises the level of the log messages.
     pub(super) fn hold(
         &mut self,
         event: PermissionEvent,
@@ -147,8 +151,8 @@ impl HeldReaders {
         });
     }
 
-    /// Requests bytes, and returns the ticket of the reply. It may also be called for bytes that no held reader waits
-    /// for.
+    /// Requests bytes from the fetcher, and returns the request's ticket. If no held reader is stored under that
+    /// ticket, the reply is ignored.
     pub(super) fn fetch(&mut self, file: &dyn GatedFile, range: ByteRange) -> u64 {
         let ticket = self.next_ticket;
         self.next_ticket += 1;
@@ -157,8 +161,8 @@ impl HeldReaders {
     }
 
     fn start_fetch(&mut self, reader: HeldReader) {
-        // This thread takes the reply from the mailbox later, so the reply cannot be handled before the reader is in
-        // the table.
+        // It is safe to send the request before the reader is in `readers`. Even an immediate reply only goes into the
+        // mailbox, which this same thread reads later.
         let ticket = self.fetch(&*reader.file, reader.range);
         self.readers.insert(ticket, reader);
     }
@@ -170,6 +174,8 @@ impl HeldReaders {
         }
         let Some(mut reader) = self.readers.remove(&ticket) else { return };
 
+        // An open(2) waits for two replies under the same ticket. The first says that the bytes are loaded, and the
+        // second that the file is verified. `awaits_completion` is set if this reply is the second.
         let needs_verified_file = reader.event.is_open && !reader.awaits_completion;
         reader.awaits_completion = false;
 
@@ -318,9 +324,8 @@ impl HeldReaders {
 
         match sent {
             Ok(()) => {}
-            // The kernel no longer knows the event. A killed reader is not the cause, because the kernel still accepts
-            // the answer for it (`finish_permission_event`). So another process that shares the fanotify group has
-            // answered this event.
+            // The kernel no longer knows the event, so another process that shares the fanotify group has answered it.
+            // (If the reader had been killed, the kernel would still accept the answer; see `finish_permission_event`.)
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 tracing::debug!(
                     event = "reader_already_answered",
@@ -346,6 +351,7 @@ pub(super) struct GateContext {
     /// created names only the process. Any thread of that process may be in mmap(2), so every access must then wait for
     /// the whole file.
     pub(super) reports_threads: bool,
+    /// The list of held readers, from which the next agent learns about them if this agent is killed.
     pub(super) record: PendingEvents,
     pub(super) mailbox: Mailbox,
     pub(super) metrics: GateMetrics,

@@ -74,9 +74,10 @@ pub struct Gate {
 impl Gate {
     /// Starts the gate's thread, which waits for `start_listening`.
     ///
-    /// `fetcher` is called on the gate's thread and must not block. `observer` runs on its own thread. It is called
-    /// once for each access by another process, whether or not the access has to wait. `group` and `record` are either
-    /// both new, or both inherited from the same earlier agent.
+    /// `capacity` limits how many readers are held at once. `fetcher` is called on the gate's thread and must not
+    /// block. `observer` runs on its own thread. It is called once for each access by another process, whether or not
+    /// the access has to wait. `group` is the fanotify group, and `held_list` is the list of held readers. They are
+    /// either both new, or both inherited from the same earlier agent.
     pub fn start(
         mode: Mode,
         capacity: Capacity,
@@ -86,6 +87,7 @@ impl Gate {
         observer: impl Fn(Access) + Send + 'static,
     ) -> Result<Self, Error> {
         let (mailbox, messages) = Mailbox::new().map_err(Error::Start)?;
+        // Whether the group's events identify a reader by its thread id, and not only by its process id.
         let reports_threads = group.reports_threads().map_err(Error::Group)?;
         let metrics = GateMetrics::default();
         let shared = Arc::new(GateContext { group, reports_threads, record, mailbox, metrics });
@@ -117,6 +119,8 @@ impl Gate {
         // The thread must know the file before the kernel can send its first event.
         self.shared.mailbox.send_without_wake(Message::AddFile(Arc::clone(&file)));
 
+        // In `Mode::Open`, some processes may open the file before it is complete. The gate must then hold their reads,
+        // so it needs events for reads as well.
         let mark = match self.mode.mark() {
             Mark::Open if file.holds_reads() => Mark::OpenAndAccess,
             mark => mark,
@@ -128,7 +132,7 @@ impl Gate {
     }
 
     /// Takes over the readers that an earlier agent left without an answer, and starts to read events from the kernel.
-    /// Call it once, after each marked file was passed to `gate_file`, `release` or `reject_file`.
+    /// Call it once, when all marked files have been passed to `gate_file`, `release` or `reject_file`.
     pub fn start_listening(&self, pending: Vec<InheritedEvent>) {
         self.shared.mailbox.send(Message::StartListening(pending));
     }
@@ -182,8 +186,10 @@ impl Gate {
         answered.recv().ok();
     }
 
-    /// From now on a reader stays held when its fetch fails. Call it before the fetcher ends, if another agent will
-    /// take over.
+    /// Tells the gate to keep a reader held when the fetch of its bytes fails. Normally the reader's call then fails.
+    ///
+    /// If another agent will take over, call this method before stopping the fetcher, because that fails the running
+    /// fetches.
     pub fn keep_on_failure(&self) {
         self.shared.mailbox.send(Message::KeepOnFailure);
     }
@@ -199,8 +205,10 @@ impl Gate {
         detached.recv().ok();
     }
 
-    /// Fails the calls of each held process that has a handler for a pending termination signal, so that the handler
-    /// can run. Call it several times a second.
+    /// Lets held processes handle signals such as SIGTERM. Call it several times a second.
+    ///
+    /// A process cannot run a signal handler while its call is held. So if a termination signal is pending and the
+    /// process has a handler for it, the gate fails the held calls of that process.
     pub fn interrupt_signalled(&self) {
         for pid in self.shared.metrics.pids() {
             if caller::has_pending_termination(pid) {

@@ -49,6 +49,7 @@ pub enum RangeAccuracy {
 }
 
 impl Mode {
+    /// The kind of fanotify mark that an incomplete file gets in this mode.
     pub(super) fn mark(self) -> Mark {
         match self {
             Self::PreContent { .. } => Mark::OpenAndPreAccess,
@@ -74,8 +75,9 @@ const MAP_LEN: u64 = 64 << 10;
 
 /// Returns the best mode for files in `dir`, given the privileges of this process.
 ///
-/// In pre-content mode, mmap(2) must wait for the whole file, and a read only for its own bytes. Their events look
-/// alike, so the agent must be allowed to look up each reader's system call in /proc.
+/// In pre-content mode, mmap(2) must wait for the whole file, and a read only for its own bytes. The events of both
+/// calls look alike, so the agent looks up each reader's system call in /proc. If it lacks the permission for that, it
+/// falls back to `Mode::Open`.
 pub fn probe(dir: &Path) -> Result<Mode, Error> {
     let mode = probe_kernel(dir)?;
     let why_readers_are_hidden = HiddenReaders::find();
@@ -187,9 +189,9 @@ fn collect_mmap_events(file: &File, group: Group) -> io::Result<Vec<Option<Event
         });
         let collected_spans = allow_and_collect(&group, &mapped);
 
-        // Closing the group releases the mapping thread, even if an error left its event unanswered. close(2) waits
-        // about 18 ms for a grace period of the kernel, so it runs on a detached thread. If that thread cannot be
-        // spawned, its closure is dropped here, which closes the group too.
+        // Closing the group releases the mapping thread, even if an error left its event unanswered. Closing a group
+        // takes about 18 ms, in which the kernel waits for a grace period. To avoid that delay, close it on a detached
+        // thread. If that thread cannot be spawned, its closure is dropped here, which closes the group too.
         let close_group = move || drop(group);
         thread::Builder::new().spawn(close_group).ok();
 
@@ -201,7 +203,8 @@ fn collect_mmap_events(file: &File, group: Group) -> io::Result<Vec<Option<Event
     })
 }
 
-/// Allows every event until `mapped` is readable, and returns their ranges.
+/// Allows every event until the mapping thread signals through `mapped` that it has finished. Returns the ranges of the
+/// events.
 fn allow_and_collect(group: &Group, mapped: &EventFd) -> io::Result<Vec<Option<EventRange>>> {
     let mut buffer = EventBuffer::new();
     let mut spans = Vec::new();

@@ -42,12 +42,12 @@ const WHOLE_FILE_PROGRAMS: [&str; 18] = [
     "systemd-dissect",
 ];
 
-/// Decides about each open(2), and caches the known mounts.
+/// Decides for each open(2) whether it must wait for the whole file.
 #[derive(Debug, Default)]
 pub(super) struct OpenPolicy {
-    /// Unique ids of mounts that are in a mount table.
+    /// Unique ids of the mounts that `is_in_mount_table` has already found, so that each is looked up only once.
     known_mounts: HashSet<u64>,
-    /// Whether the warning about hidden programs was logged.
+    /// Whether the agent has warned that it cannot see the system calls of some programs.
     warned: bool,
 }
 
@@ -61,7 +61,8 @@ impl OpenPolicy {
             return Some("the program is outside of the agent's pid namespace".into());
         }
 
-        // Reading the thread's state tests whether the agent may see the program's system calls.
+        // Two checks follow, and an error in either makes the open(2) wait. The first reads the thread's state, only to
+        // test whether the agent may see the program's system calls. The second detects an overlay mount.
         let in_mount_table = procfs::thread_state(pid).and_then(|_| self.is_in_mount_table(file, pid));
         match in_mount_table {
             Ok(true) => {}
@@ -84,8 +85,10 @@ impl OpenPolicy {
         }
     }
 
-    /// Whether the file was opened through a mount that is in a mount table, and not through an overlay's private
-    /// mount.
+    /// Whether the file was opened through an ordinary mount, and not through an overlay file system.
+    ///
+    /// An overlay opens the underlying files through an internal mount of its own. Unlike an ordinary mount, that mount
+    /// is not listed in any mount table (/proc/PID/mountinfo).
     fn is_in_mount_table(&mut self, file: BorrowedFd<'_>, pid: u32) -> io::Result<bool> {
         let mount = mounts::unique_mount_id(file)?;
         if self.known_mounts.contains(&mount) {
