@@ -1,8 +1,9 @@
 //! The incomplete model files that a keeper holds open.
 //!
 //! The keeper is the process that keeps readers blocked while the agent restarts. Each file was opened before it was
-//! marked with fanotify. So the next agent can read and write through the same descriptor without sending events to its
-//! own gate (the fanotify listener that blocks readers).
+//! marked with fanotify, and a descriptor that is older than the mark sends no events. So the next agent can read and
+//! write through the same descriptor without sending events to its own gate (the fanotify listener that blocks
+//! readers).
 //!
 //! A file is "hidden" once its name is removed from the model directory. It then has only its hidden name, in the state
 //! directory.
@@ -63,7 +64,8 @@ impl IncompleteFiles {
         self.0.retain(|(known, _)| *known != inode);
     }
 
-    /// Makes the files that no other process has open unreadable ([`withdraw`]), and removes them from the list.
+    /// Gives up each file that no other process has open: makes it unreadable ([`withdraw`]), and removes it from the
+    /// list.
     ///
     /// The agent must have exited, and the files must be hidden. `on_emptied` is called for each file that had to be
     /// truncated, while the file still has its fanotify mark.
@@ -102,6 +104,7 @@ impl IncompleteFiles {
 
     /// Truncates every file, even though programs have it open, and removes the truncated files from the list.
     pub(super) fn truncate(&mut self, group: &Group) {
+        // Truncate on other threads, because this thread must stay free to answer events.
         let truncations = self.start_truncating();
 
         // Each ftruncate(2) sends a fanotify event and waits for the answer. Allow these events of our own threads, and
@@ -170,7 +173,7 @@ fn spawn_truncation(file: &OwnedFd) -> io::Result<JoinHandle<bool>> {
 /// Result of [`withdraw`].
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Withdrawal {
-    /// The file's readers must still be blocked, because a program has the file open or an error was logged.
+    /// The keeper must keep guarding the file, because a program has it open, or because a step has failed.
     Pending,
     /// The file keeps its bytes.
     Kept,
@@ -178,7 +181,8 @@ pub(super) enum Withdrawal {
     Emptied(Way),
 }
 
-/// Makes an incomplete file unreadable, so that its holes stay unseen once nothing blocks its readers.
+/// Makes an incomplete file unreadable. Otherwise, after the keeper's exit, a program could read the missing bytes as
+/// zeros.
 ///
 /// Removing the file's permissions stops ordinary users, however they reach the file. Root ignores permissions, so the
 /// file is also truncated if it may be reachable by a path other than its hidden name.

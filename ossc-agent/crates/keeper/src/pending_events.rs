@@ -9,6 +9,8 @@
 //! If an event is only in the batch area, its file is unknown, because the event's descriptor was closed when the agent
 //! died. The next agent then holds the reader until the range is loaded in every file.
 //!
+//! The memory is an array of 64-bit words, with this layout:
+//!
 //! ```text
 //! word 0        magic and version          word 512..896   batch area, events as the kernel writes them
 //! word 1        highest number ever + 1    word 1024 + 8 n slot of number n: state and pid, dev, ino,
@@ -30,10 +32,14 @@ use ossc_sys::process::MAX_OPEN_FILES;
 
 /// `ossc-rec` in ASCII, plus the version of this layout.
 const MAGIC: u64 = 0x6f73_7363_2d72_6563 + 1;
+/// Index of the word that contains [`MAGIC`].
 const MAGIC_AT: usize = 0;
+/// Index of the word that contains the highest descriptor number ever listed, plus 1. A search of the slots can stop
+/// there.
 pub(super) const HIGHEST_AT: usize = 1;
 /// Index of the first word of the batch area, which has its own page.
 pub(super) const BATCH_AT: usize = 512;
+/// Index of the first word of the first slot.
 pub(super) const SLOTS_AT: usize = 1024;
 pub(super) const SLOT_WORDS: usize = 8;
 const WORDS: usize = SLOTS_AT + SLOT_WORDS * MAX_OPEN_FILES;
@@ -65,8 +71,9 @@ pub struct InheritedEvent {
     pub pid: u32,
     /// What the reader waits for.
     pub wanted: PendingRead,
-    /// A descriptor that occupies `number`, so that no new event can get that number. `None` if another descriptor
-    /// already uses the number.
+    /// A descriptor that this process has opened with the number `number`. It keeps the kernel from giving the same
+    /// number to a new event, which would make an answer ambiguous. `None` if another descriptor already uses the
+    /// number.
     pub reserved_fd: Option<OwnedFd>,
 }
 
@@ -145,6 +152,7 @@ impl PendingEvents {
             }
 
             let range = match event.range {
+                // An event without a range needs the whole file, whose size is unknown here.
                 None => ByteRange::new(0, u64::MAX),
                 // A count of 0 means everything from the offset to the end of the file.
                 Some(span) if span.count == 0 => ByteRange::new(span.offset, u64::MAX),
@@ -160,7 +168,8 @@ impl PendingEvents {
         self.held()
     }
 
-    /// Returns the events that `take_over` would return, without changing the list.
+    /// Returns the events in the slots and in the batch area, without changing the list. An event that is in both is
+    /// returned twice.
     pub(super) fn peek(&self) -> Vec<ListedEvent> {
         let anything = PendingRead::AnyFile(ByteRange::new(0, u64::MAX));
         let batch = fanotify::unanswered_events(&self.memory, BATCH_AT);

@@ -25,7 +25,7 @@ const DELETED_SUFFIX: &str = " (deleted)";
 /// Prefix of the process names of agent, supervisor and keeper service.
 const OWN_PROCESSES: &str = "ossc-";
 
-/// A way to open a file besides its hidden name.
+/// A way in which a program may still reach a file, other than by its hidden name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Way {
     /// The file was deleted. No agent can continue its download, so its bytes need not be kept, and its mounts need not
@@ -70,7 +70,8 @@ impl Reachability {
         let is_removed = path.to_string_lossy().ends_with(DELETED_SUFFIX);
         match fstat(file)?.st_nlink {
             0 => return Ok(Some(Way::Deleted)),
-            // If the opened name was removed, the one remaining name is a hard link.
+            // A single name is normally the hidden name. But if the name by which the file was opened has been removed,
+            // the remaining name must be a hard link, and the next arm applies.
             1 if !is_removed => {}
             _ => return Ok(Some(Way::Linked)),
         }
@@ -85,8 +86,10 @@ impl Reachability {
 
     /// Whether /proc shows all processes that may have mounted a file.
     ///
-    /// In the initial pid namespace, it does. If another program started this pid namespace, as in a virtual system or
-    /// a container with a shell, the readers are assumed to be in the same namespace.
+    /// In the host's pid namespace, /proc shows all processes. In another pid namespace, the answer depends on process
+    /// 1. If that process belongs to ossc, the container runs only ossc, and the readers are elsewhere. If it is
+    /// another program, such as an init system or a shell, the readers are assumed to be in this namespace, unless
+    /// `has_outside_readers` is set.
     fn sees_readers(&self) -> bool {
         // If even process 1 is not visible, then the mount option `hidepid=` hides the processes of other users.
         let Ok(init_name) = procfs::name_of(1) else { return false };
@@ -118,10 +121,10 @@ fn mount_tables() -> BTreeSet<String> {
 
 /// Whether the file is the root of a mount, which means that it is bind-mounted.
 ///
-/// A mount table lists the root's path within its file system, which may differ from `path`. But the last three
-/// components are the same in every path of the file: the state directory, a folder, and a name derived from the
-/// object's name. So only these components are compared. If the same object of another model directory is mounted, this
-/// file matches too, and is needlessly fetched again.
+/// For a bind mount, a mount table shows the path of the mounted file relative to the root of its file system. That
+/// path may differ from `path`. But the last three components are the same in every path of the file: the state
+/// directory, a folder, and a name derived from the object's name. So only these components are compared. If the same
+/// object of another model directory is mounted, this file matches too, and is needlessly fetched again.
 fn is_mounted(path: &Path, tables: &BTreeSet<String>) -> bool {
     let last_components: Vec<_> = path.iter().rev().take(3).collect();
     let mut roots =

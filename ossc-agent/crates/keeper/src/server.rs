@@ -8,6 +8,10 @@
 //! stops with incomplete files, the keeper hides these files (removes their names from the model directory) and fails
 //! their readers with EIO.
 //!
+//! A "successor" is an agent that starts later and takes the readers over. A keeper is started either by its agent or
+//! by the node's keeper service (`service`). A keeper of the service is called "outer", because it runs outside of the
+//! agent's container.
+//!
 //! The keeper exits when no process has one of the files open, or when another keeper holds the readers. If it had to
 //! truncate files that are bind-mounted, it first waits until they are unmounted (`discarded`). It never exits because
 //! of an error, but logs the error and retries.
@@ -62,8 +66,11 @@ const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long programs get to close their files after their calls have failed, before the keeper truncates the files. The
 /// time is short because an evicted pod may have only 2 s in total.
 const CLOSE_TIME: Duration = Duration::from_millis(500);
-/// The keeper answers every event with a descriptor number up to this value, even if the list of held readers lacks the
-/// number. Answering every number that a process can have would take up to a second.
+/// The highest descriptor number that the keeper tries blindly when it fails a dead agent's readers.
+///
+/// An answer names its event by a descriptor number, and the list of held readers may lack some of these numbers. So
+/// the keeper answers all numbers up to this value, or up to the highest listed number if that is greater. Trying every
+/// number that a process can have would take up to a second.
 const UNLISTED_NUMBERS: RawFd = 16_384;
 
 /// Settings from the keeper's command line.
@@ -219,10 +226,13 @@ struct KeeperProcess {
     /// See [`Config::awaits_service`].
     awaits_service: bool,
     group: Group,
+    /// The file with the list of held readers (`PendingEvents`), which the agent writes.
     record: OwnedFd,
     listener: Listener,
     files: IncompleteFiles,
+    /// Truncated files that may still be mounted, and whose readers the keeper therefore still fails.
     discarded: DiscardedFiles,
+    /// How long readers wait for a successor after their agent has exited.
     deadline: Duration,
     /// Whether the agent has announced that another agent will start within the deadline.
     handover_expected: bool,
@@ -312,8 +322,8 @@ impl KeeperProcess {
 
         let descriptors = [agent, listener, successor, terminate, group, self.discarded.group()];
         match wait::readable(descriptors, timeout) {
-            // The two groups are polled only to wake the loop. The loop reads their events whether or not they were
-            // readable.
+            // The last two descriptors are the fanotify groups of the incomplete and of the discarded files. They are
+            // polled only to wake the loop. The loop reads their events whether or not they were readable.
             Ok([agent, listener, successor, terminate, _, _]) => {
                 Readable { agent, listener, successor, terminate }
             }
@@ -335,10 +345,11 @@ impl KeeperProcess {
             Phase::Guarding(..) if self.awaits_service => Some(POLL_INTERVAL),
             Phase::Guarding(..) => None,
             _ if self.shutdown.is_some() => Some(SHUTDOWN_POLL_INTERVAL),
-            // Nothing is due until the successor has adopted the keeper or is gone.
+            // Nothing is due until the successor has completed its takeover (`Adopt`) or is gone.
             _ if self.successor.is_some() => None,
-            // After the deadline, a starting agent may hold the directory's lock, which keeps `expire` from hiding the
-            // files. The minimum interval makes the keeper retry without spinning.
+            // Sleep until the deadline, but at least for `POLL_INTERVAL`. The phase can outlast the deadline, because
+            // `expire` cannot hide the files while a starting agent holds the directory's lock. A timeout of zero would
+            // then make the loop spin.
             Phase::Waiting { until } if !self.has_resigned => {
                 Some(until.saturating_duration_since(Instant::now()).max(POLL_INTERVAL))
             }
@@ -351,6 +362,7 @@ impl KeeperProcess {
         let got_signal = self.terminate.as_ref().is_some_and(take_signal);
         if got_signal && self.shutdown.is_none() {
             self.shutdown = match Shutdown::detect() {
+                // The signal was meant only for this process, so ignore it.
                 Shutdown::Process => None,
                 shutdown => Some(shutdown),
             };
@@ -416,7 +428,8 @@ impl KeeperProcess {
         }
     }
 
-    /// Starts to deny readers after a clean stop of the agent, which has hidden the incomplete files.
+    /// Starts to deny readers after a clean stop of the agent, which has hidden the incomplete files. If `must_exit` is
+    /// set, the keeper acts as if its container were stopping.
     fn on_goodbye(&mut self, must_exit: bool) {
         if must_exit && self.shutdown.is_none() {
             self.shutdown = Some(Shutdown::Container);
@@ -431,6 +444,7 @@ impl KeeperProcess {
         };
     }
 
+    /// Handles an agent that closed its connection without `Goodbye`. Its readers, if any, now wait for a successor.
     fn on_agent_closed(&mut self) {
         if self.is_replaced() {
             self.phase = Phase::Replaced;
@@ -466,8 +480,9 @@ impl KeeperProcess {
             Phase::Waiting { .. } | Phase::Denying { .. } => {}
         }
 
-        // A keeper that has resigned must wait for its replacement while an agent holds the directory's lock, because
-        // agents of earlier versions close the connection before they start another keeper.
+        // If this keeper has resigned, a closed connection does not prove that the agent is dead. Agents of earlier
+        // versions close the connection first, and only then start another keeper. So keep waiting for the replacement
+        // as long as an agent holds the directory's lock.
         let may_get_replaced = self.has_resigned && self.successor.is_none() && self.is_model_dir_locked();
         let was_replaced = self.has_resigned && self.is_replaced();
         let may_hand_over = !was_replaced && !may_get_replaced;
@@ -536,6 +551,7 @@ impl KeeperProcess {
         for number in (0..=highest).take(process::MAX_OPEN_FILES) {
             match self.group.deny_fd(number, Errno::EIO) {
                 Ok(()) => {}
+                // No waiting event has this number, as is true of most numbers.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => tracing::error!(
                     event = "reader_answer_failed",
@@ -569,11 +585,13 @@ impl KeeperProcess {
         }
         if *hidden {
             let is_outer = self.model_dir.is_outer;
+            // Whether processes that this keeper cannot see may still reach the files.
             let has_outside_readers = is_outer || self.shutdown == Some(Shutdown::Container);
 
             // Decide for which truncated files the keeper stays to fail readers. It never stays for a hard link, which
-            // may exist forever. A keeper that the agent itself started stays only for a mount that it can see, because
-            // a supervisor keeps restarting the agent as long as that keeper is alive.
+            // may exist forever. An outer keeper stays in all other cases. A keeper that the agent itself started stays
+            // only for a mount that it can see. That keeper should exit soon, because a supervisor keeps restarting the
+            // agent as long as the keeper is alive.
             let discard = |file: &OwnedFd, way| {
                 let should_stay = way == Way::Mounted || (is_outer && way != Way::Linked);
                 if should_stay {
@@ -674,6 +692,7 @@ impl KeeperProcess {
         protocol::send(socket, Message::Group, &[self.group.as_fd()], BLOCKING)
     }
 
+    /// Reads the successor's answer. With `Adopt`, the successor becomes this keeper's agent.
     fn read_successor(&mut self) {
         let Some(successor) = self.successor.take() else { return };
 
@@ -818,6 +837,7 @@ impl KeeperProcess {
         }
     }
 
+    /// Gives the keeper `next` everything that it needs to hold the readers for `deadline`.
     fn send_readers(&self, mut next: Connection, deadline: Duration) -> io::Result<()> {
         let gate_fds = [self.group.as_fd(), self.record.as_fd(), self.listener.socket.as_fd()];
         next.proves_access = self.demands_proof;

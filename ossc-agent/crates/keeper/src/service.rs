@@ -9,7 +9,10 @@
 //! container.
 //!
 //! A service that is asked to stop may "linger": it keeps running for a while, until a successor can take over its
-//! keepers' readers.
+//! keepers' readers. The successor is another instance of the service.
+//!
+//! Two instances can run at once, for example during an upgrade. Each has its own listening socket, but only one of
+//! these sockets is reachable at the well-known path. This file calls that path the socket's "name".
 
 use std::ffi::OsString;
 use std::fs::{self, File, Permissions};
@@ -44,14 +47,14 @@ const NAME: &str = "ossc-keepers";
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How often a service that may linger polls for a successor.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How often a service that may linger checks whether a newer service has exited, and nobody listens at the socket's
-/// path.
+/// How often a service that may linger checks whether it should take the socket's name back from a newer service.
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a lingering service keeps running while it has no keepers. An older service that stops at the same time may
-/// still hand its readers over, after their agents have had 5 s to finish their requests.
+/// How long a lingering service keeps running while it has no keepers. It waits because an older service may be
+/// stopping at the same time, and may still hand readers over to this one. That can take more than 5 s, because the
+/// agents of those readers first get 5 s to finish their requests.
 const IDLE_TIME: Duration = Duration::from_secs(8);
-/// How long a successor must have run before this service relies on it. The kubelet's exit kills a container that is
-/// just starting.
+/// How long a successor must have run before this service relies on it. If the kubelet exits, a container that is just
+/// starting is killed. So a younger successor might still disappear.
 const MIN_SUCCESSOR_AGE: Duration = Duration::from_secs(5);
 /// How long an agent waits for the service's first answer before it starts its own keeper.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,12 +68,13 @@ pub fn run_service(socket: &Path, linger: Duration, arguments: &[OsString]) -> i
     let handled: SigSet = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGCHLD].into_iter().collect();
     handled.thread_block()?;
     let signals = SignalFd::new(&handled)?;
+    // Set the process name. `OWN_NAME` is the path of the file in /proc that holds it.
     fs::write(OWN_NAME, NAME)?;
 
     let mut listener = ServiceSocket::listen(socket)?;
     tracing::info!(event = "keeper_service_started", socket = %socket.display(), "keeper service started");
-    // Report readiness only now. A container that started earlier would not find the service, and would start its own
-    // keeper, which exits with that container.
+    // Report readiness only now that the socket exists, because systemd may then start the containers of agents. An
+    // agent that finds no service starts a keeper in its own container, and that keeper exits with the container.
     systemd::ready("waiting for agents");
 
     // Keepers are tracked by process id, because a keeper sets its name only after it has started.
@@ -120,7 +124,7 @@ pub fn run_service(socket: &Path, linger: Duration, arguments: &[OsString]) -> i
     Ok(())
 }
 
-/// Decides when a service exits, and when it passes the socket's name to another service or takes it back.
+/// Decides when a service exits. Also decides when it passes the socket's name to another service or takes it back.
 struct Succession {
     /// How long the service may wait for a successor after it is asked to stop.
     linger: Duration,
@@ -216,10 +220,14 @@ pub fn is_running() -> bool {
 
 /// Asks the service at the other end of `socket` for a keeper.
 ///
-/// Returns the connection to the keeper, or `None` if the service cannot serve this process. If this process is itself
-/// a keeper, `name` is the path at which its agent sees the model directory.
+/// Returns the connection to the keeper, or `None` if the service cannot serve this process.
+///
+/// The caller is usually an agent, and `path_in_agent` is then `None`. But a keeper whose container is stopping also
+/// asks for a keeper, to hand its readers over. It passes the path at which its agent sees the model directory, which
+/// may differ from `model_dir`.
 pub(super) fn request_keeper(socket: OwnedFd, model_dir: &Path, name: Option<&Path>) -> Option<Connection> {
     match introduce(&socket, model_dir, name) {
+        // `is_outer` confirms that the new keeper runs outside of this process's container.
         Ok(Received::Message(Message::Ready { is_outer: true }, _)) => return Connection::new(socket).ok(),
         Ok(Received::Version(theirs)) => tracing::warn!(
             event = "keeper_service_unusable",
@@ -304,7 +312,7 @@ impl<'p> ServiceSocket<'p> {
         Ok(Self { path, fd, inode: fs::metadata(path)?.ino(), was_vacant: false })
     }
 
-    /// Whether another service owns the name and has survived its startup.
+    /// Whether another service has been listening at the name for at least `MIN_SUCCESSOR_AGE`.
     fn has_successor(&self) -> bool {
         let socket_age = || {
             let modified = fs::metadata(self.path).ok()?.modified().ok()?;
@@ -340,6 +348,7 @@ impl<'p> ServiceSocket<'p> {
         Ok(should_reclaim)
     }
 
+    /// Whether the path still leads to the socket of this service.
     fn has_name(&self) -> bool {
         fs::metadata(self.path).is_ok_and(|found| found.ino() == self.inode)
     }

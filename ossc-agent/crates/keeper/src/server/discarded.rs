@@ -2,11 +2,13 @@
 //!
 //! The keeper (the process that guards incomplete files after the agent is gone) has also removed the permissions of
 //! these files. But root ignores permissions, and would mistake them for empty files. So each file gets a fanotify
-//! mark.
+//! mark, which lets the keeper deny every open(2).
 //!
-//! Each file is also deleted. The kernel therefore removes the file's mark when the last mount of the file disappears,
-//! in whatever namespace that mount is. The marks keep no file system busy. They belong to a separate fanotify group,
-//! which no agent takes over.
+//! Each file is also deleted, so that only its mounts keep it in existence. When the last mount disappears, in whatever
+//! namespace, the kernel frees the file and removes its mark. The keeper is done when no mark is left.
+//!
+//! The marks do not prevent a file system from being unmounted. They belong to a separate fanotify group, which no
+//! agent takes over.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
