@@ -1,4 +1,8 @@
 //! Computes how much disk and memory copies of models may use, and what to evict.
+//!
+//! Three limits apply. The budget limits the total size of the copies. The reserve is free space that the driver
+//! restores by evicting unused copies. The floor is free space that the driver never gives to a new copy, because the
+//! kubelet would begin to evict pods.
 
 use std::path::Path;
 
@@ -39,8 +43,8 @@ impl Space {
         let space = Self::new(total, available, settings.disk_budget, DISK_RESERVE);
 
         // The kubelet watches the disk of its pods and the disk of the images. This container's root is an overlay on
-        // the image disk. The disks are compared by size, because an overlay reports the size of its disk but has its
-        // own device number, and so does a btrfs subvolume.
+        // the image disk. Device numbers cannot show whether `folder` is on one of these disks, because an overlay or a
+        // btrfs subvolume has its own device number. But both report the size of their disk, so compare the sizes.
         let watched = [&settings.kubelet_dir.join("pods"), Path::new("/")];
         let is_watched =
             watched.into_iter().any(|path| total_and_available(path).is_ok_and(|[size, _]| size == total));
@@ -80,11 +84,12 @@ impl Space {
         in_budget.min(self.above_floor(unused))
     }
 
-    /// Whether a new copy of `needed` bytes would fit if the floor did not have to stay free.
+    /// Whether the floor is the only reason why the free space is too small for a new copy of `needed` bytes.
     pub(super) fn is_floor_in_the_way(self, unused: &[u64], needed: u64) -> bool {
         needed > self.above_floor(unused) && needed <= self.available.saturating_add(sum(unused))
     }
 
+    /// The bytes that would be free beyond the floor if all unused copies were evicted.
     fn above_floor(self, unused: &[u64]) -> u64 {
         self.available.saturating_add(sum(unused)).saturating_sub(self.floor)
     }
@@ -100,6 +105,7 @@ impl Space {
             is_within_budget && leaves_reserve
         };
         let min_evictions = unused.len().saturating_sub(MAX_UNUSED);
+        // Take the smallest count that is enough. If none is enough, evict all unused copies.
         (min_evictions..unused.len()).find(is_enough).unwrap_or(unused.len())
     }
 }

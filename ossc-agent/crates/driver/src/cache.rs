@@ -31,8 +31,8 @@ use super::usage::{Usage, Users};
 use ossc_base::{ByteSize, error_chain};
 use ossc_status::snapshot::{LoadState, Snapshot};
 
-/// How long the agent of an unused copy lingers, which means that it keeps downloading and serving other nodes.
-/// `--peers-linger` has the same default.
+/// How long the agent of an unused copy keeps running ("lingers"). During that time, the agent still downloads and
+/// serves other nodes. `--peers-linger` has the same default.
 const LINGER: Duration = Duration::from_secs(600);
 /// Maximum number of unused copies whose agents linger. The chart's memory request covers this many agents.
 const MAX_LINGERING: usize = 4;
@@ -43,15 +43,18 @@ const MIN_UPTIME: Duration = Duration::from_secs(30);
 pub(super) struct Wanted {
     pub(super) url: String,
     pub(super) content: Content,
+    /// The settings and credentials with which an agent can download this version.
     pub(super) source: AgentSpec,
     pub(super) in_memory: bool,
     /// The chart's model, or `None` for a volume that names its source itself.
     pub(super) model: Option<Model>,
 }
 
+/// A copy, together with its agent and its users.
 struct Entry {
     copy: Rc<ModelCopy>,
     agent: RefCell<Option<Rc<AgentProcess>>>,
+    /// The number of [`Lease`]s on this copy.
     leases: Cell<usize>,
     waiting: WaitingPods,
     users: Cell<UserCount>,
@@ -137,8 +140,8 @@ impl Cache {
     /// If the node has no such copy, this method updates an unused copy of another version, which saves downloading the
     /// unchanged files. Otherwise it creates a new copy.
     ///
-    /// If the volume counts towards the budget of its namespace, `charged` is the volume's target path and that
-    /// namespace.
+    /// `charged` contains the volume's target path (where the kubelet wants it mounted) and its namespace. It is `None`
+    /// if the volume does not count towards a namespace's budget.
     pub(super) async fn acquire(
         &'static self,
         wanted: Wanted,
@@ -238,6 +241,7 @@ impl Cache {
             let counts_for_namespace =
                 volumes.contains(target) || namespaces.values().any(|other| other == namespace);
             if counts_for_namespace {
+                // The namespace is already charged for this version, so the new volume costs nothing.
                 if content.is_same(&wanted.content) {
                     return Ok(());
                 }
@@ -265,6 +269,7 @@ impl Cache {
             return Ok(lease);
         }
 
+        // Take the lease before making room, so that the older copy is not evicted.
         let older = self.find_replaceable(wanted);
         let lease = older.as_ref().map(Lease::new);
         self.make_room(wanted, older.as_deref()).await?;
@@ -330,8 +335,10 @@ impl Cache {
 
     /// Makes sure that the copy has an agent, and starts the agent with the settings `source` if necessary.
     ///
-    /// A running agent is replaced if it fails. If `is_renewal` is set, `source` has the current credentials of the
-    /// same model, and the agent is also replaced if it needs them.
+    /// A running agent is replaced in two cases. The first is that the agent fails, and either `source` differs from
+    /// its settings or it has run for `MIN_UPTIME`. The second requires `is_renewal`, which says that `source` has the
+    /// current settings of one of the chart's models. The agent is then replaced if its configuration has changed, or
+    /// if its credentials have changed and the download is incomplete.
     async fn ensure_agent(&self, entry: &Entry, source: AgentSpec, is_renewal: bool) -> Result<(), Error> {
         if let Some(agent) = entry.agent() {
             let is_failing = agent.is_failing().await;
@@ -373,6 +380,7 @@ impl Cache {
         let changes = self.changes.lock().await;
         self.count_users()?;
 
+        // Visit the most recently used copies first, so that their agents are the ones that may linger.
         let mut entries = self.entries();
         let mut lingering = 0;
         entries.sort_by_cached_key(|entry| entry.copy.idle_time());
@@ -451,6 +459,8 @@ impl Cache {
         for entry in self.entries() {
             let record = entry.copy.record();
             let Users { mut pods, volumes: mut targets } = volume_mounts.users(&record.dir)?;
+            // Keep a recorded volume that still has its pod but is not mounted, as after a reboot. That volume must get
+            // the same copy again.
             let is_pinned = |target: &PathBuf| has_pod(target) && !volume_mounts.is_mount_point(target);
             targets.extend(record.volumes.into_iter().filter(is_pinned));
 
@@ -531,7 +541,8 @@ impl Cache {
 
     /// Evicts copies until the wanted copy fits in place of `replaced`. If it cannot fit, evicts nothing and fails.
     ///
-    /// The chart's models count towards the budget, but are refused only if the space itself is lacking.
+    /// The chart's models count towards the budget, but may exceed it. They are refused only if the disk or the memory
+    /// has too little free space.
     async fn make_room(&self, wanted: &Wanted, replaced: Option<&Entry>) -> Result<(), Error> {
         let place = if wanted.in_memory { Place::Memory } else { Place::Disk(self.folder_of(wanted)) };
         let Occupancy { space, kept, unused, unused_sizes } = self.expected_occupancy(&place, replaced)?;
@@ -567,7 +578,8 @@ impl Cache {
             }
         }
 
-        // The agents of copies that were admitted a moment ago have not taken their space yet.
+        // A copy that was accepted a moment ago takes no space until its agent has created the files. Subtract that
+        // space now, so that it is not promised twice.
         for entry in self.entries().iter().filter(|entry| !entry.is_idle()) {
             let record = entry.copy.record();
             let is_replaced = replaced.is_some_and(|replaced| replaced.copy.id == entry.copy.id);
@@ -586,8 +598,9 @@ impl Cache {
             |record: Record| if record.in_memory { Place::Memory } else { Place::Disk(record.folder) };
         for place in self.records().map(place_of).collect::<BTreeSet<_>>() {
             let Occupancy { space, kept, unused, unused_sizes } = self.occupancy(&place)?;
-            // Spare a copy that was used recently, because the pod that replaces its last pod may be just starting. But
-            // if the kubelet is about to evict pods, evict the copies first.
+            // Spare a copy that was used recently, because a replacement for its last pod may be just starting. The
+            // exception is a disk so full that the kubelet is about to evict pods: losing a copy is better than losing
+            // a pod.
             let to_evict = unused
                 .iter()
                 .take(space.evictions(kept, &unused_sizes, 0))
@@ -615,6 +628,7 @@ impl Cache {
         Ok(())
     }
 
+    /// Measures the space of a place, and divides its copies into used and unused ones.
     fn occupancy(&self, place: &Place) -> Result<Occupancy, Error> {
         let space = match place {
             Place::Disk(folder) => Space::on_disk(folder, self.settings)?,
@@ -712,6 +726,7 @@ impl Lease {
 
         let ready_percent =
             (u128::from(status.bytes.ready) * 100).checked_div(status.bytes.total.into()).unwrap_or(0);
+        // 100 % means that the load is complete, so stay at 99 % until the agent says so.
         let percent = if status.state == LoadState::Complete {
             100
         } else {

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::agent_spec::Content;
 use super::model_copy::write_json;
 
-/// How long the driver trusts a check which showed that the keys can read each file of a version.
+/// How long the driver remembers that certain keys could read every file of a version. After that, it checks again.
 const FILES_MAX_AGE: Duration = Duration::from_secs(24 * 3600);
 /// Maximum number of grants, and of versions in each grant. The oldest entries are evicted first.
 const MAX_GRANTS: usize = 1000;
@@ -78,8 +78,8 @@ impl Grants {
         is_recent(*time, FILES_MAX_AGE).then_some(*time)
     }
 
-    /// Records that the store accepts these keys. If the keys could also read each file, `read` is the current version
-    /// and the time of that check.
+    /// Records that the store accepts these keys. If the caller has also checked that the keys can read every file, it
+    /// passes the checked version and the time of the check in `read`.
     pub(super) fn accept(&self, id: &GrantId, read: Option<(String, SystemTime)>) {
         let mut grants = self.by_id.borrow_mut();
         let accepted = SystemTime::now();

@@ -1,7 +1,8 @@
 //! A copy, which is one version of a model on this node.
 //!
 //! This module manages the copy's record, its directory and its links. "The chart" is the Helm chart that installs the
-//! driver.
+//! driver. Its values can list models by name, which the driver downloads in advance. These are "the chart's models". A
+//! "target path" is the path at which the kubelet wants a volume mounted, and identifies that volume.
 //!
 //! A copy is the model directory `FOLDER/.copies/ID`, and its files are in the subfolder `files`. A directory
 //! `FOLDER/NAME` that an earlier version of the chart filled is a copy as well, but its files are directly in that
@@ -40,7 +41,8 @@ pub(super) struct Record {
     pub(super) in_memory: bool,
     /// For a model in memory: the directory in which the model is also saved on disk.
     pub(super) disk_dir: Option<PathBuf>,
-    /// The names of the chart's models whose current version is this copy.
+    /// The names under which the chart lists this model. A name moves to another copy when that copy becomes the
+    /// model's current version.
     pub(super) models: BTreeSet<String>,
     /// Whether the copy is or was one of the chart's models. Containers may mount such a copy by a host path.
     pub(super) is_of_chart: bool,
@@ -50,8 +52,8 @@ pub(super) struct Record {
     /// unless their pod is gone.
     #[serde(default)]
     pub(super) volumes: BTreeSet<PathBuf>,
-    /// The namespaces whose budgets the copy counts towards. The key is the target path of a volume that uses the copy
-    /// or waits for it.
+    /// Maps the target path of a volume that uses the copy, or waits for it, to the namespace of the volume's pod. The
+    /// copy counts towards the budget of each of these namespaces.
     #[serde(default)]
     pub(super) namespaces: BTreeMap<PathBuf, String>,
 }
@@ -89,8 +91,8 @@ pub(super) struct ModelCopy {
     pub(super) id: String,
     record: RefCell<Record>,
     record_file: PathBuf,
-    /// The file with the agent's settings and credentials. It lets the next driver continue the download at once. It is
-    /// in memory, so that no credentials reach a disk.
+    /// The file with the agent's settings and credentials. With this file, the next driver can continue the download at
+    /// once. The file is on a file system in memory, so that no credentials reach a disk.
     source_file: PathBuf,
 }
 
@@ -105,6 +107,8 @@ impl ModelCopy {
             let Some(id) = name.to_str().and_then(|name| name.strip_suffix(".json")) else { continue };
             match fs::read(&path).and_then(|text| Ok(serde_json::from_slice::<Record>(&text)?)) {
                 Ok(record) => {
+                    // The recorded progress is out of date if the files are gone, as they are for a copy in memory
+                    // after a reboot.
                     let percent = if record.is_laid_out() { record.percent } else { 0 };
                     copies.push(Self::new(settings, id, Record { percent, ..record }));
                 }
@@ -196,11 +200,15 @@ impl ModelCopy {
     /// Creates two symbolic links to the copy's files: at `path`, which is in the copy's folder, and at the same path
     /// below /run/ossc.
     ///
-    /// The second link leads through a link that the agent creates, so it works only while the files are visible. If a
-    /// directory with files is in a link's place, that directory is left unchanged.
+    /// Both links have the same relative target, `.copies/ID/files`. Below /run/ossc, `.copies/ID` is not the model
+    /// directory itself, but a link that the agent provides while the files are visible. So the link below /run/ossc
+    /// works only during that time.
+    ///
+    /// If a directory with files is in a link's place, that directory is left unchanged.
     pub(super) fn link(&self, path: &Path) -> Result<(), Error> {
         let record = self.record();
         let files = record.files();
+        // A directory from an earlier version of the chart has its files in place, and needs no link.
         if record.subfolder().is_none() {
             return Ok(());
         }
@@ -261,7 +269,9 @@ pub(super) async fn remove_model_dir(directory: PathBuf) -> Result<(), Error> {
     tokio::task::spawn_blocking(remove).await.map_err(io::Error::from).flatten().map_err(failed)
 }
 
-/// Whether the kubelet still knows the volume with this target path. The kubelet removes the target's parent folder
+/// Whether the volume with this target path still belongs to a pod.
+///
+/// This function tests for the volume's folder, which is the parent of the target path. The kubelet removes that folder
 /// when the pod ends, even if it does not call the driver.
 pub(super) fn has_pod(target: &Path) -> bool {
     target.parent().is_some_and(Path::exists)
@@ -269,8 +279,9 @@ pub(super) fn has_pod(target: &Path) -> bool {
 
 /// Whether the pod of a volume is on this node.
 ///
-/// Unlike [`has_pod`], this is still true after a failed call, when the kubelet has removed the volume's folder. A
-/// target path has the form POD/volumes/kubernetes.io~csi/NAME/mount, so the pod's folder is four levels up.
+/// This function tests for the pod's folder, while [`has_pod`] tests for the volume's folder. The two differ after a
+/// failed attempt to mount, when the kubelet removes only the volume's folder. A target path has the form
+/// POD/volumes/kubernetes.io~csi/NAME/mount, so the pod's folder is four levels up.
 pub(super) fn is_pod_on_node(target: &Path) -> bool {
     target.ancestors().nth(4).is_some_and(Path::exists)
 }

@@ -4,9 +4,9 @@
 //! model and shares its blocks. The seeds of an agent are the peers that it contacts first.
 //!
 //! A node announces the address of its agent before it looks for the agents of other nodes. If two nodes start at once,
-//! at least one of them therefore finds the other, and the agents' gossip does the rest. In a large cluster, a node
-//! that finds enough other nodes announces itself later (`pacing`). If the API server is down, downloads run without
-//! peers.
+//! at least one of them therefore finds the other, and the agents then tell each other about further peers. In a large
+//! cluster, a node that finds enough other nodes announces itself later (`pacing`). If the API server is down,
+//! downloads run without peers.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -31,15 +31,16 @@ const LABELS_MAX_AGE: Duration = Duration::from_secs(10);
 const SIZE_MAX_AGE: Duration = Duration::from_secs(60);
 /// Pause between two attempts to remove the startup taints.
 const TAINT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// Longest pause between two checks for taints that were restored. The pause doubles up to this value, so the last
-/// check happens after about four minutes.
+/// Longest pause after a removal of the startup taints. The pauses are 2 s, 4 s, 8 s and so on, so the taints are
+/// removed for the last time after about four minutes.
 const MAX_TAINT_PAUSE: Duration = Duration::from_secs(256);
-/// Number of other nodes with peers that is enough to join a download, even though some of these peers may have exited.
+/// A new agent has enough seeds if it finds peers on this many other nodes. More than one is needed, because some of
+/// the listed peers may have exited.
 const MIN_SEEDS: usize = 3;
 /// Longest name of a label (kubernetes.io/docs/concepts/overview/working-with-objects/labels).
 const MAX_NAME: usize = 63;
-/// The prefix for startup taints. The cluster autoscaler adds nodes to a pool with a taint only if the taint's key has
-/// this prefix (`StartupTaintPrefix` in cluster-autoscaler/utils/taints/taints.go).
+/// The prefix by which the cluster autoscaler recognizes a taint as temporary. If a pool's nodes have another taint,
+/// the autoscaler does not add nodes to that pool (`StartupTaintPrefix` in cluster-autoscaler/utils/taints/taints.go).
 const AUTOSCALER_TAINTS: &str = "startup-taint.cluster-autoscaler.kubernetes.io/";
 /// Maximum length of a failure's reason in the annotation, in characters.
 const MAX_REASON: usize = 300;
@@ -54,8 +55,8 @@ pub(super) struct CopyStatus {
 
 /// The value of a model's label.
 ///
-/// If a node has several versions of the model, the later variant wins. `Loading` is last because a new pod mounts the
-/// version that is still downloading.
+/// If a node has several versions of the model, the label shows the state that is declared last in this enum. `Loading`
+/// is last because a new pod mounts the version that is still downloading.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum State {
     /// The copy is complete, but contains only the files that a volume's patterns select.
@@ -101,6 +102,8 @@ impl Keys {
     /// Returns the merge patch that sets these labels and annotations on a node, and removes the driver's other labels
     /// and annotations.
     pub(super) fn patch(&self, node: &Metadata, labels: &Labels, annotations: &Labels) -> Value {
+        // Lists the entries that differ. An entry of the driver that is no longer wanted becomes `null`, which deletes
+        // it in a merge patch.
         let changes =
             |present: &Labels, wanted: &Labels, is_own: &dyn Fn(&String) -> bool| -> Map<String, Value> {
                 let names = present.keys().filter(|name| is_own(name)).chain(wanted.keys());
@@ -152,7 +155,9 @@ pub(super) type Labels = BTreeMap<String, String>;
 /// An agent that peers can reach.
 #[derive(Clone)]
 struct Announcement {
+    /// The label of the model, by which other nodes find this node.
     label: String,
+    /// The name of the group of peers that download this version. It has nothing to do with the Kubernetes cluster.
     cluster: String,
     address: SocketAddr,
 }
@@ -164,6 +169,7 @@ pub(super) struct NodeStatus {
     name: String,
     /// IP address of the driver's pod.
     address: IpAddr,
+    /// Identifies the driver's `DaemonSet`, whose size tells how many nodes run a driver.
     daemon_set: (String, String),
     /// The node's metadata from the last response, and the time of that response. The lock keeps patches in order.
     known: Mutex<Option<(Metadata, Instant)>>,
@@ -171,6 +177,7 @@ pub(super) struct NodeStatus {
     reported: RefCell<Option<(Labels, String)>>,
     /// The announced agents, by the ids of their copies.
     announced: RefCell<BTreeMap<String, Announcement>>,
+    /// Whether the last request to the API server failed.
     is_failing: Cell<bool>,
     pacing: RefCell<Pacing>,
     /// When the number of nodes in the cluster was last read.
@@ -217,6 +224,7 @@ impl NodeStatus {
     /// The labels of the node; None until the API server has answered once.
     pub(super) async fn labels(&self) -> Option<Labels> {
         let mut known = self.known.lock().await;
+        // `resourceVersion=0` lets the API server answer from its cache.
         let is_size_stale = self.counted.get().is_none_or(|time| time.elapsed() >= SIZE_MAX_AGE);
         if is_size_stale
             && let Ok(Some(nodes)) = self.api.daemon_set_size(&self.daemon_set, "?resourceVersion=0").await
@@ -369,6 +377,7 @@ impl NodeStatus {
         let annotations = [(self.keys.models.clone(), text), (self.keys.peers.clone(), peers.to_string())];
         let patch = self.keys.patch(node, &labels, &annotations.into());
 
+        // A change of the labels or of the peers is urgent. A change of the descriptive text alone is not.
         let is_urgent = patch["labels"] != json!({}) || patch["annotations"].get(&self.keys.peers).is_some();
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let is_allowed = self.pacing.borrow_mut().allows(now, is_urgent) || is_forced;
