@@ -5,11 +5,11 @@
 //!
 //! The programs report a page fault by its address in two cases: on kernels without tracepoints in the page cache
 //! (before Linux 6.12), and for tmpfs, where these tracepoints miss some faults. An address does not show which
-//! neighbouring pages the kernel maps together with the accessed page. So this module assumes the pages that a read
-//! fault on a cached page maps (`do_fault_around`, mm/memory.c).
+//! neighbouring pages the kernel maps together with the accessed page. So this module assumes the usual case, in which
+//! the page is cached. For a read, the kernel then maps up to 64 KiB around the page (`do_fault_around`, mm/memory.c).
 //!
-//! A tracepoint of the page cache may report the same fault again. That second report is dropped, unless it covers more
-//! bytes. It covers more bytes if the kernel mapped a large folio (a group of pages) as a whole.
+//! A tracepoint of the page cache may report the same fault again. That second report is kept only if it covers more
+//! bytes than the first, which happens if the kernel mapped a large folio (a group of pages) as a whole.
 
 use std::collections::{HashMap, HashSet};
 
@@ -78,12 +78,14 @@ impl AddressResolver {
         match record.kind {
             KIND_OPEN => report(file, range, AccessKind::Open),
             KIND_READ => report(file, range, AccessKind::Read),
+            // A fault that a tracepoint of the page cache reported, with its file and range.
             KIND_FAULT => {
                 let was_reported = self.is_duplicate(tid, file, range);
                 if !was_reported {
                     report(file, range, AccessKind::Fault);
                 }
             }
+            // A fault of which only the address is known.
             KIND_PAGE_FAULT => {
                 if let Some((file, range)) = self.resolve_fault(record) {
                     report(file, range, AccessKind::Fault);
@@ -108,6 +110,7 @@ impl AddressResolver {
                 }
             }
             KIND_FORK => {
+                // In this kind of record, `offset` is the process id of the parent.
                 let parent = u32::try_from(offset).ok()?;
                 self.mappings.fork(parent, pid);
             }
@@ -128,6 +131,7 @@ impl AddressResolver {
             return None;
         }
 
+        // A write maps only its own page, while a read also maps neighbouring pages.
         let memory = if is_write(error_code) {
             let page_start = fault.address / self.page_size * self.page_size;
             ByteRange::at(page_start, self.page_size)
@@ -135,8 +139,8 @@ impl AddressResolver {
             self.fault_around(fault.address, mapping.memory)
         };
 
-        // The page of a write could start before the mapping only if the mapping were not aligned to pages. No kernel
-        // allows that, so the subtraction never actually saturates.
+        // Convert the addresses to offsets in the file. The subtraction never saturates: a mapping starts at a page
+        // boundary, so no page of it starts before the mapping.
         let mapping_start = mapping.memory.start();
         let file_offset_of =
             |address: u64| mapping.offset.saturating_add(address.saturating_sub(mapping_start));
@@ -159,6 +163,7 @@ impl AddressResolver {
     fn fault_around(&self, address: u64, mapping: ByteRange) -> ByteRange {
         let window_start = address / FAULT_AROUND * FAULT_AROUND;
         let start = window_start.max(mapping.start());
+        // One page table covers as many bytes as one huge page: 2 MiB if pages have 4 KiB.
         let table_span = huge_page_size(self.page_size);
         let table_end = (start / table_span + 1).saturating_mul(table_span);
         let end = start.saturating_add(FAULT_AROUND).min(table_end).min(mapping.end());

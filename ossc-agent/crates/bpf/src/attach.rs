@@ -5,8 +5,9 @@
 //! work.
 //!
 //! Two groups of probes are attached only when they are needed:
-//! - The probes of read calls add a quarter of a microsecond to each read of every process. If the kernel reports reads
-//!   in its page cache, these probes would only report the same reads in bytes instead of pages.
+//! - The probes of read calls add a quarter of a microsecond to each read of every process. They are not needed if the
+//!   kernel has a tracepoint for reads in its page cache. That tracepoint reports the same reads, although rounded to
+//!   pages.
 //! - The probes of page faults by address run constantly, because all processes cause page faults all the time. They
 //!   are not needed if the kernel reports page faults in its page cache.
 
@@ -29,6 +30,7 @@ pub(super) struct AttachedProbes {
     layout: Result<(), String>,
     /// The attached probes, and the features that this machine lacks.
     pub(super) summary: ProbeSummary,
+    /// The attach points that have been tried, with or without success.
     tried: HashSet<AttachPoint>,
     has_cache_faults: bool,
 }
@@ -85,9 +87,10 @@ const MISSES_HUB_LOCK_WAITS: &str = "the time spent polling a lock, which counts
 const MISSES_HOST_NAMES: &str = "the names of hosts, which are shown by their addresses";
 const MISSES_PORTS: &str = "when a program listens, and so is ready";
 
-/// The probes that follow the child processes of the targets (the traced processes). They are not needed for that if
-/// all processes are targets. They are attached first, because a child that starts before they are attached would not
-/// be traced.
+/// The probes that notice when a target (a traced process) starts a child or exits.
+///
+/// If only selected processes are traced, these probes are attached first, because a child that starts before they are
+/// attached would not be traced.
 const PROCESS_PROBES: [Probe; 2] = [
     raw("sched_process_fork", "process_fork", MISSES_CHILDREN),
     raw("sched_process_exit", "process_exit", MISSES_CHILDREN),
@@ -95,8 +98,9 @@ const PROCESS_PROBES: [Probe; 2] = [
 
 /// The probes of the calls that open or map a file.
 ///
-/// The probe of a call's exit is attached before the probe of its entry. Otherwise, a call that began between the two
-/// steps would be mistaken for the next call of its thread.
+/// The probe of a call's exit is attached before the probe of its entry. In the opposite order, the entry of a call
+/// could be recorded while its exit is missed. The leftover record would then be paired with the exit of the thread's
+/// next call.
 const ACCESS_PROBES: [Probe; 4] = [
     call("sys_exit_openat", "open_exit", MISSES_OPENS),
     call("sys_exit_openat2", "open_exit", MISSES_OPENS),
@@ -144,8 +148,8 @@ const HOLE_PROBES: [Probe; 2] = [
 /// The probe of the old system call open(2), which arm64 does not have.
 const X86_ACCESS_PROBES: [Probe; 1] = [call("sys_exit_open", "open_exit", MISSES_OPENS)];
 
-/// The probes that show where a program spends its startup time. The probe that sees the end of a thread's state is
-/// attached before the probe that sees the beginning of that state.
+/// The probes that show where a program spends its startup time. As in [`ACCESS_PROBES`], the probe for the end of a
+/// state or call comes before the probe for its beginning.
 const START_PROBES: [Probe; 13] = [
     raw("sched_wakeup", "thread_wakeup", MISSES_THREAD_STATES),
     raw("sched_switch", "thread_switch", MISSES_THREAD_STATES),
@@ -167,10 +171,12 @@ const START_PROBES: [Probe; 13] = [
 ];
 const X86_START_PROBES: [Probe; 1] = [call("sys_enter_open", "open_enter", MISSES_OPENED_PATHS)];
 
+/// Describes a probe that runs `program` at the raw tracepoint `name`.
 const fn raw(name: &'static str, program: &'static str, consequence: &'static str) -> Probe {
     Probe { program, at: AttachPoint::Raw(name), consequence }
 }
 
+/// Describes a probe that runs `program` at the system call's tracepoint `name`.
 const fn call(name: &'static str, program: &'static str, consequence: &'static str) -> Probe {
     Probe { program, at: AttachPoint::Syscall(name), consequence }
 }
@@ -211,8 +217,9 @@ impl AttachedProbes {
         }
 
         if config.starts {
-            // In this mode, the programs themselves start to watch the weights that a target opens. These files can be
-            // on any file system, so their faults may have to be resolved by address.
+            // When the startup of a program is traced, the eBPF programs add files to the watched ones on their own,
+            // whenever a target opens weights. These files can be on any file system, so their faults may have to be
+            // resolved by address.
             attached.attach_address_probes();
             attached.attach(&START_PROBES);
             if cfg!(target_arch = "x86_64") {
@@ -244,7 +251,7 @@ impl AttachedProbes {
         self.attach(&HOLE_PROBES);
     }
 
-    /// Whether mappings are tracked.
+    /// Whether mappings are tracked. `MEMORY_PROBES` are always tried together, so the first stands for all.
     pub(super) fn has_memory_probes(&self) -> bool {
         self.tried.contains(&MEMORY_PROBES[0].at)
     }

@@ -79,10 +79,13 @@ pub(super) struct Layout {
     pub(super) functions: HashMap<String, u32>,
 }
 
-/// The kernel's BTF, and the types of [`STRUCTURES`] and [`FUNCTIONS`] by name. A single search finds all these types,
-/// because each search has to go through all types of the kernel.
+/// The kernel's BTF, and the types of [`STRUCTURES`] and [`FUNCTIONS`] by name.
+///
+/// A search is slow, because it goes through all types of the kernel. So all names are looked up together, in one
+/// search.
 struct KernelTypes {
     btf: Btf,
+    /// For each name: the id and the description of every type with that name.
     found: HashMap<String, Vec<(u32, Type)>>,
 }
 
@@ -97,8 +100,8 @@ pub(super) fn layout() -> Result<&'static Layout, String> {
     LAYOUT.as_ref().map_err(String::clone)
 }
 
-/// Adds the offsets that tell btrfs subvolumes apart. A btrfs file system must be mounted, so that its kernel module is
-/// loaded.
+/// Adds the offsets that tell btrfs subvolumes apart. Call this function only while a btrfs file system is mounted,
+/// because the kernel module with these types may not be loaded otherwise.
 pub(super) fn with_btrfs(offsets: Offsets) -> Result<Offsets, String> {
     let mut btf = read_vmlinux()?;
     if Path::new(BTRFS_MODULE).exists() {
@@ -110,7 +113,8 @@ pub(super) fn with_btrfs(offsets: Offsets) -> Result<Offsets, String> {
     Ok(Offsets {
         btrfs_inode: types.offset("btrfs_inode", "vfs_inode")?,
         btrfs_root: types.offset("btrfs_inode", "root")?,
-        // `objectid` is the first member of a key (include/uapi/linux/btrfs_tree.h).
+        // The subvolume's id is `root_key.objectid`. It has the same offset as the key, because it is the key's first
+        // member (include/uapi/linux/btrfs_tree.h).
         btrfs_root_id: types.offset("btrfs_root", "root_key")?,
         btrfs_root_uuid: types.offset("btrfs_root", "root_item")?
             + types.offset("btrfs_root_item", "uuid")?,
@@ -126,11 +130,14 @@ fn read_vmlinux() -> Result<Btf, String> {
         .map_err(|error| format!("cannot read {VMLINUX}: {error}"))
 }
 
+/// Looks up the offsets of all members that the programs read. An optional member that the kernel lacks gets the offset
+/// 0.
 fn offsets(types: &KernelTypes) -> Result<Offsets, String> {
     let at = |structure: &str, member: &str| types.offset(structure, member);
     let optional = |structure, member| at(structure, member).unwrap_or(0);
     let folio_offsets = folios(&at).unwrap_or_default();
-    // On x86-64, each register is a member with its own name. On arm64, the registers are one array of 8-byte words.
+    // On x86-64, each register is a member with its own name. On arm64, the registers are one array of 8-byte words. So
+    // `register` takes both the name on x86-64 and the index on arm64.
     let register = |name, number: u32| {
         at("pt_regs", name).or_else(|_| at("pt_regs", "regs").map(|registers| registers + 8 * number))
     };
@@ -181,7 +188,7 @@ fn offsets(types: &KernelTypes) -> Result<Offsets, String> {
     })
 }
 
-/// Where the handler of SIGBUS is in a `sighand_struct`.
+/// Returns the offset of the SIGBUS handler in a `sighand_struct`, the kernel's table of a process's signal handlers.
 fn sigbus_handler(types: &KernelTypes) -> Option<u32> {
     let found = types.found.get("k_sigaction")?;
     let action_size = found.iter().find_map(|(_, kind)| match kind {

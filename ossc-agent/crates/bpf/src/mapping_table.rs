@@ -43,7 +43,7 @@ impl Mapping {
 }
 
 impl MappingTable {
-    /// Adds a mapping of a process, and removes what was mapped there.
+    /// Adds a mapping of a process. It replaces whatever was mapped at the same addresses.
     pub(super) fn map(&mut self, process: u32, mapping: Mapping) {
         if !mapping.memory.is_empty() {
             self.unmap(process, mapping.memory);
@@ -79,7 +79,8 @@ impl MappingTable {
 
     /// Moves, grows or shrinks the mappings at `from`, and returns the new mappings at `to`.
     ///
-    /// If `from` is empty, the mappings at its address stay, and are mapped a second time at `to` (mremap(2)).
+    /// This mirrors mremap(2). An empty `from` has a special meaning there: the mappings at its address stay, and are
+    /// mapped a second time at `to`.
     pub(super) fn remap(&mut self, process: u32, from: ByteRange, to: ByteRange) -> Vec<Mapping> {
         let mut parts = if from.is_empty() {
             let duplicated = ByteRange::at(from.start(), to.len());
@@ -88,7 +89,8 @@ impl MappingTable {
             self.unmap(process, from)
         };
 
-        // The last mapping is the one that grows.
+        // If a mapping reaches the end of the old range, mremap(2) extends that mapping. Adjust its end to the new
+        // length, while it still has its old address.
         if let Some(last) = parts.last_mut()
             && last.memory.end() == from.end()
         {
@@ -124,8 +126,9 @@ impl MappingTable {
     }
 }
 
-/// The parts of mappings within a range, by address.
+/// Returns the parts of the mappings that lie within `memory`, in the order of their addresses.
 fn overlapping(mappings: &BTreeMap<u64, Mapping>, memory: ByteRange) -> Vec<Mapping> {
+    // Walk backwards from the end of the range, until a mapping ends before the range begins.
     let mut parts: Vec<_> = mappings
         .range(..memory.end())
         .rev()
