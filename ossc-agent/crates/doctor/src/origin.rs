@@ -1,7 +1,8 @@
-//! Checks the connection to the store, the bucket or hub that has the model.
+//! Checks the connection to the store, which is the model's bucket or hub.
 //!
-//! The checks cover name resolution, clock skew, permissions, and the throughput of each local address or NIC (a
-//! "source" in the functions that measure).
+//! The checks cover name resolution, clock skew, permissions, and the throughput of each local address or NIC. In the
+//! functions that measure the throughput, a "source" is such a local address or NIC. Elsewhere it is the place from
+//! which the model is loaded.
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -54,6 +55,7 @@ pub(super) async fn checks(
 ) -> OriginReport {
     let mut checks = Vec::new();
     let connect_and_list = async {
+        // A source that has a path is a directory, and has no server to check.
         if source.path().is_none() {
             check_server(config, source, client, &mut checks).await?;
         }
@@ -75,6 +77,7 @@ pub(super) async fn checks(
         checks.push(check_archived_read(client, first, archived.len()).await);
     }
 
+    // Test reads on the largest object, unless even that object is empty.
     let largest = objects.iter().max_by_key(|object| object.size);
     let sample = largest.filter(|object| object.size > 0).cloned();
     let mut speed = None;
@@ -137,6 +140,7 @@ fn endpoint(name: &str, addresses: &[SocketAddr], took: Duration) -> Check {
     Check::ok("endpoint", seen)
 }
 
+/// Checks the local clock. `store_ahead_seconds` is the store's time minus the local time.
 fn clock(store_ahead_seconds: Option<i64>, kind: &Kind) -> Check {
     let Some(store_ahead) = store_ahead_seconds else {
         let advice = "check whether a proxy changes the responses";
@@ -179,6 +183,8 @@ async fn list(
     client: &Client,
 ) -> Result<(Listing, Check), Check> {
     let began = Instant::now();
+    // If the store is already throttling this client, report that. Ignore any other error of this first request, and
+    // try the listing.
     let listing = match client.probe_rate_limit().await {
         Err(error) if error.is_throttled() => Err(error),
         _ => client.list_with_archived().await,
@@ -206,8 +212,8 @@ async fn list(
     }
 }
 
-/// Tries the other addressing styles of S3. Returns advice to use a style if the store lists the objects with that
-/// style.
+/// Tries both addressing styles of S3: the bucket's name in the URL's path, and in the host name. If a listing succeeds
+/// with one style, returns the advice to use that style.
 async fn addressing_advice(config: &ossc_origin::Config, error: &Error) -> Option<String> {
     let is_about_keys = error.service().is_some_and(|service| service.is_about_keys());
     let is_cname = config.addressing == Some(AddressingStyle::Cname);
@@ -387,7 +393,8 @@ fn read_on_this_thread(
     })
 }
 
-/// Reads the object in a loop until the deadline, starting at block number `index`.
+/// Reads the object over and over until the deadline, in blocks of `REQUEST_BYTES`. `index` is the number of the
+/// connection. It is also the first block to read, so that the connections start at different offsets.
 async fn read_until(
     client: &Client,
     object: &Object,

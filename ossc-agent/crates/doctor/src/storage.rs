@@ -10,8 +10,8 @@ use ossc_config::Config;
 use ossc_sys::file::{self, FileSystem, FreeSpace};
 use ossc_sys::memory;
 
-/// The check warns if the space that stays free is less than the missing bytes divided by this number. Many file
-/// systems slow down when they are that full.
+/// The check warns if less than 1/50 (2 %) of the download's size would stay free after the download. Many file systems
+/// slow down when they are that full.
 const RESERVE_SHARE: u64 = 50;
 
 /// Whether a directory is on a disk.
@@ -76,8 +76,8 @@ fn file_system(opened: &File) -> Check {
     }
 }
 
-/// Returns how many bytes of the model earlier downloads have not fetched. Only complete files count as fetched, and
-/// the state directory records which files those are.
+/// Returns how many bytes of the model remain to be fetched. Only complete files count as fetched, and the state
+/// directory records which files those are.
 fn missing_bytes(model_dir: &Path, objects: &[Object]) -> u64 {
     let recorded = ossc_modeldir::recorded_objects(model_dir).unwrap_or_default();
     let is_fetched = |object: &&Object| {
@@ -103,7 +103,7 @@ fn free_space(space: FreeSpace, missing: u64) -> Check {
     Check::ok("free space", seen)
 }
 
-/// The available memory divided by this number is left to other programs.
+/// A model in memory must leave 1/20 (5 %) of the available memory to other programs.
 const RESERVE_DIVISOR: u64 = 20;
 
 /// The measurements from which `recommend` decides between the disk and memory.
@@ -121,8 +121,8 @@ struct Measurements {
     memory: u64,
 }
 
-/// Measures the disk's write speed for `time`, and compares it with the speed of the network. `model` is in bytes, and
-/// `network` in bytes per second.
+/// Measures the disk's write speed for `time`, and compares it with the speed of the network. `model` is the model's
+/// size in bytes, and `network` is the network's speed in bytes per second.
 pub(super) fn disk_speed(dir: &Path, model: u64, network: u64, time: Duration) -> Check {
     let disk = match file::measure_write_speed(dir, time) {
         Ok(disk) => disk,
@@ -142,12 +142,14 @@ pub(super) fn disk_speed(dir: &Path, model: u64, network: u64, time: Duration) -
     })
 }
 
+/// Estimates how long the download takes to the disk and to memory, and recommends memory if that is clearly faster.
 fn recommend(measurements: Measurements) -> Check {
     let Measurements { model, network, disk, dirty_limit, memory } = measurements;
     let seconds = |bytes: u64, speed: u64| bytes / speed.max(1);
     let seconds_in_memory = seconds(model, network);
     // The page cache absorbs the first `dirty_limit` bytes, so only the rest waits for the disk.
     let seconds_to_write = seconds(model.saturating_sub(dirty_limit), disk);
+    // Downloading and writing overlap, so the slower of the two decides.
     let seconds_on_disk = seconds_in_memory.max(seconds_to_write);
 
     let disk_estimate = format!("about {seconds_on_disk} s on this disk, which writes {}/s", ByteSize(disk));
