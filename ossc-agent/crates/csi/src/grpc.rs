@@ -1,4 +1,4 @@
-//! A server for unary gRPC calls on a Unix socket.
+//! A server on a Unix socket for gRPC calls with one request and one response.
 //!
 //! `http2` handles the framing. Calls follow doc/PROTOCOL-HTTP2.md in github.com/grpc/grpc.
 
@@ -49,8 +49,9 @@ impl Code {
     }
 }
 
-/// Answers the calls of one connection until the client closes the connection, which cancels the running calls. `call`
-/// receives the path of the method and the encoded message.
+/// Answers the calls of one connection until the client closes it. Calls that are still running are then cancelled.
+///
+/// `call` handles one call. It receives the path of the gRPC method and the encoded request.
 pub(crate) async fn serve_connection<F>(
     mut socket: UnixStream,
     call: impl Fn(String, Vec<u8>) -> F,
@@ -91,6 +92,8 @@ where
     }
 }
 
+/// Sends a call's result. The HTTP status is always 200, and gRPC's own status follows in trailing headers. There, the
+/// code 0 means success.
 fn respond(connection: &mut Connection, stream: u32, result: Result<Vec<u8>, Status>) {
     let is_last = false;
     connection.send_headers(stream, &[(":status", "200"), ("content-type", "application/grpc")], is_last);

@@ -1,16 +1,20 @@
 //! The server's side of an HTTP/2 connection (RFC 9113), without I/O.
 //!
-//! This module implements only what small unary gRPC calls need: each response fits into one frame, and into the
-//! client's initial window. Numbers in parentheses are sections of the RFC.
+//! This module implements only what small unary gRPC calls (one request, one response) need. Each response must fit
+//! into one frame. It must also fit into the client's initial flow-control window, because this module never waits for
+//! permission to send more. Numbers in parentheses are sections of the RFC.
 //!
-//! The crate hyper cannot be used instead. When the kubelet registers a plugin, it sends the path of the socket as
-//! `:authority`, which hyper refuses (github.com/grpc/grpc-rust/issues/1876).
+//! The crate hyper cannot be used instead. When the kubelet registers a plugin, it sends the path of the socket in the
+//! header `:authority`. A path is not a valid host name, so hyper refuses the request
+//! (github.com/grpc/grpc-rust/issues/1876).
 
 use std::collections::HashMap;
 
 use loona_hpack::{Decoder, Encoder};
 
+/// The bytes with which every client begins (3.4).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+/// Length of a frame's header: 3 bytes of length, 1 of type, 1 of flags and 4 of stream identifier (4.1).
 const HEADER_BYTES: usize = 9;
 /// Defaults of SETTINGS_MAX_FRAME_SIZE and SETTINGS_HEADER_TABLE_SIZE (6.5.2).
 const MAX_FRAME_BYTES: usize = 16_384;
@@ -49,12 +53,14 @@ pub(crate) struct Request {
 
 /// State of one connection.
 pub(crate) struct Connection {
+    /// Whether [`PREFACE`] has been received.
     has_preface: bool,
     /// Received bytes of an incomplete frame.
     input: Vec<u8>,
     output: Vec<u8>,
     /// Fragments of an incomplete header block.
     header_block: Vec<u8>,
+    /// The requests whose bodies are still arriving, by stream identifier.
     incomplete: HashMap<u32, Request>,
     decoder: Decoder<'static>,
     encoder: Encoder<'static>,
@@ -113,6 +119,7 @@ impl Connection {
         Ok(requests)
     }
 
+    /// Handles one frame. Returns the request that the frame completes, if any.
     fn on_frame(
         &mut self,
         kind: u8,
@@ -139,6 +146,7 @@ impl Connection {
         Ok(None)
     }
 
+    /// Collects a part of a request's headers. After the last part, begins a request with the header `:path`.
     fn on_fragment(&mut self, flags: u8, stream: u32, fragment: &[u8]) -> Result<(), &'static str> {
         self.header_block.extend(fragment);
         if self.header_block.len() > MAX_HEADER_BLOCK_BYTES || self.incomplete.len() >= MAX_STREAMS {
@@ -197,6 +205,7 @@ impl Connection {
         std::mem::take(&mut self.output)
     }
 
+    /// Appends a frame to the output. A `flags` of 0 sets no flag, and a `stream` of 0 addresses the whole connection.
     fn send(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
         self.output.extend(frame(kind, flags, stream, payload));
     }
@@ -207,6 +216,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&[length_high, length_middle, length_low, kind, flags][..], &stream.to_be_bytes(), payload].concat()
 }
 
+/// Returns a frame's payload without its padding.
 fn unpadded(flags: u8, payload: &[u8]) -> Result<&[u8], &'static str> {
     if flags & PADDED == 0 {
         return Ok(payload);
