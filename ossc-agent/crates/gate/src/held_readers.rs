@@ -239,8 +239,8 @@ impl HeldReaders {
     /// Answers all readers. A reader continues if its bytes are loaded, and fails with EIO otherwise.
     pub(super) fn answer_all(&mut self) {
         for (_, reader) in std::mem::take(&mut self.readers) {
-            let covered = reader.files().all(|file| file.covers(reader.range));
-            let outcome = if covered { Ok(()) } else { Err(Errno::EIO) };
+            let is_loaded = reader.files().all(|file| file.covers(reader.range));
+            let outcome = if is_loaded { Ok(()) } else { Err(Errno::EIO) };
             self.answer_reader(reader, outcome);
         }
     }

@@ -82,15 +82,21 @@ impl Gate {
         mode: Mode,
         capacity: Capacity,
         group: Group,
-        record: PendingEvents,
+        held_list: PendingEvents,
         fetcher: impl RangeFetcher + 'static,
         observer: impl Fn(Access) + Send + 'static,
     ) -> Result<Self, Error> {
         let (mailbox, messages) = Mailbox::new().map_err(Error::Start)?;
         // Whether the group's events identify a reader by its thread id, and not only by its process id.
-        let reports_threads = group.reports_threads().map_err(Error::Group)?;
+        let has_thread_ids = group.reports_threads().map_err(Error::Group)?;
         let metrics = GateMetrics::default();
-        let shared = Arc::new(GateContext { group, reports_threads, record, mailbox, metrics });
+        let shared = Arc::new(GateContext {
+            group,
+            reports_threads: has_thread_ids,
+            record: held_list,
+            mailbox,
+            metrics,
+        });
 
         // The observer exits when the gate's thread drops the sender.
         let (access_sender, access_receiver) = mpsc::channel();
@@ -133,8 +139,8 @@ impl Gate {
 
     /// Takes over the readers that an earlier agent left without an answer, and starts to read events from the kernel.
     /// Call it once, when all marked files have been passed to `gate_file`, `release` or `reject_file`.
-    pub fn start_listening(&self, pending: Vec<InheritedEvent>) {
-        self.shared.mailbox.send(Message::StartListening(pending));
+    pub fn start_listening(&self, inherited_events: Vec<InheritedEvent>) {
+        self.shared.mailbox.send(Message::StartListening(inherited_events));
     }
 
     /// Fails every reader of a file that an earlier agent marked and that this agent does not load.

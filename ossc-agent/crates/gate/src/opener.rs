@@ -95,11 +95,11 @@ impl OpenPolicy {
             return Ok(true);
         }
 
-        let is_known = mounts::is_in_mount_table(file, pid)?;
-        if is_known {
+        let is_listed = mounts::is_in_mount_table(file, pid)?;
+        if is_listed {
             self.known_mounts.insert(mount);
         }
-        Ok(is_known)
+        Ok(is_listed)
     }
 
     /// Warns that some programs wait in open(2) and not in their individual reads. Only the first call logs anything.
