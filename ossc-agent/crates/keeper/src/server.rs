@@ -71,7 +71,7 @@ const CLOSE_TIME: Duration = Duration::from_millis(500);
 /// An answer names its event by a descriptor number, and the list of held readers may lack some of these numbers. So
 /// the keeper answers all numbers up to this value, or up to the highest listed number if that is greater. Trying every
 /// number that a process can have would take up to a second.
-const UNLISTED_NUMBERS: RawFd = 16_384;
+const MAX_UNLISTED_NUMBER: RawFd = 16_384;
 
 /// Settings from the keeper's command line.
 #[derive(Debug, Clone)]
@@ -543,7 +543,7 @@ impl KeeperProcess {
     fn deny_held_readers(&self) {
         let listed = self.record.try_clone().and_then(PendingEvents::open).map(|record| record.peek());
         let highest = match listed {
-            Ok(listed) => listed.iter().map(|(number, ..)| *number).fold(UNLISTED_NUMBERS, RawFd::max),
+            Ok(listed) => listed.iter().map(|(number, ..)| *number).fold(MAX_UNLISTED_NUMBER, RawFd::max),
             // The list cannot be read, so answer every number that a process can have.
             Err(_) => RawFd::MAX,
         };

@@ -225,8 +225,12 @@ pub fn is_running() -> bool {
 /// The caller is usually an agent, and `path_in_agent` is then `None`. But a keeper whose container is stopping also
 /// asks for a keeper, to hand its readers over. It passes the path at which its agent sees the model directory, which
 /// may differ from `model_dir`.
-pub(super) fn request_keeper(socket: OwnedFd, model_dir: &Path, name: Option<&Path>) -> Option<Connection> {
-    match introduce(&socket, model_dir, name) {
+pub(super) fn request_keeper(
+    socket: OwnedFd,
+    model_dir: &Path,
+    path_in_agent: Option<&Path>,
+) -> Option<Connection> {
+    match introduce(&socket, model_dir, path_in_agent) {
         // `is_outer` confirms that the new keeper runs outside of this process's container.
         Ok(Received::Message(Message::Ready { is_outer: true }, _)) => return Connection::new(socket).ok(),
         Ok(Received::Version(theirs)) => tracing::warn!(
@@ -250,20 +254,20 @@ pub(super) fn request_keeper(socket: OwnedFd, model_dir: &Path, name: Option<&Pa
 }
 
 /// Sends the model directory to the service, and returns its answer.
-fn introduce(socket: &OwnedFd, model_dir: &Path, name: Option<&Path>) -> io::Result<Received> {
+fn introduce(socket: &OwnedFd, model_dir: &Path, path_in_agent: Option<&Path>) -> io::Result<Received> {
     if unauthorized_uid(socket.as_fd())?.is_some() {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
     unix_socket::set_timeout(socket.as_fd(), ANSWER_TIMEOUT)?;
 
-    let name_pipe = match name {
-        Some(name) => Some(write_to_pipe(name)?),
+    let path_pipe = match path_in_agent {
+        Some(path) => Some(write_to_pipe(path)?),
         None => None,
     };
     let directory = open(model_dir, OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
 
     let mut fds = Vec::new();
-    if let Some(pipe) = &name_pipe {
+    if let Some(pipe) = &path_pipe {
         fds.push(pipe.as_fd());
     }
     fds.push(directory.as_fd());
@@ -318,13 +322,13 @@ impl<'p> ServiceSocket<'p> {
             let modified = fs::metadata(self.path).ok()?.modified().ok()?;
             modified.elapsed().ok()
         };
-        let other_service_listens = !self.has_name() && is_bound(self.path);
+        let other_service_listens = !self.owns_name() && is_bound(self.path);
         other_service_listens && socket_age().is_some_and(|age| age >= MIN_SUCCESSOR_AGE)
     }
 
     /// Signals to any other running service that it should take the name.
     fn offer_name(&self) {
-        if self.has_name() {
+        if self.owns_name() {
             // If this fails, the other service takes the name anyway once this service has exited.
             fs::set_permissions(self.path, Permissions::from_mode(ENDING_MODE)).ok();
         }
@@ -336,11 +340,11 @@ impl<'p> ServiceSocket<'p> {
     /// The name must be vacant in two calls in a row, because a starting service leaves it vacant for a moment.
     fn reclaim_name(&mut self) -> io::Result<bool> {
         let is_offered = fs::metadata(self.path).is_ok_and(|found| found.mode() & 0o777 == ENDING_MODE);
-        let is_vacant = !self.has_name() && !is_offered && !is_bound(self.path);
+        let is_vacant = !self.owns_name() && !is_offered && !is_bound(self.path);
         let was_vacant = std::mem::replace(&mut self.was_vacant, is_vacant);
 
         let is_still_vacant = was_vacant && is_vacant;
-        let is_offered_by_other = is_offered && !self.has_name();
+        let is_offered_by_other = is_offered && !self.owns_name();
         let should_reclaim = is_still_vacant || is_offered_by_other;
         if should_reclaim {
             *self = Self::listen(self.path)?;
@@ -349,7 +353,7 @@ impl<'p> ServiceSocket<'p> {
     }
 
     /// Whether the path still leads to the socket of this service.
-    fn has_name(&self) -> bool {
+    fn owns_name(&self) -> bool {
         fs::metadata(self.path).is_ok_and(|found| found.ino() == self.inode)
     }
 }
