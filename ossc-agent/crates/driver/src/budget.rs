@@ -15,8 +15,8 @@ use ossc_sys::memory::{MEMINFO, meminfo_field};
 /// kubernetes.io/docs/concepts/scheduling-eviction/node-pressure-eviction).
 const KUBELET_FLOOR: Budget = Budget::Percent(ossc_load::disk_copy::RESERVE_PERCENT);
 /// Percentages of a disk and of the memory that the driver keeps free by evicting unused copies.
-const DISK_RESERVE: u64 = 20;
-const MEMORY_RESERVE: u64 = 10;
+const DISK_RESERVE_PERCENT: u64 = 20;
+const MEMORY_RESERVE_PERCENT: u64 = 10;
 /// Maximum number of unused copies on one disk or in memory, however small they are.
 const MAX_UNUSED: usize = 100;
 
@@ -40,7 +40,7 @@ impl Space {
                 .map(|blocks| blocks.saturating_mul(stat.fragment_size())))
         };
         let [total, available] = total_and_available(folder).map_err(Error::io("examine", folder))?;
-        let space = Self::new(total, available, settings.disk_budget, DISK_RESERVE);
+        let space = Self::new(total, available, settings.disk_budget, DISK_RESERVE_PERCENT);
 
         // The kubelet watches the disk of its pods and the disk of the images. This container's root is an overlay on
         // the image disk. Device numbers cannot show whether `folder` is on one of these disks, because an overlay or a
@@ -59,7 +59,7 @@ impl Space {
     pub(super) fn in_memory(budget: Budget) -> Result<Self, Error> {
         let table = std::fs::read_to_string(MEMINFO).map_err(Error::io("read", MEMINFO))?;
         let field = |name| meminfo_field(&table, name).unwrap_or(0);
-        Ok(Self::new(field("MemTotal:"), field("MemAvailable:"), budget, MEMORY_RESERVE))
+        Ok(Self::new(field("MemTotal:"), field("MemAvailable:"), budget, MEMORY_RESERVE_PERCENT))
     }
 
     fn new(total: u64, available: u64, budget: Budget, reserve_percent: u64) -> Self {
@@ -78,9 +78,9 @@ impl Space {
     /// Returns the maximum size of a new copy if all unused copies are evicted.
     ///
     /// `kept` is the total size of the copies in use, and `unused` has the sizes of the others. The budget applies only
-    /// if `has_budget` is set.
-    pub(super) fn room(self, kept: u64, unused: &[u64], has_budget: bool) -> u64 {
-        let in_budget = if has_budget { self.budget.saturating_sub(kept) } else { u64::MAX };
+    /// if `budget_applies` is set.
+    pub(super) fn room(self, kept: u64, unused: &[u64], budget_applies: bool) -> u64 {
+        let in_budget = if budget_applies { self.budget.saturating_sub(kept) } else { u64::MAX };
         in_budget.min(self.above_floor(unused))
     }
 
@@ -137,9 +137,9 @@ mod tests {
         let disk = |available| {
             Space::new(1000, available, Budget::Percent(80), 20).with_floor(KUBELET_FLOOR.of(1000))
         };
-        for has_budget in [true, false] {
-            assert_eq!(disk(700).room(0, &[], has_budget), 540);
-            assert_eq!(disk(100).room(0, &[200], has_budget), 140);
+        for budget_applies in [true, false] {
+            assert_eq!(disk(700).room(0, &[], budget_applies), 540);
+            assert_eq!(disk(100).room(0, &[200], budget_applies), 140);
         }
         assert!(disk(700).is_floor_in_the_way(&[], 650) && !disk(700).is_floor_in_the_way(&[], 701));
         assert!(disk(159).is_under_pressure() && !disk(160).is_under_pressure());

@@ -292,7 +292,7 @@ impl Cache {
                 wanted.model.as_ref().is_some_and(|model| record.models.iter().eq([&model.name]));
             let has_same_source = record.content.origin == wanted.content.origin
                 && record.content.selection == wanted.content.selection;
-            self.is_in_place(wanted, &record)
+            self.is_in_wanted_place(wanted, &record)
                 && entry.is_idle()
                 && (is_only_for_this_model || (has_same_source && !self.is_wanted(entry)))
         };
@@ -343,10 +343,11 @@ impl Cache {
         if let Some(agent) = entry.agent() {
             let is_failing = agent.is_failing().await;
             let has_new_settings = source != *agent.source();
-            let needs_keys = source.config != agent.source().config || entry.copy.record().percent < 100;
+            let needs_new_settings =
+                source.config != agent.source().config || entry.copy.record().percent < 100;
 
             let should_retry = is_failing && (has_new_settings || agent.uptime() >= MIN_UPTIME);
-            let should_renew = is_renewal && has_new_settings && needs_keys;
+            let should_renew = is_renewal && has_new_settings && needs_new_settings;
             if !should_retry && !should_renew {
                 return if is_renewal { entry.copy.set_source(&source) } else { Ok(()) };
             }
@@ -502,14 +503,15 @@ impl Cache {
 
     /// Returns the copy that has exactly the wanted version.
     fn find(&self, wanted: &Wanted) -> Option<Rc<Entry>> {
-        let fits =
-            |record: &Record| record.content.is_same(&wanted.content) && self.is_in_place(wanted, record);
+        let fits = |record: &Record| {
+            record.content.is_same(&wanted.content) && self.is_in_wanted_place(wanted, record)
+        };
         self.entries().into_iter().find(|entry| fits(&entry.copy.record()))
     }
 
     /// Whether a copy is stored where it is wanted. A volume accepts a copy in any folder, but a model of the chart
     /// needs a copy in the model's own folder.
-    fn is_in_place(&self, wanted: &Wanted, record: &Record) -> bool {
+    fn is_in_wanted_place(&self, wanted: &Wanted, record: &Record) -> bool {
         record.in_memory == wanted.in_memory
             && (wanted.model.is_none() || record.folder == self.folder_of(wanted))
     }
@@ -548,8 +550,8 @@ impl Cache {
         let Occupancy { space, kept, unused, unused_sizes } = self.expected_occupancy(&place, replaced)?;
 
         let needed = wanted.content.bytes;
-        let has_budget = wanted.model.is_none();
-        let room = space.room(kept, &unused_sizes, has_budget);
+        let budget_applies = wanted.model.is_none();
+        let room = space.room(kept, &unused_sizes, budget_applies);
         if needed > room {
             return Err(Error::NoRoom {
                 url: wanted.url.clone(),

@@ -93,7 +93,7 @@ pub(super) struct ModelCopy {
     record_file: PathBuf,
     /// The file with the agent's settings and credentials. With this file, the next driver can continue the download at
     /// once. The file is on a file system in memory, so that no credentials reach a disk.
-    source_file: PathBuf,
+    agent_spec_file: PathBuf,
 }
 
 impl ModelCopy {
@@ -133,8 +133,8 @@ impl ModelCopy {
     fn new(settings: &Settings, id: &str, record: Record) -> Self {
         let name = format!("{id}.json");
         let record_file = settings.state_dir().join(&name);
-        let source_file = settings.run_dir().join(&name);
-        Self { id: id.to_owned(), record: record.into(), record_file, source_file }
+        let agent_spec_file = settings.run_dir().join(&name);
+        Self { id: id.to_owned(), record: record.into(), record_file, agent_spec_file }
     }
 
     pub(super) fn record(&self) -> Record {
@@ -180,21 +180,21 @@ impl ModelCopy {
 
     /// Returns the settings of the copy's last agent, or `None` if no agent has run since the node booted.
     pub(super) fn source(&self) -> Option<AgentSpec> {
-        serde_json::from_slice(&fs::read(&self.source_file).ok()?).ok()
+        serde_json::from_slice(&fs::read(&self.agent_spec_file).ok()?).ok()
     }
 
     pub(super) fn set_source(&self, source: &AgentSpec) -> Result<(), Error> {
-        write_json(&self.source_file, source)
+        write_json(&self.agent_spec_file, source)
     }
 
     /// The configuration file of the copy's agent.
     pub(super) fn config_file(&self) -> PathBuf {
-        self.source_file.with_extension("config")
+        self.agent_spec_file.with_extension("config")
     }
 
     /// The file to which the copy's agent writes its fatal error.
     pub(super) fn error_file(&self) -> PathBuf {
-        self.source_file.with_extension("error")
+        self.agent_spec_file.with_extension("error")
     }
 
     /// Creates two symbolic links to the copy's files: at `path`, which is in the copy's folder, and at the same path
@@ -245,7 +245,7 @@ impl ModelCopy {
         let links =
             entries.filter(|link| fs::read_link(link).is_ok_and(|target| target.starts_with(&own_directory)));
         let state_files =
-            [self.config_file(), self.error_file(), self.source_file.clone(), self.record_file.clone()];
+            [self.config_file(), self.error_file(), self.agent_spec_file.clone(), self.record_file.clone()];
         for path in links.chain(state_files) {
             ignore_missing(fs::remove_file(&path)).map_err(Error::io("remove", &path))?;
         }

@@ -28,7 +28,7 @@ const FIRST_PORT: u16 = 7600;
 /// Age at which the node's labels are read again.
 const LABELS_MAX_AGE: Duration = Duration::from_secs(10);
 /// Age at which the number of nodes is read again.
-const SIZE_MAX_AGE: Duration = Duration::from_secs(60);
+const NODE_COUNT_MAX_AGE: Duration = Duration::from_secs(60);
 /// Pause between two attempts to remove the startup taints.
 const TAINT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Longest pause after a removal of the startup taints. The pauses are 2 s, 4 s, 8 s and so on, so the taints are
@@ -225,8 +225,8 @@ impl NodeStatus {
     pub(super) async fn labels(&self) -> Option<Labels> {
         let mut known = self.known.lock().await;
         // `resourceVersion=0` lets the API server answer from its cache.
-        let is_size_stale = self.counted.get().is_none_or(|time| time.elapsed() >= SIZE_MAX_AGE);
-        if is_size_stale
+        let is_node_count_stale = self.counted.get().is_none_or(|time| time.elapsed() >= NODE_COUNT_MAX_AGE);
+        if is_node_count_stale
             && let Ok(Some(nodes)) = self.api.daemon_set_size(&self.daemon_set, "?resourceVersion=0").await
         {
             self.pacing.borrow_mut().set_nodes(nodes);
