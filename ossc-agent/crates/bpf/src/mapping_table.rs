@@ -63,8 +63,8 @@ impl MappingTable {
             mappings.remove(&whole.memory.start());
 
             let before = ByteRange::new(whole.memory.start(), part.memory.start());
-            let behind = ByteRange::new(part.memory.end(), whole.memory.end());
-            for remainder in [before, behind] {
+            let after = ByteRange::new(part.memory.end(), whole.memory.end());
+            for remainder in [before, after] {
                 if !remainder.is_empty() {
                     mappings.insert(remainder.start(), whole.intersection(remainder));
                 }
