@@ -12,7 +12,7 @@ use ossc_sys::memory;
 
 /// The check warns if less than 1/50 (2 %) of the download's size would stay free after the download. Many file systems
 /// slow down when they are that full.
-const RESERVE_SHARE: u64 = 50;
+const DISK_RESERVE_DIVISOR: u64 = 50;
 
 /// Whether a directory is on a disk.
 pub(super) fn is_on_disk(dir: &Path) -> bool {
@@ -97,14 +97,14 @@ fn free_space(space: FreeSpace, missing: u64) -> Check {
         return Check::fail("free space", seen, advice);
     }
     let free_after_load = free - missing;
-    if free_after_load < missing / RESERVE_SHARE {
+    if free_after_load < missing / DISK_RESERVE_DIVISOR {
         return Check::warn("free space", seen, "free some space: a nearly full file system is slow");
     }
     Check::ok("free space", seen)
 }
 
 /// A model in memory must leave 1/20 (5 %) of the available memory to other programs.
-const RESERVE_DIVISOR: u64 = 20;
+const MEMORY_RESERVE_DIVISOR: u64 = 20;
 
 /// The measurements from which `recommend` decides between the disk and memory.
 #[derive(Debug, Clone, Copy)]
@@ -138,7 +138,7 @@ pub(super) fn disk_speed(dir: &Path, model: u64, network: u64, time: Duration) -
         network,
         disk,
         dirty_limit: memory::dirty_limit().unwrap_or(0),
-        memory: memory - memory / RESERVE_DIVISOR,
+        memory: memory - memory / MEMORY_RESERVE_DIVISOR,
     })
 }
 
