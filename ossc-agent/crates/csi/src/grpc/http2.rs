@@ -15,7 +15,7 @@ use loona_hpack::{Decoder, Encoder};
 /// The bytes with which every client begins (3.4).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Length of a frame's header: 3 bytes of length, 1 of type, 1 of flags and 4 of stream identifier (4.1).
-const HEADER_BYTES: usize = 9;
+const FRAME_HEADER_BYTES: usize = 9;
 /// Defaults of SETTINGS_MAX_FRAME_SIZE and SETTINGS_HEADER_TABLE_SIZE (6.5.2).
 const MAX_FRAME_BYTES: usize = 16_384;
 const TABLE_BYTES: usize = 4096;
@@ -98,7 +98,7 @@ impl Connection {
 
         let mut requests = Vec::new();
         while self.has_preface
-            && let Some((header, after_header)) = rest.split_first_chunk::<HEADER_BYTES>()
+            && let Some((header, after_header)) = rest.split_first_chunk::<FRAME_HEADER_BYTES>()
         {
             let [length_high, length_middle, length_low, kind, flags, stream @ ..] = *header;
             let length = u32::from_be_bytes([0, length_high, length_middle, length_low]) as usize;
@@ -137,9 +137,9 @@ impl Connection {
                 let priority_bytes = if flags & PRIORITY == 0 { 0 } else { PRIORITY_BYTES };
                 let fragment =
                     unpadded(flags, payload)?.get(priority_bytes..).ok_or("a frame is too short")?;
-                self.on_fragment(flags, stream, fragment)?;
+                self.on_header_fragment(flags, stream, fragment)?;
             }
-            CONTINUATION => self.on_fragment(flags, stream, payload)?,
+            CONTINUATION => self.on_header_fragment(flags, stream, payload)?,
             DATA => return self.on_data(flags, stream, payload),
             _ => {}
         }
@@ -147,7 +147,7 @@ impl Connection {
     }
 
     /// Collects a part of a request's headers. After the last part, begins a request with the header `:path`.
-    fn on_fragment(&mut self, flags: u8, stream: u32, fragment: &[u8]) -> Result<(), &'static str> {
+    fn on_header_fragment(&mut self, flags: u8, stream: u32, fragment: &[u8]) -> Result<(), &'static str> {
         self.header_block.extend(fragment);
         if self.header_block.len() > MAX_HEADER_BLOCK_BYTES || self.incomplete.len() >= MAX_STREAMS {
             return Err("too many headers or requests");
