@@ -146,15 +146,16 @@ impl Keeper {
     /// Asks the keeper to confirm that it holds the readers. The agent calls this before it leaves the readers to the
     /// keeper.
     ///
-    /// Returns false if the keeper should be replaced first. That is the case if the keeper has died or resigned. It is
-    /// also the case if the keeper would exit with this container, although a keeper service could provide a keeper
-    /// that stays.
+    /// Returns false if the agent should first replace the keeper, for one of two reasons. Either the keeper has died
+    /// or resigned. Or the keeper is about to exit with this container, and a keeper service is running that can
+    /// provide a keeper outside of the container.
     pub fn confirm(&mut self, shutdown: Shutdown) -> bool {
         let exits_with_container = shutdown == Shutdown::Container && !self.connection.is_outer;
         if exits_with_container && service::is_running() {
             return false;
         }
 
+        // `hold` without any files only waits for the keeper's acknowledgement.
         self.flush_backlog(BLOCKING).is_ok() && self.connection.hold(&[]).is_ok()
     }
 
@@ -197,7 +198,7 @@ impl Keeper {
         Ok(())
     }
 
-    /// Sends the keeper a complete file that is about to be evicted, and will thus become incomplete again.
+    /// Tells the keeper to guard a complete file again, because the agent is about to evict the file's bytes.
     ///
     /// Call it before the file's first byte is removed. No acknowledgement is needed, because the keeper reads this
     /// message before it notices that the agent has died.
@@ -297,6 +298,7 @@ impl Keeper {
     }
 }
 
+/// Returns the descriptors of the earlier agent's `stale` files, followed by `files`.
 fn with_stale<'a>(stale: &'a [(Inode, OwnedFd)], files: &[BorrowedFd<'a>]) -> Vec<BorrowedFd<'a>> {
     stale.iter().map(|(_, fd)| fd.as_fd()).chain(files.iter().copied()).collect()
 }
@@ -323,8 +325,9 @@ fn start_keeper(settings: &Settings) -> Result<Connection, Error> {
         Err(_) => true,
     };
 
-    // Tell the keeper that no service was found, so that it resigns when a service starts. The keeper cannot find this
-    // out itself, because the service may start before the keeper does.
+    // Tell the keeper that no service was found, so that it resigns when a service starts. The keeper cannot check this
+    // on its own. If it saw a running service, it would not know whether that service has just started, or has refused
+    // this agent.
     if is_service_missing {
         arguments.push(AWAIT_SERVICE.into());
     }

@@ -56,8 +56,8 @@ pub fn supervise(arguments: &[OsString]) -> io::Result<u8> {
     // The keeper of a dead agent becomes a child of this process, even if this process is not process 1.
     set_child_subreaper(true)?;
 
-    // The agent is started by its real path and not as /proc/self/exe, because its process name is the last part of
-    // that path.
+    // Start the agent by its real path. A process is named after the last part of its program's path, so an agent that
+    // was started as /proc/self/exe would be named `exe`.
     let program = std::env::current_exe()?;
     std::fs::write(OWN_NAME, NAME)?;
 
@@ -91,7 +91,8 @@ impl Supervisor {
         let Some(info) = self.signals.read_signal()? else { return Ok(None) };
         let signal = Signal::try_from(info.ssi_signo.cast_signed())?;
         if matches!(signal, Signal::SIGTERM | Signal::SIGINT) {
-            // The name of this process tells the agent and the keepers that they all must exit.
+            // Change this process's name. The agent and the keepers read that name to find out that the whole container
+            // is stopping, and that they all must exit.
             std::fs::write(OWN_NAME, STOPPING_NAME)?;
             self.is_stopping = true;
         }
@@ -168,8 +169,9 @@ fn send_signal(child: Pid, signal: Signal) {
     kill(child, signal).ok();
 }
 
-/// Reaps the children that have exited, and returns their ids. Stops when it meets the child `except`, because the
-/// caller waits for that child itself.
+/// Reaps the children that have exited, and returns their ids. Does not reap the child `except`, because the caller
+/// wants its exit status. If that child has exited, the function returns on finding it, and may leave other children
+/// for a later call.
 pub(super) fn reap(except: Option<Pid>) -> io::Result<Vec<Pid>> {
     let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG;
     let mut reaped = Vec::new();
