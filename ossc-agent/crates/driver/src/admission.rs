@@ -61,6 +61,7 @@ impl Admission {
     ) -> Result<Admitted, Error> {
         let connected = Rc::new(inline.connect(self.settings)?);
         let url = connected.config.urls();
+        // With an empty list of objects, the content identifies only the source and its patterns, not a version.
         let source = connected.content(&[]);
         // The volume's secret may have changed and now name another server. The pinned copy then no longer applies.
         let pinned = pinned.filter(|record| record.content.origin == source.origin);
@@ -79,6 +80,7 @@ impl Admission {
                 None => self.check_files(&connected, &id, &content, objects).await.map(|()| content),
             }
         };
+        // If `version::choose` cannot use the store's answer, it asks this closure for a version that is on the node.
         let find_copy = |basis| {
             Ok(match basis {
                 Basis::Pinned => pinned.as_ref().map(|record| record.content.clone()),
@@ -107,8 +109,8 @@ impl Admission {
         Ok(Admitted { wanted, basis })
     }
 
-    /// Checks the keys of a mounted volume again, unless they were checked recently. A recent check lets the volume's
-    /// pod restart during an outage.
+    /// Checks the keys of a mounted volume again, unless they were checked recently. During an outage of the store, a
+    /// pod can mount the model only if the store has accepted its keys recently.
     pub(super) async fn refresh(&'static self, inline: Inline) {
         let Ok(connected) = inline.connect(self.settings).map(Rc::new) else { return };
         let id = GrantId::new(&connected.content(&[]), inline.keys().as_deref());
@@ -122,13 +124,15 @@ impl Admission {
             return;
         };
 
-        // No version is recorded for these keys if they are new in their secret, or if an earlier release of the driver
-        // mounted the volume. Check the files now. The next mount reports a failure.
+        // During an outage, keys give access only to the versions that are recorded for them. None is recorded yet if
+        // the keys were put into the secret after the mount, or if an earlier release of the driver mounted the volume.
+        // So check the files now, which records the version. If that fails, the next mount reports the error.
         if self.grants.versions(&id, None).is_some_and(|versions| versions.is_empty()) {
             self.check_files(&connected, &id, &content, objects).await.ok();
         }
     }
 
+    /// Lists the source, and records whether the store accepted or refused the keys.
     async fn list(
         &'static self,
         connected: Rc<Connected>,
@@ -150,8 +154,8 @@ impl Admission {
 
     /// Checks that the keys can read each file.
     ///
-    /// A bucket may grant access to each object separately. But the node and its peers give the pod all files without
-    /// asking the store, so each file must be checked here.
+    /// A successful listing is not enough, because a bucket may grant access to each object separately. The pod may get
+    /// the files from this node's copy or from peers, in which case the store never sees a read with these keys.
     async fn check_files(
         &self,
         connected: &Connected,

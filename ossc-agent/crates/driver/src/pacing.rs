@@ -6,14 +6,14 @@
 
 use std::time::Duration;
 
-/// How much each node adds to the period. The object of a node with GPUs has about 30 KB, so all drivers together write
-/// 15 MB a minute.
+/// How much each node adds to the period. The object of a node with GPUs has about 30 KB. One such write every 120 ms
+/// makes 15 MB a minute, whatever the size of the cluster.
 const PERIOD_PER_NODE: Duration = Duration::from_millis(120);
 /// The period in a cluster of up to 50 nodes. In such a cluster, a node also writes between its slots if a label
 /// changes.
 const SHORTEST_PERIOD: Duration = Duration::from_secs(6);
-/// The period divided by this number is the longest time that a node waits before it announces a download to the other
-/// nodes.
+/// A node waits at most 1/60 of the period before it announces a download to the other nodes. With 1,000 nodes, the
+/// period is 120 s, so the wait is at most 2 s.
 const ANNOUNCEMENTS_PER_PERIOD: u32 = 60;
 
 /// Decides when this node may write.
@@ -27,6 +27,7 @@ pub(super) struct Pacing {
 
 impl Pacing {
     pub(super) fn new(node: &str) -> Self {
+        // Derive the position from a hash of the node's name, which spreads the nodes evenly over the period.
         let [first, second, ..] = *blake3::hash(node.as_bytes()).as_bytes();
         let phase = f64::from(u16::from_le_bytes([first, second])) / f64::from(u16::MAX);
         Self { period: SHORTEST_PERIOD, phase, asked: None }
@@ -41,6 +42,7 @@ impl Pacing {
     pub(super) fn allows(&mut self, now: Duration, is_urgent: bool) -> bool {
         let period = self.period;
         let offset = period.mul_f64(self.phase);
+        // Numbers the periods, shifted by this node's offset. The number changes each time the node's slot begins.
         let slot = |time: Duration| (time + offset).as_millis() / period.as_millis();
 
         let last_asked = self.asked.replace(now);

@@ -1,8 +1,9 @@
 //! Mounts and unmounts the volumes of pods, when the kubelet asks for that.
 //!
-//! The kubelet doubles its backoff after each failed call, up to 2 minutes. So the driver returns a failure at once
-//! only if its cause is new, in order to make it visible as an event of the pod. If the same cause recurs, the call
-//! stays open while the driver retries, and the pod starts as soon as it can.
+//! The kubelet doubles its backoff after each failed call, up to 2 minutes. So failed calls delay a pod, but they are
+//! also how an error becomes visible as an event of the pod. The driver therefore returns a failure at once only if its
+//! cause is new. If the same cause recurs, the call stays open while the driver retries, and the pod starts as soon as
+//! it can.
 //!
 //! A volume either names its source itself (inline), or is a claim of a model that the Helm chart lists. It mounts a
 //! copy, which is one version of the model on this node.
@@ -90,6 +91,8 @@ impl NodeService for Publisher {
         let source = volume.as_ref().ok().and_then(|volume| self.source_of(volume).ok());
         let has_new_keys = source.is_some_and(|source| self.failover.offer(target, source));
 
+        // The kubelet also repeats its call for a volume that is already mounted. Use such a call to check the volume's
+        // credentials again, if that is due.
         if Usage::from_volume_mounts()?.is_mount_point(target) {
             let begin_refresh_if_due = |known: &mut VolumeState| {
                 let is_due =
@@ -172,6 +175,7 @@ impl Publisher {
         })
     }
 
+    /// Calls `access` with the state of a volume. Also forgets the other volumes whose pods have left the node.
     fn with_volume<T>(&self, target: &Path, access: impl FnOnce(&mut VolumeState) -> T) -> T {
         let mut volumes = self.volumes.borrow_mut();
         volumes.retain(|other, _| other == target || is_pod_on_node(other));
@@ -194,6 +198,7 @@ impl Publisher {
 
             let time_limit =
                 if request.secrets.is_empty() || error.is_outage() { CALL_TIMEOUT } else { SECRET_TIMEOUT };
+            // A retry cannot help if the volume's attributes are wrong or not allowed.
             if matches!(error, Error::Volume(_) | Error::Forbidden(_)) {
                 return Err(error);
             }
@@ -221,6 +226,7 @@ impl Publisher {
         let (lease, basis, content) = self.acquire(volume, request).await?;
 
         let ready = match volume {
+            // Only the store's current version may be mounted before it is complete.
             _ if basis != Basis::Current => Ready::Complete,
             Volume::Inline(inline) if inline.awaits_complete => Ready::Complete,
             Volume::Inline(_) => Ready::Loading,
@@ -238,6 +244,7 @@ impl Publisher {
         let protection = if request.readonly { Protection::Flag } else { Protection::Locked };
         let mut mounted = attach_with(protection);
         let is_unsupported = mounted.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Unsupported);
+        // If the protection `Locked` is not available, wait for the whole model, and then mount it through an overlay.
         if is_unsupported && !request.readonly {
             await_files(&lease, target, Ready::Complete, state).await?;
             mounted = attach_with(Protection::Overlay);
@@ -313,8 +320,8 @@ impl Publisher {
 /// The state that a copy must reach before it is mounted.
 #[derive(Clone, Copy)]
 enum Ready {
-    /// The files are visible. Some of them may be impossible to fetch, because the pods of a claim may not need those
-    /// files.
+    /// The files are visible. A file that cannot be fetched does not prevent the mount, because the pods of a claim may
+    /// not need that file.
     Visible,
     /// The files are visible, and no file has failed.
     Loading,
@@ -356,6 +363,7 @@ async fn await_files(
     }
 }
 
+/// Mounts a copy's files read-only at `target`. `fill` writes the volume's layout, if it has a special one.
 fn attach(
     record: &Record,
     target: &Path,
