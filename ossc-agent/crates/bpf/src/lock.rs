@@ -74,9 +74,9 @@ impl KernelLock {
             Ok(lock)
         };
 
-        // Tries to create the lock with the programs of an existing lock. Also returns a guard that excludes other
-        // agents. If several agents start together, one of them attaches programs while it has the guard, and the other
-        // agents then find these programs.
+        // Tries to create the lock with the programs of an existing lock. Also returns a guard, which makes other
+        // agents wait at this step until it is dropped. An agent that attaches new programs keeps the guard meanwhile.
+        // So if several agents start together, only the first attaches programs, and the others share them.
         let try_sharing = || {
             let exclusion = kernel_lock::exclude_others();
             let lock =
@@ -125,9 +125,11 @@ impl KernelLock {
 
     /// Like [`Self::add`], for a file that other processes may open.
     ///
-    /// Mappings of the file fail with EAGAIN, and reads that the fanotify group does not hold fail with EIO. Returns
-    /// `false` if the file cannot be locked in this way. That is the case if the group would also hold reads through
-    /// `file`, which is the agent's own descriptor.
+    /// Mappings of the file fail with EAGAIN, and reads that the fanotify group does not hold fail with EIO.
+    ///
+    /// Returns `false` if the file cannot be locked in this way. That is the case unless the group holds opens and
+    /// reads (`HeldCalls::OpensAndReads`). It is also the case if the group would hold reads through `file`, the
+    /// agent's own descriptor.
     ///
     /// # Errors
     /// As for [`Self::add`].
@@ -203,6 +205,7 @@ impl KernelLock {
         Ok(())
     }
 
+    /// Sends the lock's programs a request about a descriptor. Some requests are questions, for which `Ok` means yes.
     fn request(&self, file: BorrowedFd<'_>, request: u32) -> Result<(), LockError> {
         self.pinned.request(file, request).map_err(LockError::Request)
     }

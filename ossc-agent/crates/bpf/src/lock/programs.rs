@@ -1,7 +1,7 @@
 //! Loads and attaches the eBPF programs that fail reads of incomplete files.
 //!
-//! aya creates the programs' maps. But aya does not support the types of most of these programs. So aya-obj relocates
-//! the programs, and `ossc_sys::bpf` loads them.
+//! The crate aya creates the programs' maps, but cannot load most of these types of program. So the crate aya-obj
+//! inserts the maps' descriptors into the instructions (relocation), and `ossc_sys::bpf` loads the programs.
 
 use std::collections::HashSet;
 use std::ffi::CStr;
@@ -71,10 +71,11 @@ const SECURITY_MODULES: &str = "/sys/kernel/security/lsm";
 ///
 /// A preemptive kernel skips a program while another thread is preempted within that program on the same CPU
 /// (`__bpf_prog_enter_recur`, kernel/bpf/trampoline.c). With several copies, a reader passes unchecked only if a thread
-/// is preempted in every copy. A kernel function has room for 38 programs (`BPF_MAX_TRAMP_LINKS`, include/linux/bpf.h).
+/// is preempted in every copy. The number must stay small, because a kernel function has room for only 38 programs
+/// (`BPF_MAX_TRAMP_LINKS`, include/linux/bpf.h).
 const COPIES: usize = 4;
-/// How many copies to attach of the other programs. They stop the few readers that had already passed the security
-/// checks.
+/// How many copies to attach of the other programs. Fewer are enough, because these programs only stop the few readers
+/// that had already passed the security checks.
 const FEW_COPIES: usize = 2;
 /// `ENOTSUPP` (include/linux/errno.h), for which the C library has no text.
 const NOT_SUPPORTED: i32 = 524;
@@ -113,7 +114,7 @@ pub(super) struct LoadedPrograms {
     programs: Vec<(&'static Program, AttachPoint, OwnedFd)>,
 }
 
-/// Loads the programs of a variant.
+/// Loads the programs into the kernel, without attaching them. `variant` determines which programs are needed.
 pub(super) fn load(variant: Variant, hooks: Hooks) -> Result<LoadedPrograms, LockError> {
     if Lockdown::read() == Lockdown::Confidentiality {
         return Err(LockError::LockedDown);
@@ -147,6 +148,7 @@ pub(super) fn load(variant: Variant, hooks: Hooks) -> Result<LoadedPrograms, Loc
         };
 
         let copies = match at {
+            // The kernel never skips a program of the security module.
             AttachPoint::SecurityModule(_) => 1,
             AttachPoint::ModifyReturn(_) => COPIES,
             _ if program.name == RELEASE => COPIES,
@@ -232,6 +234,7 @@ impl LoadedPrograms {
     }
 }
 
+/// Converts the kernel's refusal of a program into an error. `log` is the verifier's message, or empty.
 fn refusal(program: &'static str, log: String, source: io::Error) -> LockError {
     match source.raw_os_error() {
         Some(NOT_SUPPORTED) if log.is_empty() => LockError::NoTrampolines,

@@ -6,6 +6,9 @@
 //! Each lock has a directory in /sys/fs/bpf, which contains hard links to the same pinned programs and maps. So the
 //! kernel counts the users of the programs, and detaches the programs when the last lock is removed. The directory also
 //! contains notes. A note is a symbolic link whose target is a short text.
+//!
+//! User space controls a lock by sending "requests" to its programs, which answer only for the locks that are
+//! registered. The last argument of the calls on maps in this file is always 0, which means no flags.
 
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
@@ -34,7 +37,8 @@ pub(super) const MODEL_DIR: &str = "model-dir";
 /// The note with the name of the [`Variant`].
 const VARIANT: &str = "variant";
 
-/// What locks must have in common to share programs, besides the eBPF object.
+/// The properties that determine a lock's programs. Two locks can share programs if they have the same variant, and
+/// were created from the same compiled eBPF object.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Variant {
     pub(super) held: HeldCalls,
@@ -83,8 +87,8 @@ pub(super) fn link(other: &PinnedLock, lock: &PinnedLock) -> Result<(), LockErro
         fs::hard_link(other.entry(name), &path).map_err(|source| LockError::Pin { path, source })?;
     }
 
-    // `other` may be in the middle of its removal. A lock stops answering before the first entry of its directory is
-    // removed. So if `other` still answers, the list of names was complete.
+    // Another process may be removing `other`, so `names` might lack some entries. But a lock stops answering before
+    // the first entry of its directory is removed. So if `other` still answers, the list of names was complete.
     if answers(other) { Ok(()) } else { Err(LockError::NotShared(other.path().to_owned())) }
 }
 
