@@ -80,7 +80,7 @@ fn check_privileges() -> Check {
 }
 
 /// Checks whether readers stay blocked when another fanotify user, such as a virus scanner, stops. Returns `None` if
-/// the test cannot run. The check `gate` then reports the reason.
+/// the test cannot run. `check_gate` then reports the reason.
 fn check_mark_removal(dir: &Path) -> Option<Check> {
     let name = "other fanotify marks";
     let has_kernel_bug = ossc_gate::drops_events_on_unmark(dir).ok()?;
@@ -96,6 +96,7 @@ fn check_mark_removal(dir: &Path) -> Option<Check> {
     ))
 }
 
+/// Reports how the agent would block readers of files in `dir`.
 fn check_gate(dir: &Path) -> Check {
     let hidden = HiddenReaders::find();
     match ossc_gate::probe_kernel(dir) {
@@ -183,8 +184,8 @@ fn check_probes() -> Vec<Check> {
     let mut checks = vec![Check::ok("eBPF", attached)];
     checks.extend(summary.missing.into_iter().map(missing_feature));
 
-    // Report each untried probe in the JSON only. Scripts look for a probe by its name, but people need only the common
-    // cause, such as `BTF` or `tracefs`.
+    // A probe is "untried" if a prerequisite such as `BTF` or `tracefs` is missing. People need only that common cause,
+    // which is reported above. But scripts look for a probe by its name, so list these probes in the JSON.
     checks.extend(summary.untried.into_iter().map(|probe| missing_feature(probe).only_in_json()));
     checks
 }

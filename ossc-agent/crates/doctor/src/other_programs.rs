@@ -21,8 +21,8 @@ const SCANNERS: &str = "scanners";
 /// The flags `FAN_REPORT_FID`, `FAN_REPORT_DIR_FID` and `FAN_REPORT_NAME`. A group with one of these flags receives
 /// events without descriptors.
 const FID_FLAGS: u32 = 0xe00;
-/// The flag that extends the mark of a directory to the directory's files. The agent never sets it, because the agent
-/// marks only single files.
+/// The flag that extends the mark of a directory to the directory's files. The agent marks only single files and never
+/// sets this flag, so it is not mistaken for a scanner.
 const FAN_EVENT_ON_CHILD: u64 = 0x0800_0000;
 
 fn scanners() -> Check {
@@ -36,7 +36,7 @@ fn scanners() -> Check {
     Check::warn(SCANNERS, format!("programs with fanotify marks: {}", found.join(", ")), advice)
 }
 
-/// Returns the name and pid of each process that has a fanotify group for which [`reports_descriptors`] is true.
+/// Returns the name and pid of each process that looks like a virus scanner (see [`reports_descriptors`]).
 fn processes_with_groups() -> Vec<String> {
     let processes = procfs::process_ids().unwrap_or_default().into_iter();
     let found = processes.filter(|pid| procfs::fanotify_groups(*pid).iter().any(reports_descriptors));
@@ -63,8 +63,8 @@ const NOBODY: u32 = 65534;
 /// case.
 ///
 /// The check inspects a process of another user, on a thread that has the same capabilities as the agent's fanotify
-/// thread. It tries to start such a process first. The packaged systemd unit and a pod may not switch users, so there
-/// the check falls back to a process that already runs on the machine.
+/// thread. It first tries to start a process as `nobody`. That is not permitted in the packaged systemd unit or in a
+/// pod, where the check falls back to a process that already runs on the machine.
 fn other_users() -> Option<Check> {
     if matches!(HiddenReaders::find(), Some(HiddenReaders::NoCapability | HiddenReaders::Yama)) {
         return None;
@@ -132,6 +132,8 @@ fn inspect(pid: u32) -> Option<Check> {
 
 const LEFTOVER_LOCKS: &str = "leftover locks";
 
+/// Reports the kernel locks that killed agents have left behind. A kernel lock is a set of eBPF programs that fail
+/// reads of incomplete files. This check also removes the locks whose files are gone.
 fn leftover_locks() -> Check {
     let leftovers = match Leftovers::remove_unneeded(STATE_DIR) {
         Ok(leftovers) => leftovers,

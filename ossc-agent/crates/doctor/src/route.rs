@@ -72,6 +72,7 @@ fn outgoing_interface(source: IpAddr, target: IpAddr) -> io::Result<String> {
     words.nth(1).map(str::to_owned).ok_or_else(|| io::Error::other(text.trim().to_owned()))
 }
 
+/// Compares the NIC that has the address (`owner`) with the NIC through which its packets leave (`leaves_by`).
 fn check_interface(name: String, owner: &str, leaves_by: &str, speed: &str) -> Check {
     // If the endpoint is on this machine, packets always go through `lo`, which is fine.
     if leaves_by == owner || leaves_by == "lo" {
