@@ -25,8 +25,8 @@ const METADATA_LIST: &str = "application/json;as=PartialObjectMetadataList;g=met
 const WHOLE_OBJECT: &str = "application/json";
 /// Number of nodes in one page of a list. kubectl asks for the same number (`--chunk-size`).
 const PAGE_SIZE: usize = 500;
-/// Pauses in seconds before each retry of a page, if the server is too busy. They are short because a new download
-/// waits for the list of nodes, in order to find its peers.
+/// Pauses in seconds before each retry of a page, if the server is too busy (status 429). The pauses are short, because
+/// a new download cannot find its peers until the list of nodes has arrived.
 const BUSY_PAUSES: [u64; 3] = [1, 2, 4];
 
 /// A failed request.
@@ -99,6 +99,7 @@ impl Api {
         let host = variable("KUBERNETES_SERVICE_HOST")?;
         let port = variable("KUBERNETES_SERVICE_PORT")?;
 
+        // An IPv6 address needs brackets.
         let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
         let client = ApiClient::new(&address, &Path::new(SERVICE_ACCOUNT).join("ca.crt"));
         client.map(Self).map_err(|error| failed(error_chain(&error)))
@@ -138,6 +139,7 @@ impl Api {
             taints.partition(|taint| keys.iter().any(|key| taint["key"] == *key));
 
         if !removed.is_empty() {
+            // With the `resourceVersion` in the patch, the server refuses it if the node has changed since the read.
             let version = &node["metadata"]["resourceVersion"];
             let patch =
                 serde_json::json!({"metadata": {"resourceVersion": version}, "spec": {"taints": kept}});
@@ -161,7 +163,8 @@ impl Api {
     /// Returns the number of nodes on which a DaemonSet should run, or `None` if the DaemonSet is gone or being
     /// deleted.
     ///
-    /// `query` is appended to the URL, and may allow an answer from the server's cache.
+    /// `query` is appended to the URL. Pass `?resourceVersion=0` to allow an answer from the server's cache, or an
+    /// empty string for a current answer.
     pub async fn daemon_set_size(
         &self,
         (namespace, name): &(String, String),

@@ -2,7 +2,7 @@
 //!
 //! Names and field numbers come from csi.proto (github.com/container-storage-interface/spec, version 1) and from
 //! pkg/apis/pluginregistration/v1/api.proto (github.com/kubernetes/kubelet). One socket serves both protocols, so the
-//! driver needs no registrar sidecar.
+//! driver does not need the container `node-driver-registrar`, with which other CSI drivers register.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -132,6 +132,8 @@ pub async fn serve(plugin: Plugin, service: Rc<impl NodeService>) -> io::Result<
         fs::remove_file(&plugin.socket).ok();
         let listener = UnixListener::bind(&plugin.socket)?;
 
+        // This future ends when a periodic check finds that the kubelet has not accepted the driver. The outer loop
+        // then creates the socket again. While the driver is accepted, the future never ends.
         let until_retry_is_due = async {
             sleep(REGISTRATION_INTERVAL).await;
             while is_accepted.get() {
@@ -164,6 +166,7 @@ pub async fn serve(plugin: Plugin, service: Rc<impl NodeService>) -> io::Result<
     }
 }
 
+/// Runs the gRPC method with the path `method`, and returns its encoded response.
 async fn call(
     Plugin { name, node, socket }: Plugin,
     service: Rc<impl NodeService>,
