@@ -5,7 +5,8 @@
 //! perhaps in different versions. So a message of another version or length is rejected, and its meaning is never
 //! guessed.
 //!
-//! Below, braces contain a message's numbers, and brackets its descriptors. `record` is the list of held readers.
+//! Below, braces contain a message's numbers, and brackets its descriptors. `record` is the list of held readers. Each
+//! line names the sender on the left. The text on the right says when the exchange happens.
 //!
 //! ```text
 //! agent   ModelDir[directory]                                                a keeper of the service
@@ -59,8 +60,8 @@ pub(super) enum Message {
     Release(Inode),
     /// All files are sent, and the keeper should answer with `Ready`.
     ///
-    /// `proves_access` says that the agent's version proves its write access to the model directory when it connects.
-    /// The keeper may then demand the same proof from the next agent.
+    /// `proves_access` says that this agent is new enough to prove, when it connects, that it may write in the model
+    /// directory. The keeper then demands that proof from the next agent.
     Sync { proves_access: bool },
     /// The agent is about to exit and leaves its readers held. Another agent should start within this time.
     Leave(Duration),

@@ -5,9 +5,10 @@
 //! descriptors. The keeper remains responsible for the readers until the agent adopts it (`Keeper::adopt_or_start`). So
 //! an agent that fails before the adoption changes nothing.
 //!
-//! The agent must call [`take_over`] before any other code opens descriptors. A fanotify event is answered by its
-//! descriptor number. So the numbers of the dead agent's events must be reserved here, before the kernel can give one
-//! of these numbers to a new event.
+//! The agent must call [`take_over`] before any other code opens descriptors. The answer to a fanotify event names the
+//! event by its descriptor number, even if that descriptor died with the earlier agent. If a new event got the same
+//! number, an answer would be ambiguous. So this module reserves the numbers of the dead agent's events, which works
+//! only while these numbers are still free.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -69,7 +70,8 @@ impl RestoredFds {
     pub fn relocate_fds(self) -> io::Result<Self> {
         process::raise_nofile_limit()?;
 
-        // The duplicate of `record` is closed at the end of this statement, so it occupies no reader's number later.
+        // The duplicate of `record` may get the number of a held reader. That is harmless, because the duplicate is
+        // closed at the end of this statement.
         let held_events = PendingEvents::open(self.record.try_clone()?)?.peek();
         let held_numbers: BTreeSet<RawFd> = held_events.iter().map(|(number, ..)| *number).collect();
         let lowest_safe = held_numbers.last().map_or(0, |highest| highest.saturating_add(1));
@@ -115,12 +117,14 @@ impl RestoredFds {
 ///
 /// An event is answered by the number of its descriptor, so the kernel must not give that number to a new event.
 fn reserve_number(record: &PendingEvents, number: RawFd) -> Option<OwnedFd> {
+    // The duplicate gets the lowest free number that is at least `number`.
     let duplicate = process::duplicate_fd_from(record, number).ok()?;
     if duplicate.as_raw_fd() == number { Some(duplicate) } else { None }
 }
 
-/// Takes over from the keeper of this model directory, or falls back to `restored` if there is no keeper. If the keeper
-/// refuses, `restored` stays unchanged.
+/// Takes over from the keeper of this model directory, or falls back to `restored` if there is no keeper. `restored`
+/// contains the descriptors that the service manager has stored, if any. If the keeper refuses, `restored` stays
+/// unchanged.
 pub fn take_over(model_dir: &Path, restored: &mut Option<RestoredFds>) -> Result<Takeover, Error> {
     let io_error = |what| Error::io(what, model_dir);
 
