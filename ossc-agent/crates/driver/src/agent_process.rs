@@ -45,6 +45,7 @@ struct Launch {
     copy: Rc<ModelCopy>,
     source: AgentSpec,
     node: &'static NodeStatus,
+    /// The file with the key that peers share. Without it, the driver sets up no peers.
     psk_file: Option<PathBuf>,
     /// Directories of other copies, from which the agent may copy identical files.
     other_copies: Vec<PathBuf>,
@@ -132,8 +133,8 @@ impl Launch {
             self.failure.replace(None);
             let failure = self.run(&mut stopped).await.unwrap_or_else(|error| error_chain(&error));
             self.failure.replace(Some(failure));
-            // Withdraw the agent's announcement to its peers. The announcement would keep the node's label at
-            // `loading`, which attracts further pods.
+            // Stop announcing this agent to the other nodes. As long as it is announced, the node's label for the model
+            // says `loading`, and pods that prefer nodes with this label would keep coming.
             self.node.withdraw(&self.copy.id);
 
             let was_stopped_during_pause =
@@ -224,6 +225,7 @@ impl Launch {
         if let Some(directory) = &record.disk_dir {
             config["copyDir"] = json!(directory);
         }
+        // Name the exact commit, because a branch may have moved since the copy was created.
         if let Some((url, endpoint)) = &record.content.commit {
             config["from"] = json!(url);
             config["endpoint"] = json!(endpoint);
@@ -243,6 +245,7 @@ impl Launch {
     /// Writes a line of the agent's log to the driver's log, and adds the name of the copy.
     fn log(&self, line: &str) {
         let name = self.copy.name();
+        // The line is either a JSON object, which gets a new first field, or plain text.
         let line = match line.strip_prefix('{') {
             Some(fields) => format!("{{\"model\":{},{fields}\n", json!(name)),
             None => format!("{line} model={name}\n"),

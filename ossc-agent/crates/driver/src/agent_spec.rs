@@ -135,12 +135,13 @@ impl AgentSpec {
         let mut anonymous = self.clone();
         anonymous.config.retain(|key, _| !IDENTITY_KEYS.contains(&key.as_str()));
         anonymous.config.insert("credentials".to_owned(), "anonymous".into());
+        // If the settings are valid with anonymous access, only the keys were wrong.
         self.resolve().or_else(|_| anonymous.resolve()).map(drop)
     }
 
     fn resolve(&self) -> Result<Config, Error> {
-        // Refuse a URL with a shared access signature (SAS) of Azure. The driver treats a source without a secret as
-        // public, and everybody who may list pods would see the signature.
+        // Refuse a URL with a shared access signature (SAS) of Azure. Everybody who may list pods would see the
+        // signature. Also, the driver would treat the model as public, because the volume has no secret.
         let has_sas = |from: &Value| from.to_string().split(['?', '&']).any(|pair| pair.starts_with("sig="));
         if self.config.get("from").is_some_and(has_sas) {
             let advice =
@@ -149,8 +150,8 @@ impl AgentSpec {
         }
 
         let mut file = self.config.clone();
-        // Set a dummy directory. Without one, the settings for a hub's model would be checked against the cache of the
-        // hub's clients.
+        // Set a dummy directory. Without a model directory, a hub's model would go into the cache of the hub's clients,
+        // and the settings would be checked for that case.
         file.insert("modelDir".to_owned(), "/volume".into());
         let name = Path::new("the chart's config");
         let file = Json::parse(&Value::Object(file).to_string())
@@ -213,11 +214,14 @@ impl Connected {
     pub(super) async fn list(&self) -> Result<(Content, Vec<Object>), Error> {
         let mut objects = list_source(&self.config, &self.client, Preconnect::None).await?.objects;
         let mut content = self.content(&objects);
+        // If there is a single source and it has commits, record a URL that names the current commit. The agent then
+        // downloads exactly the version that was listed.
         if let ([source], Some(commit)) = (&self.config.sources[..], self.client.commit().await?) {
             let pinned = ossc_origin::Config { revision: Some(commit), ..source.clone() };
             content.commit = Some((pinned.url(), pinned.endpoint));
         }
 
+        // Find the first source's `include` patterns that match nothing. Skip this for the layers of an image.
         let patterns = self.config.sources.iter().take(1).flat_map(|source| source.include.clone());
         if !objects.iter().any(Object::is_layer) {
             content.unmatched = patterns
@@ -240,7 +244,7 @@ impl Connected {
         }
     }
 
-    /// Returns when the store has been silent for [`STORE_TIMEOUT`].
+    /// Waits until the store has sent nothing for [`STORE_TIMEOUT`].
     pub(super) async fn silence(&self) -> Duration {
         silence_for(&self.client, STORE_TIMEOUT).await
     }
@@ -256,6 +260,7 @@ impl Connected {
         let mut objects = objects.into_iter();
         let mut requests = JoinSet::new();
         loop {
+            // Start as many requests as are needed to have `MAX_PARALLEL` running, and then wait for one to end.
             for object in objects.by_ref().take(MAX_PARALLEL - requests.len()) {
                 let client = self.client.clone();
                 requests.spawn_local(async move { client.check_readable(&object).await });

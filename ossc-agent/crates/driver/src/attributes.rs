@@ -201,6 +201,9 @@ fn apply_default_endpoint(source: &mut AgentSpec, from: &str, endpoint: &str) {
 }
 
 /// Returns the agent's settings and keys for a volume with this secret. The volume's attributes are added later.
+///
+/// If `may_use_identity` is set and the secret is empty, the agent gets the driver's own credentials. Otherwise, these
+/// credentials are removed from the settings and from the environment.
 fn source(secret: &Variables, may_use_identity: bool, settings: &Settings) -> Result<AgentSpec, Error> {
     let has_identity = may_use_identity && secret.is_empty();
     let mut config = settings.config.clone();
@@ -236,8 +239,8 @@ fn source(secret: &Variables, may_use_identity: bool, settings: &Settings) -> Re
 
     let mut source = AgentSpec { config, env, has_identity };
     if !has_identity {
-        // Also write the general setting. After a rollback, an agent of an earlier release continues the download, and
-        // that agent does not know the settings per store.
+        // The loop below sets the credentials for each kind of store. Write the general setting too, for the case of a
+        // rollback: an agent of an earlier release then continues the download, and knows only this setting.
         let credentials = if secret.is_empty() { "anonymous" } else { "env" };
         source.config.insert("credentials".to_owned(), credentials.into());
 
@@ -258,6 +261,7 @@ impl Inline {
     /// A string that identifies the keys, or `None` if the volume has none.
     pub(super) fn keys(&self) -> Option<String> {
         let AgentSpec { env, has_identity, .. } = &self.source;
+        // The pod's role counts as a key. It is doubled only to fit into the list of (name, value) pairs.
         let role = self.role.as_ref().map(|role| (role, role));
         let keys: Vec<_> = env.iter().filter(|(name, _)| is_key(name)).chain(role).collect();
         let has_credentials = *has_identity || !keys.is_empty();
@@ -268,6 +272,7 @@ impl Inline {
     pub(super) fn connect(&self, settings: &Settings) -> Result<Connected, Error> {
         let connected = self.source.connect()?;
 
+        // Allow every endpoint that the administrator has configured anywhere in the chart's values.
         let defaults = settings.env.clone().into_iter().chain(settings.credentials());
         let defaults = defaults.filter(|(name, _)| name.contains("_ENDPOINT")).map(|(_, endpoint)| endpoint);
         let allowed = defaults.chain(settings.endpoints.clone()).chain([settings.endpoint.clone()]);
@@ -289,8 +294,8 @@ impl Inline {
     }
 }
 
-/// Whether a store's provider runs this server. Other host names in the providers' domains belong to the providers'
-/// customers, and are not trusted.
+/// Whether a store's provider runs this server. The domain alone does not show that, because the providers also give
+/// host names in their domains to their customers' machines.
 fn is_public(server: &str) -> bool {
     let host = server.split_once("://").map_or(server, |(_, host)| host);
     let is_in_china = host.ends_with(".cn");

@@ -3,7 +3,8 @@
 //! The other keys come from any volume that uses the same copy of the model.
 //!
 //! The kubelet repeats its call for a mounted volume about once a minute, with the current secret
-//! (`requiresRepublish`). A rotated key therefore arrives in the same way. Meanwhile the agent lets its readers wait.
+//! (`requiresRepublish`). So if a key is rotated in the secret, the driver soon receives the new key. Meanwhile the
+//! agent lets its readers wait.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -22,10 +23,12 @@ use ossc_config::Volume;
 /// Pause between two checks of a volume's keys. The check is repeated because a store may need a while to accept a new
 /// key.
 const CHECK_INTERVAL: Duration = STORE_TIMEOUT.saturating_add(Duration::from_secs(5));
-/// Pause before keys are tried again after a download has switched to them. The pause is long enough for readers to
-/// receive their error if the store refuses an object to all keys.
+/// Pause before keys are tried again after a download has switched to them. If the store refuses an object to all keys,
+/// switching back and forth would keep its readers waiting forever. So the pause is longer than the time after which an
+/// agent fails these readers.
 const USE_INTERVAL: Duration = Volume::REFUSAL_TIMEOUT.saturating_mul(2);
 
+/// The settings and keys of one volume, to which a failing download may switch.
 struct Candidate {
     source: AgentSpec,
     next_check: Instant,
@@ -79,6 +82,8 @@ impl Failover {
         }
     }
 
+    /// Restarts the copy's agent with the settings `source`, if the store accepts their keys. `refused` are the
+    /// settings with which the agent fails.
     async fn try_keys(&self, copy: &ModelCopy, refused: &AgentSpec, source: AgentSpec) -> Result<(), Error> {
         let connected = source.connect()?;
         // A changed secret may name another server. That server must not supply bytes for this copy.

@@ -4,8 +4,8 @@
 //! (kubernetes-csi.github.io/docs/token-requests.html). The driver stores the token in a file in memory. An agent reads
 //! that file whenever it renews its temporary credentials.
 //!
-//! The account's annotations name the role to assume. They are the same annotations that the clouds' own webhooks read.
-//! The cloud decides whether the account may assume that role.
+//! The account's annotations name the role to assume. They are the same annotations with which each cloud gives a role
+//! to an ordinary pod. The cloud decides whether the account may assume that role.
 
 use std::fs;
 use std::path::Path;
@@ -31,6 +31,8 @@ pub(super) struct Identity {
     kind: &'static Kind,
     /// The name of the cloud, as a key of the Helm value `volumes.podIdentity`.
     cloud: &'static str,
+    /// What the cloud calls the cluster as an issuer of tokens: the ARN of the OIDC provider for Alibaba, the default
+    /// tenant for Azure, and the audience for Google.
     provider: String,
     token: String,
 }
@@ -152,6 +154,7 @@ fn google_external_account(provider: &str, annotations: &Labels, token_file: &st
     })
 }
 
+/// Returns the kind of store and the name of the cloud for a bucket's URL, or `None` for any other URL.
 fn cloud_of(url: &str) -> Option<(&'static Kind, &'static str)> {
     let (kind, location) = parse_url(url)?;
     let cloud = match (kind.scheme, location.unwrap_or_default().endpoint.as_deref()) {

@@ -18,10 +18,12 @@ use super::node_status::Labels;
 use super::settings::{Model, Settings};
 use ossc_base::error_chain;
 
-/// The first pause after a failure. The pause doubles as long as the model's settings stay the same, because a hub
-/// limits the requests of all nodes together.
+/// The first pause after a failure. The pause doubles with each further failure, until the model's settings change.
+/// Frequent retries would do harm, because all nodes share a hub's rate limit.
 const FIRST_PAUSE: Duration = Duration::from_secs(2);
+/// The longest pause between two attempts of the preloader itself.
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+/// The longest pause while a pod waits to mount the model.
 const LONGEST_PAUSE_FOR_CLAIM: Duration = Duration::from_secs(4);
 
 /// The last failure of a model.
@@ -38,6 +40,7 @@ struct State {
     /// The settings with which the model was listed, and the version that claims mount.
     chosen: Option<(AgentSpec, Content)>,
     failure: Option<Failure>,
+    /// Whether a task is running `keep_loaded` for this model.
     is_busy: bool,
 }
 
@@ -145,6 +148,7 @@ impl Preloader {
         let chosen =
             self.with_state(model, |state| state.chosen.clone()).filter(|(earlier, _)| earlier == source);
         let cached = self.cached_version(model, &connected);
+        // Limit the wait for a silent store only if there is a cached version to fall back on.
         let listed = match (chosen, &cached) {
             (Some((_, content)), _) => Ok(content),
             (None, Some(content)) if connected.config.offline => Ok(content.clone()),
@@ -185,6 +189,8 @@ impl Preloader {
             .find(|content| content.origin == origin && content.selection == selection && content.bytes > 0)
     }
 
+    /// Lists the model and starts its download, if that has not happened with the current settings or if its agent
+    /// fails.
     async fn keep_loaded(&'static self, model: Model) {
         let source = AgentSpec::for_model(&model, self.settings);
         let is_current = self
@@ -206,6 +212,7 @@ impl Preloader {
     }
 }
 
+/// Registers the model's directory as a copy, if an earlier version of the chart has left such a directory.
 fn adopt(model: &Model, settings: &Settings, cache: &Cache) -> Result<(), Error> {
     let is_directory = |path: &std::path::Path| path.symlink_metadata().is_ok_and(|found| found.is_dir());
     let dir = model.path();

@@ -42,8 +42,8 @@ impl Usage {
         let mut seen = BTreeSet::new();
 
         for pid in procfs::process_ids().map_err(Error::io("list", "/proc"))? {
-            // Read each namespace's table only once. If the namespace's name is not readable, which needs more
-            // privileges than its table, read the table anyway. Both reads fail if the process has exited.
+            // Read each namespace's table only once. Reading a namespace's name needs more privileges than reading its
+            // table. If the name is not readable, read the table anyway. Both reads fail if the process has exited.
             let name = fs::read_link(format!("/proc/{pid}/ns/mnt")).ok();
             let was_seen = name.as_ref().is_some_and(|name| seen.contains(name));
             if !was_seen && let Ok(table) = procfs::mount_table_of(pid) {
@@ -65,6 +65,7 @@ impl Usage {
         };
         let Some(id) = id else { return Ok(Users::default()) };
 
+        // A mount table writes a space as `\040`.
         Ok(self.find(id, &directory.to_string_lossy().replace(' ', "\\040")))
     }
 
@@ -77,10 +78,12 @@ impl Usage {
         let Ok(path_in_mount) = Path::new(directory).strip_prefix(containing.mount_point) else {
             return Users::default();
         };
+        // The directory's path within its file system. A bind mount of the directory shows this path as its root.
         let root = Path::new(containing.root).join(path_in_mount);
 
-        // The tmpfs of a model in memory propagates to other namespaces. That mount is the copy itself, and no user of
-        // the copy. Only its last path component is compared, because a symbolic link may give it another path there.
+        // A model in memory is a tmpfs that is mounted at `directory`, and this mount also appears in other mount
+        // namespaces. It must not count as a user of the copy. Recognize it by the last component of its mount point
+        // only, because a symbolic link may give it another path in those namespaces.
         let is_itself = |mount: &Mount<'_>| {
             path_in_mount.as_os_str().is_empty()
                 && Path::new(mount.mount_point).ends_with(last_component(directory))
@@ -96,6 +99,7 @@ impl Usage {
         let paths: Vec<_> =
             parse_mounts(&self.own).filter(uses_copy).map(|mount| mount.mount_point).collect();
         let pods: BTreeSet<_> = paths.iter().map(|path| pod_of(path)).collect();
+        // The target path of a volume ends in `/mount`. The copy is mounted either there, or at `..data` below it.
         let targets =
             paths.iter().map(|path| path.trim_end_matches("/..data")).filter(|path| path.ends_with("/mount"));
         let count_containers =
