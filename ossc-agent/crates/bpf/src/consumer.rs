@@ -25,11 +25,12 @@ use ossc_sys::privileges;
 /// Passes log lines of the programs to the process's `log` logger.
 pub(super) type Logger = EbpfLogger<&'static dyn log::Log>;
 
-/// Poll timeout while records keep coming, in milliseconds. It is twice the programs' pause between wake-ups. So a
-/// record that was written without a wake-up has arrived when the timeout expires.
+/// Poll timeout while records keep coming, in milliseconds. For `WAKE_INTERVAL_MS` after a wake-up, the programs write
+/// records without waking the thread again. The timeout is twice as long, so that the thread finds all these records
+/// when it expires.
 const BUSY_TIMEOUT_MS: u16 = 2 * WAKE_INTERVAL_MS;
-/// Poll timeout while no records are coming, in milliseconds. A record waits this long only if a CPU is delayed after a
-/// program has decided not to wake the thread, and before that program has delivered the record.
+/// Poll timeout while no records are coming, in milliseconds. It matters only in a rare race: a program decides not to
+/// wake the thread, and its CPU is then delayed, so that the record arrives after the thread has become idle.
 const IDLE_TIMEOUT_MS: u16 = 1000;
 
 /// Handle of the running thread.

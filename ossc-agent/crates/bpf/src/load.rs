@@ -50,6 +50,7 @@ pub(super) fn load(
     check_pid_namespace(summary);
     raise_memlock_limit();
 
+    // Only the trace of a program's startup needs this function's address and length. Otherwise pass zeros.
     let gate_location = if config.starts { kernel_function(GATE_FUNCTION) } else { Some((0, 0)) };
     if gate_location.is_none() {
         let why =
@@ -101,7 +102,7 @@ fn kernel_function(name: &str) -> Option<(u32, u32)> {
     let lines = BufReader::new(File::open("/proc/kallsyms").ok()?).lines().map_while(Result::ok);
     let mut from_function = lines.skip_while(|line| line.rsplit(' ').next() != Some(name));
 
-    // A line begins with the address as 16 hexadecimal digits.
+    // A line begins with the address as 16 hexadecimal digits, of which the last 8 are the lower 32 bits.
     let low_address = |line: String| u32::from_str_radix(line.get(8..16)?, 16).ok();
     let begin = low_address(from_function.next()?)?;
     let end = low_address(from_function.next()?)?;
@@ -115,17 +116,18 @@ pub(super) fn load_for_lock(offsets: Offsets) -> Result<Ebpf, EbpfError> {
     load_object(Settings { offsets, ..Settings::default() })
 }
 
-/// Creates the object's maps in the kernel. The settings are never freed, because a process loads the object only a
-/// few times.
+/// Creates the object's maps in the kernel. This function leaks the settings. That is harmless, because a process loads
+/// the object only a few times.
 fn load_object(settings: Settings) -> Result<Ebpf, EbpfError> {
     // The programs log at level debug only.
     let level = if LevelFilter::current() >= LevelFilter::DEBUG { &LOG_DEBUG } else { &LOG_NOTHING };
 
+    // The map of threads is used only for tracing a program's startup. Otherwise give it the smallest size.
     let max_threads = if settings.starts == 0 { 1 } else { THREADS_MAX };
 
     // `EbpfLoader::new` would parse all types of the kernel, which takes 0.1 s and 20 MB. That is not needed, because
-    // the module `btf` reads the offsets for the programs. So the function runs without access to files. aya 0.15 no
-    // longer parses the types, but needs Rust 1.98.
+    // the module `btf` reads the offsets for the programs. So call `new` without access to files: it then cannot open
+    // the kernel's BTF, and skips the parsing. aya 0.15 no longer parses the types, but needs Rust 1.98.
     seccomp::without_files(EbpfLoader::new)
         .unwrap_or_default()
         .btf(None)

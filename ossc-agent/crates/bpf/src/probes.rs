@@ -34,8 +34,11 @@ pub struct Probes {
     pub(super) targets: Mutex<TargetMap>,
     configured_targets: Targets,
     resolver: Arc<Mutex<AddressResolver>>,
+    /// The eBPF map that tells the programs at which addresses each process maps watched files.
     mapped: Mutex<MappedRangeMap>,
+    /// The eBPF map from the inode of each watched file to its file id.
     watched: Mutex<HashMap<MapData, Inode, u32>>,
+    /// The programs' counters of what they had to drop, for each CPU.
     losses: PerCpuArray<MapData, u64>,
 }
 
@@ -61,8 +64,8 @@ impl Probes {
         let mapped = MappedRangeMap(load::take_map(&mut programs, "MAPPED")?);
         let watched = load::take_map(&mut programs, "WATCHED")?;
 
-        // Once they are attached, the programs follow new child processes. `TargetMap::add` then finds the existing
-        // children in /proc.
+        // Attach first, and add the targets afterwards, so that no child process is missed. The attached programs
+        // follow new children, and `TargetMap::add` finds the existing children in /proc.
         let attached = AttachedProbes::new(programs, config, offsets.map(drop), summary);
         if let Targets::Selected { pids, .. } = &config.targets {
             for &pid in pids {
@@ -100,8 +103,8 @@ impl Probes {
         let has_cache_faults = inode::has_page_cache_faults(file.as_fd()).map_err(unidentified)?;
         let mut attached = lock(&self.attached);
         let cache_reports_faults = has_cache_faults && attached.has_cache_faults();
-        // If mappings are tracked anyway, resolve faults by address too, because the page cache does not report
-        // accesses to huge pages.
+        // Faults must be resolved by address if the page cache does not report them. If it does, it still misses
+        // accesses to huge pages. So also resolve them by address if the necessary tracking of mappings is already on.
         if !cache_reports_faults || attached.has_memory_probes() {
             attached.attach_address_probes();
             lock(&self.resolver).resolve_by_address(id);
