@@ -12,8 +12,8 @@ use ossc_sys::process;
 /// Descriptors reserved for the rest of the agent: connections of all workers, logs, status sockets, state files, and
 /// one batch of events beyond the limit (`Group::read`).
 const RESERVED_DESCRIPTORS: usize = 1024 + MAX_BATCH_EVENTS;
-/// Additional descriptors to reserve if the limit of open files is high. In that case the agent's connections take an
-/// eighth of the free descriptors, up to 1280.
+/// Additional descriptors to reserve if the limit of open files is high. With a high limit, the agent opens more
+/// connections than `RESERVED_DESCRIPTORS` covers: an eighth of the free descriptors, up to 1280.
 const EXTRA_RESERVE: usize = 768;
 /// `EXTRA_RESERVE` applies if at least this many descriptors are free.
 const EXTRA_RESERVE_THRESHOLD: usize = 4096;

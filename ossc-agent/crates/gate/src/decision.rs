@@ -20,7 +20,7 @@ pub(super) enum Verdict {
     Deny(Errno),
 }
 
-/// The bytes of the file that must be loaded before the call continues.
+/// Returns the bytes that must be loaded before the call continues. `span` is the range in the event, if it has one.
 ///
 /// A read beyond the end of the file needs no bytes: the read returns 0, because the file's size never changes. FICLONE
 /// and similar calls send an event with a count of 0, which means everything from the offset to the end of the file.

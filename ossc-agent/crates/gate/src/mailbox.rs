@@ -37,7 +37,7 @@ pub(super) enum Message {
     Interrupt(u32),
     /// Answer all held readers, and block no new readers. The thread drops the sender when it has answered them.
     Stop(Sender<()>),
-    /// From now on a reader stays held when its fetch fails.
+    /// Stop failing readers whose fetch fails, and keep them held for the next agent.
     KeepOnFailure,
     /// Exit at once and leave all held readers to the next agent. The sender is dropped when the thread exits.
     Detach(Sender<()>),
@@ -103,6 +103,7 @@ impl RangeFetcher for Fetcher {
     }
 
     fn await_completion(&self, file: FileId, reply: FetchReply) {
+        // This calls the fetcher's own method of the same name, so it is no recursion.
         Self::await_completion(self, file, reply.into_callback());
     }
 }

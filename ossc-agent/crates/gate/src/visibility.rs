@@ -1,9 +1,9 @@
 //! Finds out whether the agent can see the system calls of readers.
 //!
 //! A fanotify pre-content event does not say whether its reader called mmap(2), which must wait for the whole file. So
-//! `caller` looks up the system call in /proc. If the kernel hides the system call, the reader's open(2) must wait for
-//! the whole file, because a mapping that grows later would show zeros. `mode` checks the privileges of this process,
-//! and `opener` checks each program.
+//! `caller` looks up the system call in /proc. If the kernel hides the system call, the gate could mistake a mapping
+//! for a read. A mapping can grow later without an event, and would then show zeros. So the open(2) of such a reader
+//! must wait for the whole file. `mode` checks the privileges of this process, and `opener` checks each program.
 
 use std::fmt;
 
