@@ -29,7 +29,7 @@ pub(super) struct Connection {
     child: Option<Child>,
     /// Whether the keeper answered that it runs outside of the container of this process.
     pub(super) is_outer: bool,
-    /// The value to send in [`Message::Sync`].
+    /// Whether the keeper should demand that the next agent proves its write access (see [`Message::Sync`]).
     pub(super) proves_access: bool,
 }
 

@@ -48,8 +48,10 @@ impl Shutdown {
     }
 }
 
-/// Whether the container will stop: because this process is its first process, or because this process's parent is
-/// stopping.
+/// Whether the container stops together with this process.
+///
+/// That is the case if this process is the container's first process, which means that its pid is 1 or that its parent
+/// is in `CONTAINER_PARENTS`. It is also the case if its parent is a supervisor or a keeper service that is stopping.
 pub(super) fn is_container_ending() -> bool {
     let parent_name = procfs::name_of(getppid().as_raw().unsigned_abs());
     let stops_container = |name: &str| name == STOPPING_NAME || CONTAINER_PARENTS.contains(&name);

@@ -26,8 +26,8 @@ const PATH_MAX: u64 = 4096;
 pub(super) struct ModelDir {
     /// The path of the descriptor in /proc.
     pub(super) path: PathBuf,
-    /// The path at which the agent sees the directory. It is stored because the kernel knows this path only as long as
-    /// the agent's container exists.
+    /// The path at which the agent sees the directory. It is stored at the start, because it can no longer be read from
+    /// /proc once the agent's container is gone.
     pub(super) name: PathBuf,
     /// Whether the keeper belongs to the keeper service, and so outlives the agent's container.
     pub(super) is_outer: bool,
@@ -61,7 +61,8 @@ impl ModelDir {
             }
             Received::Closed => Ok(None),
             other => {
-                // The protocol version in this answer tells the agent why it is refused.
+                // Answer even though the agent is refused. Every message contains the protocol's version, from which
+                // the agent can tell that the versions differ.
                 answer(agent, Message::Ready { is_outer: false }, &[]);
                 let refused = format!(
                     "the agent is another version, or did not send its model directory first: {other:?}"
