@@ -40,8 +40,8 @@ impl HubLayout {
         // file.
         for entry in ["blobs", "refs", "snapshots"] {
             fs::create_dir_all(folder.join(entry))?;
-            // These links let a pod also mount the top directory as the repository's folder, inside a cache with other
-            // models.
+            // With these links, the top directory also looks like the repository's own folder. So a pod can instead
+            // mount the volume as `models--ORG--NAME` inside a cache that has other models.
             symlink(Path::new(&name).join(entry), top.join(entry))?;
         }
 

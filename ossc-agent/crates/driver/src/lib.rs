@@ -58,8 +58,9 @@ use ossc_csi::Plugin;
 
 /// How often the driver maintains its copies and reports them.
 const TICK: Duration = Duration::from_secs(2);
-/// The port of the readiness probe. A driver reports ready while it waits for its predecessor to exit, and again once
-/// the kubelet has accepted its registration.
+/// The port of the readiness probe. A driver reports ready once the kubelet has accepted its registration. It also
+/// reports ready earlier, while it waits for its predecessor to exit, because an upgrade stops the old pod only when
+/// the new pod is ready.
 const READINESS_PORT: u16 = 9465;
 
 /// Runs the driver until SIGTERM or SIGINT.
@@ -125,8 +126,8 @@ async fn serve_readiness(node: &NodeStatus, readiness: watch::Receiver<bool>) {
     }
 }
 
-/// Returns whether the settings are valid. If they are not, falls back to the last settings that worked on this node.
-/// If another driver still runs on the node, fails instead.
+/// Returns whether the settings are valid. Invalid settings are replaced with the last settings that worked on this
+/// node. But if another driver still serves the node, or if no settings were saved, invalid settings are an error.
 ///
 /// The fallback is needed after a reboot during a failed upgrade. Kubernetes then replaces the old pod, because that
 /// pod is not ready, and no other driver runs.
@@ -201,7 +202,8 @@ async fn maintain(
     node: &NodeStatus,
 ) -> Infallible {
     loop {
-        // The agents of a restarted driver come first, because readers wait for them.
+        // Maintain the cache before any request to the API server. After a restart of the driver, this step starts the
+        // agents, for which blocked readers are waiting.
         let copies = cache.maintain().await;
         failover.update().await;
         if let Some(labels) = node.labels().await {

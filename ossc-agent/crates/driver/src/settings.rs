@@ -57,8 +57,8 @@ pub struct Settings {
     pub(super) identity_namespaces: Vec<String>,
     /// The clouds in which a volume can use the identity of its pod, by name.
     pub(super) federations: BTreeMap<String, Federation>,
-    /// For how many hours after the store last accepted its credentials a volume may mount a complete copy during an
-    /// outage.
+    /// During an outage of the store, a volume may mount a complete copy if the store has accepted the volume's
+    /// credentials within this many hours.
     pub(super) key_grace_hours: Option<u32>,
     /// Additional CA certificates, in PEM format.
     pub(super) ca_bundle: String,
@@ -178,7 +178,8 @@ impl Settings {
 }
 
 impl Model {
-    /// The path of the model's files, as the chart's notes and the claims with a host path name it.
+    /// The fixed path of the model's files on the node. The chart's notes show this path, and claims with a host path
+    /// use it.
     pub(super) fn path(&self) -> PathBuf {
         self.folder.join(format!("{}{}", self.name, if self.in_memory { ".memory" } else { "" }))
     }
@@ -222,7 +223,8 @@ impl TryFrom<String> for Budget {
             // Kubernetes writes sizes like `500Gi` and `1.5Ti`. A fraction needs a unit.
             None if text.contains('.') && !text.contains(char::is_alphabetic) => None,
             None => {
-                // Parse the size without its decimal point, and then divide by 10 for each digit after the point.
+                // Parse the size without its decimal point, and then divide by 10 for each digit after the point. For
+                // example, `1.5Ti` is parsed as `15T`, and divided by 10 once.
                 let without_point = text.trim().trim_end_matches('i').replacen('.', "", 1);
                 without_point.parse().ok().map(|ByteSize(bytes)| {
                     let decimals =

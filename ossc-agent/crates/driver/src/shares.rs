@@ -1,7 +1,8 @@
 //! Mounts the node's directories from the Helm value `volumes.directories` into the driver's container.
 //!
-//! Such a directory may be a network share that hangs. As a `hostPath`, it would then keep the driver's pod from
-//! starting. Mounted here, it blocks only one thread and the volumes that name the directory.
+//! Such a directory may be a network share that hangs. If the driver's pod mounted it as a `hostPath` volume, that pod
+//! could then not start. So the driver mounts the directory itself, and a hang blocks only one thread and the volumes
+//! that name the directory.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

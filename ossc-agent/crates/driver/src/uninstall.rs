@@ -77,7 +77,8 @@ async fn await_no_pending_node(
 
 /// Deletes the driver's copies of models, its state and its labels from this node.
 ///
-/// It then waits for SIGTERM, because the kubelet would restart a DaemonSet's container that exits.
+/// On success this function never returns, and the process runs until SIGTERM. It runs in a DaemonSet, so the kubelet
+/// would restart its container after an exit.
 ///
 /// Deletes nothing while the driver is installed or a model is mounted. That check is needed because `kubectl apply` of
 /// a rendered chart starts the hook at once.
@@ -148,6 +149,7 @@ fn remove_shared_files(settings: &Settings) {
     let remove_if_empty = |name: &str| ignore_missing(fs::remove_dir(state_dir.join(name))).is_ok();
     let is_csi_gone = remove_if_empty("csi");
     let are_records_gone = remove_if_empty("model-dirs");
+    // If both folders were empty, no other agent uses this node. So the learned orders of reads can be deleted too.
     if is_csi_gone && are_records_gone {
         fs::remove_dir_all(state_dir.join("orders")).ok();
     }
