@@ -15,7 +15,7 @@ use ossc_base::ByteRange;
 use ossc_common::Span;
 use ossc_sys::procfs;
 
-/// The map `TARGETS` of the programs.
+/// The eBPF map `TARGETS`, whose keys are the ids of the traced processes.
 #[derive(Debug)]
 pub(super) struct TargetMap(pub(super) HashMap<MapData, u32, u32>);
 
@@ -24,8 +24,9 @@ impl TargetMap {
     /// threads.
     ///
     /// A process is added before its children are listed. So each child is either in /proc already, or starts later and
-    /// is added by the eBPF program that observes forks. Only a grandchild that starts during a listing can be missed
-    /// in both ways. The listing is therefore repeated until it finds no new process.
+    /// is added by the eBPF program that observes forks. But a listed child may start a grandchild before that child
+    /// has been added, and then neither way finds the grandchild. The listing is therefore repeated until it finds no
+    /// new process.
     pub(super) fn add(&mut self, pid: u32) -> Result<BTreeSet<u32>, Error> {
         if !procfs::is_initial_pid_namespace() {
             return Err(Error::PidNamespace { pid });
@@ -60,7 +61,8 @@ impl TargetMap {
     }
 }
 
-/// The map `MAPPED` of the programs.
+/// The eBPF map `MAPPED`. For each process, it has one range of addresses that covers all its mappings of watched
+/// files.
 #[derive(Debug)]
 pub(super) struct MappedRangeMap(pub(super) HashMap<MapData, u32, Span>);
 

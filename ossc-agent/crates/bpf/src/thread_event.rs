@@ -81,7 +81,7 @@ pub(super) fn decode(record: &Record, path: &[u8]) -> Option<ThreadEvent> {
     use ThreadState::{Asleep, Blocked, Disk, Ended, Model, Runnable, Running};
 
     let to_path = || path.split(|byte| *byte == 0).next().map(|path| PathBuf::from(OsStr::from_bytes(path)));
-    // In most records, the address field contains a small constant.
+    // Most kinds of record use the field `address` for a code, such as the thread's state or the kind of path.
     let code = u32::try_from(record.address).unwrap_or(u32::MAX);
 
     let step = match (record.kind, code) {

@@ -136,7 +136,8 @@ fn disable_unpinned() -> Result<(), LockError> {
         }
         let Ok(mut registered) = shared::locks(&lock) else { continue };
 
-        // Read the map before the directories, because a lock's directory is created before its entry in the map.
+        // Read the map first, and the directories afterwards. A new lock gets its directory before its entry in the
+        // map. So in this order, a lock that is just being created never appears to lack its directory.
         let ids = registered.keys().collect::<Result<Vec<_>, _>>()?;
         let pinned: HashSet<_> =
             kernel_lock::all().map_err(LockError::List)?.iter().map(PinnedLock::id).collect();
