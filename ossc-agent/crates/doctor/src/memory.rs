@@ -9,7 +9,8 @@ use super::report::Check;
 use ossc_base::{ByteSize, Object, total_size};
 use ossc_sys::memory;
 
-/// The smallest dirty limit that causes no warning. A disk of 1 GB/s writes this much out within a few seconds.
+/// The smallest dirty limit that causes no warning. The dirty limit is how many written bytes the page cache accepts
+/// before writers must wait for the disk. A disk of 1 GB/s writes this much out within a few seconds.
 const GOOD_DIRTY_BYTES: u64 = 1 << 30;
 
 /// Returns the checks of the memory. If the model's objects could not be listed, the checks report the limits without

@@ -64,6 +64,8 @@ fn copy_of(settings: &str, arguments: &str, output: &str) -> Option<String> {
     let command = commands.next_back().filter(|command| !command.is_empty())?;
     let (program, flags) = command.split_once(' ').unwrap_or((command, ""));
 
+    // Append settings that override the unit's own. The copy runs once, writes its report to `output`, and is forgotten
+    // by systemd even if it fails.
     Some(format!(
         "{settings}\n[Unit]\nCollectMode=inactive-or-failed\n[Service]\nType=oneshot\nRestart=no\nStandardOutput=file:{output}\n\
          ExecStart=\nExecStart={program} doctor {arguments} {flags}\n"
