@@ -18,9 +18,9 @@ use tokio::task::JoinSet;
 use super::accept::next_connection;
 
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-/// Maximum number and lifetime of connections, each of which carries one request. Prometheus itself waits 10 s for a
-/// scrape.
+/// Maximum number of connections, each of which carries one request.
 const MAX_CONNECTIONS: usize = 32;
+/// Maximum lifetime of a connection. Prometheus itself waits 10 s for a scrape.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Answers requests for `/metrics`. `collect` returns the name of each agent together with that agent's metrics.
@@ -90,7 +90,8 @@ fn merge(agents: &[(String, String)]) -> String {
                     descriptions.push(line);
                 }
             } else if let Some((metric, rest)) = line.find(['{', ' ']).map(|end| line.split_at(end)) {
-                // The new label goes first. The sample may have empty braces, other labels, or no braces at all.
+                // The output begins with `NAME{instance="AGENT"`, and `rest` must continue it. The three arms handle
+                // the samples `NAME{} 1`, `NAME{a="b"} 1` and `NAME 1`.
                 let rest = match rest.strip_prefix('{') {
                     Some(rest) if rest.starts_with('}') => rest.to_owned(),
                     Some(rest) => format!(",{rest}"),
