@@ -71,6 +71,15 @@ pub struct ColdFile {
     pub modified: [i64; 2],
 }
 
+impl ColdFile {
+    /// Whether two of the names that `Display` writes have the same device and inode.
+    #[must_use]
+    pub fn is_same_inode(name: &[u8], other_name: &[u8]) -> bool {
+        let is_separator = |byte: &u8| *byte == b'-';
+        name.split(is_separator).take(2).eq(other_name.split(is_separator).take(2))
+    }
+}
+
 impl core::fmt::Display for ColdFile {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         let Self { device, inode, modified: [seconds, nanoseconds] } = self;

@@ -21,7 +21,9 @@ use ossc_fetch::{FetchError, Fetcher};
 use ossc_gate::{GateMetrics, WaitingReader};
 use ossc_load::Load;
 use ossc_modeldir::{ConnectOutcome, ControlSocket, File, ModelFiles};
-use ossc_preload::protocol::{FAILED, NO_BYTES, PART_IN_MEMORY, READY, REQUEST_END, WHOLE_IN_MEMORY};
+use ossc_preload::protocol::{
+    ColdFile, FAILED, NO_BYTES, PART_IN_MEMORY, READY, REQUEST_END, WHOLE_IN_MEMORY,
+};
 use ossc_sys::unix_socket;
 
 /// The number of bytes at the start of a file that a program may read before the whole file is verified. GGUF headers
@@ -242,7 +244,7 @@ impl Server {
             return reply(&socket, READY);
         }
         let Some(request) = Request::parse(message) else { return };
-        let Some(file) = self.by_name.get(request.name) else {
+        let Some(file) = self.find(request.name) else {
             return reply(&socket, FAILED);
         };
 
@@ -256,6 +258,21 @@ impl Server {
             }
             Some(_) => self.serve_whole_file(socket, file),
         }
+    }
+
+    /// Returns the file that the library asks for by this name.
+    ///
+    /// The name of a file on a slow disk contains its modification time, so that an edited file is not found. The
+    /// repair of a damaged file changes that time too. Until the repair has finished, the inode alone identifies the
+    /// file, because the program would otherwise fall back to the damaged bytes.
+    fn find(&self, name: &[u8]) -> Option<&Arc<File>> {
+        if let Some(file) = self.by_name.get(name) {
+            return Some(file);
+        }
+
+        let mut in_repair = self.by_name.iter().filter(|(_, file)| file.repairs_copy());
+        let (_, file) = in_repair.find(|(known_name, _)| ColdFile::is_same_inode(known_name, name))?;
+        Some(file)
     }
 
     /// Answers as soon as this range has arrived.

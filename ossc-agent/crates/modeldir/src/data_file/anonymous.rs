@@ -48,6 +48,8 @@ pub(super) struct Anonymous {
     was_opened: AtomicBool,
     /// Whether the descriptor has been switched to the published file on the disk.
     is_stored: AtomicBool,
+    /// Whether the visible file on the disk is damaged, and is being overwritten with the bytes of this file.
+    repairs_copy: AtomicBool,
 }
 
 impl File {
@@ -86,6 +88,18 @@ impl File {
     #[must_use]
     pub fn is_anonymous(&self) -> bool {
         self.anonymous.is_some()
+    }
+
+    /// Whether [`Self::write_behind`] has begun to repair the visible copy on the disk, and has not finished.
+    #[must_use]
+    pub fn repairs_copy(&self) -> bool {
+        self.anonymous.as_ref().is_some_and(|anonymous| anonymous.repairs_copy.load(Ordering::Acquire))
+    }
+
+    fn set_repairs_copy(&self, repairs_copy: bool) {
+        if let Some(anonymous) = &self.anonymous {
+            anonymous.repairs_copy.store(repairs_copy, Ordering::Release);
+        }
     }
 
     /// Whether the file is anonymous, and [`Self::write_behind`] has not stored it on the disk yet.
@@ -194,6 +208,8 @@ impl File {
     /// If `stored` is already complete, it is read into the page cache instead. The memory of this file is freed when
     /// the last program closes it. After an error, the hidden file takes no space.
     pub(crate) fn write_behind(&self, stored: &Self, is_cancelled: &AtomicBool) -> Result<()> {
+        self.set_repairs_copy(stored.is_visible() && !stored.is_complete());
+
         if stored.is_complete() {
             stored.read_ahead(is_cancelled);
         } else if let Err(error) = self.copy_to(stored, is_cancelled) {
@@ -206,6 +222,7 @@ impl File {
         }
 
         if stored.is_complete() {
+            self.set_repairs_copy(false);
             stored.publish_unless_edited()?;
             if let Some(anonymous) = &self.anonymous {
                 anonymous.is_stored.store(true, Ordering::Relaxed);
