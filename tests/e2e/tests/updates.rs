@@ -489,7 +489,7 @@ fn a_run_beside_an_agent_starts_no_program_on_outdated_weights() -> anyhow::Resu
     ensure!(!same.log_text().contains("served_version_outdated"), "{}", same.log_text());
     site.upload(&with(&checkpoint("v1", 2), "README.md", "a new text"));
     let warned = second.run()?;
-    warned.expect_event("served_version_outdated", &["earlier version"])?;
+    warned.expect_event("served_version_outdated", &["earlier or partial version"])?;
     warned.expect_status(exit::OK)?;
     site.upload(&checkpoint("v2", 2));
     let refused = second.run()?;

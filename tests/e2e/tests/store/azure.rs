@@ -181,7 +181,7 @@ fn a_machine_without_an_identity_uses_the_login_of_az() -> anyhow::Result<()> {
     expect_failure(&download, exit::REFUSED, "the request was anonymous: set AZURE_STORAGE_SAS_TOKEN")?;
     site.write(".azure/azureProfile.json", "\u{feff}{\"subscriptions\": [{\"tenantId\": \"test-tenant\"}]}")?;
     let download = download.env("PATH", program(&site, "az", "exit 1")?);
-    expect_failure(&download, exit::REFUSED, "(exit status: 1): run `az login`")?;
+    expect_failure(&download, exit::REFUSED, "(exit status: 1); hint: run `az login`")?;
     site.server.keys().add_temporary("HUSH", "", "", None);
     let script = r#"[ "$*" = "account get-access-token --output json --resource https://storage.azure.com" ] &&
         echo '{"accessToken": "HUSH", "expires_on": 4000000000}'"#;

@@ -119,7 +119,7 @@ fn a_key_that_fails_is_an_error_although_the_bucket_is_public() -> anyhow::Resul
     expect_failure(
         &download,
         exit::REFUSED,
-        "The request was refused.; run `gcloud auth application-default login`",
+        "The request was refused.; hint: run `gcloud auth application-default login`",
     )?;
     expect_tokens(&site, &download.clone().option("--credentials", "anonymous"), 0)?;
     site.write("key.json", "{\"private_key\": HUSH}")?;
