@@ -86,9 +86,9 @@ impl Reachability {
 
     /// Whether /proc shows all processes that may have mounted a file.
     ///
-    /// In the host's pid namespace, /proc shows all processes. In another pid namespace, the answer depends on process
-    /// 1. If that process belongs to ossc, the container runs only ossc, and the readers are elsewhere. If it is
-    /// another program, such as an init system or a shell, the readers are assumed to be in this namespace, unless
+    /// In the host's pid namespace, /proc shows all processes. In another pid namespace, the answer depends on
+    /// process 1. If that process belongs to ossc, the container runs only ossc, and the readers are elsewhere. If it
+    /// is another program, such as an init system or a shell, the readers are assumed to be in this namespace, unless
     /// `has_outside_readers` is set.
     fn sees_readers(&self) -> bool {
         // If even process 1 is not visible, then the mount option `hidepid=` hides the processes of other users.
