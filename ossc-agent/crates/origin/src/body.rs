@@ -1,16 +1,17 @@
 //! Receives a range of an object, and passes it to the caller piece by piece.
 //!
-//! Each piece is *lent*: the caller receives a slice of this module's buffer, which is valid until the next call.
+//! Each piece is *lent* rather than copied: the caller receives a slice of the body's buffer, and the slice is valid
+//! until the caller's next call.
 //!
-//! The bytes come from a connection or from a file, and pass through a [`PieceBuffer`]. With plain HTTP, a [`Sink`] can
-//! receive the bytes directly, without a buffer.
+//! The bytes come from a connection or from a file, and pass through a [`PieceBuffer`]. If the connection uses no TLS
+//! and the body has no encoding, a [`Sink`] can instead receive the bytes directly from the socket.
 //!
 //! The body may also be a *term* of Xet, the storage system of Hugging Face. A term is a run of possibly compressed
 //! chunks, which this module unpacks while it receives them.
 //!
 //! A body that ends early, stalls or stays below the minimum rate is an error. The connection is closed after an error,
-//! and also when a body is dropped before its end. The rest of the body would otherwise be mistaken for the next
-//! response.
+//! and also when a body is dropped before its end. If the connection were reused, the unread rest of the body would be
+//! mistaken for the next response.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -33,15 +34,16 @@ use ossc_http::request_observer::ObservedRequest;
 
 /// How long to wait for the final empty chunk of a chunked body.
 const CHUNKS_TIMEOUT: Duration = Duration::from_millis(50);
-/// How many bytes of a Xet term to wait for at once, so that the task does not wake up for each packet of a fast
-/// connection.
+/// Number of bytes of a Xet term that the socket should collect before it wakes the task. Without batching, the task
+/// would wake up for each packet of a fast connection.
 const TERM_BATCH: usize = 256 << 10;
 /// Minimum rate of a body, in bytes per second. Below this rate, another connection is likely to be faster.
 ///
-/// The rate is checked each time the waits for the network add up to 1.5 request timeouts.
+/// The rate is measured over the time spent waiting for the network. It is checked each time that this waiting time
+/// adds up to 1.5 times the request timeout.
 ///
-/// The lowest bandwidth limit that OSS lets a user set is 100 KiB/s (`x-oss-traffic-limit`). A request reaches this
-/// minimum rate even if 50 requests share that limit.
+/// The minimum is so low that a deliberate bandwidth limit does not trigger it. The lowest limit that OSS lets a user
+/// set is 100 KiB/s (`x-oss-traffic-limit`). Even if 50 requests share that limit, each request receives 2 KiB/s.
 const MIN_BYTES_PER_SECOND: u64 = 2 << 10;
 
 /// A response whose head has been received, and whose body is still to come.
@@ -63,11 +65,12 @@ pub(super) struct Received {
     pub(super) term: Option<Box<TermReader>>,
 }
 
-/// The state for unpacking a body that is a Xet term. `key` identifies the file that the term belongs to. Invalid
-/// chunks are reported to `xet`.
+/// The state for unpacking a body that is a Xet term.
 pub(super) struct TermReader {
     pub(super) decoder: Decoder,
+    /// The Xet storage of the repository, to which invalid chunks are reported.
     pub(super) xet: Arc<Xet>,
+    /// The key of the file that the term belongs to.
     pub(super) key: String,
 }
 
@@ -81,6 +84,7 @@ pub struct Body<'a> {
     idle: Option<&'a mut Option<Stream>>,
     /// How long the server may stay silent.
     request_timeout: Duration,
+    /// URL of the object, for messages.
     target: String,
     /// The connection. `None` after an error, and after the whole body was received.
     stream: Option<Stream>,
@@ -93,7 +97,7 @@ pub struct Body<'a> {
     has_checksums: bool,
     /// The buffer for bytes that were received but not lent yet.
     pieces: PieceBuffer,
-    /// Bytes that were not received yet.
+    /// Number of bytes of the range that were not received yet.
     remaining: u64,
     min_rate: MinRateCheck,
     /// When the current wait for bytes began. It is stored here so that the time keeps counting if the waiting future
@@ -172,11 +176,12 @@ impl<'a> Body<'a> {
         Ok(self.pieces.lend(max))
     }
 
-    /// Waits until `next` can return without waiting when it is called with the same `max`.
+    /// Receives bytes into the buffer until a call of [`Self::next`] with the same `max` can return without waiting.
     pub async fn fill(&mut self, max: usize) -> Result<()> {
         loop {
             let wanted = self.pieces.missing(max, self.remaining);
-            // A read from a file replaces the buffer, so the bytes in the buffer must be lent first.
+            // A read from a file overwrites the buffer. So do not read again until the bytes in the buffer have been
+            // lent.
             let has_piece_of_file = self.file.is_some() && !self.received().is_empty();
             if wanted == 0 || has_piece_of_file {
                 break;
@@ -189,8 +194,9 @@ impl<'a> Body<'a> {
         if self.remaining == 0
             && let (Some(chunks), Some(stream)) = (self.chunks.take(), &mut self.stream)
         {
-            // Reuse the connection only if the final chunk arrives. Otherwise the start of the next response could not
-            // be found.
+            // All data has arrived, but a chunked body still ends with an empty chunk. Reuse the connection only if
+            // that chunk arrives, because otherwise the start of the next response could not be found. The slot `idle`
+            // is taken out first, and is put back only on success.
             let idle = self.idle.take();
             let finished = timeout(CHUNKS_TIMEOUT, chunks.finish(stream)).await;
             if matches!(finished, Ok(Ok(()))) {
@@ -212,8 +218,8 @@ impl<'a> Body<'a> {
         self.receive(wanted).await.map_err(|error| self.fail(error))
     }
 
-    /// Announces that no call will ask for more than `bytes` at once. The body can then use a small buffer, provided
-    /// that `bytes` fit into it.
+    /// Promises that no later call asks for more than `bytes` at once. If `bytes` is small enough, the body then uses a
+    /// smaller buffer.
     pub fn limit_pieces(&mut self, bytes: usize) {
         self.pieces.limit_pieces(bytes);
     }
@@ -261,7 +267,7 @@ impl<'a> Body<'a> {
         self.stream.as_mut()?.sample()
     }
 
-    /// Limits the receive window of the connection to this many bytes, or lifts the limit.
+    /// Limits the TCP receive window of the connection to `bytes`. `None` removes the limit.
     pub fn limit_window(&mut self, bytes: Option<u32>) {
         if let Some(stream) = self.stream.as_mut() {
             stream.limit_window(bytes);
@@ -272,7 +278,8 @@ impl<'a> Body<'a> {
     async fn receive(&mut self, wanted: usize) -> Result<()> {
         if let Some(file) = &mut self.file {
             let count = file.read(&mut self.pieces, self.remaining).await?;
-            // The two `Ok`s say that the read neither timed out nor failed.
+            // `record` expects the result of a read with a timeout. The outer `Ok` means no timeout, and the inner `Ok`
+            // means no I/O error.
             return self.record(Ok(Ok(count))).map(|_| ());
         }
         if self.term.is_some() {
@@ -313,6 +320,8 @@ impl<'a> Body<'a> {
             }
 
             let received = timeout(self.request_timeout, stream.receive(term.decoder.room())).await;
+            // Pass the new bytes to the decoder, which fails if they are not valid chunks. A timeout or a failed read
+            // is handled by `record` below.
             if let Ok(Ok(count)) = received
                 && let Err(reason) = term.decoder.advance(count)
             {
@@ -369,6 +378,7 @@ impl<'a> Body<'a> {
             observed.on_bytes(count as u64);
         }
 
+        // `min_rate.record` returns a value only if the body is too slow: the number of bytes in the last window.
         match self.min_rate.record(count as u64, waited) {
             Some(bytes) => Err(self.stalled(bytes, self.min_rate.window)),
             None => Ok(count),

@@ -29,10 +29,10 @@ use ossc_base::{ByteRange, Nic, Object, SourceId, lock};
 use ossc_http::request_observer::{Observers, RequestObserver};
 use ossc_telemetry::metrics;
 
-/// A store counts as distant if its listing takes longer than this.
+/// A store counts as distant, that is, as having a long round-trip time, if its listing takes longer than this.
 ///
 /// The connection controller, which chooses the number of connections for the download, uses more connections for a
-/// distant store. The client therefore opens them in advance.
+/// distant store. The client therefore opens the additional connections in advance, during the listing.
 pub const DISTANT_FROM: Duration = ossc_flow::ConnectionController::FIRST_RESPONSE_TIMEOUT;
 
 /// Maximum number of bytes that [`Client::read`] takes from a response at a time.
@@ -46,7 +46,8 @@ pub struct Client {
 }
 
 impl Client {
-    /// Creates the client for one source. Sends nothing; reads the trust stores if TLS is needed.
+    /// Creates the client for one source. This sends no request, but reads the trusted CA certificates if TLS is
+    /// needed.
     pub fn new(config: Config) -> Result<Self> {
         Self::for_sources([&config], Observers::default())
     }
@@ -75,8 +76,8 @@ impl Client {
         self.observer.answers.get()
     }
 
-    /// Creates a connection for ranged GETs. It connects through `nic` at its first request, and stays open between
-    /// requests.
+    /// Creates a connection for ranged GETs. The socket is opened at the first request, through the network interface
+    /// `nic`, and stays open between requests.
     #[must_use]
     pub fn connection(&self, nic: Option<Nic>) -> Connection {
         Connection::new(Arc::clone(&self.sources), nic)
@@ -97,7 +98,8 @@ impl Client {
         }
     }
 
-    /// Starts to open this many connections to each source.
+    /// Starts to open `connections` connections to each source in the background, so that later requests need not wait
+    /// for handshakes.
     pub fn connect_ahead(&self, connections: u32) {
         for located in self.sources.iter() {
             connect_ahead(located, connections);
@@ -128,14 +130,15 @@ impl Client {
         self.read_start(object, object.size).await
     }
 
-    /// Reads at most the first `length` bytes of a listed object, and retries as a listing does.
+    /// Reads at most the first `length` bytes of a listed object, with the same retries as a listing.
     pub async fn read_start(&self, object: &Object, length: u64) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
         self.read_pieces(object, length.min(object.size), |piece| bytes.extend_from_slice(piece)).await?;
         Ok(bytes)
     }
 
-    /// Passes the first `length` bytes of a listed object to `consume`, in order, with the retries of a listing.
+    /// Passes the first `length` bytes of a listed object to `consume`, in order. Failed requests are retried in the
+    /// same way as for a listing, and a retry continues after the last received byte.
     pub async fn read_pieces(
         &self,
         object: &Object,
@@ -170,10 +173,10 @@ impl Client {
         self.read_start(object, 1).await.map(drop)
     }
 
-    /// Fails if none of the listed sources contains a model of its own.
+    /// Fails if every source lacks a model. Call this function after the listing.
     ///
-    /// A source may only add files to a base model that is stored elsewhere. An example is an adapter that is packaged
-    /// as a ModelKit, the OCI format of KitOps.
+    /// Some sources contain no model themselves, and merely add files to a base model that is stored elsewhere. An
+    /// example is an adapter that is packaged as a ModelKit, the OCI format of KitOps.
     pub fn check_has_model(&self) -> Result<()> {
         let mut result = Ok(());
         for located in self.sources.iter() {
@@ -196,7 +199,8 @@ impl Client {
         }
     }
 
-    /// Returns the container image layer that this object stands for, or from which it is unpacked.
+    /// Returns the container image layer that belongs to `object`. The object is either the layer itself, as a listing
+    /// shows it before it is unpacked, or a file inside the layer.
     #[must_use]
     pub fn layer_of(&self, object: &Object) -> Option<PackedLayer> {
         let mut layer = source_of(&self.sources, object).ok()?.source.http()?.layer_of(object)?;
@@ -204,8 +208,8 @@ impl Client {
         Some(layer)
     }
 
-    /// Whether the layer's file with this key belongs to the model, according to the prefix and the patterns of the
-    /// layer's source.
+    /// Whether the file `key` inside `layer` belongs to the model. The file must match the prefix of the layer's
+    /// source, and must pass that source's include and exclude patterns.
     #[must_use]
     pub fn admits(&self, layer: &PackedLayer, key: &str) -> bool {
         let Ok(located) = source_of(&self.sources, &layer.object) else { return false };
@@ -215,8 +219,8 @@ impl Client {
             && filter.classify(name, &mut filter.no_matches()) == FilterResult::Included
     }
 
-    /// Whether the object is a file in a directory source that its owner may execute. Only files that this client has
-    /// listed are known.
+    /// Whether the object is a file in a directory source, and has the execute permission for its owner. Returns false
+    /// for a file that this client has not listed.
     #[must_use]
     pub fn is_executable(&self, object: &Object) -> bool {
         let Ok(located) = source_of(&self.sources, object) else { return false };
@@ -259,11 +263,13 @@ impl Client {
 
     /// Lists all objects of the model under the prefix, or the one object that the prefix names.
     ///
-    /// An empty result is an error. Archived objects and skipped objects are logged.
+    /// An empty result is an error. This function logs the skipped objects, and the objects in an archive storage
+    /// class, which cannot be read until they are restored.
     ///
     /// During the listing, the client opens connections to each source, so that the first requests for data need not
-    /// wait for handshakes. `connections` gives two numbers: the client opens the lower number immediately, and goes up
-    /// to the higher number if the store turns out to be distant.
+    /// wait for handshakes. The client immediately opens as many connections as the start of the range `connections`.
+    /// If the store turns out to be distant (see [`DISTANT_FROM`]), the client raises the number to the end of that
+    /// range.
     pub async fn list_and_connect(&self, connections: RangeInclusive<u32>) -> Result<Listing> {
         let listing = self.list_sources(connections).await?;
         let archived = &listing.archived;
@@ -291,8 +297,8 @@ impl Client {
             self.sources.iter().map(|source| list_source(source, near, distant)).collect();
 
         let mut merged = Listing::default();
-        // The listings arrive in the order of the sources. `(0..)` makes `index` an integer of the type that `SourceId`
-        // holds.
+        // The listings arrive in the order of the sources. Counting with `(0..).take(n)` instead of `0..n` gives
+        // `index` the integer type that `SourceId` holds, rather than `usize`.
         for index in (0..).take(self.sources.len()) {
             let (listed, excluded) = listings.try_next().await?.unwrap_or_default();
             let with_source = |object| Object { source: SourceId(index), ..object };
@@ -313,7 +319,8 @@ impl Client {
             objects.dedup_by(|a, b| a.name == b.name && a.name.ends_with('/'));
         }
 
-        // Two sources must not provide a file of the same name.
+        // Two sources must not provide a file of the same name. With several sources, the objects are sorted by name,
+        // so such files would be neighbours. If there is no such pair, the listing is complete.
         let Some([one, other]) =
             objects.array_windows().find(|[a, b]| a.name == b.name && a.source != b.source)
         else {
@@ -337,7 +344,7 @@ impl Client {
 
     /// Sends a single request for the repository to a hub, and returns the error if the hub is limiting requests.
     ///
-    /// A listing cannot serve as this check, because it waits for the limit to end instead of reporting it.
+    /// A listing cannot serve as this check, because a listing waits for the rate limit to end instead of reporting it.
     pub async fn probe_rate_limit(&self) -> Result<()> {
         let Ok(source) = self.source() else { return Ok(()) };
         source.probe_rate_limit().await
@@ -396,7 +403,8 @@ async fn list_source(
     let assumed_server = server();
     connect_ahead(located, near_connections);
 
-    // Dropping `timer` at the end of the listing cancels this task.
+    // This task opens the additional connections if the listing is still running after `DISTANT_FROM`. If the listing
+    // ends earlier, `timer` is dropped, which cancels the task.
     let mut timer = JoinSet::new();
     let shared = Arc::clone(located);
     timer.spawn(async move {
@@ -405,7 +413,8 @@ async fn list_source(
     });
 
     located.locate_once().await;
-    // If the source turned out to be at another server, the connections that were opened above are useless.
+    // Locating the source may have shown that its bucket is on another server. The connections that were opened above
+    // are then useless, so open new connections.
     if server() != assumed_server {
         connect_ahead(located, distant_connections);
     }

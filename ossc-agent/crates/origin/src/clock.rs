@@ -2,8 +2,8 @@
 //!
 //! Stores and STS (the service that issues temporary keys) check signatures and the expiry of credentials against their
 //! own clocks. They reject a request whose time is off by several minutes (`RequestTimeTooSkewed`). The `Date` header
-//! of that response reveals the offset. The client adds this offset to the time in all later requests. The machine's
-//! own clock is never changed.
+//! of such a rejection shows the server's time, and thus the offset. The client then adds this offset to the time in
+//! all later requests. The machine's own clock is never changed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -11,8 +11,8 @@ use std::time::{Duration, SystemTime};
 
 use jiff::{SignedDuration, Timestamp};
 
-/// Largest clock skew that all servers accept, in seconds. AWS's STS accepts a signature for 5 minutes, and stores
-/// accept it for 15 minutes.
+/// The largest difference between clocks that all servers accept, in seconds. AWS's STS accepts a difference of 5
+/// minutes, and stores accept 15 minutes.
 const MAX_SKEW: u64 = 5 * 60;
 /// The latest time that an HTTP date can express (9999-12-31T23:59:59Z), measured from the epoch. `httpdate` accepts no
 /// later time.
@@ -26,7 +26,7 @@ pub(super) struct ServerClock {
 }
 
 impl ServerClock {
-    /// The server's time now.
+    /// Returns the current time on the server's clock.
     pub(super) fn now(&self) -> SystemTime {
         shift(SystemTime::now(), self.offset_seconds())
     }
@@ -36,8 +36,8 @@ impl ServerClock {
         self.offset_seconds.load(Ordering::Relaxed)
     }
 
-    /// Whether the `Date` header of a response differs so much from this clock that the server may have refused the
-    /// request because of its time.
+    /// Whether the server may have refused a request because of a wrong time. This is the case if `date`, the `Date`
+    /// header of its response, differs from this clock by more than `MAX_SKEW`.
     pub(super) fn is_skewed_from(&self, date: &str) -> bool {
         let server = httpdate::parse_http_date(date);
         server.is_ok_and(|server| clock_offset_seconds(server, self.now()).unsigned_abs() > MAX_SKEW)

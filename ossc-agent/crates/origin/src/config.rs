@@ -40,31 +40,33 @@ pub const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 pub struct Kind {
     /// The scheme that URLs of this kind usually have.
     pub scheme: &'static str,
-    /// What messages call a server of this kind.
+    /// The term that error messages use for a server of this kind, such as `the hub`.
     pub noun: &'static str,
-    /// What messages call a URL of this kind.
+    /// The term that error messages use for a URL of this kind, such as `a model of a hub`.
     pub url_noun: &'static str,
     /// The environment variables that the store's usual clients read. Each variable is paired with a key of ossc's
     /// configuration file, and overrides that key.
     ///
-    /// If several variables override one key, the last variable wins. No other kind sees these variables, so that the
-    /// keys and endpoints of one cloud are never used for another cloud.
+    /// If several variables override the same key, the last variable in this list wins. The variables apply only to
+    /// sources of this kind, so that the credentials and endpoints of one cloud are never used for another cloud.
     pub variables: &'static [(&'static str, &'static str)],
     /// Decides whether a variable from `variables` is ignored for this location.
     pub ignores: fn(variable: &str, &Location, &dyn Variables) -> bool,
     /// The environment variables of this kind whose values are secret.
     pub secret_variables: &'static [&'static CStr],
-    /// The environment variables that directly contain keys or a token. A pod's Kubernetes secret may set these
-    /// variables, so none of them may name a file or a program.
+    /// The environment variables whose values are access keys or a token.
+    ///
+    /// A pod can set these variables through its Kubernetes secret. The list must therefore not contain a variable that
+    /// names a file or a program, because the pod could then make ossc read that file or run that program.
     pub key_variables: &'static [&'static str],
-    /// The environment variables that name the endpoint or the region. A pod's Kubernetes secret may set these
-    /// variables too.
+    /// The environment variables that name the endpoint or the region. A pod can set these variables through its
+    /// Kubernetes secret too.
     pub endpoint_variables: &'static [&'static str],
     /// Whether the keys of one account work for buckets at all endpoints.
     pub has_global_keys: bool,
     /// If this kind is a hub, describes the cache directory of the hub's own clients.
     pub hub: Option<ClientCache>,
-    /// Completes endpoint and region, and chooses the credentials.
+    /// Fills in the endpoint and the region if they are missing, and chooses the credentials.
     pub configure: fn(&mut Config, &mut Settings<'_>) -> Result<(), SettingError>,
     /// Suggests what to do about an error during a listing or a read. Returns `None` if the error already contains
     /// advice.
@@ -114,7 +116,7 @@ impl fmt::Debug for Kind {
     }
 }
 
-/// Settings of one source: one bucket, one prefix.
+/// The settings of one source of a model. A source is one prefix in one bucket or repository.
 #[derive(Debug, Clone)]
 pub struct Config {
     /// Kind of the source.
@@ -128,8 +130,8 @@ pub struct Config {
     pub endpoint: String,
     /// The bucket in `oss://bucket/prefix/` or `s3://bucket/prefix/`. For a hub, this is the repository's `ORG/NAME`.
     pub bucket: String,
-    /// The path after the bucket. It is a prefix that is empty or ends in `/`, the key of a single object, or a folder
-    /// without its trailing `/`.
+    /// The path after the bucket. It has one of these forms: empty, a folder with or without its trailing `/`, or the
+    /// key of a single object.
     pub prefix: String,
     /// The region. If it is `None`, the client takes the region from the endpoint, or else asks the store.
     pub region: Option<String>,
@@ -140,8 +142,8 @@ pub struct Config {
     pub uses_xet: bool,
     /// Whether to sign with OSS's signature V1 even if the region is known.
     pub signature_v1: bool,
-    /// Whether requests put the bucket in the host name or in the path. `None` means the style that the endpoint
-    /// accepts.
+    /// Whether requests put the bucket in the host name or in the path. If this is `None`, the style is chosen to suit
+    /// the endpoint.
     pub addressing: Option<AddressingStyle>,
     /// Whether each request declares that the requester pays for it.
     pub request_payer: bool,
@@ -168,8 +170,8 @@ pub struct Config {
     pub request_timeout: Duration,
     /// The local addresses or interfaces that small requests (listing, metadata, credentials) use in turn.
     ///
-    /// If the list is empty, the kernel chooses. A connection for object data is given its interface when it is
-    /// created.
+    /// If the list is empty, the kernel chooses the interface. Connections for object data do not use this list: the
+    /// caller passes an interface to `Client::connection` for each of them.
     pub nics: Vec<Nic>,
 }
 
@@ -204,10 +206,12 @@ impl Config {
 
     /// An id of the bucket that is unique across all kinds of stores. For OSS, the id is the bucket's name.
     ///
-    /// The id begins with the provider's prefix, so nodes with the same id use the same checksum algorithm for blocks.
+    /// The id begins with a text that identifies the provider, and the provider determines the checksum algorithm for
+    /// blocks. Two nodes that compute the same id therefore also use the same algorithm.
     #[must_use]
     pub fn bucket_id(&self) -> String {
-        // The id of a directory omits its path, because nodes may mount the same network share at different paths.
+        // `path` returns a value only for a source that is a directory. The id of a directory omits the path, because
+        // nodes may mount the same network share at different paths.
         let bucket = if self.path().is_some() { "" } else { &self.bucket };
         format!("{}{bucket}", self.provider().id_prefix)
     }
@@ -218,7 +222,8 @@ impl Config {
         self.kind.hub.is_some()
     }
 
-    /// Parses the endpoint exactly as it is written. This is for servers whose requests contain no bucket.
+    /// Parses the endpoint without adding the bucket to its host name or path. This is for hubs and registries, whose
+    /// requests contain no bucket.
     pub(crate) fn plain_endpoint(&self) -> Result<Endpoint> {
         let (server, base) = uri::split_address(self.endpoint.trim());
         let server =
@@ -234,7 +239,7 @@ impl Config {
         Ok(endpoint)
     }
 
-    /// Creates the session for requests to this endpoint. Reads the trust stores if TLS is needed.
+    /// Creates the session for requests to `endpoint`. Reads the trusted CA certificates if TLS is needed.
     pub(crate) fn session(
         &self,
         endpoint: Endpoint,
@@ -250,6 +255,8 @@ impl Config {
             }
             None => None,
         };
+        // The proxy from the settings takes precedence. Otherwise, look up which proxy the environment variables
+        // prescribe for this endpoint.
         let env_proxy = || self.proxy_variables.apply(endpoint.authority().clone()).proxy;
         let first_hop = proxy.clone().or_else(env_proxy);
 

@@ -4,14 +4,17 @@
 //! the request head and parses the response head without an HTTP library, so that the body can go straight from the
 //! socket into a reusable buffer (`body`).
 //!
-//! `get` leaves retries to its caller. It resends the request only after a fault that it can correct itself, and only
-//! once for each fault. These faults are an idle connection that the server has closed, clock skew, a wrong region,
-//! expired keys and an expired presigned address. After any other failure, the connection is closed, and the next `get`
-//! opens a new connection.
+//! [`Connection::get`] leaves retries to its caller. It resends the request only after a fault that it can correct
+//! itself, and only once for each fault. These faults are: the server has closed an idle connection, the local clock is
+//! wrong, the request was signed for the wrong region, the credentials have expired, or a presigned address has
+//! expired. After any other failure, the connection is closed, and the next `get` opens a new connection.
 //!
-//! A *hub* is a model registry such as Hugging Face. It redirects the request for a file to a presigned address in its
-//! *storage*, and that address becomes the file's *route*. *Xet* is the storage system of Hugging Face, which serves a
-//! file as a series of *terms* (runs of possibly compressed chunks).
+//! A *hub* is a model registry such as Hugging Face. A hub does not send the bytes of a large file itself. It redirects
+//! the request to a presigned address on another server, the hub's *storage*. The address to which the requests for a
+//! file are currently sent is called the file's *route*.
+//!
+//! *Xet* is the storage system of Hugging Face. It serves a file as a series of *terms*, and each term is a run of
+//! chunks that may be compressed.
 
 mod signed_head;
 mod terms;
@@ -64,7 +67,8 @@ pub struct Connection {
     idle: Option<Stream>,
     /// The server to which `idle` is connected.
     server: Option<Authority>,
-    /// Request head for the last object, up to the `Range` header.
+    /// The request head for the object that was requested last, up to the `Range` header. It is kept so that the next
+    /// request for the same object can reuse the signature.
     signed_head: Option<SignedHead>,
     /// See [`Self::accept_whole_object`].
     accepts_whole: bool,
@@ -91,13 +95,15 @@ struct Get<'a> {
     range: ByteRange,
     /// URL of the object, for messages.
     target: &'a str,
-    /// Whether the request asks for the whole object, and which extra headers it carries.
+    /// Whether the request asks for the whole object, and which extra headers the request carries.
     form: Form,
+    /// Remembers which corrections (clock, region, credentials) were already tried for this request.
     recovery: AuthRecovery,
     /// Number of redirects that were followed so far.
     redirects: u32,
     /// Whether the request was already resent because a presigned address was refused.
     has_renewed_route: bool,
+    /// Whether the caller has called [`Connection::accept_whole_object`] for this request.
     accepts_whole: bool,
 }
 
@@ -124,10 +130,11 @@ impl Connection {
     /// Gives the idle socket to the shared pool if other requests need it. Returns whether the socket was given away.
     ///
     /// The socket is given away only while new connections are hard to open, for example behind a NAT whose table is
-    /// full. An overdue attempt to connect then shows that another request needs the socket.
+    /// full. In that situation, a connection attempt that takes unusually long shows that another request is waiting
+    /// for a socket.
     ///
-    /// The caller sets `is_sharing` if it shares the network path with requests whose attempts it cannot see. Those
-    /// requests are assumed to need the socket.
+    /// The caller sets `is_sharing` if other requests use the same network path, but their connection attempts are not
+    /// counted in this client's statistics. This function then assumes that those requests need the socket.
     pub fn release_if_scarce(&mut self, is_sharing: bool) -> bool {
         let session = self.sources.get(usize::from(self.source.0)).and_then(|located| located.session());
         let (Some(session), Some(server)) = (session, self.server.as_ref()) else { return false };
@@ -138,8 +145,9 @@ impl Connection {
             return false;
         }
 
-        // Also close the socket for the other kind of request.
+        // Close the second socket too (see `is_for_terms`), because connections are scarce.
         self.other_idle = None;
+        // A socket with leftover bytes in its buffer cannot serve another request, so do not give it away.
         let Some(stream) = self.idle.take_if(|idle| idle.received.is_empty()) else { return false };
         session.dialer.keep(server, self.nic.as_ref(), stream);
         true
@@ -208,7 +216,8 @@ impl Connection {
         let session = source.session();
         let accepts_whole = std::mem::take(&mut self.accepts_whole);
 
-        // A file that is part of a registry's blob, such as a tar archive, is requested as a range of that blob.
+        // In a container registry, a file may be part of a larger blob, such as a tar archive. In that case, request
+        // the blob instead: use the blob's size, and shift the range by the file's offset in the blob.
         let blob = source.in_blob(object).map(|(offset, size)| (offset, Object { size, ..object.clone() }));
         let (object, range) = match &blob {
             Some((offset, blob)) => {
@@ -219,6 +228,8 @@ impl Connection {
             None => (object, range),
         };
 
+        // Some sources send an object's digest only in response to a request for the whole object. `is_whole` marks
+        // such a request, which saves a separate request for the digest.
         let is_whole = range.len() == object.size && source.needs_digest_request();
         let form = Form { is_whole, headers: source.get_headers(is_whole) };
         let recovery = AuthRecovery::default();
@@ -236,7 +247,8 @@ impl Connection {
         };
 
         let response = self.attempt_with_recovery(&mut get).await?;
-        // The form has changed only if the store rejected the headers that ask for checksums.
+        // `attempt_with_recovery` changes `get.form` only if the store rejected the headers that ask for checksums.
+        // Report that rejection to the source.
         if get.form != form {
             source.on_refused_headers();
         }
@@ -259,9 +271,11 @@ impl Connection {
             if is_corrected {
                 self.signed_head = None;
             } else if is_bad_request && get.form.headers != get.source.get_headers(false) {
-                // Some stores reject the headers that ask for checksums, so retry with the headers of a ranged GET.
+                // Some stores reject the headers that ask for checksums. Retry with the headers of a ranged GET, which
+                // `get_headers(false)` returns.
                 get.form.headers = get.source.get_headers(false);
             } else {
+                // This returns the error to the caller, unless the error was a mismatch in the ETag's spelling.
                 self.recover_etag(get, error).await?;
             }
         }
@@ -304,8 +318,8 @@ impl Connection {
         current_digest(source, object, Ask::FirstAndLast).await
     }
 
-    /// Like [`Self::object_digest`], but determines the size of every part of a multipart upload. This may take one
-    /// request for each part.
+    /// Like [`Self::object_digest`], but asks for the size of every part of a multipart upload, rather than only for
+    /// the first and the last part. This may take one request for each part.
     pub async fn exact_digest(&self, object: &Object) -> Result<Option<Digest>> {
         let Some(source) = source_of(&self.sources, object)?.source.http() else {
             return Ok(object.digest.clone());
@@ -316,8 +330,9 @@ impl Connection {
     /// Handles a failed `If-Match` (status 412), and returns any other `error` unchanged. The 412 response does not
     /// contain the current ETag, so this function fetches the ETag with a HEAD.
     ///
-    /// If the object has changed, the returned error names both versions. If the ETag differs only in being weak or in
-    /// letter case, the next attempt sends the ETag exactly as the server writes it.
+    /// If the object has changed, the returned error names both versions. The two ETags may also differ only in letter
+    /// case or in the prefix `W/` of a weak ETag. In that case, this function returns `Ok`, and the next attempt sends
+    /// the ETag exactly as the server writes it.
     async fn recover_etag(&mut self, get: &Get<'_>, error: Error) -> Result<()> {
         if error.service().is_none_or(|service| service.status != 412) {
             return Err(error);
@@ -327,8 +342,8 @@ impl Connection {
         if current.etag != get.object.etag {
             return Err(get.session.changed(get.object, &current));
         }
-        // The comparison above ignores weakness and letter case, while this one compares the exact text. If the request
-        // already carried that text, resending it cannot help.
+        // The comparison above ignores the prefix `W/` and letter case, while the next comparison uses the exact text.
+        // If the failed request already carried exactly the server's ETag, resending the request cannot help.
         if self.signed_head.as_ref().is_none_or(|sent| sent.etag.as_str() == current.etag.as_str()) {
             return Err(error);
         }
@@ -344,6 +359,7 @@ impl Connection {
         let &mut Get { source, session, object, range, target, .. } = get;
         let route = source.route(object).await?;
         let is_in_storage = route.as_ref().is_some_and(|route| !route.is_at_hub);
+        // A pause for the rate limit applies to the hub only, and not to the hub's storage.
         if !is_in_storage {
             session.wait_for_pause().await;
         }
@@ -370,6 +386,7 @@ impl Connection {
         // Only a request that has a route, and so goes to a hub or a registry, follows redirects.
         if let (Some(route), Some(location), 300..400) = (&route, &head.location, head.status) {
             get.follow_redirect(route, location.expose())?;
+            // After too many redirects, fall through and report the last redirect as an error.
             if get.redirects <= MAX_REDIRECTS {
                 observed.finish();
                 return Ok(None);
@@ -378,6 +395,7 @@ impl Connection {
             && route.is_from_redirect
             && get.on_redirect_target_error(&route, &mut error)
         {
+            // The address may have expired. Record the failure, and let the caller resend the request.
             observed.fail(Error::Service(Box::new(error)));
             return Ok(None);
         }
@@ -400,8 +418,10 @@ impl Connection {
         (head, body, observed)
     }
 
-    /// Builds the whole request head. Reuses the last signature, unless it is too old or was made for another object,
-    /// clock offset or access key.
+    /// Builds the whole request head.
+    ///
+    /// The signature of the previous request is reused if possible. A new signature is needed if the previous one is
+    /// too old, or if the object, the clock offset or the access key has changed.
     fn signed_request_head(
         &mut self,
         get: &Get<'_>,
@@ -527,7 +547,8 @@ impl Get<'_> {
     fn on_redirect_target_error(&mut self, route: &Arc<Route>, error: &mut ServiceError) -> bool {
         let is_in_storage = !route.is_at_hub;
         if is_in_storage {
-            // `retry_after` would pause all requests to the hub, but this limit comes from the storage.
+            // The storage has sent this rate limit, not the hub. Clear `retry_after`, because it would pause all
+            // requests to the hub.
             error.retry_after = None;
         }
 
@@ -548,8 +569,8 @@ impl Get<'_> {
         }
 
         // This is the second refusal. The hub has only just issued this address, so the address cannot have expired,
-        // and the refusal counts as an outage. There are two exceptions: a refusal by the proxy, and a 401 from the hub
-        // itself. That 401 means that the token must be renewed.
+        // and the refusal counts as an outage. Two refusals are no outage: a refusal by the proxy, and status 401 from
+        // the hub itself, which means that the token must be renewed.
         let is_token_rejected = !is_in_storage && error.status == 401;
         error.is_outage = !is_token_rejected && !error.is_from_proxy();
         false
@@ -557,9 +578,9 @@ impl Get<'_> {
 
     /// Checks a successful response, and skips to the start of the range.
     ///
-    /// A server that ignores `Range` sends the whole object. This is accepted only for a small object, or if the caller
-    /// allowed it. This function then discards the bytes before the range. If more bytes follow the range, the
-    /// connection is not reused.
+    /// A server that ignores `Range` sends the whole object. Such a response is accepted only if the object is small,
+    /// or if the caller has allowed it. This function then reads and discards the bytes before the range. If the object
+    /// continues after the range, the connection is not reused, because those bytes remain unread.
     async fn select_range(&self, response: &mut Response, route: Option<&Route>) -> Result<()> {
         let &Self { object, range, target, .. } = self;
         let Response { head, stream, .. } = response;
@@ -657,6 +678,7 @@ async fn round_trip(
     };
     let result = with_timeout(timeout, work).await;
     result.map_err(|error| {
+        // `InvalidData` after some bytes have arrived means that those bytes are not a valid response head.
         if error.kind() == io::ErrorKind::InvalidData && !stream.received.is_empty() {
             Error::protocol(target, error.to_string())
         } else {

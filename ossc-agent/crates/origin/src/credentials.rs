@@ -1,8 +1,9 @@
-//! Credentials, the credential sources that several clouds share, and their cache.
+//! Defines credentials, their cache, and the credential sources that several clouds share.
 //!
-//! Each kind of store chooses a credential source according to its settings. The module `cache` keeps the keys from
-//! that source fresh for all connections. An error names the credential source and says what to check. Secrets are
-//! wiped on drop and never printed.
+//! A *credential source* is a place from which access keys or tokens come, such as a file or a cloud service. Each kind
+//! of store chooses a credential source according to its settings. The module `cache` renews the keys from that source
+//! in time, for all connections. An error names the credential source and says what to check. Secrets are wiped on drop
+//! and never printed.
 
 pub(crate) mod cache;
 pub(crate) mod file;
@@ -32,12 +33,12 @@ const BEARER: &str = "Bearer";
 pub struct Credentials {
     /// The public id of the access key.
     ///
-    /// Some credentials do not sign requests. Their secret is sent directly, as `Authorization: SCHEME SECRET`. This
-    /// field then holds the scheme, such as `Bearer`.
+    /// Some credentials are not used to sign requests. Instead, their secret is sent directly, as `Authorization:
+    /// SCHEME SECRET`. For such credentials, this field holds the scheme, such as `Bearer`.
     pub access_key_id: String,
-    /// Signing key, or the bearer token.
+    /// The secret with which requests are signed, or the secret that is sent directly.
     pub access_key_secret: Secret,
-    /// Token of temporary (STS) keys.
+    /// The session token that must accompany temporary keys from the Security Token Service (STS).
     pub security_token: Option<Secret>,
     /// Time at which a temporary key expires.
     pub expiration: Option<SystemTime>,
@@ -64,7 +65,7 @@ impl Credentials {
         ("authorization", format!("{} {}", self.access_key_id, self.access_key_secret.expose()).into())
     }
 
-    /// The bearer token, unless this is an access key.
+    /// Returns the bearer token, or `None` if the credentials are of another kind.
     pub(crate) fn bearer_token(&self) -> Option<&str> {
         (self.access_key_id == BEARER).then(|| self.access_key_secret.expose())
     }
@@ -84,8 +85,8 @@ impl Credentials {
 /// A document with the fields `AccessKeyId`, `AccessKeySecret`, `SecurityToken` and `Expiration`. AWS's names for the
 /// secret and the token are accepted too.
 ///
-/// The metadata service, STS and the programs of `credential_process` send the same four fields. An error names the
-/// field that is wrong and never quotes its value, which may be a secret.
+/// A cloud's metadata service, STS, and the program of a `credential_process` all send these four fields. An error
+/// names the field that is wrong, but never quotes its value, which may be a secret.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct CredentialsDocument {

@@ -1,7 +1,8 @@
-//! Server, addressing style and region of a bucket or repository.
+//! The server, addressing style and region of a bucket or repository.
 //!
-//! Each kind of source converts the user's endpoint setting into an [`Endpoint`] before anything is sent. If a response
-//! shows that the address or the region is wrong, the client can correct each of them once. This module does no I/O.
+//! Each kind of source converts the user's endpoint setting into an [`Endpoint`] before any request is sent. A response
+//! may later show that the address or the region is wrong. The client can then correct the address once, and the region
+//! once. This module does no I/O.
 
 use std::sync::{Arc, OnceLock};
 
@@ -22,7 +23,7 @@ pub enum AddressingStyle {
     Cname,
 }
 
-/// Server of a bucket, and where requests contain the bucket.
+/// The server to which requests for a bucket are sent, and the place of the bucket in their URLs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Address {
     authority: Authority,
@@ -33,15 +34,16 @@ struct Address {
 #[derive(Debug, Clone)]
 pub(crate) struct Endpoint {
     pub(crate) provider: &'static Provider,
-    /// Bucket or repository, as in URLs.
+    /// The name of the bucket or repository, as it is written in URLs.
     pub(crate) bucket: String,
     /// The server as it was given, without the bucket in its host name.
     pub(crate) server: Authority,
-    /// The encoded path of the service on its server, without a trailing `/`.
+    /// The percent-encoded path that precedes the path of every request, without a trailing `/`.
     pub(crate) base: String,
-    /// Whether to fall back to path style if the host name that contains the bucket does not exist.
+    /// Whether to fall back to path style (`endpoint/bucket/key`) if the host name `bucket.endpoint` does not exist.
     pub(crate) may_use_path_style: bool,
-    /// Returns the host name for another region, if the name contains the region.
+    /// Converts a host name that contains a region into the host name for another region. Returns `None` if the host
+    /// name contains no region.
     pub(crate) host_in_region: fn(host: &str, region: &str) -> Option<String>,
     /// The address that follows from the settings.
     address: Address,
@@ -50,7 +52,7 @@ pub(crate) struct Endpoint {
     /// The region from the settings or from the endpoint. If neither specifies a region, the client stores the region
     /// here when it discovers it.
     region: OnceLock<String>,
-    /// The region that the store reported when it refused the value in `region`.
+    /// The region that the store reported after it had rejected a request for the region in `region`.
     corrected_region: OnceLock<String>,
 }
 
@@ -77,9 +79,10 @@ impl Endpoint {
         }
     }
 
-    /// The same bucket through a proxy.
+    /// Makes the requests to this endpoint go through `proxy`.
     pub(crate) fn with_proxy(mut self, proxy: Option<Arc<Proxy>>) -> Self {
-        // With a proxy, the client cannot tell whether the host name exists, because the proxy resolves it.
+        // The fallback to path style depends on a failed name lookup. A proxy resolves the host name itself, so with a
+        // proxy the client cannot tell whether the name exists.
         if proxy.is_some() {
             self.may_use_path_style = false;
         }
@@ -115,7 +118,7 @@ impl Endpoint {
         &self.address().authority
     }
 
-    /// Region for signature V4, if known.
+    /// Returns the region for which requests are signed, if it is known.
     pub(crate) fn region(&self) -> Option<&str> {
         self.corrected_region.get().or_else(|| self.region.get()).map(String::as_str)
     }
@@ -128,8 +131,8 @@ impl Endpoint {
             return false;
         }
 
-        // The first region goes into `region`, and a later, different region goes into `corrected_region`. `set` fails
-        // if the cell already has a value.
+        // The first known region is stored in the field `region`. If that field already has a value, `set` fails, and a
+        // different region is then stored in `corrected_region`.
         let had_region = self.region.set(region.to_owned()).is_err();
         if had_region && self.region() != Some(region) {
             self.corrected_region.get_or_init(|| region.to_owned());
@@ -146,7 +149,7 @@ impl Endpoint {
         self.region() == Some(region)
     }
 
-    /// The path in the request target for a key; the empty key means the bucket itself.
+    /// Returns the path of a request for the object `key`. An empty key stands for the bucket itself.
     pub(crate) fn path(&self, key: &str) -> String {
         let base = &self.base;
         let key = uri::path(key);

@@ -1,8 +1,9 @@
 //! Error type of the client, with its classification for retries.
 //!
 //! The methods of [`Error`] say whether a retry can help, how long to wait, and whether the object was replaced. The
-//! retry loops in `session` and in the crate `fetch` use only these methods, and never look at error codes. Messages
-//! say what failed, on which object and why. For common error codes, they also say what to do.
+//! retry loops in `session` and in the crate `fetch` use only these methods, and never look at the store's error codes.
+//!
+//! Each message says what failed, on which object and why. For common error codes, the message also says what to do.
 
 mod service;
 
@@ -30,7 +31,7 @@ pub enum Error {
     /// A request cannot be signed.
     #[error("cannot sign the request: {reason}")]
     Signing { reason: &'static str },
-    /// No usable access keys.
+    /// The credential source returned no usable access keys.
     #[error(transparent)]
     Credentials(CredentialsError),
     /// The store answered with an error.
@@ -51,7 +52,8 @@ pub enum Error {
     /// A response that does not match its request. None of its bytes were used.
     #[error("{target}: invalid response: {reason}")]
     Protocol { target: String, reason: String },
-    /// The store decompresses this object, and so serves it only as a whole.
+    /// The object is stored with gzip encoding. The store decompresses it while sending, and so cannot serve ranges of
+    /// it.
     #[error(
         "{target}: the object has Content-Encoding: gzip, so the store unpacks it and does not serve \
          ranges of it; hint: upload it without compression"
@@ -109,8 +111,8 @@ impl Error {
         Self::Protocol { target: target.to_owned(), reason: reason.into() }
     }
 
-    /// Builds the error for a response with another ETag. `looks_same` means that the object's size and modification
-    /// time still match the listing.
+    /// Builds the error for a response whose ETag differs from the listed ETag. `looks_same` means that the object's
+    /// size and modification time still match the listing.
     pub(super) fn changed(target: &str, expected: &ETag, found: &ETag, looks_same: bool) -> Self {
         let (cause, advice) = if looks_same {
             let cause = "its size and time are unchanged, so the store or a cache in front of it sends other ETags \
@@ -151,8 +153,10 @@ impl Error {
         }
     }
 
-    /// Whether the store is down or is limiting requests, and so has neither accepted nor rejected the credentials.
-    /// Status 401 is retryable but is not an outage, because it rejects the credentials.
+    /// Whether the store is down or is limiting requests.
+    ///
+    /// In an outage, the store has neither accepted nor rejected the credentials. Status 401 is therefore not an
+    /// outage, although it is retryable.
     #[must_use]
     pub fn is_outage(&self) -> bool {
         let indicates_outage = |error: &ServiceError| {
@@ -162,10 +166,11 @@ impl Error {
                 || error.code == "RequestTimeout"
         };
 
+        // A retryable error without a response from the store, such as a failed connection, is always an outage.
         self.is_retryable() && self.service().is_none_or(indicates_outage)
     }
 
-    /// Whether the store or STS asks for fewer requests or less bandwidth.
+    /// Whether the store or the Security Token Service (STS) asks for fewer requests or less bandwidth.
     ///
     /// The caller should use fewer connections, and wait before it retries. The waits start at 1 s, double each time,
     /// and add up to at most 60 s.
@@ -174,8 +179,9 @@ impl Error {
         self.reaction() == Reaction::SlowDown
     }
 
-    /// Whether new credentials may help. `Connection::get`, `list` and `head` have already renewed the credentials once
-    /// before they return this error.
+    /// Whether the store has rejected the credentials as expired, so that new credentials may help.
+    ///
+    /// `Connection::get`, `list` and `head` have already renewed the credentials once before they return this error.
     #[must_use]
     pub fn is_expired_credentials(&self) -> bool {
         self.reaction() == Reaction::RenewKeys
@@ -193,7 +199,7 @@ impl Error {
         has_no_code || matches!(self, Self::Listing { .. } | Self::Protocol { .. })
     }
 
-    /// The error that the store returned, if any: code, request id, EC, status.
+    /// The error response of the store, or `None` if the request failed in another way.
     #[must_use]
     pub fn service(&self) -> Option<&ServiceError> {
         match self {
@@ -203,7 +209,7 @@ impl Error {
     }
 }
 
-/// Advice about frequent mistakes in a path that matches nothing.
+/// Returns the hint for a URL that matches no object. The hint names the mistake that the URL's form suggests.
 fn hint(target: &str) -> &'static str {
     if target.starts_with("file:") {
         "the folder is empty, so check that the share is mounted"
@@ -216,8 +222,9 @@ fn hint(target: &str) -> &'static str {
     }
 }
 
-/// A credential source returned no usable keys. The error is cheap to clone, because all waiting callers receive the
-/// same failure.
+/// A credential source returned no usable keys.
+///
+/// The error can be cloned, because every caller that waits for the same keys receives a copy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("no credentials from {origin}: {reason}")]
 pub struct CredentialsError {
@@ -241,8 +248,10 @@ impl CredentialsError {
         Self::new(Reaction::Refuse, reason)
     }
 
-    /// Sets the name of the credential source. If the error already has a name, that name is kept. This happens if one
-    /// source takes its keys from another source, and that other source has failed.
+    /// Sets the name of the credential source, unless the error already has a name.
+    ///
+    /// The error already has a name if this source takes its keys from another source, and that other source has
+    /// failed. The message then names the source that actually failed.
     pub(crate) fn with_origin(self, origin: String) -> Self {
         if self.origin.is_empty() { Self { origin, ..self } } else { self }
     }
@@ -259,7 +268,7 @@ impl CredentialsError {
         }
     }
 
-    /// Adds advice to a permanent failure.
+    /// Adds advice to a permanent failure. Returns a retryable failure unchanged.
     pub(crate) fn with_advice(self, advice: &str) -> Self {
         if self.is_retryable() {
             self

@@ -1,7 +1,7 @@
 //! The trait for sources that speak HTTP: buckets, model hubs and container registries.
 //!
-//! The module `source` lists objects through this trait, and `connection` asks it how to send each GET. The
-//! implementations are in `sources`.
+//! The module `source` lists objects through this trait, and the module `connection` uses the trait to find out how to
+//! send each GET. The implementations are in the module `sources`.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -21,21 +21,25 @@ use ossc_base::{Digest, Object, Polynomial};
 
 /// Headers with the CRC-64/XZ of the whole object, as an unsigned decimal number.
 ///
-/// Ranged responses have the header too, but some old or copied objects lack it. OSS sends the first header, and
-/// Tencent's COS sends the second (tencentcloud.com "CRC64 Check").
+/// Alibaba Cloud OSS sends the first header, and Tencent's COS sends the second (tencentcloud.com, page `CRC64 Check`).
+/// The header is also sent with a range of the object. Some old or copied objects do not have it.
 const CRC64_HEADERS: [&str; 2] = ["x-oss-hash-crc64ecma", "x-cos-hash-crc64ecma"];
-/// Header with the type of the object; `Symlink` for a symbolic link.
+/// The header with the type of an OSS object. Its value is `Symlink` for a symbolic link.
 pub(crate) const OBJECT_TYPE_HEADER: &str = "x-oss-object-type";
 /// The object type of a symbolic link.
 ///
 /// In the response for a link, the size, version and storage class describe the link's target. All other headers
-/// describe the link itself (help.aliyun.com "HeadObject"), so the checksum cannot verify the target's bytes.
+/// describe the link itself (help.aliyun.com, page `HeadObject`). The checksum in that response therefore cannot verify
+/// the target's bytes.
 pub(crate) const SYMLINK: &str = "Symlink";
 
 /// Finds the value of a response header by its name in lower case.
 pub(crate) type HeaderLookup<'a> = &'a dyn Fn(&str) -> Option<&'a str>;
 
-/// Which parts of a multipart upload to query for their sizes. Each part takes one request.
+/// Which parts of a multipart upload to query for their sizes.
+///
+/// The sizes are needed to verify a checksum that the store has computed from the checksums of the parts. Each part
+/// takes one request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ask {
     /// Query the first and the last part. Query the other parts only if the object's size shows that they cannot all
@@ -48,11 +52,12 @@ pub(crate) enum Ask {
 /// A tar archive whose files have no digests of their own. The files are verified by hashing the whole archive.
 #[derive(Debug)]
 pub struct Archive {
-    /// Digest of all its bytes.
+    /// The digest of the whole archive.
     pub digest: Digest,
     /// Size in bytes.
     pub size: u64,
-    /// For each file in order: the archive's bytes between the previous file and this file, and the file's key.
+    /// One entry for each file, in the order of the archive. The entry holds the archive's bytes between the previous
+    /// file and this file (padding and headers), and this file's key.
     pub parts: Vec<(Vec<u8>, String)>,
     /// The archive's bytes after the last file.
     pub tail: Vec<u8>,
@@ -60,8 +65,8 @@ pub struct Archive {
 
 /// A bucket or a repository.
 ///
-/// Only `session` and `list` are required. The default methods suit a server that sends each object from its own
-/// endpoint, and whose only checksums are the digests in its listing and OSS's CRC-64.
+/// Only `session` and `list` are required. The default methods assume that the server sends each object itself, without
+/// a redirect. They also assume that the only checksums are the digests in the listing, and the CRC-64 header of OSS.
 #[async_trait]
 pub(crate) trait HttpSource: Debug + Send + Sync {
     /// The session that signs and sends this source's requests.
@@ -90,7 +95,7 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
         true
     }
 
-    /// Current metadata of a listed object, with its digest.
+    /// Fetches the current metadata of a listed object, including its digest.
     async fn head(&self, object: &Object, _: Ask) -> Result<Object> {
         Ok(object.clone())
     }
@@ -100,7 +105,8 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
         &[]
     }
 
-    /// Called if a GET of a whole object succeeded only without the headers from `get_headers`.
+    /// Records that the store rejects the headers from `get_headers`. This is called if a GET of a whole object
+    /// succeeded only without those headers.
     fn on_refused_headers(&self) {}
 
     /// Whether the response to a ranged GET lacks the digest. The digest then requires a HEAD, or a GET without a
@@ -129,7 +135,8 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
     /// files.
     fn set_layer_indexes(&self, _: &Arc<dyn LayerIndexes>) {}
 
-    /// Returns the container image layer that a listed object stands for, or from which it is unpacked.
+    /// Returns the container image layer that belongs to a listed object. The object is either a layer that is not
+    /// unpacked yet, or a file inside the layer.
     fn layer_of(&self, _: &Object) -> Option<PackedLayer> {
         None
     }
@@ -140,14 +147,15 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
         Ok(None)
     }
 
-    /// Returns the Xet storage (of Hugging Face) that holds an object. Before the hub was asked for the object's
-    /// address, it is unknown whether the object is in Xet. This function then returns the storage if other objects of
-    /// this source are in it.
+    /// Returns the Xet storage that holds an object. Xet is the storage system of Hugging Face.
+    ///
+    /// Until the hub has been asked for the object's address, it is unknown whether the object is in Xet. In that case,
+    /// this function returns the storage if other objects of this source are in Xet.
     fn xet(&self, _: &Object) -> Option<Arc<Xet>> {
         None
     }
 
-    /// The commit that the load is pinned to, if the source has commits. Sends no request after a listing.
+    /// Returns the commit that the download uses, if the source has commits. After a listing, this sends no request.
     async fn commit(&self) -> Result<Option<String>> {
         Ok(None)
     }
@@ -157,8 +165,8 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
         BTreeMap::new()
     }
 
-    /// Sends one request, and returns the error if the server is limiting requests. A listing would wait instead of
-    /// reporting that error.
+    /// Sends one request, and returns the error if the server is limiting requests. A listing cannot serve as this
+    /// check, because it waits for the rate limit to end instead of reporting it.
     async fn probe_rate_limit(&self) -> Result<()> {
         Ok(())
     }

@@ -1,8 +1,8 @@
 //! Layers of a container image whose files are known only after unpacking.
 //!
 //! A layer is a blob in a container registry, usually a compressed tar archive. A listing first shows such a layer as a
-//! single object ([`Object::is_layer`]). The caller unpacks the layer and stores its entries in a [`LayerIndexes`].
-//! From then on, listings show the layer's files.
+//! single object ([`Object::is_layer`]). The user of this crate then downloads and unpacks the layer, and makes its
+//! entries available through [`LayerIndexes`]. From then on, listings show the layer's files instead of the layer.
 
 use std::fmt::Debug;
 
@@ -10,12 +10,12 @@ use serde::{Deserialize, Serialize};
 
 use ossc_base::{ETag, Object};
 
-/// A layer that is read as a stream.
+/// A layer that must be downloaded whole and unpacked, rather than read by ranges.
 #[derive(Debug, Clone)]
 pub struct PackedLayer {
     /// Identifies the layer by its digest and by the way in which it is unpacked. The id is a valid file name.
     pub id: String,
-    /// The object for the layer's packed bytes, including their SHA-256.
+    /// The object that stands for the layer's packed bytes. Its digest is the SHA-256 of those bytes.
     pub object: Object,
     /// The folder within the tar archive that contains the model. It is empty or ends in `/`. `None` if the layer is a
     /// single file rather than an archive.

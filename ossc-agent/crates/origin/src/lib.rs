@@ -1,8 +1,8 @@
-//! Client of object storage, model hubs and directories: lists objects, and reads their ranges.
+//! Lists objects and reads their ranges from object stores, model hubs and directories.
 //!
-//! Each kind of source has a module in `sources`, and is used through the enum in `source`. All other modules are
-//! shared. The agent creates one `Client` for each model, and each fetch worker gets its own `Connection`s from that
-//! client.
+//! Each kind of source has a module in `sources`, and the other modules use it through the enum in `source`. All other
+//! modules are shared by the kinds. ossc creates one `Client` for each model. Each worker that downloads data obtains
+//! its own `Connection`s from that client.
 //!
 //! The client checks every response against its request before it returns any byte. Methods such as
 //! `Error::is_retryable` classify the errors. The crate `fetch` chooses the ranges and retries failed reads.

@@ -16,19 +16,20 @@ use super::source::Source;
 use ossc_base::Object;
 use ossc_http::request_observer::RequestObserver;
 
-/// One source of a model. All clones and connections of a client share this value.
+/// One source of a model. A client shares this value with all its clones and connections.
 #[derive(Debug)]
 pub(crate) struct LocatedSource {
     pub(crate) source: Source,
-    /// The prefix of its objects.
+    /// The common prefix of the source's objects, or the key of its only object.
     pub(crate) prefix: String,
     /// Selects the objects to list.
     pub(crate) filter: ObjectFilter,
-    /// This cell is filled once the discovery has succeeded. Concurrent callers wait on it for the same discovery.
+    /// This cell is filled once the discovery has succeeded. Concurrent callers wait for the cell, so that only one
+    /// discovery runs at a time.
     is_located: OnceCell<()>,
 }
 
-/// All sources of a model, by `SourceId`.
+/// All sources of a model. A `SourceId` is an index into this list.
 pub(crate) type Sources = Arc<[Arc<LocatedSource>]>;
 
 impl LocatedSource {
@@ -66,7 +67,7 @@ impl LocatedSource {
         }
     }
 
-    /// Adopts what another client has found out about the same source.
+    /// Adopts the state that another client has saved for the same source, so that nothing is discovered twice.
     pub(crate) fn restore(&self, saved: SavedSource) {
         let source = match &self.source {
             Source::Http(source) => source,
@@ -97,7 +98,7 @@ impl LocatedSource {
         let Some(source) = self.source.http() else { return };
         let locate = || async { if source.locate().await { Ok(()) } else { Err(()) } };
 
-        // The error is ignored: a failure only leaves the cell empty, and the request that follows reports its own
+        // The error is ignored. A failure only leaves the cell empty, and the caller's next request reports its own
         // error.
         self.is_located.get_or_try_init(locate).await.ok();
     }

@@ -10,8 +10,8 @@ pub struct Location {
     pub bucket: String,
     /// The path after the bucket, as written in the URL but without a leading slash. It may be empty.
     pub prefix: String,
-    /// The revision in the URL, if any: a branch, tag or commit on a model hub, or the generation of an object in
-    /// Google Cloud Storage.
+    /// The revision in the URL, if any: a branch, tag or commit on a model hub, or the generation (version number) of
+    /// an object in Google Cloud Storage.
     pub revision: Option<String>,
     /// The endpoint, if the URL names one.
     pub endpoint: Option<String>,
@@ -23,11 +23,11 @@ pub struct Location {
     pub signature: Option<Secret>,
 }
 
-/// A location, or what is wrong with its URL.
+/// The result of parsing a URL: its location, or the reason why the URL is invalid.
 pub(crate) type Parsed = Result<Location, &'static str>;
 
 impl Location {
-    /// Splits `BUCKET/PREFIX`.
+    /// Builds a location from a path of the form `BUCKET/PREFIX`.
     pub(crate) fn in_bucket(path: &str) -> Self {
         let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
         Self { bucket: bucket.to_owned(), prefix: prefix.to_owned(), ..Self::default() }
@@ -63,14 +63,14 @@ impl<'a> WebAddress<'a> {
         Some(Self { scheme, host: host.trim_end_matches('.').to_ascii_lowercase(), port, path, query })
     }
 
-    /// A parameter of the query, decoded.
+    /// Returns the decoded value of the query parameter `name`.
     pub(crate) fn parameter(&self, name: &str) -> Result<Option<String>, &'static str> {
         let mut pairs = self.query.split('&').filter_map(|pair| pair.split_once('='));
         pairs.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| decode(value)).transpose()
     }
 
-    /// Returns the decoded path. Rejects a URL that selects a specific version of an object, because a listing shows
-    /// only the latest version.
+    /// Returns the decoded path. Rejects a URL that selects a specific version of an object, because ossc finds objects
+    /// through a listing, and a listing shows only the latest version.
     pub(crate) fn object_path(&self) -> Result<String, &'static str> {
         let version = self.parameter("versionId")?;
         let snapshot = self.parameter("snapshot")?;

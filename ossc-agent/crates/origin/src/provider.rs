@@ -11,23 +11,23 @@ pub(crate) struct Provider {
     pub(crate) name: &'static str,
     /// Scheme of the URLs of its objects.
     pub(crate) scheme: &'static str,
-    /// The text that `Config::bucket_id` puts in front of a bucket's name. Other nodes and stored manifests use these
-    /// ids to recognize the bucket. Released versions use them too, so the prefix must never change.
+    /// The text that `Config::bucket_id` puts in front of a bucket's name. Other nodes and stored manifests recognize
+    /// the bucket by the resulting id. Released versions of ossc have stored such ids, so this text must never change.
     pub(crate) id_prefix: &'static str,
-    /// The polynomial for the checksums of blocks. If the provider computes a CRC-64 of its objects, this is the same
-    /// polynomial.
+    /// The CRC-64 polynomial with which ossc computes the checksums of downloaded blocks. If the provider computes a
+    /// CRC-64 of its objects, this is the provider's polynomial.
     pub(crate) polynomial: Polynomial,
     /// The error codes that are specific to this provider.
     pub(crate) codes: &'static [Row],
-    /// Advice for particular values of the detailed error code, such as OSS's `EC`.
+    /// Pairs of a detailed error code, such as OSS's `EC`, and the advice for that code.
     pub(crate) finer_codes: &'static [(&'static str, &'static str)],
     /// The error code to assume for each HTTP status, if a response has no error document.
     pub(crate) status_codes: &'static [(u16, &'static str)],
-    /// The credentials that the user should set if the provider refuses an anonymous request. `None` if the advice in
-    /// `codes` already says so.
+    /// A text that names the credentials to set if the provider refuses an anonymous request. `None` if the advice in
+    /// `codes` already names them.
     pub(crate) keys: Option<&'static str>,
-    /// Whether the provider is a web API, such as a model hub. A web API sends its error codes in a header, and its
-    /// status 429 says how long all requests must wait.
+    /// Whether the provider is a model hub or a container registry, rather than an object store. Such a provider sends
+    /// its error codes in a header. Its responses with status 429 say how long all requests must wait.
     pub(crate) is_web_api: bool,
 }
 
@@ -52,7 +52,8 @@ pub(crate) enum Reaction {
     Refuse,
 }
 
-/// The suffix of an error code, the reaction to it, and the advice for the user.
+/// A row of a provider's table of errors: an error code, the reaction to it, and the advice for the user. The row
+/// applies to every code that ends with the given code.
 pub(crate) type Row = (&'static str, Reaction, &'static str);
 
 /// Codes with the same meaning in all stores.

@@ -1,8 +1,9 @@
 //! Parses and validates the head of a response that carries object data.
 //!
-//! The validation is strict on purpose. A response is used only if its length is known, it contains exactly the
-//! requested range, and the object has the listed size and ETag. For example, a server that ignores `Range` sends the
-//! whole object. Writing its first bytes at the offset of the range would silently corrupt the file.
+//! The validation is strict on purpose. A response is used only if its length is known, if it contains exactly the
+//! requested range, and if the object has the listed size and ETag. Without these checks, a file could be corrupted
+//! silently. For example, a server that ignores `Range` sends the whole object, whose first bytes would then be written
+//! at the offset of the range.
 
 use std::sync::{Once, OnceLock};
 use std::time::SystemTime;
@@ -24,7 +25,7 @@ pub(super) struct ResponseHead {
     pub(super) status: u16,
     /// `Content-Length`.
     pub(super) content_length: Option<u64>,
-    /// The headers without a field of their own, with names in lower case.
+    /// All headers that are not stored in one of the other fields. Their names are in lower case.
     others: Vec<(String, String)>,
     /// Whether the server accepts another request on this connection.
     pub(super) keep_alive: bool,
@@ -41,8 +42,8 @@ pub(super) struct ResponseHead {
     is_encoded: bool,
 }
 
-/// Parses a head at the start of `bytes`, and returns it with its length in bytes. Returns `None` if it is incomplete.
-/// The error says what is wrong.
+/// Parses the response head at the start of `bytes`, and returns the head with its length in bytes. Returns `None` if
+/// the head is incomplete.
 pub(super) fn parse(bytes: &[u8]) -> Result<Option<(ResponseHead, usize)>, String> {
     let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
     let mut response = httparse::Response::new(&mut headers);
@@ -98,6 +99,7 @@ impl ResponseHead {
                 self.content_length = Some(length);
             }
             "transfer-encoding" => {
+                // This header may occur several times. Join its values with commas.
                 let others = self.transfer_encoding.take().map(|others| others + ", ").unwrap_or_default();
                 self.transfer_encoding = Some(others + &value.to_ascii_lowercase());
             }
@@ -117,8 +119,10 @@ impl ResponseHead {
         Ok(())
     }
 
-    /// Returns the value of a header. This finds the ETag, and the first occurrence of any header that has no field of
-    /// its own.
+    /// Returns the value of the header `name`, which must be in lower case.
+    ///
+    /// Of the headers that have a field of their own, this function finds only the ETag. If a header occurs several
+    /// times, it returns the first value.
     pub(super) fn header(&self, name: &str) -> Option<&str> {
         if name == "etag" {
             return self.etag.as_deref();
@@ -150,7 +154,8 @@ impl ResponseHead {
         if self.transfer_encoding.is_none() { self.content_length } else { None }
     }
 
-    /// Whether the body arrives in chunks, as proxies and gateways may pass it on (RFC 9112, section 7.1).
+    /// Whether the body uses HTTP's chunked encoding (RFC 9112, section 7.1). Proxies and gateways may add this
+    /// encoding.
     pub(super) fn is_chunked(&self) -> bool {
         self.transfer_encoding.as_deref() == Some("chunked")
     }
@@ -167,12 +172,12 @@ impl ResponseHead {
 
     /// Checks that the body is exactly `range` of `object`.
     ///
-    /// A `Content-Encoding` is accepted, because it is only metadata that was stored with the object. The range, the
-    /// size and the version prove that the bytes are the stored bytes.
+    /// A `Content-Encoding` header is accepted, because the store merely repeats metadata that was uploaded with the
+    /// object. The matching range, size and ETag prove that the body consists of the stored bytes.
     ///
-    /// For a file on a model hub, the ETag is compared with `pin`, which holds the ETag of the first response. Such a
-    /// response may also lack an ETag, as the responses of mirrors do. This is safe, because the URL already identifies
-    /// the version.
+    /// `pin` is set for a file on a model hub. The ETag is then compared with the ETag of the first response for that
+    /// file, which `pin` remembers, instead of the listed ETag. With a `pin`, a response may also have no ETag at all,
+    /// as is the case with mirrors. This is safe, because the URL already identifies the version.
     ///
     /// A server that ignores `Range` sends the whole object. Such a response is checked against the whole object
     /// instead of the range.
@@ -238,7 +243,7 @@ impl ResponseHead {
             && modified.is_some_and(|modified| is_same_second(object.modified, modified))
     }
 
-    /// Checks the headers that give the position and the length of the body. The error says which one is wrong.
+    /// Checks the headers that give the position and the length of the body. The error says which header is wrong.
     fn check_length(&self, object: &Object, range: ByteRange) -> Result<(), String> {
         let is_whole = self.is_whole();
         let range = if is_whole { ByteRange::new(0, object.size) } else { range };

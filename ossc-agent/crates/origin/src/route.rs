@@ -19,8 +19,10 @@ use ossc_http::uri;
 pub(crate) const MAX_REDIRECTS: u32 = 5;
 /// How long a signed address is used if it does not say when it expires.
 const DEFAULT_LIFETIME: Duration = Duration::from_secs(10 * 60);
-/// Minimum time for which an address is used. If a clock is wrong, every new address may seem to have expired already.
-/// Without this minimum, each request would then ask for a new address.
+/// Minimum time for which an address is used.
+///
+/// If a clock is wrong, every new address may seem to have expired already. Without this minimum, each request would
+/// then ask the hub for a new address.
 const MIN_LIFETIME: Duration = Duration::from_secs(10);
 
 /// Where to request the bytes of a file.
@@ -36,8 +38,9 @@ pub(crate) struct Route {
     pub(crate) is_from_redirect: bool,
     /// When to stop using the address. If this is `None`, the address is used until the server refuses it.
     until: Option<Instant>,
-    /// The ETag of the first response, which "pins" the version: later responses must have the same ETag. The listing's
-    /// ETag cannot be used for this check, because the responses carry a different ETag.
+    /// The ETag of the first response. It *pins* the version of the file: later responses must have the same ETag. The
+    /// ETag from the listing cannot be used for this check, because the responses carry a different ETag than the
+    /// listing.
     pub(crate) pin: Arc<OnceLock<ETag>>,
 }
 
@@ -54,8 +57,9 @@ impl Route {
         }
     }
 
-    /// Parses the `Location` header of a response from the server `from`. `hub` is the hub's own server. An error does
-    /// not quote the header, which may be secret.
+    /// Parses the `Location` header of a redirect from the server `from`. `hub` is the hub's own server.
+    ///
+    /// An error message does not quote the header, because the header may be secret.
     pub(crate) fn parse(
         location: &str,
         from: &Authority,
@@ -66,6 +70,7 @@ impl Route {
             return Err("no address");
         }
 
+        // A location that is only a path stays on the same server. A location that begins with `//` is not a path.
         let (server, target) = if location.starts_with('/') && !location.starts_with("//") {
             (from.clone(), location.to_owned())
         } else {
@@ -102,6 +107,7 @@ impl Route {
         let redacted = if query.is_empty() {
             text.into_owned()
         } else {
+            // The body may quote the query as it is, or escaped for XML.
             text.replace(query, "***").replace(&query.replace('&', "&amp;"), "***")
         };
         redacted.into_bytes()
@@ -111,8 +117,8 @@ impl Route {
 /// The routes of the files of a repository, which all connections share.
 #[derive(Debug, Default)]
 pub(crate) struct Routes {
-    /// Whether a file may change during the download, because the server accepts only branches and tags rather than
-    /// commits.
+    /// Whether a file may change during the download. This is the case if the server accepts only branches and tags, so
+    /// that requests cannot name a commit.
     pub(crate) is_mutable: bool,
     /// The route of each file, by the file's path.
     files: Mutex<HashMap<String, Arc<FileRoute>>>,
@@ -122,16 +128,18 @@ pub(crate) struct Routes {
 #[derive(Debug, Default)]
 pub(crate) struct FileRoute {
     current: Mutex<Option<Arc<Route>>>,
-    /// The running request that asks the hub for the address. It continues even if the caller stops waiting, so that a
-    /// retry receives its result.
+    /// The background task that asks the hub for the file's address, if such a task is running. The task continues even
+    /// if its caller stops waiting, so that a retry can use the task's result.
     pub(crate) search: tokio::sync::Mutex<Option<JoinHandle<Result<Route>>>>,
-    /// For a file that may change, the ETag of the first response. All addresses of the file must serve that version.
+    /// The ETag of the first response, if the file may change during the download. All addresses of the file must then
+    /// serve that same version.
     pub(crate) pin: Option<Arc<OnceLock<ETag>>>,
     /// The file's id in Xet, the storage system of Hugging Face. It is not set for a file that a mirror serves itself.
     pub(crate) xet_hash: OnceLock<String>,
 }
 
 impl Routes {
+    /// Returns the route of the file at `path`, and creates an empty route at the first call.
     pub(crate) fn for_file(&self, path: &str) -> Arc<FileRoute> {
         let new_route =
             || Arc::new(FileRoute { pin: self.is_mutable.then(Arc::default), ..FileRoute::default() });
@@ -147,7 +155,8 @@ impl FileRoute {
 
     /// Makes `route` the file's current address, and returns it.
     pub(crate) fn set(&self, route: Route) -> Arc<Route> {
-        // If the file may change, all its addresses share one pinned ETag. Otherwise each address pins its own.
+        // If the file may change, all its addresses share the file's pinned ETag. Otherwise each address starts with an
+        // empty pin of its own.
         let route = Route { pin: self.pin.clone().unwrap_or_default(), ..route };
         Arc::clone(lock(&self.current).insert(route.into()))
     }
@@ -159,7 +168,8 @@ impl FileRoute {
     }
 }
 
-/// Returns how long to use a presigned address: nine tenths of its lifetime.
+/// Returns how long to use a presigned address: nine tenths of its lifetime, but at least `MIN_LIFETIME` and at most a
+/// day.
 ///
 /// CloudFront and OSS state the expiry as a Unix time (`Expires=1767323045`). S3 states a duration in seconds
 /// (`X-Amz-Expires=3600`).

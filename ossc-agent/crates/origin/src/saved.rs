@@ -1,8 +1,8 @@
 //! What a client has learned from a listing, saved for another client.
 //!
-//! A listing does more than name objects: it finds the bucket's region, and pins a branch or a tag to one version. A
-//! client that restores this state can fetch the listed objects without a listing of its own. The state contains no
-//! credentials.
+//! A listing does more than name objects. It also finds the bucket's region, and resolves a branch or a tag to one
+//! fixed version. A client that restores this state can fetch the listed objects without a listing of its own. The
+//! state contains no credentials.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ffi::OsString;
@@ -17,8 +17,8 @@ pub struct SavedClient(pub(crate) Vec<SavedSource>);
 impl SavedClient {
     /// Whether a client that restores this state must still list its sources.
     ///
-    /// This is the case for a container registry, whose files are derived from the saved manifests and from the layers
-    /// that were already unpacked.
+    /// This is the case for a container registry. Its saved state contains only the manifests, so a listing must derive
+    /// the files from those manifests and from the layers that were already unpacked.
     #[must_use]
     pub fn needs_listing(&self) -> bool {
         self.0.iter().any(|source| matches!(source.version, SavedVersion::Manifests(_)))
@@ -49,11 +49,11 @@ pub(crate) enum SavedVersion {
     LastCommits(BTreeMap<String, String>),
     /// The manifests of a registry, by their tags or digests.
     Manifests(BTreeMap<String, Vec<u8>>),
-    /// The folder that the path of a directory led to, and the keys of its executable files.
+    /// For a directory: the folder to which the source's path was resolved, and the keys of its executable files.
     Directory { root: Option<OsString>, executables: HashSet<String> },
 }
 
-/// The version of a repository on Hugging Face.
+/// The commit of a repository on Hugging Face that a download uses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Commit {
     /// `ORG/NAME`, as the hub writes it.

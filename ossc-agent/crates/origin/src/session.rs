@@ -1,10 +1,11 @@
 //! Signed requests to one source, for listings and metadata, with their retries.
 //!
-//! All connections to a source share its session. `AuthRecovery` corrects clock skew and a wrong region, and renews
-//! rejected credentials. It makes each correction at most once before the request counts as failed. Requests for object
-//! data use `AuthRecovery` too.
+//! All connections to a source share one `Session`. Before a request counts as failed, `AuthRecovery` tries to remove
+//! the cause: it corrects a wrong clock or a wrong region, and renews rejected credentials. It makes each correction at
+//! most once. The requests for object data (module `connection`) use `AuthRecovery` too.
 //!
-//! A *hub* is a model registry such as Hugging Face, which may redirect a request to its *storage*.
+//! A *hub* is a model registry such as Hugging Face. A hub may redirect the request for a file to another server, which
+//! is called the hub's *storage*.
 
 use std::fmt::Debug;
 use std::io;
@@ -35,7 +36,7 @@ use ossc_http::uri;
 /// Maximum size of a response body in bytes. A listing page with 1000 percent-encoded keys of 1024 bytes, and with
 /// their metadata, is smaller than 5 MiB.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
-/// Maximum number of times that a request waits for a hub's rate limit and is then retried.
+/// Maximum number of times that one request is paused and resent because it has hit a hub's rate limit.
 const MAX_WAITS: u32 = 3;
 
 /// Headers with fixed values.
@@ -79,18 +80,21 @@ pub(crate) struct Session {
     /// Query parameters that are added to every request.
     pub(crate) query: Vec<(&'static str, String)>,
     pub(crate) signer: Box<dyn Signer>,
+    /// The server's time, which is used for signatures because the local clock may be wrong.
     pub(crate) clock: ServerClock,
     pub(crate) credentials: CredentialCache,
     pub(crate) dialer: Dialer,
+    /// The download address of each file of a hub or registry.
     pub(crate) routes: Routes,
     /// How long the server may stay silent before a request fails.
     pub(crate) request_timeout: Duration,
-    /// When the server accepts requests again, after it rejected one because of its rate limit.
+    /// The time at which the server will accept requests again. It is set when the server rejects a request because of
+    /// its rate limit.
     pub(crate) paused_until: Mutex<Option<Instant>>,
 }
 
 impl Session {
-    /// `oss://bucket/key`, for messages.
+    /// Returns the URL of an object for use in messages, such as `oss://bucket/key`.
     pub(crate) fn object_url(&self, key: &str) -> String {
         let Endpoint { provider, bucket, .. } = &self.endpoint;
         format!("{}://{bucket}/{}", provider.scheme, sanitize_for_log(key))
@@ -122,7 +126,7 @@ impl Session {
         self.query.iter().map(|(name, value)| (*name, value.as_str())).chain(query.iter().copied()).collect()
     }
 
-    /// Builds the path and query of a request for a bucket or its object. They may contain a signature.
+    /// Builds the path and query of a request for a bucket or for an object in it. The result may contain a signature.
     pub(crate) fn target(
         &self,
         key: &str,
@@ -171,8 +175,9 @@ impl Session {
 
         // Azure also uses status 409 and `ResourceNotFound` to refuse an anonymous request.
         let is_access_denied = matches!(error.status, 401 | 403 | 409) || error.code == "ResourceNotFound";
-        // `keys` names the settings that hold this provider's credentials. An error from the proxy says nothing about
-        // these credentials, so it receives no further advice.
+        // Choose a hint about the credentials. `keys` is a text that names the settings for this provider's
+        // credentials. An error from the proxy says nothing about the credentials, so no hint is added to such an
+        // error.
         let advice = match self.endpoint.provider.keys {
             _ if error.is_from_proxy() => return error,
             Some(keys) if !is_signed && is_access_denied => format!("the request was anonymous: set {keys}"),
@@ -187,7 +192,8 @@ impl Session {
 
     /// Builds the error for an object whose ETag changed.
     pub(crate) fn changed(&self, listed: &Object, current: &Object) -> Error {
-        // With the same size and modification time, only the ETag suggests that the object has changed.
+        // If the size and the modification time are unchanged, the ETag is the only sign that the object has changed.
+        // `looks_same` passes this fact on to the error.
         let looks_same = listed.size == current.size && is_same_second(listed.modified, current.modified);
         Error::changed(&self.object_url(&listed.key), &listed.etag, &current.etag, looks_same)
     }
@@ -206,7 +212,8 @@ impl Session {
         name.unwrap_or_else(|| key.rsplit('/').next().unwrap_or(key))
     }
 
-    /// Parses the address in a redirect from the server `from`. The error says what is wrong with it.
+    /// Parses the address to which the server `from` redirects. Fails with a reason if the address is invalid, or if it
+    /// leads from https to http.
     pub(crate) fn follow(&self, location: &str, from: &Authority) -> Result<Route, String> {
         let route = self.follow_anywhere(location, from)?;
         if from.tls && !route.server.tls {
@@ -217,8 +224,8 @@ impl Session {
 
     /// Like [`Self::follow`], but also follows a redirect from https to http.
     ///
-    /// This is safe only for bytes whose digest is checked before they are used. The hub's token is not sent to such an
-    /// address.
+    /// Following such a redirect is safe only if the digest of the bytes is checked before the bytes are used. The
+    /// hub's token is not sent to the http address.
     pub(crate) fn follow_anywhere(&self, location: &str, from: &Authority) -> Result<Route, String> {
         let unusable = |reason| format!("it redirects to an unusable address: {reason}");
         let mut route =
@@ -231,8 +238,8 @@ impl Session {
         Ok(route)
     }
 
-    /// Pauses all requests to the server for the time that it asked for. The pause stays in effect even if the caller
-    /// abandons the rejected request.
+    /// Pauses all requests to the server for `wait`, the time that the server asked for. The pause stays in effect even
+    /// if the caller abandons the request that the server rejected.
     pub(crate) fn pause(&self, wait: Duration) {
         let now = Instant::now();
         let mut until = lock(&self.paused_until);
@@ -295,8 +302,9 @@ impl Session {
                 "a listing or metadata request failed; retrying"
             );
             tokio::time::sleep(wait).await;
-            // Allow the next attempt to make its corrections again. Otherwise, if one of the store's servers had a
-            // wrong clock, the session would keep that server's time, and all later attempts could fail.
+            // Allow the next attempt to make each correction again. Suppose that one of the store's servers has a wrong
+            // clock, and that the session has adopted this server's time. Without a second correction, all later
+            // attempts could fail.
             recovery = AuthRecovery::default();
         }
     }
@@ -317,6 +325,7 @@ impl Session {
 
         let mut response = self.exchange(request, attempt, credentials.as_deref()).await?;
 
+        // A redirect from a hub or registry is no error, because the caller follows it.
         let is_redirect = request.route.is_some() && (300..400).contains(&response.status);
         // Status 206 is the success status for a range of an object.
         if matches!(response.status, 200 | 206) || is_redirect {
@@ -348,6 +357,7 @@ impl Session {
             None => self.target(key, query, credentials)?,
         };
 
+        // The kind of request for metrics and the audit log. A request without a key is a listing.
         let kind = if key.is_empty() { Operation::List } else { Operation::Head };
         let http_request = exchange::Request {
             method: method.clone(),
@@ -395,8 +405,10 @@ impl Session {
     }
 }
 
-/// Builds the error for a request without a usable response. A response that exceeds the size limit is not retryable,
-/// because a retry would receive the same response.
+/// Builds the error for a request that received no usable response.
+///
+/// A response that exceeds the size limit becomes an error that is not retried, because a retry would receive the same
+/// response.
 fn exchange_error(target: &str, operation: &'static str, error: io::Error) -> Error {
     if error.kind() == io::ErrorKind::FileTooLarge {
         Error::ResponseTooLarge { target: target.to_owned(), limit: ByteSize(MAX_RESPONSE_BYTES as u64) }
@@ -413,8 +425,8 @@ pub(crate) struct ControlRequest<'a> {
     pub(crate) key: &'a str,
     pub(crate) query: &'a [(&'a str, &'a str)],
     pub(crate) headers: &'a [(&'static str, &'a str)],
-    /// The address of a request to a hub or a registry, or `None` for a bucket. If this is set, a redirect is returned
-    /// to the caller instead of being an error.
+    /// The address of a request to a hub or a registry, or `None` for a request to a bucket. If an address is set, a
+    /// redirect does not count as an error, and is returned to the caller.
     pub(crate) route: Option<&'a Route>,
 }
 
@@ -458,6 +470,8 @@ impl AuthRecovery {
     pub(crate) async fn recover(&mut self, session: &Session, error: &Error) -> bool {
         let Some(service) = error.service() else { return false };
 
+        // A hub or registry has hit its rate limit, and says how long to wait. The next attempt waits for the pause to
+        // end.
         if session.endpoint.provider.is_web_api
             && let Some(wait) = service.retry_after
             && self.waits < MAX_WAITS
@@ -512,8 +526,8 @@ impl AuthRecovery {
 /// As in the OSS SDKs v2, each delay is a random time between zero and a limit. The limit starts at 0.2 s, and doubles
 /// with each retry until it reaches 20 s.
 const TRANSIENT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(20));
-/// Maximum number of retries after transport errors and 5xx statuses. The OSS SDKs retry only twice, but here the whole
-/// download depends on the listing.
+/// Maximum number of retries after transport errors and 5xx statuses. The OSS SDKs retry only twice. This limit is
+/// higher, because a failed listing fails the whole download.
 const MAX_TRANSIENT_RETRIES: u32 = 4;
 
 /// Retries of one request so far.

@@ -11,10 +11,10 @@ use ossc_http::proxy::Proxy;
 use ossc_http::proxy_variables::ProxyVariables;
 use ossc_http::secret::Secret;
 
-/// Name of the credential that a systemd unit passes (`LoadCredential=`, systemd.exec(5)).
+/// The name of the credential file that a systemd unit may pass to ossc (`LoadCredential=` in systemd.exec(5)).
 const SYSTEMD_CREDENTIAL: &str = "ossc";
 
-/// The environment of the process, which the crate `config` reads.
+/// Access to the environment variables of the process. The crate `config` implements this trait.
 pub trait Variables {
     /// Returns the variable's value exactly as it is set, even if it is empty.
     fn get_raw(&self, name: &str) -> Option<&str>;
@@ -47,7 +47,8 @@ pub enum SettingError {
 }
 
 impl SettingError {
-    /// Builds the error for the case that `--credentials` selects a source, but the variables `env` are not set.
+    /// Builds the error for the case that `--credentials` selects a credential source whose environment variables are
+    /// not set. `what` says what is missing, and `env` names the variables.
     pub(crate) fn no_credentials(what: &'static str, env: &'static str) -> Self {
         Self::Missing { what, flag: "--credentials with another source", env, key: "credentials" }
     }
@@ -62,7 +63,7 @@ impl SettingError {
 pub struct Settings<'a> {
     /// The environment.
     pub env: &'a dyn Variables,
-    /// `--credentials`, or `auto`.
+    /// The value of `--credentials`. The default is `auto`.
     pub credentials: &'a str,
     /// `--credentials-file`.
     pub credentials_file: Option<&'a Path>,
@@ -70,15 +71,16 @@ pub struct Settings<'a> {
     pub profile: Option<&'a str>,
     /// Whether the profile was given on the command line. It then takes precedence over keys in the environment.
     pub is_profile_flag: bool,
-    /// `--ecs-role`.
+    /// The value of `--ecs-role`: the role of this Alibaba Cloud ECS instance.
     pub ecs_role: Option<&'a str>,
     /// Whether the source's URL includes the endpoint.
     pub has_endpoint_in_url: bool,
-    /// What the URL of the source says.
+    /// The parsed URL of the source.
     pub location: Location,
     /// Home directory of the user of this process.
     pub home: Option<PathBuf>,
-    /// Home directory of the user who runs the inference engine. That user may be the caller of sudo.
+    /// Home directory of the user who runs the inference engine. If ossc runs under sudo, that user may be the one who
+    /// called sudo.
     pub engine_home: Option<PathBuf>,
     /// Warnings about settings that have no effect. The caller logs them.
     pub warnings: Vec<String>,
@@ -112,7 +114,8 @@ impl<'a> Settings<'a> {
     /// Returns the proxies from the environment variables. An invalid proxy is skipped with a warning.
     pub(crate) fn proxy_variables(&mut self) -> ProxyVariables {
         let env = self.env;
-        // The variable in lower case takes precedence over the variable in upper case, even if it is empty.
+        // Returns the spelling in which a variable is set. The name in lower case takes precedence over the name in
+        // upper case, even if its value is empty.
         let find = |name: &str| {
             [name.to_ascii_lowercase(), name.to_owned()].into_iter().find(|name| env.get_raw(name).is_some())
         };
@@ -137,7 +140,7 @@ impl<'a> Settings<'a> {
         }
     }
 
-    /// The file of `--credentials-file`.
+    /// Returns the path that `--credentials-file` names, if that flag is set.
     pub(crate) fn named_file(&self) -> Result<Option<PathBuf>, SettingError> {
         match self.credentials_file {
             Some(path) => self.env.path("credentials file", path).map(Some),
@@ -153,8 +156,8 @@ impl<'a> Settings<'a> {
         Ok(self.named_file()?.or(systemd_file.filter(|file| file.is_file())))
     }
 
-    /// Whether the variable is set to an empty value. As with Alibaba Cloud's OSS Connector, this requests anonymous
-    /// access.
+    /// Whether the variable is set to an empty value. An empty access key id requests anonymous access, as in Alibaba
+    /// Cloud's OSS Connector.
     pub(crate) fn is_set_empty(&self, name: &str) -> bool {
         self.env.get_raw(name).is_some_and(|value| unquote(value).is_empty())
     }
@@ -165,7 +168,8 @@ impl<'a> Settings<'a> {
         self.env.get(name)?.split_whitespace().next()
     }
 
-    /// Reads an access key from the environment variables with these names. The token is set only for temporary keys.
+    /// Reads an access key from the environment. The array names the variables for the key's id, its secret and its
+    /// session token. Only temporary keys have a token.
     pub(crate) fn key_pair(
         &self,
         [id, secret, token]: [&'static str; 3],
@@ -187,13 +191,13 @@ impl<'a> Settings<'a> {
 
 /// Whether the firmware reports `vendor` as the maker of this machine.
 ///
-/// Some machines report the maker only at the beginning of the product name. Google's libraries read only the product
-/// name (`detect_gce_residency_linux` of google-auth).
+/// Some machines report the maker only at the beginning of the product name, so this function checks the product name
+/// too. Google's libraries read only the product name (`detect_gce_residency_linux` of google-auth).
 pub(crate) fn is_machine_vendor(vendor: &str) -> bool {
     has_firmware_entry("sys_vendor", vendor) || firmware_entry("product_name").starts_with(vendor)
 }
 
-/// Whether an entry of the firmware's DMI table has this value.
+/// Whether the entry `name` of the firmware's hardware description (the DMI table) has this value.
 pub(crate) fn has_firmware_entry(name: &str, value: &str) -> bool {
     firmware_entry(name).trim() == value
 }

@@ -1,10 +1,11 @@
 //! Reads sparse files from tar archives in the PAX format.
 //!
-//! The entry of a sparse file looks like a regular file. However, it contains only the data between the holes, and it
-//! often has a substitute name. The crate `tar` expands only GNU's older sparse format.
+//! A sparse file has holes, which read as zeros and are not stored. In a PAX archive, the entry of a sparse file looks
+//! like a regular file. However, the entry contains only the data between the holes, and it often has a substitute
+//! name. The crate `tar` does not expand such entries: it knows only GNU's older sparse format.
 //!
-//! The manual of GNU tar describes the versions 0.0, 0.1 and 1.0 under "Storing Sparse Files". bsdtar writes version
-//! 1.0 for every file with a hole.
+//! The PAX format for sparse files has the versions 0.0, 0.1 and 1.0 (manual of GNU tar, section `Storing Sparse
+//! Files`). bsdtar writes version 1.0 for every file with a hole.
 
 use std::io::{self, Read};
 use std::ops::Range;
@@ -19,7 +20,7 @@ const MAX_REGIONS: u64 = 1 << 20;
 /// Maximum length of a line in the map of version 1.0: the digits of `u64::MAX`, plus the line break.
 const MAX_LINE_BYTES: usize = 21;
 
-/// What the PAX records of an entry say about its sparse file.
+/// A sparse file, as the PAX records (extended headers) of its entry describe it.
 #[derive(Debug)]
 pub struct SparseFile {
     /// The real path of the file. It replaces the path of the entry.
@@ -35,7 +36,7 @@ impl SparseFile {
     /// Returns the sparse file that an entry describes, or `None` for any other entry. Reads none of the entry's data.
     ///
     /// # Errors
-    /// If its records are damaged, or of an unknown version.
+    /// If the entry's PAX records are damaged, or have an unknown version.
     pub fn of(entry: &mut Entry<'_, impl Read>) -> io::Result<Option<Self>> {
         if !matches!(entry.header().entry_type(), EntryType::Regular | EntryType::Continuous) {
             return Ok(None);
@@ -46,8 +47,9 @@ impl SparseFile {
         let mut map = Vec::new();
         let mut is_sparse = false;
         let mut version = (0, 0);
-        // The first `flatten` handles an entry without PAX records. The second skips records that the crate `tar`
-        // cannot parse. That crate fails on a record with a line break, which an extended attribute may contain.
+        // The first `flatten` handles an entry without PAX records. The second `flatten` skips the records that the
+        // crate `tar` cannot parse. Such a record need not be damaged: the crate fails on any line break in a record,
+        // and an extended attribute may contain a line break.
         for record in entry.pax_extensions()?.into_iter().flatten().flatten() {
             let Some(key) = record.key_bytes().strip_prefix(b"GNU.sparse.") else { continue };
             let value = record.value_bytes();
@@ -91,7 +93,9 @@ impl SparseFile {
     /// Returns a reader of the whole file, with zeros for its holes. `data` reads the entry's contents, which are
     /// `stored` bytes long.
     ///
-    /// # Errors If the regions overlap or extend beyond the file's size, or if their lengths do not add up to the
+    /// # Errors
+    ///
+    /// If the regions overlap or extend beyond the file's size, or if their lengths do not add up to the size of the
     /// entry's data.
     pub fn expand(self, data: impl Read, stored: u64) -> io::Result<impl Read> {
         let mut data = data.take(stored);
@@ -100,6 +104,7 @@ impl SparseFile {
             None => read_map(&mut data)?,
         };
 
+        // The map alternates offsets and lengths. Split it into pairs, and reject a leftover number below.
         let (pairs, unpaired) = map.as_chunks();
         let mut regions = Vec::new();
         // The end of the previous region. The next region must not begin before it.
@@ -120,7 +125,7 @@ impl SparseFile {
     }
 }
 
-/// The bytes of a sparse file.
+/// A reader of a sparse file, which inserts zeros for the holes.
 struct Expanded<R> {
     data: R,
     /// The data regions that were not read completely, in reverse order, so that the next region is last.
@@ -171,7 +176,7 @@ fn read_map(data: &mut io::Take<impl Read>) -> io::Result<Vec<u64>> {
     }
     let map = (0..2 * count).map(|_| next_number()).collect::<io::Result<_>>()?;
 
-    // Skip the padding.
+    // Skip the padding that fills up the map's last tar block.
     let map_bytes = stored - data.limit();
     io::copy(&mut data.take(map_bytes.next_multiple_of(RECORD_BYTES) - map_bytes), &mut io::sink())?;
     Ok(map)

@@ -1,13 +1,15 @@
 //! Finds the compressed chunks of a hub's files in Xet, Hugging Face's storage.
 //!
 //! Xet splits files into chunks, and packs the chunks into storage objects called *xorbs*. A file is a sequence of
-//! *terms*, and each term is a run of chunks of up to 64 MiB within one xorb. A *reconstruction* is Xet's response to a
-//! query, and lists the terms of a range of a file.
+//! *terms*. Each term is a run of consecutive chunks within one xorb, and has up to 64 MiB. To read a range of a file,
+//! the client first sends a *query* to Xet. The response is called a *reconstruction*, and lists the terms of that
+//! range.
 //!
-//! Xet reports where each term begins, but not where its chunks begin, so a term can only be read from its start. A
-//! request to Xet is therefore efficient only if it reads a whole term, and the crate `fetch` decides which requests do
-//! so. All other requests use plain HTTP, which here means the hub's ordinary download address. After a request to Xet
-//! fails, all requests fall back to plain HTTP for a while.
+//! A reconstruction says where each term begins, but not where the chunks inside the term begin. A term can therefore
+//! only be read from its start, and a request to Xet is efficient only if it reads a whole term. The crate `fetch`
+//! decides which requests read a whole term. All other requests use *plain HTTP*, which here means the ordinary
+//! download address of the hub (the server that hosts the repository). After a request to Xet fails, all requests fall
+//! back to plain HTTP for a while.
 //!
 //! If the hub refuses to serve a file over plain HTTP, the file is read only from Xet. Each request must then receive
 //! and discard the bytes between the start of the term and the start of its range.
@@ -46,11 +48,13 @@ const MAX_RECONSTRUCTION_BYTES: usize = 8 << 20;
 const TOKEN_MARGIN: u64 = 30;
 /// Minimum size of a term for which a separate request is worthwhile.
 const MIN_TERM_BYTES: u64 = 4 << 20;
-/// A term is worth a separate request only if compression saves at least its size divided by this number (5 %).
+/// Minimum saving from compression for which a term is worth a separate request, as a divisor of the term's size. A
+/// twentieth is 5 %.
 const MIN_SAVING_DIVISOR: u64 = 20;
 /// How long all requests use plain HTTP after Xet has failed.
 const PAUSE: Duration = Duration::from_secs(300);
 
+/// A term, together with the address from which it can be downloaded.
 pub(crate) type Term = reconstruction::Term<Arc<Route>>;
 
 /// The Xet storage of one repository, which all connections share.
@@ -61,7 +65,7 @@ pub struct Xet {
     token_target: String,
     /// Path at which the hub serves the files.
     files_target: String,
-    /// The token for Xet. It stays locked during a query, so that only one query runs at a time.
+    /// The access token for Xet. A query holds this lock until it ends, so that only one query runs at a time.
     token: tokio::sync::Mutex<Option<Token>>,
     state: Mutex<State>,
     /// Whether a failure was already logged.
@@ -80,11 +84,14 @@ struct State {
     required: HashSet<String>,
 }
 
+/// The terms of one range of a file, as one query has returned them.
 #[derive(Debug)]
 struct Reconstruction {
+    /// The key of the file.
     key: String,
     range: ByteRange,
     terms: Vec<Term>,
+    /// Size of Xet's response, which counts towards the limit of the cache.
     response_bytes: usize,
 }
 
@@ -112,6 +119,7 @@ impl State {
         if terms.first()?.address.has_expired() { None } else { Some(terms) }
     }
 
+    /// Whether requests currently avoid Xet, because it has failed recently.
     fn is_paused(&self) -> bool {
         self.failed_at.is_some_and(|at| at.elapsed() < PAUSE)
     }
@@ -120,6 +128,7 @@ impl State {
 /// Whether a term is large enough, and compressed well enough, to request it from Xet rather than with plain HTTP.
 fn is_worth_a_request(term: &Term) -> bool {
     let size = term.in_file.len();
+    // `in_file` is the term's unpacked range in the file, and `in_xorb` is its compressed range in the xorb.
     size >= MIN_TERM_BYTES && term.in_xorb.len() <= size - size / MIN_SAVING_DIVISOR
 }
 
@@ -135,11 +144,12 @@ impl Xet {
         })
     }
 
-    /// Starts a background query for the terms of a file from `offset` on, unless they are known or Xet has recently
-    /// failed.
+    /// Starts a background query for the terms of a file, beginning at `offset`.
     ///
-    /// No query starts if the rest of the file is too short for a worthwhile term. If the caller has to wait for the
-    /// terms, this function returns the time at which the running query started.
+    /// Returns `None`, and starts no query, if the terms are known already, if Xet has failed recently, or if the rest
+    /// of the file is shorter than `MIN_TERM_BYTES`. Otherwise the caller has to wait for the terms, and this function
+    /// returns the time at which the running query started. Only one background query runs at a time, so that query may
+    /// be for another file.
     pub fn prepare(self: &Arc<Self>, object: &Object, offset: u64) -> Option<Instant> {
         let mut state = lock(&self.state);
         if state.is_paused() || object.size < offset + MIN_TERM_BYTES || state.terms(object, offset).is_some()
@@ -196,6 +206,8 @@ impl Xet {
             return None;
         }
 
+        // Among the terms that begin before the end of `range`, find the first worthwhile term that begins less than
+        // one chunk before the start of `range`, or later.
         let term = terms.iter().take_while(|term| term.in_file.start() < range.end()).find(|term| {
             term.in_file.start() + xorb::MAX_CHUNK_BYTES as u64 > range.start() && is_worth_a_request(term)
         })?;
@@ -208,6 +220,7 @@ impl Xet {
         lock(&self.state).required.contains(&object.key)
     }
 
+    /// Records that the file must be read from Xet (see [`Self::is_required`]).
     pub(crate) fn require(&self, object: &Object) {
         lock(&self.state).required.insert(object.key.clone());
     }
@@ -239,8 +252,10 @@ impl Xet {
         }
     }
 
-    /// Finds the term that contains `offset`, and queries Xet if necessary. The query continues even if the caller
-    /// gives up, so that a retry receives the result.
+    /// Finds the term that contains `offset`, and queries Xet if necessary.
+    ///
+    /// The query runs in its own task, so it continues even if the caller's future is dropped. A retry then finds the
+    /// result in the cache.
     pub(crate) async fn term_at(self: &Arc<Self>, object: &Object, offset: u64) -> Result<Term> {
         let known_term = move |this: &Self, object: &Object| {
             lock(&this.state)
@@ -257,6 +272,7 @@ impl Xet {
         let task_object = object.clone();
         let query_task = tokio::spawn(async move {
             let mut token = this.token.lock().await;
+            // Another query may have cached the term while this task was waiting for the lock.
             if known_term(&this, &task_object).is_none() {
                 this.query(&mut token, &task_object, offset).await?;
             }
@@ -281,7 +297,7 @@ impl Xet {
         };
 
         // Start the query at `offset`, so that the first term begins there. For a file that must be read from Xet,
-        // query the whole aligned section instead.
+        // query the whole section that contains `offset` instead (see `QUERY_BYTES`).
         let section_start = offset - offset % QUERY_BYTES;
         let start = if self.is_required(object) { section_start } else { offset };
         let range = ByteRange::new(start, object.size.min(section_start + QUERY_BYTES));
@@ -303,9 +319,9 @@ impl Xet {
         let terms = terms.map_err(|reason| self.invalid(object, &reason))?;
 
         if is_first && let Some(term) = terms.first() {
-            // Test the connection to the server that stores the xorbs, once at the first query and again after a
-            // failure. A firewall may block only that server. Without this test, every connection would have to wait
-            // for its own timeout.
+            // Test the connection to the server that stores the xorbs, because a firewall may block that server and no
+            // other. Without this test, each download connection would find that out only through its own timeout. The
+            // test runs at the first query, and again after a failed query.
             let dialed =
                 session.dialer.connect(&term.address.server, Some(hub), session.dialer.next_source()).await;
             dialed.map_err(|error| Error::transport(&term.address.server.host, "connecting", error))?;
@@ -349,8 +365,8 @@ impl Xet {
         })
     }
 
-    /// Sends a GET without retries. The session's retry loop would log warnings, and a rate limit would pause the plain
-    /// HTTP requests too.
+    /// Sends a GET once, bypassing the session's retry loop. That loop would log a warning for each failure. It would
+    /// also react to a rate limit by pausing the plain HTTP requests too.
     async fn ask(
         &self,
         object: &Object,
@@ -363,7 +379,8 @@ impl Xet {
             Err(Error::Transport { step, source, .. }) => {
                 Err(Error::transport(&route.server.host, step, source))
             }
-            // Report this as an invalid response, because the usual advice for a hub's refusals does not apply to Xet.
+            // Report a refusal (any status except 429 and 5xx) as an invalid response. The original error carries
+            // advice that is meant for the hub, and does not apply to Xet.
             Err(Error::Service(refusal)) if !matches!(refusal.status, 429 | 500..) => {
                 Err(self.invalid(object, &format!("status {} from {}", refusal.status, route.server.host)))
             }

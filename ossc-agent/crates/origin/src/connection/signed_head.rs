@@ -1,4 +1,4 @@
-//! The signed head of a GET, which is reused for all ranges of an object.
+//! The request line and signed headers of a GET, reused for each range.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,10 +14,11 @@ use ossc_base::{ByteRange, ETag, Object};
 use ossc_http::AGENT;
 use ossc_http::proxy::Proxy;
 
-/// How long a signature is reused. OSS and S3 accept a signature for 15 minutes (`RequestTimeTooSkewed`).
+/// How long a signature is reused. This is well below the 15 minutes for which OSS and S3 accept a signature
+/// (`RequestTimeTooSkewed`).
 const SIGNATURE_TTL: Duration = Duration::from_secs(5 * 60);
 
-/// How a GET asks for its bytes.
+/// The form of a GET: whether it has a `Range` header, and which extra headers it carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Form {
     /// Whether the request asks for the whole object, and so has no `Range` header.
@@ -26,17 +27,19 @@ pub(super) struct Form {
     pub(super) headers: Headers,
 }
 
-/// A signed request head for one version of an object, valid for any range of it.
+/// A signed request head for one version of an object. The `Range` header is not signed, so the head is valid for any
+/// range of the object.
 pub(super) struct SignedHead {
     key: String,
     pub(super) etag: ETag,
     credentials: Option<Arc<Credentials>>,
+    /// The offset between the server's clock and the local clock at the time of signing, in seconds.
     clock_offset: i64,
     /// The address of the file, if the source is a hub (such as Hugging Face) or a container registry.
     pub(super) route: Option<Arc<Route>>,
     pub(super) form: Form,
     signed_at: Instant,
-    /// Everything before the `Range` header. Contains the security token.
+    /// The text of the request up to the `Range` header. It is wiped on drop, because it may contain a token.
     text: Zeroizing<String>,
 }
 
@@ -53,8 +56,8 @@ impl SignedHead {
             .ok_or_else(|| Error::protocol(target, "the object has no usable ETag"))?;
 
         let clock_offset = session.clock.offset_seconds();
-        // Send credentials only to the source itself. A hub's token must not reach the hub's storage, and a presigned
-        // address needs no token.
+        // Send credentials only to the source itself. A hub may redirect to a presigned address on a storage server.
+        // That address needs no token, and the hub's token must not reach that server.
         let is_at_origin = route.as_ref().is_none_or(|route| route.is_at_hub);
         let signing_credentials = if is_at_origin { credentials.as_deref() } else { None };
         let headers = session.signed_headers("GET", &object.key, &[], form.headers, signing_credentials)?;
@@ -63,9 +66,10 @@ impl SignedHead {
             None => (session.endpoint.authority(), &*session.target(&object.key, &[], signing_credentials)?),
         };
 
-        // Omit `If-Match` for a file of a hub or a registry, for two reasons. The ETag in a hub's listing differs from
-        // the ETag in its storage, and caches respond to `If-Match` with the whole file. Also omit the header for a
-        // weak ETag, which never satisfies `If-Match`. The ETag of the response is checked in any case.
+        // `If-Match` makes the server refuse the request if the object has changed. Omit it for a file of a hub or a
+        // registry, for two reasons: the ETag in a hub's listing differs from the ETag in its storage, and caches
+        // respond to `If-Match` with the whole file. Also omit it for a weak ETag, which never satisfies `If-Match`.
+        // The ETag of the response is checked in any case.
         let if_match =
             if route.is_some() || etag.is_weak() { String::new() } else { format!("if-match: {etag}\r\n") };
         let path = to.request_target(path);
@@ -106,7 +110,8 @@ impl SignedHead {
         })
     }
 
-    /// Whether this head can be reused: it must be recent, and must have been signed for the same arguments.
+    /// Whether this head can be reused. It must be recent, and must have been signed for the same object, credentials,
+    /// clock offset and route.
     pub(super) fn is_valid_for(
         &self,
         object: &Object,

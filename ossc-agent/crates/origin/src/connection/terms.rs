@@ -1,7 +1,8 @@
 //! Chooses between plain HTTP and Xet for a range, and requests Xet terms.
 //!
 //! Xet is the storage system of Hugging Face. It stores a file as a series of *terms*. A term is a run of possibly
-//! compressed chunks within a larger storage object, called a *xorb*.
+//! compressed chunks within a larger storage object, called a *xorb*. *Plain HTTP* means the ordinary download address
+//! of the hub, which serves the file's uncompressed bytes.
 
 use std::sync::Arc;
 
@@ -18,13 +19,13 @@ use ossc_base::{ByteRange, Object};
 
 /// Maximum number of attempts for a range before Xet is treated as failed.
 ///
-/// If a request stalls, the caller abandons it and tries again, and this module never sees an error. A growing number
-/// of attempts is therefore the only sign that Xet's server does not respond.
+/// If a request stalls, the caller abandons the request and tries again, and this module never sees an error. A growing
+/// number of attempts is therefore the only sign that Xet's server does not respond.
 const MAX_ATTEMPTS: u32 = 2;
 
 impl Connection {
-    /// Returns the Xet storage that may hold this object. The result is `None` until the hub has reported, for any file
-    /// of the repository, that the file is in Xet.
+    /// Returns the Xet storage that may hold this object. The result is `None` until the hub has reported that at least
+    /// one file of the repository is in Xet.
     #[must_use]
     pub fn xet(&self, object: &Object) -> Option<Arc<Xet>> {
         source_of(&self.sources, object).ok()?.source.http()?.xet(object)
@@ -38,7 +39,8 @@ impl Connection {
         self.accepts_term = true;
     }
 
-    /// Requests `range`, or its first part if a term of Xet begins or ends in it.
+    /// Requests `range`, with plain HTTP or from Xet. If a Xet term begins or ends inside the range, the response may
+    /// cover only the range's first part.
     pub(super) async fn request(
         &mut self,
         source: &dyn HttpSource,
@@ -56,6 +58,7 @@ impl Connection {
             return self.request_required(session, xet, object, range).await;
         }
 
+        // Use Xet only if the caller allows it, and if a term that is worth a request begins within the range.
         if let Some(xet) = xet.filter(|_| accepts_term)
             && let Some((term, bytes)) = xet.compressed_term(object, range)
         {
@@ -66,6 +69,7 @@ impl Connection {
                 // Request only the bytes before the term, with plain HTTP.
                 range = range.clip(bytes.start());
             } else {
+                // The range begins with the term. If the request to Xet fails, continue with plain HTTP below.
                 match Box::pin(self.request_term(session, &xet, object, range, &term)).await {
                     Ok(received) => return Ok(received),
                     Err(error) => xet.on_failure(&object.key, &error),
@@ -89,8 +93,8 @@ impl Connection {
         }
     }
 
-    /// Requests the first term of `range` for a file that can be read only from Xet. There is no fallback to plain
-    /// HTTP.
+    /// Requests the part of `range` that lies in the range's first term. This is for a file that can be read only from
+    /// Xet, so there is no fallback to plain HTTP.
     async fn request_required(
         &mut self,
         session: &Session,
@@ -105,9 +109,10 @@ impl Connection {
         Box::pin(request).await.inspect_err(|error| xet.on_failure(&object.key, error))
     }
 
-    /// Requests a whole term. The protocol requires a request for exactly the bytes for which the address is signed.
+    /// Requests a whole term, even if `range` needs only a part of it. The term's address is presigned for one exact
+    /// byte range, and the protocol requires a request for exactly that range.
     ///
-    /// If `range` ends before the term does, the body closes the connection at the end of `range`.
+    /// If `range` ends before the term does, the connection is closed once the end of `range` has arrived.
     async fn request_term(
         &mut self,
         session: &Session,
@@ -146,8 +151,9 @@ impl Connection {
         Err(response.observed.fail(error))
     }
 
-    /// Makes `idle` the socket for this kind of request. Plain requests and requests for terms alternate and go to
-    /// different servers, so each kind keeps its own socket.
+    /// Moves the socket for this kind of request (plain HTTP or Xet terms) into `idle`.
+    ///
+    /// The two kinds of request alternate and go to different servers, so each kind keeps its own socket.
     fn select_socket(&mut self, is_for_terms: bool) {
         if self.is_for_terms != is_for_terms {
             self.is_for_terms = is_for_terms;

@@ -1,9 +1,9 @@
 //! Credential cache shared by all connections of a client.
 //!
-//! The cache keeps the keys of a credential source fresh, whichever threads the connections run on. One caller renews
-//! the keys before they expire, while the other callers continue with the old keys. A failed renewal is not an error as
-//! long as the old keys are valid. If the store rejects the keys, they are renewed immediately, but only once for all
-//! callers.
+//! A credential source may return access keys that expire. This cache renews the keys in time, and can be used from any
+//! thread. One caller renews the keys before they expire, while the other callers continue with the old keys. A failed
+//! renewal is not an error as long as the old keys are valid. If the store rejects the keys, the cache renews them
+//! immediately. Several callers may report the same rejected keys, but the source is queried only once.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, RwLock};
@@ -35,13 +35,13 @@ pub(crate) struct CredentialCache {
     pub(crate) source: CredentialSource,
     clock: ServerClock,
     cached: RwLock<Option<CachedCredentials>>,
-    /// The outcome of the last query. A caller holds this lock while it queries the source, so only one query runs at a
-    /// time.
+    /// The outcome of the last query of the source. A caller holds this lock while it queries the source, so only one
+    /// query runs at a time.
     last_attempt: tokio::sync::Mutex<LastAttempt>,
     is_suspended: AtomicBool,
 }
 
-/// Keys in use.
+/// The keys that requests currently use, with their expiry.
 #[derive(Debug, Clone)]
 struct CachedCredentials {
     credentials: ActiveCredentials,
@@ -50,9 +50,12 @@ struct CachedCredentials {
     renew_at: Option<SystemTime>,
 }
 
-/// Result of the last query of the source. Callers that waited for that query use its result instead of querying again.
+/// The outcome of the last query of the source.
+///
+/// A caller that was waiting for the lock during that query uses this outcome, instead of querying the source again.
 #[derive(Debug, Default)]
 struct LastAttempt {
+    /// When the query ended. `None` before the first query.
     ended: Option<Instant>,
     failure: Option<CredentialsError>,
 }
@@ -85,7 +88,8 @@ impl CredentialCache {
         }
 
         let started_at = Instant::now();
-        // Keys count as usable until `renew_at` even if they seem to have expired (see `CachedCredentials::new`).
+        // Returns the cached keys, unless they have expired. Keys count as usable until `renew_at` even if their expiry
+        // time has passed (see `CachedCredentials::new`).
         let usable = || {
             self.cached().filter(|cached| {
                 let is_expired = self.is_past(cached.renew_at) && self.is_past(cached.expires);
@@ -93,8 +97,8 @@ impl CredentialCache {
             })
         };
         if let Some(cached) = usable() {
-            // Renew the keys if that is due. If the lock is taken, another caller is already renewing them, and this
-            // caller continues with the old keys.
+            // Renew the keys if the renewal is due. If the lock is taken, another caller is already renewing the keys,
+            // and this caller continues with the old keys.
             if self.is_past(cached.renew_at)
                 && let Ok(mut last) = self.last_attempt.try_lock()
             {
@@ -103,6 +107,8 @@ impl CredentialCache {
             return Ok(cached.credentials);
         }
 
+        // There are no usable keys. Wait for the lock, and then check whether another caller has fetched keys in the
+        // meantime.
         let mut last = self.last_attempt.lock().await;
         if let Some(cached) = usable() {
             return Ok(cached.credentials);
@@ -116,7 +122,8 @@ impl CredentialCache {
         self.renew(&mut last, dialer).await
     }
 
-    /// Renews keys that the store rejected as expired or unknown. Returns whether there are other keys to try now.
+    /// Renews keys that the store rejected as expired or unknown. Returns whether the cache now holds different keys,
+    /// with which the request can be retried.
     pub(crate) async fn renew_rejected(&self, rejected: &Arc<Credentials>, dialer: &Dialer) -> bool {
         let started_at = Instant::now();
         let mut last = self.last_attempt.lock().await;
@@ -150,7 +157,7 @@ impl CredentialCache {
 
         let now = self.clock.now();
         let old = self.cached();
-        // Log the source only after the first successful query.
+        // Log which source is used, but only once: at the first successful query.
         if let (Ok(found), None) = (&result, &old) {
             let source = if found.is_some() { &self.source } else { &CredentialSource::Anonymous };
             tracing::info!(event = "credentials_found", source = source.name(), "using credentials");
@@ -184,8 +191,10 @@ impl CredentialCache {
 }
 
 impl CachedCredentials {
-    /// Wraps keys that were just received. They are used even if they seem to have expired, because the store checks
-    /// the expiry against its own clock.
+    /// Wraps keys that were just received, and schedules their renewal.
+    ///
+    /// The keys are used even if they seem to have expired already, because the store checks the expiry against its own
+    /// clock.
     fn new(credentials: Option<Credentials>, now: SystemTime) -> Self {
         let expires = credentials.as_ref().and_then(|credentials| credentials.expiration);
         let renew_at = expires.map(|expires| {

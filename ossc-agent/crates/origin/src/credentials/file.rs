@@ -1,8 +1,8 @@
 //! Reads access keys from a file, in the formats of Alibaba Cloud's tools. Another program keeps the file up to date.
 //!
-//! These formats are supported: JSON as written by the OSS Connector, by STS and by the `aliyun` command; the ini files
-//! of the SDKs, ossutil and ossfs 2; shell lines such as `export OSS_ACCESS_KEY_ID=...`; and the `passwd_file` of ossfs
-//! 1.
+//! These formats are supported: JSON, as written by the OSS Connector, by the Security Token Service (STS) and by the
+//! `aliyun` command; the ini files of the SDKs, of ossutil and of ossfs 2; shell lines such as `export
+//! OSS_ACCESS_KEY_ID=...`; and the `passwd_file` of ossfs 1.
 //!
 //! The file is read again whenever the credential cache renews its keys. If the file is half-written at that moment,
 //! this renewal fails and the file is read again later.
@@ -29,13 +29,14 @@ const MAX_FILE_BYTES: u64 = 64 << 10;
 /// The SDKs and ossutil 2 use `default`, and ossutil 1 uses `credentials`. The empty name stands for a file without
 /// sections.
 const SECTIONS: [&str; 3] = ["default", "credentials", ""];
-/// Prefixes that are stripped from field names. Shell variables and the options of ossfs 2 have such prefixes.
+/// Prefixes that are stripped from field names, so that the shell variable `OSS_ACCESS_KEY_ID`, for example, means the
+/// same as `access_key_id`. The options of ossfs 2 have such prefixes too.
 const KEY_NAME_PREFIXES: [&str; 4] = ["alibabacloud", "oss", "aliyun", "aws"];
 /// Values of `type` and `mode` in the tools' files that mean an access key. They are written as `normalize_key` returns
 /// them, and the empty string stands for a file without such a field.
 const ACCESS_KEY_TYPES: [&str; 5] = ["", "accesskey", "ak", "sts", "ststoken"];
 
-/// Reads a file that may contain secrets.
+/// Reads a file that may contain secrets. `open` is the function that opens the file.
 pub(crate) async fn read_text(
     path: &Path,
     open: fn(&Path) -> io::Result<File>,
@@ -95,8 +96,8 @@ impl ParsedKeys {
         self.id.is_none() && self.secret.is_none() && self.kind.is_empty()
     }
 
-    /// Builds the credentials. An error says which fields are missing, and uses `place` to say where, such as "in the
-    /// file".
+    /// Builds the credentials. An error says which fields are missing. `place` is a phrase for that error, such as `in
+    /// the file`.
     fn into_credentials(self, place: &str) -> Result<Credentials, String> {
         if !ACCESS_KEY_TYPES.contains(&normalize_key(&self.kind).as_str()) {
             let kind = sanitize_for_log(&self.kind);
@@ -162,6 +163,7 @@ fn parse_ini(text: &str) -> Result<Credentials, String> {
     // The first section has an empty name, and collects the lines before any `[section]` header.
     let mut sections = vec![(String::new(), ParsedKeys::default())];
     for line in text.split(['\n', '\r']).map(unquote) {
+        // Remove the `export` of a shell line, and the dashes of a line that is written as a command line option.
         let line = line.strip_prefix("export ").unwrap_or(line).trim_start_matches("--");
         if line.is_empty() || line.starts_with(['#', ';']) {
             continue;
@@ -177,6 +179,8 @@ fn parse_ini(text: &str) -> Result<Credentials, String> {
             keys.set_field(unquote(name), strip_comment(value))?;
         } else if let Some((name, value)) = line.split_once(':') {
             let is_known_field = keys.set_field(name, strip_comment(value))?;
+            // The line has the form `NAME: VALUE` if the name is known. A line with whitespace cannot be from a
+            // `passwd_file` either.
             if is_known_field || line.contains(char::is_whitespace) {
                 continue;
             }
@@ -204,6 +208,7 @@ fn parse_ini(text: &str) -> Result<Credentials, String> {
         return keys.into_credentials(&place);
     }
 
+    // None of the supported sections has keys. Name the sections that do have keys in the error.
     sections.retain(|(_, keys)| !keys.is_empty());
     let names: Vec<String> =
         sections.iter().map(|(name, _)| format!("[{}]", sanitize_for_log(name))).collect();
@@ -216,8 +221,8 @@ fn parse_ini(text: &str) -> Result<Credentials, String> {
     ))
 }
 
-/// Strips the quotes and the trailing comment from a value. This is safe because keys contain neither spaces nor
-/// quotes.
+/// Strips the quotes and the trailing comment from a value. This cannot damage an access key, because access keys
+/// contain neither spaces nor quotes.
 pub(crate) fn strip_comment(value: &str) -> &str {
     let value = value.trim();
     let quote = value.chars().next().filter(|c| matches!(c, '"' | '\''));

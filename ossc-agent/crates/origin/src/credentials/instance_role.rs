@@ -1,8 +1,11 @@
 //! Fetches temporary keys for a cloud instance's role from the metadata service.
 //!
-//! Version 2 of the service requires a session token. If the service issues no token, the client falls back to version
-//! 1, unless the settings forbid that. The service's address is reachable only from the instance itself. If there is no
-//! response, then either this machine is not an instance of that cloud, or the service is disabled.
+//! An *instance* is a virtual machine in a cloud, and the *metadata service* is an HTTP server that only this instance
+//! can reach. If the service does not respond, then either this machine is not an instance of that cloud, or the
+//! service is disabled.
+//!
+//! Version 2 of the service requires the client to fetch a session token first. If the service issues no token, the
+//! client falls back to version 1, unless the settings forbid that.
 //!
 //! Protocols: help.aliyun.com "instance metadata", credentials-go `providers/ecs_ram_role.go`; docs.aws.amazon.com "Use
 //! the Instance Metadata Service".
@@ -20,7 +23,7 @@ use ossc_http::uri;
 /// The metadata service of a cloud.
 #[derive(Debug, PartialEq, Eq)]
 pub struct MetadataService {
-    /// What the cloud calls the role, for messages.
+    /// The cloud's term for an instance's role, for use in messages.
     role: &'static str,
     /// The address of the service, which is the same on all instances of the cloud.
     url: &'static str,
@@ -44,21 +47,22 @@ pub(crate) static AWS: MetadataService = MetadataService {
     roles_path: "/latest/meta-data/iam/security-credentials/",
     token_header: "x-aws-ec2-metadata-token",
 };
-/// Path of the region on Alibaba Cloud.
+/// The path at which Alibaba Cloud's service states the instance's region.
 const REGION_PATH: &str = "/latest/meta-data/region-id";
 const TOKEN_PATH: &str = "/latest/api/token";
 /// The lifetime to request for a session token: 6 hours.
 const TOKEN_TTL_SECONDS: &str = "21600";
-/// Timeout of each request. It is short because the service runs on the same host and responds within milliseconds. On
-/// a machine outside the cloud, no response ever arrives, so a longer timeout would only delay the error.
+/// Timeout of each request. The timeout is short, because the service runs on the same host and responds within
+/// milliseconds. On a machine outside the cloud, no response ever arrives, so a longer timeout would only delay the
+/// error.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The role of this instance.
 #[derive(Debug, Clone)]
 pub struct InstanceRole {
-    /// The cloud's service.
+    /// The metadata service of the instance's cloud.
     pub service: &'static MetadataService,
-    /// Address of the service; only tests and private networks change it.
+    /// The address of the service. It is the cloud's standard address, except in tests and in private networks.
     pub base_url: String,
     /// Name of the role. If it is `None`, the client asks the service for the name.
     pub role: Option<String>,
@@ -85,6 +89,7 @@ impl InstanceRole {
         let MetadataService { roles_path, token_header, .. } = self.service;
         let header = token.as_ref().map(|token| (*token_header, token.as_str()));
 
+        // If no role is configured, ask the service. It lists one role per line, and the first role is used.
         let roles = match &self.role {
             Some(role) => role,
             None => &*self.request(client, Method::GET, roles_path, header).await?,
@@ -111,6 +116,7 @@ impl InstanceRole {
         &self,
         client: TokenClient<'_>,
     ) -> Result<Option<Zeroizing<String>>, CredentialsError> {
+        // The header for the token's lifetime has the name of the token's header, with a suffix.
         let ttl = format!("{}-ttl-seconds", self.service.token_header);
         match self.request(client, Method::PUT, TOKEN_PATH, Some((&ttl, TOKEN_TTL_SECONDS))).await {
             Err(error) if self.allow_v1 => {

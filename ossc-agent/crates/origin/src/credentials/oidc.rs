@@ -1,9 +1,9 @@
-//! Temporary keys of a role that is assumed with an OIDC token.
+//! Fetches the temporary keys of a role that is assumed with an OIDC token.
 //!
-//! Pods have such tokens in Alibaba Cloud's Kubernetes service ACK (the feature RRSA) and in AWS's EKS (the feature
-//! IRSA). The Security Token Service (STS) exchanges the token for keys. The token file is read again at each renewal,
-//! because Kubernetes rotates the token. The request to STS is not signed, because the token itself proves the
-//! identity.
+//! An OIDC (OpenID Connect) token is a signed statement of a pod's identity. Pods receive such tokens in Alibaba
+//! Cloud's Kubernetes service ACK (through the feature RRSA) and in AWS's EKS (through the feature IRSA). The Security
+//! Token Service (STS) exchanges the token for keys. The request to STS is not signed, because the token itself proves
+//! the identity. The token file is read again at each renewal, because Kubernetes rotates the token.
 //!
 //! Protocols: help.aliyun.com "AssumeRoleWithOIDC", credentials-go `providers/oidc.go`; docs.aws.amazon.com
 //! "AssumeRoleWithWebIdentity".
@@ -28,10 +28,10 @@ use ossc_http::uri;
 
 /// Global address of Alibaba Cloud's STS. Each region also has its own addresses, `sts[-vpc].<region>.aliyuncs.com`.
 const STS_URL: &str = "https://sts.aliyuncs.com";
-/// The parameter for the lifetime of the keys, in seconds. One hour is the longest session that a role allows by
-/// default.
+/// The request parameter for the lifetime of the keys, in seconds. One hour is the longest session that a role allows
+/// by default.
 pub(crate) const DURATION: (&str, &str) = ("DurationSeconds", "3600");
-/// Version of the protocol of AWS's STS.
+/// The request parameter with the protocol version of AWS's STS.
 pub(crate) const AWS_VERSION: (&str, &str) = ("Version", "2011-06-15");
 
 /// A role to assume with an OIDC token.
@@ -39,13 +39,13 @@ pub(crate) const AWS_VERSION: (&str, &str) = ("Version", "2011-06-15");
 pub struct Oidc {
     /// Whether the STS speaks AWS's protocol. Otherwise it speaks Alibaba Cloud's protocol.
     pub is_aws: bool,
-    /// `acs:ram::<account>:role/<name>`, or `arn:aws:iam::...`.
+    /// The role's resource name (ARN): `acs:ram::<account>:role/<name>` at Alibaba Cloud, or `arn:aws:iam::...` at AWS.
     pub role_arn: String,
     /// The OIDC provider, as `acs:ram::<account>:oidc-provider/<name>`. AWS does not use it.
     pub provider_arn: String,
-    /// File with the token.
+    /// The path of the file that contains the token.
     pub token_file: PathBuf,
-    /// Name of the session in audit logs.
+    /// The name under which the session appears in the cloud's audit logs.
     pub session_name: String,
     /// Address of STS, e.g. `https://sts-vpc.cn-hangzhou.aliyuncs.com`.
     pub sts_url: String,
@@ -64,8 +64,9 @@ impl Default for Oidc {
     }
 }
 
-/// The XML response of AWS's STS. It contains either a result or an error. Both are parsed as a [`StsResponse`], in
-/// which a result fills the keys, and an error fills the code and the message.
+/// The XML response of AWS's STS, which contains either a result or an error.
+///
+/// Both are parsed as a [`StsResponse`]. A result sets its `credentials`, and an error sets its `code` and `message`.
 #[derive(Debug, Deserialize)]
 struct AwsStsResponse {
     #[serde(rename = "AssumeRoleWithWebIdentityResult", alias = "AssumeRoleResult", alias = "Error")]
@@ -120,8 +121,8 @@ impl Oidc {
 
 /// Posts a form to STS, and returns the keys in the response.
 ///
-/// `build` creates the URL and the headers for a request at the given time. If STS rejects the request and clock skew
-/// may be the reason, this function retries once with the server's time.
+/// `build` creates the URL and the headers for a request at the given time. If STS rejects the request, and the
+/// response shows that the local clock is wrong, this function retries once with the server's time.
 pub(crate) async fn request_keys(
     client: TokenClient<'_>,
     action: &str,
@@ -151,6 +152,7 @@ pub(crate) async fn request_keys(
 
 /// Parses the keys in an STS response.
 pub(crate) fn parse_credentials(status: u16, body: &[u8]) -> Result<Credentials, CredentialsError> {
+    // AWS responds with XML, and Alibaba Cloud with JSON.
     let response = if body.trim_ascii_start().starts_with(b"<") {
         quick_xml::de::from_reader(body).ok().map(|response: AwsStsResponse| response.content)
     } else {

@@ -22,7 +22,7 @@ pub(crate) type Fetched = Result<Option<Credentials>, CredentialsError>;
 /// A source of credentials that is specific to one kind of store.
 #[async_trait]
 pub(crate) trait CredentialProvider: Debug + Send + Sync {
-    /// Name in messages.
+    /// Returns the name of this source, for messages.
     fn name(&self) -> String;
 
     /// Fetches the keys.
@@ -36,7 +36,7 @@ pub struct SharedProvider(Arc<dyn CredentialProvider>);
 /// Source of access keys.
 #[derive(Debug, Clone)]
 pub enum CredentialSource {
-    /// Requests are not signed; for public buckets.
+    /// No credentials. Requests are not signed, which works for public buckets.
     Anonymous,
     /// Keys from the environment, with the names of the variables that hold the key's id and its secret.
     Static(Credentials, [&'static str; 2]),
@@ -47,9 +47,10 @@ pub enum CredentialSource {
     Token(Secret, &'static str),
     /// A file with an access token for a model hub. If the file is empty or missing, requests are anonymous.
     TokenFile(PathBuf),
-    /// The role of the ECS or EC2 instance.
+    /// The role of this virtual machine in Alibaba Cloud (ECS) or AWS (EC2).
     InstanceRole(InstanceRole),
-    /// A role assumed with an OIDC token (RRSA in ACK pods, IRSA in EKS pods).
+    /// A role that a Kubernetes pod assumes with its OpenID Connect (OIDC) token. Alibaba Cloud calls this feature
+    /// RRSA, and AWS calls it IRSA.
     Oidc(Oidc),
     /// A source that is specific to one kind of store.
     Provider(SharedProvider),
@@ -104,7 +105,7 @@ impl CredentialSource {
         }
     }
 
-    /// Whether the source may have an https address, so that TLS must be set up.
+    /// Whether fetching the keys may require an https request, so that TLS must be set up.
     pub(crate) fn needs_tls(&self) -> bool {
         matches!(self, Self::Oidc(_) | Self::Provider(_))
     }

@@ -1,7 +1,8 @@
 //! Sends the HTTP requests of all credential sources, and signs JSON Web Tokens (JWTs).
 //!
-//! Each credential source chooses its own addresses and parameters. The protocols are those of RFC 6749 and RFC 7523.
-//! The client follows no redirects, and its errors never quote a request.
+//! Each credential source chooses its own addresses and parameters. The protocols are OAuth 2.0 (RFC 6749) and its
+//! profile for JWTs (RFC 7523). The client follows no redirects. Its errors never quote a request, because requests
+//! contain secrets.
 
 use std::io;
 use std::time::{Duration, SystemTime};
@@ -24,13 +25,14 @@ use ossc_http::exchange::{self, Limits, Response};
 use ossc_http::request_observer::{Operation, RequestInfo};
 use ossc_http::uri;
 
-/// The header of a request with a form.
+/// The header that declares a request's body to be a form.
 pub(crate) const FORM: (&str, &str) = ("content-type", "application/x-www-form-urlencoded");
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
 /// The lifetime, in seconds, that is assumed for a token without a stated expiry.
 ///
-/// Azure's `az` command before version 2.54 states the expiry only in local time, which this module does not parse.
-/// That command renews a token 5 minutes before the expiry, so its tokens are valid for at least that long.
+/// This case occurs with Azure's `az` command before version 2.54, which states the expiry only in local time. This
+/// module does not parse that time. The command renews a token 5 minutes before the token expires, so any token that it
+/// prints is valid for at least 5 minutes.
 const DEFAULT_LIFETIME_SECONDS: u64 = 300;
 
 /// Client of the services that issue keys and tokens.
@@ -39,7 +41,8 @@ pub(crate) struct TokenClient<'a> {
     pub(crate) dialer: &'a Dialer,
     pub(crate) clock: &'a ServerClock,
     pub(crate) timeout: Duration,
-    /// Whether the service is local to this machine. Requests then bypass proxies, which could not reach the service.
+    /// Whether the service can be reached only from this machine, like a metadata service. Requests then bypass
+    /// proxies, because a proxy could not reach the service.
     pub(crate) is_local: bool,
     /// The container registry that directed the client to this token service, if any.
     pub(crate) named_by: Option<&'a Authority>,
@@ -114,8 +117,8 @@ impl<'a> TokenClient<'a> {
             match response.status {
                 429 => CredentialsError::new(Reaction::SlowDown, reason),
                 // Only the statuses 400 to 403 are permanent errors. Statuses such as 404 and 410 are retried, because
-                // Azure's metadata service responds with them while it is being updated ("How to use managed
-                // identities", "Error handling").
+                // Azure's metadata service responds with them while it is being updated (Azure's page `How to use
+                // managed identities`, section `Error handling`).
                 400..=403 => CredentialsError::permanent(reason),
                 _ => reason.into(),
             }
@@ -133,6 +136,7 @@ impl<'a> TokenClient<'a> {
         let now = self.clock.now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
         header["alg"] = "RS256".into();
         header["typ"] = "JWT".into();
+        // `iat` is the time at which the token is issued, and `exp` is the time at which it expires.
         claims["iat"] = now.into();
         claims["exp"] = (now + 600).into();
 
@@ -151,8 +155,10 @@ impl<'a> TokenClient<'a> {
     }
 }
 
-/// Parses the token in a JSON document, or returns the error that the document describes. Accepts the field names that
-/// RFC 6749, `az`, Google's IAM and container registries use.
+/// Parses the token in a JSON response, or returns the error message that the response contains.
+///
+/// The field names differ among services. This function accepts the names of RFC 6749, of Azure's `az` command, of
+/// Google's IAM and of container registries.
 pub(crate) fn parse_token(body: &[u8], now: SystemTime) -> Result<Credentials, String> {
     let document: Value = serde_json::from_slice(body).unwrap_or_default();
     let text = |paths: &[&str]| paths.iter().find_map(|path| document.pointer(path)?.as_str());
@@ -162,7 +168,7 @@ pub(crate) fn parse_token(body: &[u8], now: SystemTime) -> Result<Credentials, S
         return Err(sanitize_for_log(error.unwrap_or("the response has no token")));
     };
 
-    // Azure writes some numbers as strings.
+    // Reads a field with a number of seconds. Azure writes some numbers as strings, so remove any quotes.
     let seconds =
         |name: &str| document[name].to_string().trim_matches('"').parse::<u32>().ok().map(u64::from);
     let expires_at =

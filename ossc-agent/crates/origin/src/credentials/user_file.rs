@@ -19,8 +19,8 @@ const WRITABLE_BY_OTHERS: u32 = 0o022;
 
 /// The text of a file, and its author.
 ///
-/// The owner of a home directory can replace the file at any moment. The text and the owner are therefore read through
-/// the same descriptor, so that they describe the same file.
+/// The owner of a home directory can replace the file at any moment. The text and the file's owner are therefore read
+/// through the same file descriptor, so that both belong to the same file.
 pub(crate) struct UserFile {
     path: PathBuf,
     pub(crate) text: Zeroizing<String>,
@@ -33,9 +33,9 @@ impl UserFile {
         let file = user_path::open(path)?;
         let metadata = file.metadata()?;
 
-        // Distrust the file if the path leads through a link that belongs to someone other than the file's owner. A
-        // user could otherwise link to a file that belongs to root but contains that user's text, such as a log. The
-        // text would then count as written by root.
+        // Distrust the file if the path leads through a link that belongs to someone other than the file's owner.
+        // Otherwise a user could create a link to a file that belongs to root but contains that user's text, such as a
+        // log file. That text would then count as written by root, and its program would run as root.
         let is_direct = user_path::redirecting_user(path, &file)
             .is_ok_and(|user| user.is_none_or(|user| user == metadata.uid()));
         let only_owner_can_write = metadata.mode() & WRITABLE_BY_OTHERS == 0;
@@ -51,8 +51,8 @@ impl UserFile {
 
     /// Like [`Self::user`], for the case that other files have already selected the user `chosen`.
     ///
-    /// A file from root or from `chosen` leaves the choice as it is. If `chosen` is root, a file from another user
-    /// makes the program run as that user. Any other combination is an error.
+    /// If this file's author is root or `chosen`, the choice stays. Otherwise, if `chosen` is root, the program must
+    /// run as this file's author. In any other case, and if the file has no single author, this function fails.
     pub(crate) fn user_after(&self, chosen: Uid) -> Result<Uid, String> {
         match self.author {
             Some(author) if author.is_root() || author == chosen => Ok(chosen),

@@ -1,8 +1,9 @@
 //! Runs a program that prints credentials, as the user who configured that program.
 //!
-//! A root process cannot switch users after it has dropped its capabilities, but keys must still be renewed after that
-//! point. When the program first runs for another user, this module therefore starts a long-lived shell as that user.
-//! The shell runs each line that it reads, and exits when the agent exits.
+//! If ossc starts as root, it later drops its capabilities, and can then no longer switch to another user. But keys
+//! must still be renewed after that point. So when the program must run as another user for the first time, this module
+//! starts a long-lived shell as that user, and later runs the program through that shell. The shell runs each line that
+//! it reads, and exits when ossc exits.
 
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::process::CommandExt as _;
@@ -18,17 +19,18 @@ use ossc_base::lock;
 
 /// Maximum number of bytes that a program may print.
 const MAX_OUTPUT_BYTES: u64 = 64 << 10;
-/// How long a program may run before the log reports the wait. The `aws` command needs about a second to start.
+/// How long a program may run before a warning says that ossc is waiting for it. For comparison, the `aws` command
+/// needs about a second to start.
 const REPORT_AFTER: Duration = Duration::from_secs(3);
-/// The script of the shell. For each command that it reads, it prints the command's output, a NUL byte, and a line with
-/// the exit status.
+/// The script that the shell runs. For each command that the script reads, it prints the command's output, a NUL byte,
+/// and a line with the exit status.
 ///
-/// The final `&` runs the loop in a background process, and the shell that the agent started exits at once. The purpose
-/// is to detach the loop: it runs as long as the agent does, so the agent must not wait for it as it waits for its
+/// The final `&` runs the loop in a background process, and the shell that ossc started exits at once. This detaches
+/// the loop from ossc. The loop lives as long as ossc does, so ossc must not wait for the loop as it waits for its
 /// other child processes.
 ///
-/// A background process normally reads from `/dev/null`. The script therefore first copies the agent's pipe to
-/// descriptor 3 (`exec 3<&0`), and the loop reads from there (`<&3`).
+/// A background process normally reads from `/dev/null`. The script therefore first copies its standard input, the pipe
+/// from ossc, to descriptor 3 (`exec 3<&0`), and the loop reads from there (`<&3`).
 ///
 /// Each command runs without that pipe (`</dev/null 3<&-`), so that it cannot consume the lines of later commands.
 const SCRIPT: &str = r#"exec 3<&0; while IFS= read -r line; do /bin/sh -c "$line" </dev/null 3<&-; printf '\0%s\n' $?; done <&3 &"#;
@@ -45,7 +47,7 @@ struct Shell {
 }
 
 impl UserShell {
-    /// Runs the `credential_process` of an AWS profile.
+    /// Runs the `credential_process` of an AWS profile as `user`, and parses the keys that it prints.
     pub(crate) async fn run(&self, command: &str, user: Uid) -> Result<Credentials, String> {
         let printed = self.output(command, user).await;
         let (output, status) = printed.map_err(|error| format!("credential_process failed: {error}"))?;
@@ -67,8 +69,8 @@ impl UserShell {
         let command = command.to_owned();
         let run = move || {
             let printed = shell.run(&command)?;
-            // Keep the shell only if it runs as another user, because the agent may later lack the right to start it
-            // again.
+            // Keep the shell only if it runs as another user, because this process may later lack the right to start
+            // such a shell again.
             *lock(&this.0) = if user == geteuid() { None } else { Some(shell) };
             Ok(printed)
         };
@@ -105,7 +107,8 @@ impl Shell {
 
         let mut child = command.spawn()?;
         let pipes = child.stdin.take().zip(child.stdout.take());
-        // Reap the child in a thread. An error does not matter: the agent may have reaped the process already.
+        // Wait for the child in a separate thread, so that the child does not remain a zombie. An error does not
+        // matter: another part of ossc may have reaped the child already.
         std::thread::Builder::new().spawn(move || child.wait().ok())?;
         let (input, output) = pipes.ok_or(io::ErrorKind::BrokenPipe)?;
         Ok(Self { user, input, output: BufReader::new(output) })
@@ -117,6 +120,7 @@ impl Shell {
 
         let mut limited = (&mut self.output).take(MAX_OUTPUT_BYTES);
         let mut output = Zeroizing::new(Vec::new());
+        // The script ends the command's output with a NUL byte.
         limited.read_until(0, &mut output)?;
         if output.pop() != Some(0) {
             return Err(io::Error::other(format!(

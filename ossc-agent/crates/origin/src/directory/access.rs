@@ -11,25 +11,27 @@ use ossc_base::env_vars;
 use ossc_sys::file::{current_metadata, open_with_flags};
 use ossc_sys::procfs::fd_path;
 
-/// The user and group (`nobody`) that read directories on behalf of pods.
+/// The user and group (`nobody`) that read directories on behalf of Kubernetes pods.
 ///
-/// The CSI driver cannot use a pod's own user and group, because it is not told them. NFS maps root to `nobody` too
-/// (exports(5), `root_squash`).
+/// The CSI driver, which provides the pods' volumes, cannot use a pod's own user and group, because Kubernetes does not
+/// tell them to the driver. NFS maps root to `nobody` too (exports(5), `root_squash`).
 const NOBODY: (u32, u32) = (65534, 65534);
 
-/// Limits which files a source directory on this machine may expose.
+/// Says which user reads a source directory, and which paths may be read.
 #[derive(Debug, Clone, Default)]
 pub struct DirectoryAccess {
     /// The user and group that read the files. `None` means the user and group of this process.
     pub(super) user: Option<(u32, u32)>,
-    /// The directories that may be read. Each file must be below one of them. `None` means no restriction.
+    /// The directories that may be read. Each file must be below one of them. This is set only when reading on behalf
+    /// of a pod, and `None` means no restriction.
     pub(crate) roots: Option<Vec<PathBuf>>,
     /// The directories into which the model is written. No link in the source may point into them.
     pub(crate) written: Vec<PathBuf>,
 }
 
 impl DirectoryAccess {
-    /// Determines who reads the directory `source`. Fails if it is read for a pod and is outside the allowed roots.
+    /// Determines which user reads the directory `source`. Fails if the directory is read on behalf of a pod, and is
+    /// outside the directories that pods may read.
     pub(crate) fn of(source: &Path, env: &dyn Variables) -> Result<Self, SettingError> {
         let roots: Option<Vec<_>> = env
             .get_raw(env_vars::internal::OSSC_VOLUME_ROOTS)
@@ -55,7 +57,7 @@ impl DirectoryAccess {
         self.with(path, |path| current_metadata(&open_with_flags(path, OFlag::O_PATH)?))
     }
 
-    /// Opens a file for reading. If the file has been replaced by a FIFO, this does not block until a writer appears.
+    /// Opens a file for reading. `O_NONBLOCK` prevents this call from hanging if the file has been replaced by a FIFO.
     pub(super) fn open(&self, path: &Path) -> io::Result<File> {
         self.with(path, |path| open_with_flags(path, OFlag::O_NONBLOCK))
     }

@@ -1,9 +1,11 @@
-//! Reads a file in pieces, and checks each piece against the listed version.
+//! Reads a file from a source directory in pieces, and detects changes to it.
 //!
-//! Reads bypass the page cache, so that the model does not occupy memory twice.
+//! Reads bypass the page cache (`O_DIRECT`). Otherwise the model would occupy memory twice: as the source and as the
+//! copy.
 //!
 //! Another program may write to the file during a read. A write updates the file's timestamps before it changes the
-//! bytes. A piece is therefore valid if the file server still reports the listed timestamps after the read.
+//! bytes. So if the file server still reports the listed timestamps after a piece was read, no write has touched that
+//! piece.
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -24,11 +26,11 @@ use ossc_http::piece_buffer::PieceBuffer;
 use ossc_http::request_observer::{ObservedRequest, RequestInfo};
 use ossc_sys::file::{ALIGNMENT, current_metadata};
 
-/// Minimum size of a piece. Pieces should be large, because each piece costs a request for the file's timestamps. At
-/// the maximum number of concurrent reads, the pieces add up to 64 MiB.
+/// Minimum size of a piece in bytes. Pieces should be large, because the file's timestamps must be fetched after each
+/// piece. With the maximum number of concurrent reads, pieces of this size add up to 64 MiB.
 const MIN_PIECE: usize = 1 << 20;
-/// The speed, in bytes per second, below which `MIN_PIECE` does not apply. At such a speed, reading a large piece would
-/// take so long that the read would count as stalled.
+/// The read speed, in bytes per second, below which `MIN_PIECE` does not apply. At a lower speed, reading such a large
+/// piece would take so long that the read would count as stalled.
 const MIN_SPEED: f64 = 2e6;
 
 /// The result of one read: the buffer, the part of it that holds the requested bytes, and the file's metadata after the
@@ -40,13 +42,14 @@ pub(crate) struct FileReader {
     object: Object,
     /// The open file. It is `None` only while the reader is being dropped.
     file: Option<Arc<File>>,
-    /// End of the range.
+    /// The offset in the file at which the requested range ends.
     end: u64,
     /// The read in progress. It is stored here so that the next call can resume waiting if a future is dropped.
     reading: Option<JobHandle<Piece>>,
 }
 
 impl Directory {
+    /// Opens the file of `object`, and returns a reader for `range`.
     pub(crate) async fn get(
         self: &Arc<Self>,
         object: &Object,
@@ -59,8 +62,8 @@ impl Directory {
 
         let open = move || {
             let file = directory.access.open(&directory.path_of(&key)?)?;
-            // Fall back to buffered reads, because some file systems refuse `O_DIRECT`. Both calls also clear
-            // `O_NONBLOCK`.
+            // Try `O_DIRECT`, and fall back to buffered reads because some file systems refuse that flag. Either call
+            // also clears `O_NONBLOCK`, with which the file was opened.
             let set_flags = |flags| fcntl(&file, FcntlArg::F_SETFL(flags));
             set_flags(OFlag::O_DIRECT).or_else(|_| set_flags(OFlag::empty()))?;
             Ok(Some(Arc::new(file)))
@@ -85,7 +88,8 @@ impl Directory {
 impl FileReader {
     /// Reads the next piece of the range into `pieces`, which must be empty, and returns the piece's length.
     ///
-    /// `remaining` is the number of bytes of the range that were not read yet. Cancel safe.
+    /// `remaining` is the number of bytes of the range that were not read yet. If the future is dropped, the next call
+    /// continues to wait for the same read.
     pub(crate) async fn read(&mut self, pieces: &mut PieceBuffer, remaining: u64) -> Result<usize> {
         let Self { directory, object, file, end, reading } = self;
         let job = reading.get_or_insert_with(|| {
@@ -95,6 +99,7 @@ impl FileReader {
             let buffer =
                 PooledBuffer::acquire(pieces.capacity().max(shared.min_piece.load(Ordering::Relaxed)));
             directory.pool.spawn(move || {
+                // The read ends before this deadline only if it reaches `MIN_SPEED`.
                 let deadline = Instant::now() + Duration::from_secs_f64(buffer.len() as f64 / MIN_SPEED);
                 let file = file.ok_or(io::ErrorKind::NotFound)?;
                 let piece = read_piece(&file, range, buffer);
@@ -136,6 +141,7 @@ impl Drop for FileReader {
 fn read_piece(file: &File, range: ByteRange, mut buffer: PooledBuffer) -> io::Result<Piece> {
     let alignment_bytes = usize::try_from(range.start() % ALIGNMENT as u64).map_err(io::Error::other)?;
     let aligned_start = range.start() - alignment_bytes as u64;
+    // `end` is the position in the buffer at which the range ends, or the buffer's length if that is smaller.
     let end = usize::try_from(range.end() - aligned_start).unwrap_or(usize::MAX).min(buffer.len());
     let bytes = buffer.get_mut(..end.next_multiple_of(ALIGNMENT)).unwrap_or_default();
 

@@ -66,7 +66,7 @@ pub(crate) struct Directory {
     root: Mutex<Option<PathBuf>>,
     /// The keys of the files that their owner may execute.
     pub(crate) executables: Mutex<HashSet<String>>,
-    /// Minimum size of the next read. It depends on the speed of the previous read.
+    /// Minimum size in bytes of the next read from a file. It is adjusted to the speed of the previous read.
     pub(super) min_piece: AtomicUsize,
     pub(super) pool: ThreadPool,
     pub(super) access: DirectoryAccess,
@@ -75,8 +75,8 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
-    /// Starts the threads that read the source `prefix` in the folder `bucket`. Fails if the threads cannot switch to
-    /// the user of `access`.
+    /// Starts the threads that read the source. The source is the entry `prefix` (a folder or a file) in the parent
+    /// folder `bucket`. Fails if the threads cannot switch to the user that `access` names.
     pub(crate) fn open(
         bucket: String,
         prefix: String,
@@ -109,6 +109,7 @@ impl Directory {
 
         let walked = self.pool.spawn(move || directory.walk()).wait(self.timeout).await;
         let walked = walked.map_err(|error| observed.fail(self.error(prefix, "list", error)))?;
+        // A directory has no HTTP status, so record the listing as status 200.
         observed.on_response(200, None);
         observed.finish();
         *lock(&self.root) = Some(walked.root.clone());
@@ -122,7 +123,8 @@ impl Directory {
         SavedVersion::Directory { root, executables: lock(&self.executables).clone() }
     }
 
-    /// Pins the folder that another client has listed.
+    /// Adopts the folder and the executables that another client has listed, so that this client reads the same
+    /// version.
     pub(crate) fn restore_version(&self, version: SavedVersion) {
         if let SavedVersion::Directory { root, executables } = version {
             *lock(&self.root) = root.map(PathBuf::from);
@@ -159,7 +161,8 @@ impl Directory {
         Error::changed(&self.url(&object.key), &object.etag, found, looks_same)
     }
 
-    /// Classifies an I/O error. A share that hangs or has lost its server counts as an outage, which is retried.
+    /// Converts an I/O error. If a network share hangs or has lost its server, the result is a transport error, which
+    /// is retried.
     ///
     /// Without its server, a soft NFS mount returns `EIO` or `ETIMEDOUT` (nfs(5)), and a FUSE mount whose daemon exits
     /// returns `ECONNABORTED`. `EAGAIN` means that another program holds a lease on the file.
@@ -175,7 +178,8 @@ impl Directory {
             return Error::Transport { target, step, source };
         }
 
-        // If permission was denied, say as which user the file was read. `roots` is set only when reading for a pod.
+        // If permission was denied, say which user tried to read the file. `roots` is set only when the files are read
+        // on behalf of a Kubernetes pod.
         let advice = match self.access.user {
             _ if source.kind() != io::ErrorKind::PermissionDenied => String::new(),
             _ if self.access.roots.is_some() => " as user 65534 (used for all pods)".to_owned(),
@@ -195,8 +199,11 @@ const MAX_REFERENCE_BYTES: u64 = 4096;
 impl Directory {
     /// Returns the folder or file that contains the objects. Accesses the file system only if nothing was listed yet.
     ///
-    /// Symbolic links to a folder are resolved, because a link may be switched to another version during the download.
-    /// A model's folder in a hub's cache resolves to the snapshot of the branch `main`, or else to its only snapshot.
+    /// A symbolic link to a folder is resolved now, because somebody may point the link to another version during the
+    /// download.
+    ///
+    /// The source may be a model's folder in the cache of a Hugging Face client (`models--ORG--NAME`). The result is
+    /// then the snapshot of the branch `main`, or else the only snapshot.
     fn root(&self) -> io::Result<PathBuf> {
         let Self { bucket, prefix, access, root, .. } = self;
         if let Some(listed) = lock(root).clone() {
@@ -241,19 +248,22 @@ impl Directory {
 
     /// Computes an ETag that identifies the version of a file, from its size and timestamps.
     ///
-    /// The ETag normally uses the mtime but not the ctime, because ln(1) and chown(1) change the ctime too (inode(7)).
-    /// But if a program such as tar has set the mtime, all versions of the file may have the same mtime. In that case,
-    /// the ETag also includes the ctime. Device and inode numbers are not included, because they differ among nodes.
+    /// The ETag normally uses the mtime but not the ctime, because ln(1) and chown(1) change the ctime without changing
+    /// the content (inode(7)). But if a program such as tar has set the mtime, all versions of the file may have the
+    /// same mtime. In that case, the ETag also includes the ctime. Device and inode numbers are not included, because
+    /// each machine that mounts a share may see different numbers.
     ///
     /// Lustre and mounted buckets report times only in whole seconds. Different files in two folders may then have the
-    /// same size and times, so the ETag also includes a hash of the path of the source's parent directory.
+    /// same size and times. On such file systems, the ETag therefore also includes a hash of the path of the source's
+    /// parent directory.
     pub(super) fn etag_of(&self, metadata: &Metadata) -> ETag {
         let mut path_hash = Crc64::new(PROVIDER.polynomial);
         path_hash.update(self.bucket.as_bytes());
         let path_hash =
             if metadata.ctime_nsec() == 0 { format!("-{:x}", path_hash.value()) } else { String::new() };
         // No program can set the ctime, so a ctime without nanoseconds indicates a file system that stores whole
-        // seconds. On other file systems, an mtime without nanoseconds indicates that a program has set it.
+        // seconds. `path_hash` is empty on all other file systems. On those, an mtime without nanoseconds indicates
+        // that a program has set the mtime. With whole seconds, the only such sign is an implausibly old mtime.
         let has_precise_times = path_hash.is_empty();
         let is_mtime_set_by_program =
             metadata.mtime_nsec() == 0 && (has_precise_times || metadata.mtime() < EARLIEST_WRITE);
@@ -275,8 +285,9 @@ impl Directory {
         if !metadata.is_file() {
             return refuse("it is a FIFO, a socket or a device; hint: skip it with --exclude");
         }
-        // In a hub's cache, the name of a large blob is its SHA-256. Small blobs are named after their git hashes.
-        // Those hashes are not used as digests, because users edit small files in place.
+        // In the cache of a Hugging Face client, each file is a link into the folder `blobs`. The name of a large blob
+        // is its SHA-256, which becomes the object's digest. The name of a small blob is its git hash. That hash is not
+        // used as a digest, because users edit small files in place.
         let blob = fs::read_link(path)
             .ok()
             .filter(|target| target.parent().is_some_and(|folder| folder.ends_with("blobs")));
@@ -324,8 +335,8 @@ fn empty_object(key: String) -> Object {
 struct Walked {
     root: PathBuf,
     listed: Vec<ListedObject>,
-    /// For the key of each entry that cannot be an object, the reason why. The key of an unreadable folder ends in
-    /// `/*`.
+    /// The entries that cannot be served as objects: their keys, each with the reason. The key of an unreadable folder
+    /// ends in `/*`.
     errors: HashMap<String, io::Error>,
 }
 
@@ -359,11 +370,13 @@ impl Directory {
             };
 
             let mut entries = entries.peekable();
+            // List an empty folder as an empty object whose key ends with a slash.
             if entries.peek().is_none() {
                 walked.add(format!("{folder_key}/"), Ok(empty_object(format!("{folder_key}/"))));
             }
             for entry in entries {
                 let entry = entry?;
+                // Tell the pool that the file system still responds, so that a long listing does not time out.
                 pool.record_answer();
                 let name = entry.file_name().to_string_lossy().into_owned();
                 if SYSTEM_FOLDERS.contains(&name.as_str()) || name.starts_with(".nfs") {
@@ -404,8 +417,8 @@ impl Directory {
             }
         }
 
-        // Treat a tree without any file as empty, because the mount point of an unmounted share may contain only
-        // folders.
+        // Treat a tree that has folders but no file as empty. Such a tree may be the mount point of a share that is not
+        // mounted.
         if walked.listed.iter().all(|entry| entry.object.key.ends_with('/')) {
             walked.listed.clear();
         }
@@ -432,7 +445,8 @@ impl Walked {
 
     /// Applies the patterns, and fails if a selected entry cannot be an object.
     ///
-    /// A broken link is only skipped with a warning, unless its name is that of a weight file or a JSON file.
+    /// A broken link normally causes only a warning, and is skipped. But a broken link with the name of a weight file
+    /// or a JSON file is an error.
     fn select(mut self, directory: &Directory, filter: &ObjectFilter) -> Result<Selection> {
         let refuse = |reason| Error::Listing { target: directory.url(&directory.prefix), reason };
         let (mut chosen, mut excluded) = select_some(self.listed, filter).map_err(refuse)?;

@@ -1,9 +1,10 @@
-//! Threads that make the system calls on a share (a network file system).
+//! A pool of threads that make the system calls on a source directory.
 //!
-//! The threads act as the user on whose behalf the directory is read.
+//! The directory is often on a *share*, that is, a network file system. The threads act as the user on whose behalf the
+//! directory is read.
 //!
-//! With a hard NFS mount, a system call blocks until the file server is back. Callers therefore wait with a timeout,
-//! and the process does not wait for these threads when it exits.
+//! If NFS is mounted with the option `hard`, a system call blocks until the file server is back. Callers therefore wait
+//! for a job with a timeout, and the process does not wait for these threads when it exits.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,8 +16,9 @@ use tokio::{runtime::Builder, sync::oneshot};
 use super::access::DirectoryAccess;
 use ossc_sys::privileges::{self, Capability};
 
-/// Maximum number of concurrent reads, before it is scaled to the number of CPUs. For comparison, 32 streams reach 8.5
-/// GiB/s on Lustre (huggingface/transformers#48227).
+/// Maximum number of concurrent reads. The limit in effect is derived from this number and the number of CPUs.
+///
+/// For comparison, 32 concurrent reads reach 8.5 GiB/s on Lustre (huggingface/transformers#48227).
 pub const MAX_PARALLEL_READS: u32 = 64;
 
 type Job = Box<dyn FnOnce() + Send>;
@@ -24,8 +26,8 @@ type Job = Box<dyn FnOnce() + Send>;
 #[derive(Debug)]
 pub(crate) struct ThreadPool {
     jobs: mpsc::Sender<Job>,
-    /// Counts the completed system calls of long jobs, such as a listing. While this number grows, waiting callers do
-    /// not time out.
+    /// The number of system calls that long jobs, such as a listing, have completed. A growing number shows that the
+    /// share still responds, so waiting callers do not time out.
     answers: Arc<AtomicU64>,
 }
 
@@ -44,22 +46,24 @@ impl ThreadPool {
         let (jobs, queue) = mpsc::channel::<Job>();
         let (started, result) = mpsc::channel();
 
-        // This closure runs on the dispatcher thread. It starts the worker threads, which inherit its user and its
-        // capabilities.
+        // This closure runs on a separate thread, the dispatcher. The dispatcher first switches to the reading user,
+        // and then starts the worker threads, which inherit its user and its capabilities.
         let dispatch = move || {
             let start = || {
-                // For a pod, the threads read as the user `nobody`, and switch only their effective ids. If they also
-                // switched their real ids, any other program that runs as `nobody` could send signals to the agent.
+                // On behalf of a Kubernetes pod, the threads read as the user `nobody`, and switch only their effective
+                // ids. If they also switched their real ids, any other program that runs as `nobody` could send signals
+                // to this process.
                 if let Some((user, group)) = reader {
                     let all_ids = !is_for_pod;
                     privileges::access_files_as(user, group, all_ids)?;
                 }
 
+                // Root keeps only the capabilities that let it bypass file permissions. Any other user keeps none.
                 let root_capabilities = [Capability::CAP_DAC_READ_SEARCH, Capability::CAP_DAC_OVERRIDE];
                 let is_root = reader.is_none_or(|(user, _)| user == 0);
                 privileges::retain_capabilities(if is_root { &root_capabilities } else { &[] });
 
-                // The runtime serves only as a pool of threads that grows on demand.
+                // The tokio runtime runs no async tasks. It serves only as a pool of threads that grows on demand.
                 let threads = ossc_sys::processors::scaled(2 * MAX_PARALLEL_READS) as usize;
                 Builder::new_current_thread().max_blocking_threads(threads).thread_name("ossc-share").build()
             };
@@ -87,8 +91,8 @@ impl ThreadPool {
         job: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> JobHandle<T> {
         let (sender, result) = oneshot::channel();
-        // Both send errors are ignored. If the dispatcher has exited, the handle reports an error. If the handle was
-        // dropped, nobody needs the result.
+        // The errors of both `send` calls are ignored. If the dispatcher has exited, the handle reports an error. If
+        // the handle was dropped, nobody needs the job's result.
         drop(self.jobs.send(Box::new(move || {
             if !sender.is_closed() {
                 drop(sender.send(job()));
@@ -116,7 +120,7 @@ impl ThreadPool {
 }
 
 impl<T> JobHandle<T> {
-    /// Waits for the job's result. Fails if the share does not answer for `timeout`.
+    /// Waits for the job's result. Fails if the time `timeout` passes without a response from the share.
     ///
     /// The future may be dropped and this method called again, until it has returned a result.
     pub(super) async fn wait(&mut self, timeout: Duration) -> io::Result<T> {

@@ -1,9 +1,12 @@
 //! Parses the error responses of stores.
 //!
-//! The error is an XML document in the body. If a response has no body (HEAD), OSS sends the document in base64 in the
-//! `x-oss-err` header. The client chooses its reaction by the document's `Code`, using the table in `provider`. OSS
-//! also sends `EC`, a more detailed code that is meant for people and may change (help.aliyun.com "error responses").
-//! If the document cannot be parsed, the error keeps the status and the first bytes of the body.
+//! The error is an XML document in the response's body. The response to a HEAD has no body, so Alibaba Cloud OSS then
+//! sends the document in base64 in the `x-oss-err` header. If the document cannot be parsed, the error keeps the status
+//! and the first bytes of the body.
+//!
+//! The client looks up the document's `Code` in the provider's table (module `provider`) to decide whether to retry.
+//! OSS also sends `EC`, a more detailed code that is meant for people and may change (help.aliyun.com, page `error
+//! responses`).
 
 use std::fmt;
 use std::time::Duration;
@@ -22,8 +25,8 @@ const EXCERPT_BYTES: usize = 256;
 /// Longest wait, in seconds, that a response may ask for. For comparison, Hugging Face's rate limit counts requests in
 /// windows of 300 s.
 const MAX_WAIT_SECONDS: u64 = 600;
-/// Headers with a detailed error code. The first contains OSS's `EC`. The second contains the only error code that
-/// Hugging Face sends.
+/// Headers with a detailed error code. OSS sends its `EC` in the first header. Hugging Face sends its only error code
+/// in the second header.
 const EC_HEADERS: [&str; 2] = ["x-oss-ec", "x-error-code"];
 /// Headers that state in how many seconds a rate limit ends. `Retry-After` has a plain number such as `55`, and Hugging
 /// Face's `RateLimit` looks like `"resolvers";r=0;t=55`.
@@ -36,38 +39,39 @@ pub(crate) const REGION_HEADER: &str = "x-amz-bucket-region";
 pub struct ServiceError {
     /// HTTP method.
     pub operation: &'static str,
-    /// `oss://bucket/key`.
+    /// URL of the object or listing that was requested, such as `oss://bucket/key`.
     pub target: String,
     /// HTTP status.
     pub status: u16,
     /// The error's `Code`. If the response has no code, this is `BadErrorResponse`, as in the OSS SDKs.
     pub code: String,
-    /// `Message`.
+    /// The error's `Message`, on one line and without secrets.
     pub message: String,
-    /// Id of the request, which the provider's support asks for; may be empty.
+    /// The id that the store gave the request. The provider's support asks for this id. It may be empty.
     pub request_id: String,
     /// `EC`, the detailed error code of OSS. It may be empty.
     pub ec: String,
     provider: &'static Provider,
     /// The proxy, if it answered instead of the store.
     pub(crate) proxy: Option<String>,
-    /// `Date` of the response, to correct the clock offset.
+    /// The `Date` header of the response. The client uses it to correct its clock offset.
     pub(crate) date: Option<String>,
     /// Hints about settings that are probably wrong, and what to write instead.
     pub(crate) wrong_settings: Vec<String>,
-    /// Whether the source redirected the request to another server, and that server rejected the address although it
-    /// was valid. This is a fault of that server, and says nothing about the credentials.
+    /// Whether a hub or registry redirected the request to another server, and that server rejected the address
+    /// although the address was valid. Such a rejection is a fault of that server, and says nothing about the
+    /// credentials.
     pub(crate) is_outage: bool,
     /// The region of the bucket, if the response names it.
     pub(crate) region: Option<String>,
-    /// How long to wait before the next request, if the response says it.
+    /// How long to wait before the next request, if the response states a waiting time.
     pub retry_after: Option<Duration>,
     /// The text for which the store computed the signature. It can be compared with the text that the client signed.
     string_to_sign: Option<String>,
 }
 
-/// The parts of a response that describe an error. The response may belong to a control request or to a request for
-/// object data.
+/// The parts of a response that describe an error. The response may belong to a request for a listing, for metadata or
+/// for object data.
 #[derive(Debug, Clone)]
 pub(crate) struct ErrorResponse<'a> {
     pub(crate) provider: &'static Provider,
@@ -90,7 +94,7 @@ pub(crate) struct ErrorResponse<'a> {
 }
 
 impl<'a> ErrorResponse<'a> {
-    /// The response with these headers.
+    /// Collects the parts of a response. `header` looks up a response header by its name.
     pub(crate) fn from_headers(
         provider: &'static Provider,
         status: u16,
@@ -143,7 +147,8 @@ impl ErrorDocument {
             sanitize_for_log(&self.message)
         };
 
-        // A proxy or a redirect may quote the URL, which may contain Azure's shared access signature (SAS).
+        // A proxy or a redirect may quote the request's URL, which may contain a secret: Azure's shared access
+        // signature, in the parameter `sig`. Mask everything from that parameter on.
         if let Some(at) = ["sig=", "sig%3"].iter().find_map(|name| message.find(name)) {
             message.replace_range(at.., "***");
         }
@@ -164,7 +169,8 @@ impl ServiceError {
             .filter(|document: &ErrorDocument| !document.code.is_empty())
             .unwrap_or_default();
 
-        // A store includes a request id or at least an error code in each response, whereas a proxy includes neither.
+        // Decide who sent the error. A store includes a request id or at least an error code in each response, whereas
+        // a proxy includes neither.
         let is_from_store =
             response.request_id.is_some() || response.ec.is_some() || !document.code.is_empty();
         let proxy = if is_from_store { None } else { response.proxy };
@@ -173,8 +179,9 @@ impl ServiceError {
 
         let provider = response.provider;
         let mut ec = response.ec;
-        // Without an error document, find the code elsewhere. A hub or registry (`is_web_api`) may send it in a header.
-        // Otherwise the provider's table may have a code for this status.
+        // Without an error document, find the code elsewhere. A hub or registry (`is_web_api`) may send the code in the
+        // same header as `ec`, and the value then moves from `ec` to `code`. Otherwise the provider's table may have a
+        // code for this status.
         if document.code.is_empty() && (provider.is_web_api || text.is_empty()) {
             let status_row = provider.status_codes.iter().find(|(status, _)| *status == response.status);
             let header_code = if provider.is_web_api { ec.take() } else { None };
@@ -215,13 +222,15 @@ impl ServiceError {
         self.proxy.is_some()
     }
 
-    /// What the client does about the error.
+    /// Decides what the client does about the error. The error code decides first. For a code without a reaction of its
+    /// own (`ByStatus`), the HTTP status decides.
     pub(super) fn reaction(&self) -> Reaction {
         let (reaction_to_code, _) = self.provider.reaction(&self.code);
         match (reaction_to_code, self.status) {
             _ if self.is_outage => Reaction::Retry,
             (Reaction::ByStatus, 429) => Reaction::SlowDown,
             (Reaction::ByStatus, 401 | 408 | 500..) => Reaction::Retry,
+            // The listed object is gone (404), or has another ETag (412).
             (Reaction::ByStatus, 404 | 412) if self.proxy.is_none() => Reaction::Changed,
             (Reaction::ByStatus, _) => Reaction::Refuse,
             (reaction, _) => reaction,

@@ -4,9 +4,9 @@
 //! A *folder marker* is an empty object that only stands for a folder, because a bucket has no real folders. This
 //! module does no I/O, except that it logs the skipped objects.
 //!
-//! An object that cannot be stored as a file is normally skipped. If its name suggests that it contains weights, it is
-//! kept instead, because the model would be incomplete without it. The crate `modeldir` then fails with the object's
-//! name and the reason.
+//! An object that cannot be stored as a file is normally skipped. But if the object's name suggests that it contains
+//! weights, the object stays in the selection, because the model would be incomplete without it. The download then
+//! fails in the crate `modeldir`, with an error that states the object's name and the reason.
 //!
 //! Empty files such as `.keep` are treated like any other file. They cost nothing, and a copy without them would differ
 //! from the bucket.
@@ -46,6 +46,7 @@ const MAX_LOGGED_NAMES: usize = 5;
 pub(crate) struct SkippedObjects {
     /// The names of the first objects, for the log.
     names: Vec<String>,
+    /// The number of objects.
     pub(crate) objects: usize,
     pub(crate) bytes: u64,
 }
@@ -68,7 +69,7 @@ impl SkippedObjects {
     }
 }
 
-/// The objects that a selection leaves out, by the reason.
+/// The objects that a selection leaves out, grouped by the reason.
 #[derive(Default)]
 struct Skipped {
     folders: SkippedObjects,
@@ -151,7 +152,8 @@ pub(crate) fn select_some(listed: Vec<ListedObject>, patterns: &ObjectFilter) ->
 /// Selects the objects of the model, and also returns the objects that the patterns excluded. `listed` must be sorted
 /// by key.
 fn select_model_objects(listed: Vec<ListedObject>, patterns: &ObjectFilter) -> Selection {
-    // These two checks search the whole listing, so make them before the loop below consumes the listing.
+    // For each entry, find out whether other objects lie below its name, and whether it is a redundant folder marker of
+    // Hadoop. Both checks search the whole listing, so make them before the loop below consumes the listing.
     let roles: Vec<_> = listed
         .iter()
         .map(|entry| (has_children(&listed, &entry.object.name), is_hadoop_marker(&listed, entry)))
@@ -165,7 +167,8 @@ fn select_model_objects(listed: Vec<ListedObject>, patterns: &ObjectFilter) -> S
         if is_hadoop_marker {
             continue;
         }
-        // The remaining markers of Hadoop stand for empty folders. Rename `NAME_$folder$` to the usual `NAME/`.
+        // A marker of Hadoop that gets this far stands for an empty folder. Rename `NAME_$folder$` to the usual
+        // `NAME/`.
         if entry.is_empty()
             && let Some(folder) = entry.object.name.strip_suffix(HADOOP_MARKER)
         {
@@ -191,6 +194,7 @@ fn select_model_objects(listed: Vec<ListedObject>, patterns: &ObjectFilter) -> S
             }
         }
 
+        // Skip an object with an invalid name, unless it may contain weights (see the header of this file).
         match invalid_name_reason(&entry, is_parent) {
             Some(reason) if !is_weight(&entry.object.name) => skipped.invalid.add_with(&entry, reason),
             _ => chosen.push(entry),
@@ -214,18 +218,20 @@ fn has_children(sorted: &[ListedObject], name: &str) -> bool {
         return false;
     }
     let folder = format!("{name}/");
+    // The listing is sorted, so if any name begins with `folder`, the first name from `folder` on does.
     let first = sorted.partition_point(|entry| entry.object.name < folder);
     sorted.get(first).is_some_and(|entry| entry.object.name.starts_with(&folder))
 }
 
-/// Whether the object is Hadoop's marker for a folder that would exist even without the marker.
+/// Whether the object is a redundant folder marker of Hadoop. A marker is redundant if its folder is the root or
+/// contains objects, because the folder then exists anyway.
 fn is_hadoop_marker(sorted: &[ListedObject], entry: &ListedObject) -> bool {
     let Some(folder) = entry.object.name.strip_suffix(HADOOP_MARKER) else { return false };
     entry.is_empty() && (folder.is_empty() || has_children(sorted, folder))
 }
 
-/// Returns the reason why the object cannot be stored as a file, if there is one. The crate `modeldir` checks all names
-/// again.
+/// Returns the reason why the object cannot be stored as a file, or `None` if it can. `is_parent` means that other
+/// objects lie below the object's name. The crate `modeldir` checks all names again.
 fn invalid_name_reason(entry: &ListedObject, is_parent: bool) -> Option<&'static str> {
     let name = entry.object.name.as_str();
     let path = name.strip_suffix('/').unwrap_or(name);

@@ -1,7 +1,7 @@
-//! Include and exclude patterns for the object names below the prefix.
+//! Matches object names against the include and exclude patterns.
 //!
-//! Besides the user's patterns, a default list excludes the files that tools leave next to models. This module does no
-//! I/O.
+//! Names are relative to the source's prefix. Besides the user's patterns, a default list excludes the files that tools
+//! leave next to models. This module does no I/O.
 //!
 //! Patterns mean the same as in `hf download`, `aws s3 cp` and ossutil: they are matched against the whole name, and
 //! `*` also matches `/`. As in rsync, the name of a folder stands for everything in it.
@@ -27,7 +27,7 @@ const DEFAULT_EXCLUDES: [&str; 10] = [
     ".mdl",
 ];
 /// Prefixes of names that are excluded by default: git's files, the files in which macOS stores attributes, and the
-/// state of this agent.
+/// files in which ossc keeps its own state.
 const DEFAULT_EXCLUDE_PREFIXES: [&str; 3] = [".git", "._", ".ossc"];
 /// Folder in which huggingface_hub records its downloads.
 const HUGGINGFACE_CACHE: &str = ".cache/huggingface";
@@ -42,6 +42,8 @@ pub fn is_default_excluded(name: &str) -> bool {
             || DEFAULT_EXCLUDE_PREFIXES.iter().any(|start| part.starts_with(start))
             || part.ends_with(".incomplete")
     };
+    // Check each component of the path. `HUGGINGFACE_CACHE` has two components, so search for it separately, at the
+    // start of any component.
     name.split('/').any(is_tool_file)
         || name.match_indices(HUGGINGFACE_CACHE).any(|(at, _)| at == 0 || name[..at].ends_with('/'))
 }
@@ -52,14 +54,14 @@ pub fn is_excluded(name: &str, patterns: &[String]) -> bool {
     GlobList::new("exclude", patterns.to_vec()).is_ok_and(|list| list.set.is_match(name))
 }
 
-/// Whether this valid pattern matches one of the names.
+/// Whether `pattern` matches one of the names. The pattern must be valid.
 #[must_use]
 pub fn matches_any<'a>(pattern: &str, mut names: impl Iterator<Item = &'a str>) -> bool {
     GlobList::new("include", vec![pattern.to_owned()])
         .is_ok_and(|list| names.any(|name| list.set.is_match(name)))
 }
 
-/// Result for one object.
+/// Whether the patterns include one object, and if not, why.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FilterResult {
     Included,
@@ -69,7 +71,7 @@ pub(crate) enum FilterResult {
     Excluded,
 }
 
-/// Include and exclude patterns of a client.
+/// The include and exclude patterns of one source.
 #[derive(Debug, Clone)]
 pub(crate) struct ObjectFilter {
     include: GlobList,
@@ -78,12 +80,12 @@ pub(crate) struct ObjectFilter {
     pub(crate) is_allowlist: bool,
 }
 
-/// Patterns of one setting.
+/// The patterns of one setting, which is either `include` or `exclude`.
 #[derive(Debug, Clone)]
 struct GlobList {
     /// The patterns as the user wrote them.
     texts: Vec<String>,
-    /// Two globs per pattern: for the name, and for everything below it.
+    /// The compiled patterns. Each pattern has two globs: one for the name itself, and one for everything below it.
     set: GlobSet,
 }
 
@@ -98,12 +100,13 @@ impl ObjectFilter {
     /// Checks and compiles the user's patterns.
     pub(crate) fn new(include: &[String], exclude: &[String]) -> Result<Self> {
         let is_everything = |pattern: &String| MATCH_ALL.contains(&pattern.as_str());
-        // `aws s3 cp` users write `--exclude '*' --include '*.safetensors'` to select only those files. A pattern that
-        // excludes everything is therefore not applied. It only means that a name must match an include pattern.
+        // Users of `aws s3 cp` write `--exclude '*' --include '*.safetensors'` to select only the safetensors files. An
+        // exclude pattern that matches everything is therefore set aside. Its only effect is that a name must then
+        // match an include pattern.
         let (everything, exclude): (Vec<_>, Vec<_>) = exclude.iter().cloned().partition(is_everything);
         Ok(Self {
-            // An include pattern that names a file of a tool, such as `.gitattributes`, only adds that file to the
-            // model. Any other include pattern restricts the model to the matching names.
+            // An include pattern for a file that is excluded by default, such as `.gitattributes`, only adds that file
+            // to the model. Any other include pattern restricts the model to the matching names.
             is_allowlist: !everything.is_empty()
                 || include.iter().any(|pattern| !is_default_excluded(pattern)),
             include: GlobList::new("include", include.to_vec())?,
@@ -124,7 +127,8 @@ impl ObjectFilter {
         }
     }
 
-    /// Decides whether an object with this name belongs to the model, and marks the matching patterns in `used`.
+    /// Decides whether an object with this name belongs to the model. Records in `matched` which patterns matched the
+    /// name.
     ///
     /// A file that is excluded by default is included only by a pattern that names it, or by a pattern that matches
     /// everything. For example, `*.safetensors` does not include `._model.safetensors`.
@@ -182,13 +186,13 @@ impl GlobList {
         Ok(Self { texts, set })
     }
 
-    /// Returns the patterns that match, and marks them in `used`.
+    /// Returns the patterns that match `name`. For each of them, sets the flag at the pattern's index in `matched`.
     fn matches(&self, name: &str, used: &mut [bool]) -> Vec<&str> {
         if self.texts.is_empty() {
             return Vec::new();
         }
 
-        // Each pattern has two consecutive globs in the set.
+        // Each pattern has two consecutive globs in the set, so halving a glob's index gives the pattern's index.
         let found = self.set.matches(name).into_iter().map(|glob_index| glob_index / 2);
         found
             .filter_map(|pattern_index| {

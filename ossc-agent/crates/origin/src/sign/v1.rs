@@ -1,8 +1,11 @@
-//! Signature V1 in its header form: HMAC-SHA1 over a text without a region.
+//! Signs requests with the older signature version 1 of Alibaba Cloud OSS.
 //!
-//! The code follows `oss2/auth.py` of the OSS Python SDK and `signer/v1.go` of the OSS Go SDK v2. The resource in the
-//! signed text is not percent-encoded, and contains only query parameters from a fixed list. A security token is sent
-//! in the header `x-oss-security-token`, which is signed too.
+//! The signature is an HMAC-SHA1, and is sent in the `Authorization` header. Unlike version 4, it does not depend on
+//! the bucket's region. The signed text contains the bucket and the key without percent-encoding, and only those query
+//! parameters that are in a fixed list. A security token is sent in the header `x-oss-security-token`, which is signed
+//! too.
+//!
+//! The code follows `oss2/auth.py` of the OSS Python SDK and `signer/v1.go` of the OSS Go SDK v2.
 
 use std::time::SystemTime;
 
@@ -17,7 +20,7 @@ use crate::credentials::Credentials;
 use crate::error::Result;
 use ossc_http::secret::Secret;
 
-/// The query parameters that V1 signs. Only the parameters that the agent sends are listed.
+/// The query parameters that V1 signs. Only the parameters that ossc sends are listed.
 ///
 /// The full list is `_subresource_key_set` in `oss2`. It does not contain `prefix`, `max-keys`, `list-type` or
 /// `encoding-type`.
@@ -56,7 +59,7 @@ pub(super) fn string_to_sign(request: &Request<'_>, date: &str) -> Zeroizing<Str
     ))
 }
 
-/// Base64 of the HMAC-SHA1.
+/// Returns the HMAC-SHA1 of `string_to_sign`, in base64.
 pub(super) fn signature(secret: &Secret, string_to_sign: &str) -> Result<String> {
     Ok(STANDARD.encode(mac::<Hmac<Sha1>>(secret.expose().as_bytes(), string_to_sign.as_bytes())?))
 }

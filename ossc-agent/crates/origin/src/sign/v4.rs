@@ -1,9 +1,12 @@
-//! Signature V4 in its header form, as OSS and S3 define it.
+//! Signs requests with signature version 4, as OSS and S3 define it.
 //!
-//! The code follows `signer/v4.py` of the OSS Python SDK v2, `signer/v4.go` of the OSS Go SDK v2, and
-//! docs.aws.amazon.com "Signature Calculations for the Authorization Header". The steps (canonical request, string to
-//! sign, signature) are separate pure functions, so that the tests can compare each step with the values in the
-//! official SDKs and documents.
+//! The signature is sent in the `Authorization` header. It is computed in three steps: the request is written in a
+//! *canonical* form, the hash of that form goes into the *string to sign*, and that string is signed with a key that is
+//! derived from the secret. The steps are separate pure functions, so that the tests can compare each step with the
+//! values in the official SDKs and documents.
+//!
+//! The code follows `signer/v4.py` of the OSS Python SDK v2, `signer/v4.go` of the OSS Go SDK v2, and the page
+//! `Signature Calculations for the Authorization Header` of docs.aws.amazon.com.
 
 use std::time::SystemTime;
 
@@ -22,17 +25,18 @@ use ossc_http::uri;
 /// The value that replaces the hash of the request body. Object stores do not require the real hash.
 const UNSIGNED_PAYLOAD: &str = "UNSIGNED-PAYLOAD";
 
-/// What differs between the signatures of two protocols.
+/// The names and rules in which the signatures of OSS and S3 differ.
 #[derive(Debug)]
 pub(crate) struct Scheme<'a> {
     pub(super) algorithm: &'static str,
-    /// Prefix of the secret in the derivation of the key.
+    /// The text that is put in front of the secret when the signing key is derived.
     key_prefix: &'static str,
     service: &'static str,
-    /// Last part of the credential scope.
+    /// The last component of the credential scope (see [`Scope::name`]).
     scope_end: &'static str,
-    /// Beginning of the names of headers that are always signed.
+    /// All headers whose names begin with this prefix are signed.
     header_prefix: &'static str,
+    /// The name of the header that carries the hash of the request's body.
     hash_header: &'static str,
     /// The value of the header `hash_header`.
     payload_hash: &'a str,
@@ -79,9 +83,9 @@ pub(crate) fn sts(payload_hash: &str) -> Scheme<'_> {
 #[derive(Debug)]
 pub(super) struct Scope<'a> {
     scheme: &'a Scheme<'a>,
-    /// `YYYYMMDDTHHMMSSZ`.
+    /// The time of the request, as `YYYYMMDDTHHMMSSZ`.
     pub(super) time: String,
-    /// `YYYYMMDD`.
+    /// The day of the request, as `YYYYMMDD`.
     date: String,
     region: String,
 }
@@ -99,7 +103,7 @@ impl<'a> Scope<'a> {
         })
     }
 
-    /// `YYYYMMDD/<region>/oss/aliyun_v4_request`.
+    /// Returns the scope as it appears in the signature, such as `YYYYMMDD/<region>/oss/aliyun_v4_request`.
     pub(super) fn name(&self) -> String {
         format!("{}/{}/{}/{}", self.date, self.region, self.scheme.service, self.scheme.scope_end)
     }
@@ -159,6 +163,7 @@ impl Scheme<'_> {
     }
 }
 
+/// Writes the request in the canonical form that the signature covers.
 pub(super) fn canonical_request(scheme: &Scheme<'_>, request: &Request<'_>) -> Zeroizing<String> {
     let mut headers = request.headers.to_vec();
     let (path, query) = if scheme.is_as_sent {
@@ -187,6 +192,7 @@ pub(super) fn string_to_sign(scope: &Scope<'_>, canonical: &str) -> String {
 /// hexadecimal.
 pub(super) fn signature(scope: &Scope<'_>, secret: &Secret, string_to_sign: &str) -> Result<String> {
     let Scheme { key_prefix, service, scope_end, .. } = scope.scheme;
+    // Derive the signing key with a chain of HMACs. Each HMAC uses the previous result as its key.
     let mut key = Zeroizing::new([key_prefix, secret.expose()].concat().into_bytes());
     for part in [scope.date.as_str(), &scope.region, service, scope_end] {
         key = mac::<Hmac<Sha256>>(&key, part.as_bytes())?;

@@ -1,8 +1,8 @@
 //! Azure Blob Storage as a kind of source.
 //!
-//! What other stores call a bucket is a container in Azure. The client names it `CONTAINER@ACCOUNT`, because a
-//! container's name is unique only within its account. A SAS (shared access signature) is a query string that grants
-//! access to a container or a blob.
+//! Azure calls a bucket a *container*, and an object a *blob*. This client names a container `CONTAINER@ACCOUNT`,
+//! because a container's name is unique only within its storage account. A SAS (shared access signature) is a query
+//! string that grants access to a container or a blob.
 
 mod container;
 mod identity;
@@ -46,8 +46,9 @@ pub static AZURE: Kind = Kind {
         "AZURE_TENANT_ID",
     ],
     endpoint_variables: &[settings::ACCOUNT[0], settings::ACCOUNT[1], settings::SUFFIX],
-    // One identity may have roles in many accounts, so its credentials count as global. An account key is not global,
-    // but is not at risk, because `settings` never uses the keys of one account for another account.
+    // The credentials count as global, because one identity may have roles in many accounts. An account key is valid
+    // for only one account, but it cannot leak through this flag: the module `settings` never uses the key of one
+    // account for another account.
     has_global_keys: true,
     hub: None,
     configure: settings::configure,
@@ -86,8 +87,8 @@ static PROVIDER: Provider = Provider {
         ("ContainerNotFound", Reaction::Refuse, "check the container and account names"),
         ("ConditionNotMet", Reaction::ByStatus, "the blob was replaced during the load: load again"),
         ("BlobArchived", Reaction::Refuse, "the blob is archived: rehydrate it first"),
-        // According to "Scalability and performance targets for Blob storage", both codes mean that a partition is
-        // busy.
+        // Both codes mean that the server partition with the blob is overloaded (Azure's page `Scalability and
+        // performance targets for Blob storage`).
         ("ServerBusy", Reaction::SlowDown, ""),
         ("OperationTimedOut", Reaction::SlowDown, ""),
     ],

@@ -1,4 +1,4 @@
-//! Code that OSS, S3 and Azure share: listing, metadata, bucket names and advice.
+//! Code that is shared by the object stores OSS, S3 and Azure.
 
 pub(crate) mod head;
 pub(crate) mod listing;
@@ -37,10 +37,11 @@ pub(crate) fn advice(error: &Error, source: &Config, permission: &str, keys: &st
     })
 }
 
-/// Suffix of bucket names in S3 Express One Zone (docs.aws.amazon.com "Directory bucket naming rules").
+/// The suffix of bucket names in S3 Express One Zone, a kind of bucket that is not supported (docs.aws.amazon.com, page
+/// `Directory bucket naming rules`).
 const EXPRESS_SUFFIX: &str = "--x-s3";
 
-/// Validates a bucket name. The error states the rule that the name breaks.
+/// A function that validates a bucket name. Its error states the rule that the name breaks.
 pub(crate) type NameCheck = fn(&str) -> Result<(), &'static str>;
 
 /// Checks the rules that apply to the bucket names of all stores.

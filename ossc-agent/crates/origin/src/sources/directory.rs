@@ -1,8 +1,8 @@
 //! A directory as a kind of source, usually on a shared file system.
 //!
 //! The path is split like the URL of a bucket: the parent directory acts as the bucket, and the last component acts as
-//! the prefix. Keys are therefore the same on all nodes, wherever they mount the file system. The module
-//! `crate::directory` lists and reads the files.
+//! the prefix. A file's key begins at that last component. The key is therefore the same on all machines, wherever they
+//! mount the file system. The module `crate::directory` lists and reads the files.
 
 mod overlap;
 
@@ -62,6 +62,7 @@ fn parse_url(text: &str) -> Option<Parsed> {
 /// Makes a path absolute, and splits it into the bucket (its parent) and the prefix (its last component).
 fn split_path(path: &str) -> Parsed {
     let mut absolute = std::path::absolute(path).map_err(|_| "the working directory does not exist")?;
+    // A path that ends in `..` has no last component to serve as the prefix, so resolve it.
     if absolute.ends_with("..") {
         absolute = absolute.canonicalize().unwrap_or(absolute);
     }

@@ -1,6 +1,6 @@
-//! Code that the model hubs, Hugging Face and ModelScope, share.
+//! Code that is shared by the two model hubs, Hugging Face and ModelScope.
 //!
-//! It covers URLs, tokens, listings and the addresses of files.
+//! This module and its submodules handle URLs, access tokens, listings and the download addresses of files.
 
 pub(crate) mod formats;
 mod open;
@@ -18,8 +18,10 @@ use crate::settings::{SettingError, Settings, Variables};
 use ossc_base::Polynomial;
 use ossc_http::secret::Secret;
 
-/// The error codes of hubs. Some are values of Hugging Face's `X-Error-Code` (`hf_raise_for_status` in
-/// huggingface_hub). The others are this client's own names for a status without a code.
+/// The error codes of hubs, each with the client's reaction and a hint for the user.
+///
+/// Some codes are values of Hugging Face's header `X-Error-Code` (`hf_raise_for_status` in huggingface_hub).
+/// `Unauthorized`, `NotFound` and `Forbidden` are this client's own names for a status that comes without a code.
 const CODES: &[Row] = &[
     (
         "GatedRepo",
@@ -35,14 +37,15 @@ const CODES: &[Row] = &[
     ("Unauthorized", Reaction::RenewKeys, "the model is private, or the token is not valid"),
     ("NotFound", Reaction::ByStatus, "check the model, revision and file names"),
     ("Forbidden", Reaction::Refuse, "the token's account may not read the model"),
-    // These codes come from the storage to which the hub redirects. The first is S3's code, and the second is the
-    // suffix of OSS's codes.
+    // The next two codes come from the storage server to which the hub redirects. `SlowDown` is S3's code for a rate
+    // limit, and OSS's codes for a rate limit end in `LimitExceeded`.
     ("SlowDown", Reaction::SlowDown, ""),
     ("LimitExceeded", Reaction::SlowDown, ""),
 ];
 
-/// Builds the provider for a hub. The polynomial is CRC-64/XZ, because ModelScope stores its files in OSS, which sends
-/// that checksum.
+/// Builds the provider for a hub.
+///
+/// Its checksum is CRC-64/XZ, because ModelScope stores its files in Alibaba Cloud OSS, which sends that checksum.
 pub(crate) const fn provider(name: &'static str, scheme: &'static str, id_prefix: &'static str) -> Provider {
     let status_codes = &[(401, "Unauthorized"), (403, "Forbidden"), (404, "NotFound")];
     Provider {
@@ -101,7 +104,8 @@ pub(crate) fn advice(error: &Error, source: &Config, token: &str, address: &str)
     })
 }
 
-/// Uses `endpoint` unless the settings specify an endpoint, and chooses the token.
+/// Chooses the endpoint and the access token. `endpoint` is the default, which is used unless the settings specify an
+/// endpoint.
 ///
 /// The token comes from `--credentials-file`, or else from the first of the kind's `key_variables` that is set, or else
 /// from `token_file`. Public models need no token.
@@ -135,13 +139,14 @@ pub(crate) fn configure(
     Ok(())
 }
 
-/// Expands `~` and environment variables in a path, as the hubs' clients do. This is needed because systemd unit files
-/// and `docker --env-file` do not expand them.
+/// Expands `~` and environment variables in a path, as the hubs' clients do. A path may arrive unexpanded, because
+/// systemd unit files and `docker --env-file` do not expand it as a shell would.
 pub(crate) fn expand(path: &str, env: &dyn Variables, home: Option<&Path>) -> PathBuf {
     let mut parts = path.split('$');
     let mut path = parts.next().unwrap_or_default().to_owned();
     for part in parts {
-        // Each part follows a `$`, so it begins with `NAME` or `{NAME}`. A variable that is not set stays as it is.
+        // Each part follows a `$`, so it begins with `NAME` or `{NAME}`. Split it into that name and the rest. If the
+        // variable is not set, the text stays as it is.
         let end = part.find(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
         let in_braces = part.strip_prefix('{').and_then(|part| part.split_once('}'));
         let (name, rest) = in_braces.unwrap_or_else(|| part.split_at(end.unwrap_or(part.len())));
@@ -151,6 +156,7 @@ pub(crate) fn expand(path: &str, env: &dyn Variables, home: Option<&Path>) -> Pa
         }
     }
 
+    // Expand `~` and `~/PATH`, but not `~USER`.
     let below = path.strip_prefix('~').filter(|below| below.is_empty() || below.starts_with('/'));
     match (below, home) {
         (Some(below), Some(home)) => home.join(below.trim_start_matches('/')),

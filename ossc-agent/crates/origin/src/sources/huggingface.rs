@@ -67,6 +67,7 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
     let env = settings.env;
     let home = settings.engine_home.as_deref();
 
+    // The token file is `HF_TOKEN_PATH`, or else the file `token` in the home folder of huggingface_hub.
     let named = env.get("HF_TOKEN_PATH").map(|path| expand(path, env, home));
     let mut token_file = named.or_else(|| Some(client_home(env, home)?.join("token")));
     if env.get_bool("HF_HUB_DISABLE_IMPLICIT_TOKEN") == Some(true) {
@@ -104,20 +105,24 @@ const MAX_PAGES: usize = 200;
 #[derive(Debug)]
 struct HuggingFace {
     repository: Arc<Repository>,
+    /// The commit to which the revision was resolved. All requests use this commit, so the files belong to one version.
     commit: OnceCell<Commit>,
-    /// The Xet storage, which is created when the first file turns out to be in Xet. `None` if Xet is disabled.
+    /// The Xet storage, or `None` if Xet is disabled. The cell is filled when a file first turns out to be stored in
+    /// Xet.
     xet: Option<OnceLock<Arc<Xet>>>,
 }
 
+/// The hub's response to the request that resolves a revision.
 #[derive(Deserialize)]
 struct RepositoryInfo {
     id: Option<String>,
+    /// The hash of the commit.
     sha: String,
     #[serde(rename = "lastModified")]
     last_modified: Option<String>,
 }
 
-/// A file or a folder.
+/// An entry of the hub's listing: a file or a folder.
 #[derive(Deserialize)]
 struct Entry {
     #[serde(rename = "type")]
@@ -125,9 +130,10 @@ struct Entry {
     path: String,
     #[serde(default)]
     size: u64,
-    /// SHA-1 of git's object.
+    /// The SHA-1 under which git stores the entry.
     oid: Option<String>,
-    /// The details of the large file, if git's object is only a Git LFS pointer.
+    /// Set for a large file. For such a file, git stores only a pointer (Git LFS), so `oid` does not describe the
+    /// content.
     lfs: Option<LargeFile>,
 }
 
@@ -144,7 +150,7 @@ fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source> {
 }
 
 impl HuggingFace {
-    /// Path and query of the request for the commit.
+    /// Returns the path and query of the request that resolves the revision to a commit.
     fn first_target(&self) -> String {
         let Repository { name, revision, .. } = &*self.repository;
         format!("{}/api/models/{name}/revision/{revision}", self.repository.base())
@@ -160,7 +166,8 @@ impl HuggingFace {
         self.commit.get_or_try_init(find).await
     }
 
-    /// Sends the first request, and retries anonymously if the stored token is rejected.
+    /// Asks the hub for the revision's commit. If the hub rejects the token from the token file, asks again
+    /// anonymously.
     ///
     /// `hf auth login` stores a token that expires unless Hugging Face's client renews it. An expired token should not
     /// prevent the download of a public model, which can be read without any token.
@@ -179,6 +186,7 @@ impl HuggingFace {
             result => return result,
         };
 
+        // Stop sending the token. If the anonymous request succeeds, all later requests are anonymous too.
         credentials.set_suspended(true);
         if let Ok(response) = ask().await {
             tracing::warn!(
@@ -195,9 +203,9 @@ impl HuggingFace {
         Err(Error::Service(refusal))
     }
 
-    /// Builds the error for a gated model, whose terms the user has not accepted.
+    /// Builds the error for a gated model, that is, a model whose terms of use the user must accept first.
     ///
-    /// The hub lists such a model for everybody, but hides the ids of its files
+    /// The hub lists the files of such a model for everybody, but hides their hashes (ids) from a user without access
     /// (github.com/huggingface/huggingface_hub/issues/4595).
     fn gated(&self) -> Error {
         let session = &self.repository.session;
@@ -271,8 +279,9 @@ impl HttpSource for HuggingFace {
         let file = self.session().routes.for_file(&object.key);
         let base = self.repository.base();
         if file.xet_hash.get().is_none() {
-            // If the hub was not asked for this file's address yet, the file may still turn out to be in Xet. If the
-            // address is known and came without a Xet hash, the file is not in Xet.
+            // The Xet hash arrives together with the file's download address. If the address is known but the hash is
+            // not, the file is not in Xet. If the address is not known yet, the file may still turn out to be in Xet.
+            // In that case, return the Xet storage, provided that another file has already created it.
             return match xet.get() {
                 Some(xet) if file.get().is_none() => Some(Arc::clone(xet)),
                 _ => None,
@@ -319,6 +328,7 @@ pub(crate) fn parse_page(body: &[u8], committed: SystemTime) -> Result<Vec<Objec
             Some(lfs) => (Some(lfs.oid), Algorithm::Sha256),
             None => (oid, Algorithm::GitSha1),
         };
+        // Use the id as the digest. If it is not a valid hash of the expected algorithm, try to read it as a SHA-256.
         let digest = id.as_deref().and_then(|id| {
             Digest::from_hex(algorithm, id).or_else(|| Digest::from_hex(Algorithm::Sha256, id))
         });
@@ -327,8 +337,9 @@ pub(crate) fn parse_page(body: &[u8], committed: SystemTime) -> Result<Vec<Objec
     entries.map(object).collect()
 }
 
-/// Extracts the cursor from a `Link` header such as `<https://hub/api/...?cursor=X>; rel="next"`. The URL itself is not
-/// used, because mirrors send the URL of the hub rather than their own.
+/// Extracts the cursor of the next page from a `Link` header such as `<https://hub/api/...?cursor=X>; rel=next`.
+///
+/// The URL in the header is not used, because a mirror sends the URL of the original hub rather than its own URL.
 fn next_cursor(link: &str) -> Option<&str> {
     let next = link.split(',').find(|part| part.contains("rel=\"next\""))?;
     let (_, cursor) = next.split_once("cursor=")?;

@@ -68,8 +68,10 @@ fn parse_url(text: &str) -> Option<Parsed> {
     Some(url::parse(text, &["ms", "modelscope"], &hosts)?.and_then(with_organization))
 }
 
-/// Chooses the endpoint and the token, and how to find the region of this machine. If a request states that region, the
-/// hub serves the files from its storage in the same region.
+/// Chooses the endpoint and the token, and decides how to find the cloud region of this machine.
+///
+/// The region matters because the hub serves the files from its storage in that region, if the request states the
+/// region.
 fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
     let env = settings.env;
     let first_of = |names: [&str; 2]| names.into_iter().find_map(|name| env.get(name));
@@ -90,13 +92,15 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
 
 /// Returns the folder in which ModelScope's client caches a repository.
 ///
-/// Clients before 1.38 store the files in `models/ORG/NAME`, by default below `hub`. Later clients keep using the old
-/// folder if it contains anything (`_find_legacy_repo_dir` of modelscope-hub). Otherwise the later clients use
-/// `models/ORG--NAME`, which contains snapshots.
+/// Clients before version 1.38 store the files in `models/ORG/NAME`. That path is below the folder `hub` of the cache,
+/// unless `MODELSCOPE_CACHE` is set. Later clients keep using this old folder if it is not empty
+/// (`_find_legacy_repo_dir` of modelscope-hub). Otherwise they use `models/ORG--NAME`, which contains a snapshot folder
+/// for each revision.
 fn folder(repository: &str, env: &dyn Variables, home: Option<&Path>) -> Option<PathBuf> {
     let named = env.get("MODELSCOPE_CACHE").map(|path| expand(path, env, home));
     let cache = named.clone().or_else(|| Some(home?.join(".cache/modelscope")))?;
     let (organization, name) = repository.split_once('/')?;
+    // The old folder. Its name has three underscores in place of each dot in the model's name.
     let flat_folder_in = |root: &Path| root.join("models").join(organization).join(name.replace('.', "___"));
 
     if has_earlier_client(env, home) {
@@ -136,6 +140,7 @@ fn has_earlier_client(env: &dyn Variables, home: Option<&Path>) -> bool {
 
 /// Returns the entries of a folder, or no entries if the folder cannot be read.
 fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    // The first `flatten` skips a folder that cannot be read, and the second skips an entry that cannot be read.
     std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
@@ -153,8 +158,9 @@ const HEADERS: HubHeaders = HubHeaders { cookie: Some("m_session_id"), region: S
 #[derive(Debug)]
 struct ModelScope {
     repository: Arc<Repository>,
-    /// The cloud's metadata service, which is asked for the region of this machine.
+    /// The cloud's metadata service, which tells the region of this machine.
     metadata_service: Option<InstanceRole>,
+    /// For the path of each file, the commit that last changed the file.
     last_commits: Mutex<BTreeMap<String, String>>,
 }
 
@@ -179,9 +185,10 @@ struct Entry {
     #[serde(default)]
     size: u64,
     sha256: Option<String>,
-    /// The commit that last changed the file. For some files, this is the only id that the listing provides.
+    /// The commit that last changed the file. It serves as the file's version if the listing has no SHA-256 for the
+    /// file.
     revision: Option<String>,
-    /// Time of that commit, seconds since 1970.
+    /// The time of that commit, in seconds since 1970.
     committed_date: Option<u64>,
 }
 
@@ -267,7 +274,7 @@ impl HttpSource for ModelScope {
     }
 }
 
-/// The files of a listing.
+/// Parses the files of a listing. Fails if the listing is so long that the hub may have truncated it.
 pub(crate) fn parse_page(body: &[u8]) -> Result<Vec<Object>, String> {
     let entries = parse_json::<Page>(body)?.data.files;
     if entries.len() >= MAX_ENTRIES {

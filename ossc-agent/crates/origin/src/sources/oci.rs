@@ -3,8 +3,8 @@
 //! The credentials come from Docker's configuration.
 //!
 //! A registry stores a model as a list of blobs, called layers. A layer is either a single file of the model, or a tar
-//! archive of files. Files in an uncompressed tar archive are fetched with range requests. The caller must unpack all
-//! other archives (see the module `layer`).
+//! archive of files. The files in an uncompressed tar archive are fetched with range requests. Any other archive must
+//! be downloaded whole and unpacked by the user of this crate (see the module `layer`).
 //!
 //! Protocol: the OCI Distribution Specification 1.1.
 
@@ -29,7 +29,7 @@ use ossc_http::origin_of;
 use ossc_http::secret::Secret;
 
 /// Environment variables that contain the text of Docker's `config.json`. Docker and GitLab's runners read the first
-/// variable. The second is the key in a pod's image pull secret.
+/// variable. The second is the name under which a Kubernetes image pull secret stores that text.
 const KEY_VARIABLES: &[&str] = &["DOCKER_AUTH_CONFIG", ".dockerconfigjson"];
 
 static PROVIDER: Provider = Provider {
@@ -49,7 +49,7 @@ static PROVIDER: Provider = Provider {
             Reaction::ByStatus,
             "check the name, its letter case and the tag; `oras repo tags` lists the tags",
         ),
-        // These codes come from the storage to which the registry redirects.
+        // The next two codes come from the storage server to which the registry redirects.
         ("SlowDown", Reaction::SlowDown, ""),
         ("LimitExceeded", Reaction::SlowDown, ""),
     ],
@@ -77,7 +77,7 @@ pub(crate) static OCI: Kind = Kind {
     open: registry::open,
 };
 
-/// Chooses the server and the source of the keys.
+/// Chooses the registry's endpoint and the source of the credentials.
 fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
     let env = settings.env;
     config.proxy_variables = settings.proxy_variables();
@@ -111,7 +111,8 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
 
 /// Finds the first configuration file of Docker or Podman that has a login for the repository.
 ///
-/// If no file has such a login, returns the first file that exists, because its `credsStore` may have the login.
+/// If no file has such a login, returns the first file that exists. That file may name a credential helper for all
+/// registries (`credsStore`), and the helper may have the login.
 ///
 /// containers-auth.json(5) lists Podman's files. The file in /run/containers comes from `pkg/docker/config` of
 /// github.com/containers/image.

@@ -70,21 +70,23 @@ fn parse(text: &str) -> Option<Parsed> {
     Some(checked(location, check_bucket))
 }
 
+/// Builds the location of a web address such as `https://BUCKET.ENDPOINT/PREFIX`. `domain` is the parsed host name.
 fn in_domain(address: &WebAddress<'_>, domain: AliyunEndpoint) -> Parsed {
     let bucket = domain.bucket.ok_or("the URL names no bucket; hint: write https://BUCKET.ENDPOINT/")?;
     let endpoint = Some(format!("{}://{}{}", address.scheme, domain.endpoint, address.port));
     Ok(Location { bucket, prefix: address.object_path()?, endpoint, ..Location::default() })
 }
 
-/// Path of the credentials file of the OSS Connector and of Alibaba Cloud's command-line tool, relative to the home
-/// directory.
+/// The path of the credentials file, relative to the home directory. The OSS Connector and Alibaba Cloud's command-line
+/// tool use the same file.
 const HOME_CREDENTIALS_FILE: &str = ".alibabacloud/credentials";
 
 /// Checks that an endpoint is set, and chooses the credentials.
 ///
 /// `--credentials auto` takes the first credential source that the environment offers. The order is the same as in
-/// Alibaba Cloud's own clients (credentials-go `default.go`): a key pair, OIDC (RRSA), a file, and the ECS instance
-/// role if the settings name a role. If none of these exists, requests are anonymous.
+/// Alibaba Cloud's own clients (credentials-go `default.go`): a key pair, a pod's role with an OIDC token (the feature
+/// RRSA), a file, and the role of the virtual machine (the ECS instance) if the settings name that role. If none of
+/// these exists, requests are anonymous.
 fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
     if config.endpoint.is_empty() {
         let flag = "--endpoint or --oss-endpoint";
@@ -122,6 +124,7 @@ fn credentials(settings: &Settings<'_>) -> Result<CredentialSource, SettingError
             "OIDC role",
             "ALIBABA_CLOUD_ROLE_ARN, ALIBABA_CLOUD_OIDC_PROVIDER_ARN and ALIBABA_CLOUD_OIDC_TOKEN_FILE",
         )),
+        // A key id that is set to the empty string asks for anonymous access.
         "auto" if settings.is_set_empty("OSS_ACCESS_KEY_ID") => Ok(CredentialSource::Anonymous),
         "auto" => {
             if let Some(found) = key_pair(settings)?.or_else(|| oidc(env)) {
@@ -156,6 +159,7 @@ fn key_pair(settings: &Settings<'_>) -> Result<Option<CredentialSource>, Setting
     ])
 }
 
+/// Returns the role of this virtual machine (ECS instance), whose keys come from the instance metadata service.
 fn ecs(role: Option<&str>, env: &dyn Variables) -> CredentialSource {
     let allow_v1 = !env.get_bool("ALIBABA_CLOUD_IMDSV1_DISABLED").unwrap_or(false);
     let mut source =
@@ -166,6 +170,7 @@ fn ecs(role: Option<&str>, env: &dyn Variables) -> CredentialSource {
     CredentialSource::InstanceRole(source)
 }
 
+/// Returns the role that is assumed with a pod's OIDC token, if the environment variables describe such a role.
 fn oidc(env: &dyn Variables) -> Option<CredentialSource> {
     let mut role = Oidc {
         role_arn: env.get("ALIBABA_CLOUD_ROLE_ARN")?.to_owned(),

@@ -1,4 +1,4 @@
-//! Amazon S3 as a kind of source, with all stores that speak its protocol.
+//! Amazon S3 and all S3-compatible stores as a kind of source.
 
 mod assumed_role;
 pub(crate) mod bucket;
@@ -71,7 +71,8 @@ fn parse_url(text: &str) -> Option<Parsed> {
     Some(checked(location, check_bucket))
 }
 
-/// Parses the ARN of a bucket, `arn:PARTITION:s3:::BUCKET/PREFIX`. The sixth field holds the bucket and the prefix.
+/// Parses the Amazon Resource Name (ARN) of a bucket, `arn:PARTITION:s3:::BUCKET/PREFIX`. Its sixth colon-separated
+/// field holds the bucket and the prefix.
 fn in_arn(text: &str) -> Parsed {
     match text.splitn(6, ':').nth(5) {
         Some(resource) if text.to_ascii_lowercase().contains(":s3:::") => Ok(Location::in_bucket(resource)),
@@ -79,11 +80,11 @@ fn in_arn(text: &str) -> Parsed {
     }
 }
 
-/// Splits `PROFILE@BUCKET`.
+/// If the location's bucket is written as `PROFILE@BUCKET`, splits it into the AWS profile and the bucket.
 fn with_profile(location: Location) -> Location {
     match location.bucket.split_once('@') {
-        // Text with a colon is `ID:SECRET` rather than a profile. Keys do not belong in a URL, so leave the text in the
-        // bucket's name, where `check_bucket` rejects it later.
+        // A text with a colon is an access key (`ID:SECRET`) rather than a profile. Keys do not belong in a URL, so
+        // leave the text in the bucket's name, where `check_bucket` rejects it later.
         Some((profile, bucket)) if !profile.contains(':') => {
             Location { profile: Some(profile.to_owned()), bucket: bucket.to_owned(), ..location }
         }
@@ -94,6 +95,7 @@ fn with_profile(location: Location) -> Location {
 /// Parses an http or https URL. Returns `None` if the host belongs to no known store.
 fn parse_address(address: &WebAddress<'_>) -> Result<Option<Location>, &'static str> {
     let host = address.host.as_str();
+    // Both closures build the location from a path of the form `BUCKET/PREFIX`.
     let google = |path: &str| {
         google::locate(Location { revision: address.parameter("generation")?, ..Location::in_bucket(path) })
             .map(Some)
@@ -103,6 +105,8 @@ fn parse_address(address: &WebAddress<'_>) -> Result<Option<Location>, &'static 
         Ok(Some(Location { endpoint, ..Location::in_bucket(path) }))
     };
 
+    // Try in order: AWS's web console, AWS's endpoints, Google's web console, Google's endpoints, and the endpoints of
+    // other known stores. An endpoint has the bucket either in its host name or in its path.
     if host.ends_with("console.aws.amazon.com") {
         let path = address.object_path()?;
         let bucket = ["s3/buckets/", "s3/object/"].iter().find_map(|start| path.strip_prefix(start));
@@ -130,10 +134,14 @@ fn parse_address(address: &WebAddress<'_>) -> Result<Option<Location>, &'static 
     }
 }
 
-/// Parses a host name of AWS without its domain: `BUCKET.s3.REGION`, `s3.REGION`, `s3-REGION`, `s3` or
+/// Builds the location for a web address at AWS.
+///
+/// `labels` is the host name without AWS's domain: `BUCKET.s3.REGION`, `s3.REGION`, `s3-REGION`, `s3` or
 /// `BUCKET.s3.dualstack.REGION`.
 fn in_aws(labels: &str, path: &str) -> Option<Location> {
     let labels: Vec<&str> = labels.split('.').collect();
+    // Find the label of the service from the right, because the bucket's name may contain `s3` too. The region follows
+    // either after `s3-` in the same label, or as the last label.
     let service_index = labels.iter().rposition(|label| *label == "s3" || label.starts_with("s3-"))?;
     let region = labels
         .get(service_index)?

@@ -3,8 +3,8 @@
 //! Xet is the storage system of Hugging Face. A term is a run of chunks that make up consecutive bytes of a file. Each
 //! chunk has a header, and may be compressed ("packed"). The format is described at huggingface.co/docs/xet/xorb.
 //!
-//! This module does no I/O. The crate xet-core-structures also implements the format, but it depends on the runtime of
-//! Xet's client.
+//! This module does no I/O. The crate xet-core-structures also implements the format, but is not used because it
+//! depends on the runtime of Xet's client.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -13,12 +13,13 @@ use super::reconstruction::Term;
 use super::xorb::{HEADER_BYTES, MAX_CHUNK_BYTES};
 
 thread_local! {
-    /// The buffer into which LZ4 decompresses. All connections of a thread share it, so that each connection needs
-    /// memory for only one chunk.
+    /// The buffer into which LZ4 decompresses. All connections of a thread share this buffer, so each connection needs
+    /// its own memory only for one chunk, rather than for a packed and an unpacked copy.
     static SCRATCH: RefCell<Vec<u8>> = RefCell::new(vec![0; MAX_CHUNK_BYTES]);
 }
 
-/// The header of a chunk. `packed` and `unpacked` are the chunk's sizes in bytes.
+/// The header of a chunk. `packed` is the chunk's size in bytes as it is sent, and `unpacked` is its size after
+/// decompression.
 #[derive(Clone, Copy)]
 struct Header {
     packed: usize,
@@ -34,9 +35,9 @@ pub(crate) struct Decoder {
     filled: usize,
     /// Header of the chunk that is arriving. `None` while the header itself is arriving.
     header: Option<Header>,
-    /// Unpacked bytes in the buffer that were not taken yet.
+    /// The part of `buffer` that holds unpacked bytes which the caller has not taken yet.
     output: Range<usize>,
-    /// The indexes of the term's remaining chunks, where index 0 is the next chunk of the response.
+    /// The chunks that belong to the term, counted from the next chunk of the response, which has the index 0.
     ///
     /// For example, `2..5` means that two chunks must be discarded, and that the following three belong to the term.
     chunks: Range<u32>,
@@ -66,16 +67,18 @@ impl Decoder {
         }
     }
 
-    /// The next unpacked bytes, at most `max`. `None` if more of the response is needed.
+    /// Returns at most `max` of the unpacked bytes. Returns `None` if more of the response must arrive first.
     pub(crate) fn take(&mut self, max: usize) -> Option<&[u8]> {
-        // This is the slice method `chunks`: its first item is the first `max` bytes, or `None` if there is no output.
+        // Take the first `max` bytes of the output, or return `None` if the output is empty. (`chunks` is the method of
+        // slices here, and has nothing to do with Xet's chunks.)
         let bytes = self.buffer[self.output.clone()].chunks(max.max(1)).next()?;
         self.output.start += bytes.len();
         self.pending = 0;
         Some(bytes)
     }
 
-    /// Returns the buffer for the next bytes of the response. Call this only after all output was taken.
+    /// Returns the part of the buffer into which the caller must receive the next bytes of the response. It is exactly
+    /// as long as the missing part of the current header or chunk. Call this only after all output was taken.
     pub(crate) fn room(&mut self) -> &mut [u8] {
         let expected_bytes = self.header.map_or(HEADER_BYTES, |header| header.packed);
         &mut self.buffer[self.filled..expected_bytes]
@@ -96,6 +99,7 @@ impl Decoder {
             None => self.header = Some(parse_header(&self.buffer).ok_or("a chunk has an invalid header")?),
             Some(header) => self.finish_chunk(header)?,
         }
+        // The term is not complete yet, but the response has fewer bytes left than the next header or chunk needs.
         if self.unpacked_left > 0 && self.room().len() as u64 > self.packed_left {
             return Err("the chunks are longer than the response");
         }
@@ -105,6 +109,7 @@ impl Decoder {
     /// Handles a chunk that has arrived completely. Unpacks it only if it contains requested bytes.
     fn finish_chunk(&mut self, header: Header) -> Result<(), &'static str> {
         let is_before_term = self.chunks.start > 0;
+        // One chunk is consumed, so the indexes of the remaining chunks move down by one.
         self.chunks = self.chunks.start.saturating_sub(1)..self.chunks.end.saturating_sub(1);
         if is_before_term {
             return Ok(());
@@ -117,6 +122,7 @@ impl Decoder {
             _ => return Err("the chunks do not add up to their term"),
         };
 
+        // Discard the bytes before the requested offset. A chunk that is discarded entirely need not be unpacked.
         let skipped = usize::try_from(self.skip).unwrap_or(usize::MAX).min(header.unpacked);
         self.skip -= skipped as u64;
         if skipped < header.unpacked {
@@ -143,6 +149,7 @@ fn unpack(Header { packed, compression, unpacked }: Header, buffer: &mut [u8]) -
     const NONE: u8 = 0;
     const LZ4: u8 = 1;
     const BYTE_GROUPING_LZ4: u8 = 2;
+    // Choose how the decompressed bytes get from the scratch buffer back into `buffer`.
     let copy: fn(&mut [u8], &[u8]) = match compression {
         NONE => return (packed == unpacked).then_some(()),
         LZ4 => <[u8]>::copy_from_slice,
@@ -158,8 +165,9 @@ fn unpack(Header { packed, compression, unpacked }: Header, buffer: &mut [u8]) -
 
 /// Decompresses an LZ4 frame into `output` (`lz4_Frame_format.md` of github.com/lz4/lz4).
 ///
-/// The frame decoder of lz4_flex is not used, because it would allocate as many megabytes as the frame asks for. The
-/// frame's checksums are skipped, because the whole file is verified by its SHA-256.
+/// The frame decoder of the crate `lz4_flex` is not used, because it would allocate whatever block size the frame's
+/// header declares, up to several megabytes. The frame's checksums are not verified, because the whole file is verified
+/// by its SHA-256.
 fn decompress_frame(frame: &[u8], output: &mut [u8]) -> Option<()> {
     const MAGIC: u32 = 0x184D_2204;
     const HAS_CONTENT_SIZE: u8 = 1 << 3;
@@ -207,6 +215,7 @@ fn ungroup(output: &mut [u8], mut grouped: &[u8]) {
     let [a, b, c, d] = groups;
     let (words, tail) = output.as_chunks_mut();
 
+    // Interleave the groups: each output word takes one byte from each of the four groups.
     for (word, (((a, b), c), d)) in words.iter_mut().zip(a.iter().zip(b).zip(c).zip(d)) {
         *word =
             (u32::from(*a) | u32::from(*b) << 8 | u32::from(*c) << 16 | u32::from(*d) << 24).to_le_bytes();

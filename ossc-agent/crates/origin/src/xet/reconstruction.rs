@@ -1,7 +1,8 @@
 //! Parses and checks a Xet reconstruction, which lists the terms of a file range.
 //!
-//! Xet, the storage system of Hugging Face, packs chunks of files into storage objects called xorbs. The format is
-//! described at huggingface.co/docs/xet/download-protocol (version 2 of the API).
+//! Xet, the storage system of Hugging Face, splits files into chunks, and packs the chunks into storage objects called
+//! *xorbs*. A *term* is a run of chunks in one xorb, and a *reconstruction* is the response that says which terms make
+//! up a range of a file. The format is described at huggingface.co/docs/xet/download-protocol (version 2 of the API).
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::{Range, RangeInclusive};
@@ -21,7 +22,8 @@ pub(crate) struct Term<A> {
     pub(crate) address: A,
     /// The bytes of the xorb to request. They contain the term's chunks, and possibly other chunks around them.
     pub(crate) in_xorb: ByteRange,
-    /// The indexes of the term's chunks, counted from the start of `in_xorb`. Other terms may use the same range.
+    /// The indexes of the term's chunks, where the first chunk in `in_xorb` has the index 0. Other terms may use other
+    /// chunks of the same `in_xorb`.
     pub(crate) chunks: Range<u32>,
 }
 
@@ -50,15 +52,15 @@ struct Fetch {
     ranges: Box<[SignedRange]>,
 }
 
-/// A part of a xorb, given both as chunk indexes and as byte offsets.
+/// A part of a xorb that a presigned address grants access to, given both as chunk indexes and as byte offsets.
 #[derive(Deserialize)]
 struct SignedRange {
     chunks: Range<u32>,
     bytes: RangeInclusive<u32>,
 }
 
-/// Parses the terms that cover the range `wanted` of a file of `size` bytes, and returns them in order. `parse_url`
-/// parses and checks each address.
+/// Parses a reconstruction, and returns its terms in order. The terms must cover the range `wanted` of a file of `size`
+/// bytes. `parse_url` parses and checks each address.
 pub(crate) fn parse<A: Clone>(
     body: &[u8],
     wanted: ByteRange,
@@ -69,7 +71,8 @@ pub(crate) fn parse<A: Clone>(
     // Discard the parser's message, because it may quote a presigned address.
     let document: Document<'_> = serde_json::from_slice(body).map_err(|_| "it is not a reconstruction")?;
 
-    // Index the signed ranges and their addresses by the xorb's hash and the range's first chunk.
+    // Build a map to find the signed range, and its address, that contains a given chunk. The map's key is the xorb's
+    // hash and the index of the range's first chunk.
     let mut signed_ranges = BTreeMap::new();
     for (hash, fetches) in &document.xorbs {
         for Fetch { url, ranges } in fetches {
@@ -79,7 +82,8 @@ pub(crate) fn parse<A: Clone>(
         }
     }
 
-    // `end` is the file offset at which the next term begins. The closure below advances it past each term.
+    // `end` is the file offset at which the previous term ended, and so at which the next term begins. The closure
+    // below advances it past each term.
     let mut end = wanted.start().checked_sub(document.offset_into_first_range).ok_or(WRONG)?;
     let resolve_term = |ListedTerm { hash, unpacked_length, range }: &ListedTerm<'_>| {
         // Find the last signed range of this xorb that begins at or before the term's first chunk.
@@ -89,8 +93,9 @@ pub(crate) fn parse<A: Clone>(
         let in_file = ByteRange::at(end, (*unpacked_length).into());
         end = in_file.end();
 
-        // The signed range must contain the term's chunks. The term must not be empty, and must not be longer than its
-        // chunks can be. The signed range must have room for the headers of its chunks, and must fit into a xorb.
+        // The three lines check, in order: the signed range contains the term's chunks; the term is not empty, and is
+        // no longer than its number of chunks allows; the signed range has room for the headers of its chunks, and fits
+        // into a xorb.
         let is_valid = range.end <= chunks.end
             && (1..=range.len() * MAX_CHUNK_BYTES).contains(&(*unpacked_length as usize))
             && ((chunks.len() * HEADER_BYTES) as u64..=MAX_XORB_BYTES).contains(&packed_bytes);

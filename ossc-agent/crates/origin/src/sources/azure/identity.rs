@@ -1,7 +1,10 @@
 //! Fetches Microsoft Entra ID tokens for service principals, managed identities and the `az` login.
 //!
-//! Variables and protocols: the Python package azure-identity 1.27 (`_credentials`), and learn.microsoft.com "Microsoft
-//! identity platform and the OAuth 2.0 client credentials flow".
+//! Microsoft Entra ID is Azure's identity service. A *service principal* is the identity of an application, and a
+//! *managed identity* is an identity that Azure assigns to a machine. `az` is Azure's command line tool.
+//!
+//! The variables and protocols follow the Python package azure-identity 1.27 (`_credentials`), and the page `Microsoft
+//! identity platform and the OAuth 2.0 client credentials flow` of learn.microsoft.com.
 
 use std::path::PathBuf;
 
@@ -25,16 +28,15 @@ use ossc_http::uri;
 /// The service for which the tokens are requested: Azure Storage.
 const RESOURCE: &str = "https://storage.azure.com";
 const CLIENT_ID: &str = "AZURE_CLIENT_ID";
-/// The next three environment variables each authenticate a service principal.
-///
-/// They hold its secret, the path of a PEM file with its certificate and key, and the path of the token file of a
-/// workload identity. Kubernetes rotates that token file.
+/// Environment variable with the secret of a service principal.
 pub(super) const SECRET: &str = "AZURE_CLIENT_SECRET";
+/// Environment variable with the path of a PEM file that contains the certificate and key of a service principal.
 pub(super) const CERTIFICATE: &str = "AZURE_CLIENT_CERTIFICATE_PATH";
+/// Environment variable with the path of the token file of a workload identity. Kubernetes rotates that file.
 pub(super) const TOKEN_FILE: &str = "AZURE_FEDERATED_TOKEN_FILE";
 /// Environment variable that overrides the address of the metadata service.
 const METADATA_HOST: &str = "AZURE_POD_IDENTITY_AUTHORITY_HOST";
-/// The asset tag in the firmware of every Azure virtual machine (cloud-init, `DataSourceAzure.py`).
+/// The asset tag that the firmware of every Azure virtual machine reports (cloud-init, `DataSourceAzure.py`).
 const ASSET_TAG: &str = "7783-7084-3265-9085-8269-3286-77";
 /// Environment variable that limits which kinds of identities are used.
 const SELECTION: &str = "AZURE_TOKEN_CREDENTIALS";
@@ -47,8 +49,11 @@ pub(super) enum Selection {
     Production,
     /// A service principal with a secret or a certificate.
     Principal,
+    /// A service principal with a token file from Kubernetes (a workload identity).
     Workload,
+    /// The managed identity of this machine.
     Managed,
+    /// The login of the `az` command.
     Login,
     /// No identity, because the variable selects a kind that ossc does not support.
     Unsupported,
@@ -86,8 +91,9 @@ impl Selection {
 struct Principal {
     token_url: String,
     client_id: String,
-    /// The name of the environment variable that authenticates the principal. `proof` is that variable's value.
+    /// The name of the environment variable that authenticates the principal: `SECRET`, `CERTIFICATE` or `TOKEN_FILE`.
     variable: &'static str,
+    /// The value of that variable, which is either the secret or the path of a file.
     proof: Secret,
 }
 
@@ -111,7 +117,7 @@ struct Machine {
     shell: UserShell,
 }
 
-/// Returns the service principal that this environment variable authenticates.
+/// Returns the service principal whose secret, certificate or token file is in the environment variable `variable`.
 pub(super) fn principal(
     settings: &Settings<'_>,
     variable: &'static str,
@@ -131,9 +137,12 @@ pub(super) fn principal(
 /// Finds the service that issues tokens for managed identities. App Service and Container Apps, Azure Machine Learning,
 /// and virtual machines each have their own service.
 ///
-/// `is_named` means that a setting explicitly selects the managed identity, so the machine is assumed to be in Azure.
+/// `is_selected` means that a setting explicitly selects the managed identity. The machine is then assumed to be in
+/// Azure, even if its firmware does not say so.
 fn identity_service(env: &dyn Variables, is_named: bool) -> Option<IdentityService> {
     let pair = |url, secret| env.get(url).zip(env.get(secret));
+    // For each service: its URL, its API version, the name and value of the header that it requires, and the name of
+    // its query parameter for the client id.
     let (url, version, header, secret, id_parameter) =
         if let Some((url, secret)) = pair("IDENTITY_ENDPOINT", "IDENTITY_HEADER") {
             (url.to_owned(), "2019-08-01", "x-identity-header", secret, "client_id")
@@ -154,7 +163,8 @@ fn identity_service(env: &dyn Variables, is_named: bool) -> Option<IdentityServi
     })
 }
 
-/// Returns the identity of the machine or its user, or anonymous access if there is none.
+/// Returns the credential source for the machine's managed identity and for the user's `az` login. If there is neither,
+/// returns anonymous access.
 pub(super) fn machine_identity(settings: &Settings<'_>, selection: Selection) -> CredentialSource {
     let env = settings.env;
     let is_named = selection == Selection::Managed;
@@ -165,7 +175,8 @@ pub(super) fn machine_identity(settings: &Settings<'_>, selection: Selection) ->
         .map(PathBuf::from)
         .or(settings.home.as_ref().map(|home| home.join(".azure")));
     let profile = folder.and_then(|folder| UserFile::read(&folder.join("azureProfile.json")).ok());
-    // Check the file's contents, because `az logout` leaves the file behind with an empty list of subscriptions.
+    // Check the file's contents, because `az logout` leaves the file behind. The file then has an empty list of
+    // subscriptions, and so contains no `tenantId`.
     let login = profile
         .filter(|file| selection.allows(Selection::Login) && file.text.contains("tenantId"))
         .and_then(|file| file.user().ok());
@@ -188,8 +199,10 @@ impl CredentialProvider for Principal {
         let mut form =
             vec![("grant_type", "client_credentials"), ("client_id", &self.client_id), ("scope", &scope)];
 
-        // Without a secret, `proof` is the path of a file. A token file already contains the assertion (a signed JWT)
-        // that proves the identity. With a certificate file, the assertion is signed here with the file's key.
+        // Without a secret, `proof` is the path of a file, and the request carries an assertion: a signed JSON Web
+        // Token (JWT) that proves the identity. A token file already contains the assertion. For a certificate file,
+        // the variable `assertion` first holds the file's text, and is then replaced by a JWT that is signed with the
+        // file's key.
         let mut assertion;
         if self.variable == SECRET {
             form.push(("client_secret", proof));
@@ -198,6 +211,8 @@ impl CredentialProvider for Principal {
             if self.variable == CERTIFICATE {
                 let certificate = CertificateDer::from_pem_slice(assertion.as_bytes())
                     .map_err(|_| CredentialsError::permanent("the file has no certificate in PEM format"))?;
+                // `x5t` identifies the certificate by its SHA-1. The claims name the audience (`aud`), the issuer
+                // (`iss`) and the subject (`sub`), and give the token a unique id (`jti`).
                 let header = json!({"x5t": BASE64_URL_SAFE_NO_PAD.encode(Sha1::digest(certificate))});
                 let id = &self.client_id;
                 let unique = fastrand::u128(..).to_string();
@@ -224,8 +239,8 @@ impl CredentialProvider for Machine {
         if let Some(IdentityService { url, header: (name, value), has_client_id }) = &self.service {
             let response = client.local().get(url, &[(name, value.expose())]).await?;
             match client.token(&response) {
-                // The machine has either no identity or several identities. Continue without a managed identity,
-                // because public containers can still be read.
+                // Status 400 means that the machine has either no identity or several identities. Continue without a
+                // managed identity, because public containers can still be read.
                 Err(error) if response.status == 400 && !has_client_id => tracing::warn!(
                     event = "managed_identity_unavailable",
                     error = error.reason,

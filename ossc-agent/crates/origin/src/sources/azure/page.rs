@@ -1,4 +1,4 @@
-//! Parses a page of a container's listing into checked objects.
+//! Parses one page of an Azure container's listing, and validates its objects.
 //!
 //! A page may be short or even empty without being the last page. Each page ends with a marker for requesting the next
 //! page, and only on the last page is that marker empty. The format is described at learn.microsoft.com "List Blobs".
@@ -79,8 +79,8 @@ pub(crate) fn parse(body: &[u8], base: &str) -> Result<Page, String> {
         let mut key = decoded.ok_or("a name is not UTF-8")?.into_owned();
         let size = properties.size.ok_or("a blob has no size")?;
 
-        // Azure marks a folder with an empty blob whose name does not end in a slash. Add the slash, which identifies a
-        // folder in other stores.
+        // Azure marks a folder with an empty blob whose name does not end in a slash. Add the slash, because the rest
+        // of this crate recognizes a folder by its trailing slash.
         let is_marked = metadata.is_some_and(|metadata| metadata.hdi_isfolder.as_deref() == Some("true"));
         let is_folder = is_marked || properties.resource_type == "directory";
         if is_folder && size == 0 && !key.ends_with('/') {
@@ -99,8 +99,10 @@ pub(crate) fn parse(body: &[u8], base: &str) -> Result<Page, String> {
     Ok(Page { objects, next: document.next_marker.filter(|marker| !marker.is_empty()).map(Cursor::Token) })
 }
 
-/// Returns the MD5 that was stored with the upload, if any. Only the MD5 of a block blob (Azure's ordinary type of
-/// blob) is used. Blobs of other types can be modified in place, and then keep their old MD5.
+/// Returns the MD5 that was stored with the upload, if any.
+///
+/// Only the MD5 of a block blob (Azure's ordinary type of blob) is used. A blob of another type can be modified in
+/// place, and its stored MD5 is then out of date.
 pub(super) fn md5(blob_type: &str, base64: &str) -> Option<Digest> {
     let digest = Digest::new(Algorithm::Md5, &STANDARD.decode(base64).ok()?);
     if blob_type == "BlockBlob" { digest } else { None }

@@ -1,8 +1,9 @@
 //! Chooses the account, endpoint and credentials for Azure from its clients' environment variables.
 //!
-//! `--credentials auto` takes the first of these that is set: a SAS (shared access signature), a connection string, an
-//! account key, or an identity. Identities are tried in the order of the SDKs' `DefaultAzureCredential`. Keys that
-//! belong to a different account than the URL are not used.
+//! `--credentials auto` uses the first of these that is set: a SAS (shared access signature, a signed query string that
+//! grants access), a connection string, an account key, or an identity (see the module `identity`). Identities are
+//! tried in the same order as by `DefaultAzureCredential` in Azure's SDKs. A key is not used if it belongs to another
+//! account than the account in the URL.
 
 use super::identity::{CERTIFICATE, SECRET, Selection, TOKEN_FILE, machine_identity, principal};
 use super::url::{account_at, check_bucket, is_azure_endpoint, is_sas};
@@ -24,7 +25,8 @@ const KEY: [&str; 3] = ["AZURE_STORAGE_KEY", "AZURE_STORAGE_ACCOUNT_KEY", "AZURE
 const SAS: &str = "AZURE_STORAGE_SAS_TOKEN";
 const CONNECTION: &str = "AZURE_STORAGE_CONNECTION_STRING";
 
-/// `NAME=VALUE;...` (learn.microsoft.com "Configure Azure Storage connection strings").
+/// A connection string, which has the form `NAME=VALUE;...` (learn.microsoft.com, page `Configure Azure Storage
+/// connection strings`). It is empty if none is set.
 struct ConnectionString<'a>(&'a str);
 
 impl<'a> ConnectionString<'a> {
@@ -37,13 +39,13 @@ impl<'a> ConnectionString<'a> {
         self.get("AccountName").or_else(|| account_at(self.get("BlobEndpoint")?))
     }
 
-    /// Returns the endpoint of an account. If the connection string is empty, the domain comes from `env_suffix`, which
-    /// is the value of [`SUFFIX`].
+    /// Returns the endpoint of an account. The endpoint's domain comes from the connection string. If there is no
+    /// connection string, the domain is `env_suffix`, the value of the variable [`SUFFIX`].
     fn endpoint(&self, account: Option<&str>, env_suffix: Option<&str>) -> Option<String> {
         let scheme = self.get("DefaultEndpointsProtocol").unwrap_or("https");
         let suffix = if self.0.is_empty() { env_suffix } else { self.get("EndpointSuffix") };
-        // Accept the suffix with or without the name of the service. The Run:ai Model Streamer expects it with that
-        // name, and other programs expect it without.
+        // Accept the suffix with or without the name of the service (`blob.` or `dfs.`) in front. The Run:ai Model
+        // Streamer expects the suffix with that name, and other programs expect it without.
         let suffix =
             suffix.unwrap_or("core.windows.net").trim_start_matches("blob.").trim_start_matches("dfs.");
 
@@ -64,8 +66,10 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
     let container = parts.next().unwrap_or_default();
     let mut connection = ConnectionString(settings.env.get(CONNECTION).unwrap_or_default());
     let account_variable = ACCOUNT.iter().find_map(|name| settings.first_word(name));
+    // The account comes from the URL, or else from the endpoint, the environment variable or the connection string.
     let account = parts.next().or(account_at(&endpoint)).or(account_variable).or(connection.account());
 
+    // Returns whether `owner` is another account than the one in use, and warns if so.
     let mut warn_if_other_account = |owner: Option<&str>| {
         let is_other = owner.is_some() && owner != account;
         if is_other {
@@ -82,7 +86,7 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
 
     if let Some(account) = account {
         config.bucket = format!("{container}@{account}");
-        // The error hides the value, because a key may have been pasted into the variable for the account.
+        // The error hides the account's name, because the user may have pasted a key into that variable by mistake.
         check_bucket(&config.bucket)
             .map_err(|wanted| SettingError::invalid("storage account", "***", wanted))?;
     }
@@ -99,7 +103,7 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
         key: "from",
     };
     let endpoint = endpoint.ok_or(missing)?;
-    // Messages show the endpoint, so strip a SAS that was pasted with it.
+    // Error messages show the endpoint, so remove its query, which may be a SAS that the user pasted with it.
     let without_query = endpoint.split('?').next().unwrap_or_default();
     without_query.trim_end_matches('/').clone_into(&mut config.endpoint);
 
@@ -135,13 +139,14 @@ fn choose_credentials(
 
     let credentials = match (&*choice, keys, proof) {
         (_, Some(keys), _) => keys,
-        // A pod's Kubernetes secret may set the variables for `env`, so use only the client secret, not a variable that
-        // names a file.
+        // With `env`, a pod's Kubernetes secret may have set the variables. Use only the client secret then, because
+        // the other two variables name a file, which a pod must not be able to choose.
         ("env", ..) => principal(settings, SECRET)?,
         ("oidc", ..) => principal(settings, TOKEN_FILE)?,
         ("instance", ..) => machine_identity(settings, Selection::Managed),
-        // A token grants access to every account that its identity may use, so a foreign server could misuse it. Use a
-        // token outside Azure only if the endpoint comes from the settings rather than from the URL.
+        // An identity's token grants access to every account that the identity may use, so a server outside Azure could
+        // misuse the token. Send it to such a server only if the endpoint comes from the settings rather than from the
+        // URL.
         ("auto", _, Some((proof, _))) if is_azure || !settings.has_endpoint_in_url => {
             principal(settings, proof)?
         }
@@ -158,14 +163,17 @@ fn choose_credentials(
     Ok(credentials)
 }
 
-/// Finds a SAS or an account key. `are_usable` is false if the environment names another account. The variables that
-/// contain only a SAS or a key are then assumed to belong to that account, and are ignored.
+/// Finds a SAS or an account key.
+///
+/// `are_usable` is false if an environment variable names another account than the one in use. The variables that
+/// contain only a SAS or a key are then assumed to belong to that other account, and are ignored.
 fn keys(
     settings: &Settings<'_>,
     connection: &ConnectionString<'_>,
     account: Option<&str>,
     are_usable: bool,
 ) -> Result<Option<CredentialSource>, SettingError> {
+    // Each of these three look-ups returns a value, and the name of its origin for error messages.
     let variable = |name: &'static str| Some((settings.first_word(name).filter(|_| are_usable)?, name));
     let in_connection = |name| Some((connection.get(name)?, CONNECTION));
     let in_url = settings.location.signature.as_ref().map(|sas| (sas.expose(), "the SAS in the URL"));
@@ -177,6 +185,7 @@ fn keys(
     }
 
     let key = match in_connection("AccountKey") {
+        // A connection string with neither a key nor an endpoint is incomplete. The shell may have cut it off at a `;`.
         None if !connection.0.is_empty() && connection.get("BlobEndpoint").is_none() => {
             let wanted = "write the whole string, with its AccountKey or SharedAccessSignature, in quotes";
             return Err(SettingError::invalid(CONNECTION, "***", wanted));
@@ -185,7 +194,8 @@ fn keys(
     };
     let Some((key, name)) = key else { return Ok(None) };
 
-    // Azure's SDK for Python accepts a SAS in place of a key, so KServe's secrets store one there.
+    // Azure's SDK for Python accepts a SAS in place of a key, so KServe's secrets store a SAS in the variable for the
+    // key.
     if let Some(sas) = as_sas(key, name) {
         return Ok(Some(sas));
     }

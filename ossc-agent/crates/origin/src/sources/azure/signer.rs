@@ -1,8 +1,9 @@
 //! Authorizes requests to Azure with a token, a shared access signature, or an account key.
 //!
-//! A shared access signature (SAS) is a query string that grants access. With an account key, the client signs its own
-//! short-lived SAS for reading the container. It does not use Azure's Shared Key scheme, because that scheme signs the
-//! `Range` header, whereas one SAS is valid for all ranges of a blob.
+//! A shared access signature (SAS) is a query string that grants access. If the credentials are an account key, the
+//! client uses that key to sign its own short-lived SAS for reading the container. The client does not use Azure's
+//! Shared Key scheme, because that scheme signs the `Range` header, so each range would need a new signature. One SAS
+//! is valid for all ranges of a blob.
 //!
 //! Protocol: learn.microsoft.com "Create a service SAS", and `_shared_access_signature.py` of the Python SDK.
 
@@ -26,11 +27,11 @@ use ossc_http::uri;
 const VERSION: &str = "2020-12-06";
 /// How long a SAS is valid, both before and after the moment when it is signed.
 ///
-/// This covers the 15 minutes of clock skew that Azure allows for requests with a key, plus the 5 minutes for which a
-/// connection reuses a signature.
+/// This is the sum of the 15 minutes of clock skew that Azure allows for requests with a key, and the 5 minutes for
+/// which a connection reuses a signature.
 const VALIDITY: Duration = Duration::from_secs(20 * 60);
 
-/// The signer for the container with this name.
+/// Authorizes the requests to one container. The field is the container's name.
 #[derive(Debug)]
 pub(super) struct AzureSigner(pub(super) String);
 
@@ -76,8 +77,9 @@ impl Signer for AzureSigner {
     fn sign_target(&self, target: &str, keys: Option<&Credentials>, now: SystemTime) -> Result<String> {
         // The path of a container must not end in a slash.
         let target = target.replace("/?", "?");
-        // The credentials are an account key, a SAS that is stored as a token, or a real token. A real token is sent in
-        // a header instead (see `sign`).
+        // The credentials are one of three kinds. An account key is used to create a SAS. A SAS from the user is stored
+        // like a token, and is appended as it is. A real token does not change the URL, because `sign` sends it in a
+        // header.
         let sas = match keys.map(|keys| (keys, keys.bearer_token())) {
             Some((keys, None)) => self.create_sas(keys, now)?,
             Some((_, Some(sas))) if is_sas(sas) => sas.to_owned(),

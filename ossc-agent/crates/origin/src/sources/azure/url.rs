@@ -5,7 +5,8 @@ use crate::sources::bucket::{after_scheme, checked};
 use ossc_http::secret::Secret;
 use ossc_http::uri;
 
-/// Domains of the public cloud, of its DNS zones, of China and of the US government.
+/// The domains of Azure Blob Storage: the public cloud, the public cloud's DNS zone endpoints, the cloud in China, and
+/// the cloud of the US government.
 const DOMAINS: [&str; 4] = [
     ".blob.core.windows.net",
     ".blob.storage.azure.net",
@@ -15,7 +16,8 @@ const DOMAINS: [&str; 4] = [
 
 /// Parses a URL. Returns `None` if it is not an Azure URL.
 pub(super) fn parse(text: &str) -> Option<Parsed> {
-    // Split off the query only if it is a shared access signature. Otherwise both values are `None`.
+    // Split off the query only if it is a shared access signature (SAS). Otherwise both `url` and `sas` are `None`, and
+    // the whole text is parsed.
     let (url, sas) = text.split_once('?').filter(|(_, query)| is_sas(query)).unzip();
     let (scheme, rest) = url.unwrap_or(text).split_once(':')?;
 
@@ -34,8 +36,9 @@ pub(super) fn parse(text: &str) -> Option<Parsed> {
     Some(location.map(|location| Location { signature: sas.map(Secret::new), ..location }))
 }
 
-/// Whether a text is a shared access signature (SAS). An access token cannot be mistaken for a SAS, because it has no
-/// `=` in the middle.
+/// Whether a text is a shared access signature (SAS), which is a signed query string that grants access.
+///
+/// An access token cannot be mistaken for a SAS, because a token has no `=` in the middle.
 pub(crate) fn is_sas(text: &str) -> bool {
     text.split('&').any(|pair| pair.starts_with("sig="))
 }
@@ -45,8 +48,8 @@ pub(crate) fn is_azure_endpoint(endpoint: &str) -> bool {
     DOMAINS.iter().any(|domain| uri::split_address(endpoint).0.ends_with(domain))
 }
 
-/// Returns the account of an endpoint. Azure's endpoints have the account in the host name, and the emulator Azurite
-/// has it in the path.
+/// Returns the storage account of an endpoint. Azure's endpoints have the account in the host name. Azurite, Azure's
+/// local emulator, has the account in the path.
 pub(super) fn account_at(endpoint: &str) -> Option<&str> {
     let (server, path) = uri::split_address(endpoint);
     let blob_host = server.rsplit('/').next().filter(|host| host.contains(".blob."));
@@ -57,7 +60,9 @@ pub(super) fn account_at(endpoint: &str) -> Option<&str> {
     account.filter(|name| !name.is_empty())
 }
 
-/// Resolves `CONTAINER@HOST`. The `dfs` host of an account has the same data as its `blob` host.
+/// If the bucket is written as `CONTAINER@HOST`, splits the host into the account and the endpoint.
+///
+/// An account's Data Lake host (`dfs`) serves the same data as its `blob` host, so the `blob` host is used.
 fn with_host(location: Location) -> Parsed {
     let Some((container, host)) = location.bucket.split_once('@') else { return Ok(location) };
     let Some((account, _)) = host.split_once('.') else { return Ok(location) };
@@ -101,8 +106,8 @@ fn locate_at_server(address: &WebAddress<'_>, server: String) -> Parsed {
     Ok(Location { endpoint: Some(endpoint), ..location })
 }
 
-/// Checks `CONTAINER` or `CONTAINER@ACCOUNT` (learn.microsoft.com "Naming rules and restrictions for Azure resources").
-/// `$web` and `$root` are containers, too.
+/// Checks a bucket name of the form `CONTAINER` or `CONTAINER@ACCOUNT` (learn.microsoft.com, page `Naming rules and
+/// restrictions for Azure resources`). The character `$` is allowed for the special containers `$web` and `$root`.
 pub(super) fn check_bucket(name: &str) -> Result<(), &'static str> {
     let (container, account) = match name.split_once('@') {
         Some((container, account)) => (container, Some(account)),

@@ -16,8 +16,10 @@ use crate::list::patterns::ObjectFilter;
 const MAX_KEYS: &str = "1000";
 /// Maximum number of objects below a prefix. A URL with more objects usually names a whole bucket by mistake.
 const MAX_OBJECTS: usize = 200_000;
-/// Maximum number of pages. A listing may continue after an empty page, so only this limit stops a server that repeats
-/// itself forever.
+/// Maximum number of pages.
+///
+/// A listing may legitimately continue after an empty page. Empty pages never reach `MAX_OBJECTS`, so only this limit
+/// stops a server that sends them forever.
 const MAX_PAGES: usize = 10_000;
 /// Number of symbolic links that are resolved concurrently.
 const SYMLINK_CONCURRENCY: usize = 32;
@@ -30,7 +32,7 @@ pub(crate) trait Bucket: HttpSource {
     /// Fetches the metadata of one object, with its digest. Follows a symbolic link.
     fn stat(&self, key: &str) -> impl Future<Output = Result<ListedObject>> + Send;
 
-    /// Like [`Self::stat`], for the first request to the store.
+    /// Like [`Self::stat`], but for the first request to the store, before a wrong clock or region has been corrected.
     fn first_stat(&self, key: &str) -> impl Future<Output = Result<ListedObject>> + Send {
         self.stat(key)
     }
@@ -64,7 +66,7 @@ pub(crate) trait Bucket: HttpSource {
 /// Lists the objects at the session's prefix.
 ///
 /// A prefix without a trailing slash may name either a single object or a folder. If both an empty object and a folder
-/// have that name, the object only marks the folder, so the folder is listed.
+/// have that name, the object is only a marker for the folder, and this function lists the folder.
 pub(crate) async fn list(bucket: &impl Bucket, filter: &ObjectFilter) -> Result<Selection> {
     let session = bucket.session();
     let prefix = session.prefix.as_str();
@@ -88,7 +90,7 @@ pub(crate) async fn list(bucket: &impl Bucket, filter: &ObjectFilter) -> Result<
             );
             Ok((chosen, excluded))
         }
-        // Either the object does not exist, or the credentials may only read the objects below it. In both cases, the
+        // Either no object has this key, or the credentials may read only the objects below the key. In both cases, the
         // prefix may be a folder.
         Err(Error::Service(error)) if error.code != "NoSuchBucket" && matches!(error.status, 403 | 404) => {
             tracing::debug!(
@@ -97,7 +99,8 @@ pub(crate) async fn list(bucket: &impl Bucket, filter: &ObjectFilter) -> Result<
                 "the path names no readable object; listing it as a folder"
             );
             let (chosen, excluded) = list_folder(bucket, &folder, filter).await?;
-            // Some caches in front of a store refuse every HEAD, so look for the single object with a listing.
+            // The folder is empty, so the prefix may name a single object after all. Some caches in front of a store
+            // refuse every HEAD, so look for that object with a listing.
             if error.status == 403
                 && chosen.is_empty()
                 && let Some(single) = list_one(bucket, prefix).await
@@ -110,8 +113,10 @@ pub(crate) async fn list(bucket: &impl Bucket, filter: &ObjectFilter) -> Result<
     }
 }
 
-/// Finds a single object with a listing instead of a HEAD. One entry is enough, because the object sorts before all
-/// other objects whose keys start with `key`.
+/// Finds a single object with a listing instead of a HEAD.
+///
+/// The request asks for only one entry. That is enough, because `key` itself sorts before all other keys that start
+/// with `key`.
 pub(crate) async fn list_one<B: Bucket>(bucket: &B, key: &str) -> Option<ListedObject> {
     let session = bucket.session();
     let query = [("list-type", "2"), ("max-keys", "1"), ("prefix", key)];
@@ -141,8 +146,9 @@ async fn list_all_pages<B: Bucket>(bucket: &B, prefix: &str) -> Result<Vec<Liste
     for _ in 0..MAX_PAGES {
         let page = bucket.page(prefix, cursor.as_ref()).await?;
 
-        // Detect a loop by the page's first key as well as by its token, because some S3-compatible stores return the
-        // same pages repeatedly with new tokens.
+        // Detect whether the store sends the same pages in a loop. Comparing the continuation tokens is not enough,
+        // because some S3-compatible stores repeat pages with new tokens. For those stores, also compare the page's
+        // first key.
         let first = match page.objects.first() {
             Some(first) if is_s3_compatible => Some(first.object.key.clone()),
             _ => None,
@@ -151,8 +157,8 @@ async fn list_all_pages<B: Bucket>(bucket: &B, prefix: &str) -> Result<Vec<Liste
             Some(Cursor::Token(token)) => Some(format!("token {token}")),
             _ => None,
         };
-        // The first key and the token are the page's "marks". The page is a repetition if an earlier page had one of
-        // the same marks.
+        // The first key and the token are the marks by which a page is recognized. The page is a repetition if an
+        // earlier page had one of the same marks.
         let mut is_repeated = false;
         for mark in first.into_iter().chain(token) {
             let is_new = seen_marks.insert(mark);
@@ -191,10 +197,12 @@ async fn list_all_pages<B: Bucket>(bucket: &B, prefix: &str) -> Result<Vec<Liste
     Err(refuse(format!("it has more than {MAX_PAGES} pages")))
 }
 
-/// Sends a HEAD for each symbolic link, to give the link the size and version of its target.
+/// Sends a HEAD for each symbolic link, and replaces the link's size and version with those of its target.
 ///
-/// A link without a readable target is skipped, unless it is a weight file. This function also sends a HEAD for each
-/// archived object in S3, because S3's listing does not show whether the object has been restored.
+/// A link without a readable target is skipped. For a weight file, such a link is an error instead.
+///
+/// This function also sends a HEAD for each archived object in S3, because S3's listing does not show whether the
+/// object has been restored.
 async fn resolve_symlinks<B: Bucket>(bucket: &B, listed: Vec<ListedObject>) -> Result<Vec<ListedObject>> {
     let listing_hides_restores = B::PAGING == Paging::Plain;
     let needs_head = |entry: &ListedObject| entry.is_symlink || (entry.is_archived && listing_hides_restores);

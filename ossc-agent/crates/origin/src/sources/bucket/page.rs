@@ -1,4 +1,4 @@
-//! Parses pages of a bucket's listing into checked objects.
+//! Parses the pages of a bucket's listing, and validates the objects on them.
 //!
 //! A page with any invalid part is rejected as a whole, because a model with a missing file is worse than no model.
 //! Invalid parts include an impossible size, a key that is not UTF-8, and a missing continuation token. This module
@@ -20,16 +20,18 @@ use crate::response::parse_etag;
 use ossc_base::{Object, Polynomial, SourceId};
 use ossc_http::uri;
 
-/// How a store pages and encodes its listing.
+/// How a store splits its listing into pages, and how it encodes the keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Paging {
-    /// The client asks the store to percent-encode keys and tokens. Every page except the last has a continuation
-    /// token.
+    /// The variant of OSS. The client asks the store to percent-encode keys and continuation tokens. Every page except
+    /// the last has a continuation token.
     Encoded,
-    /// The client requests no encoding, because S3 encodes a space as `+`, and some stores encode without saying so.
+    /// The variant of S3-compatible stores. The client requests no encoding, because S3 would encode a space as `+`,
+    /// and some stores would encode the keys without declaring that in the response.
     ///
-    /// Tokens are opaque. They may be missing or may loop, and the client then continues with a marker (the last key).
-    /// The listing does not show whether archived objects are restored.
+    /// Continuation tokens are used exactly as they arrive. Some stores omit the token, or send tokens that lead back
+    /// to an earlier page. The client then continues with a marker (the last key) instead. The listing does not show
+    /// whether archived objects have been restored.
     Plain,
 }
 
@@ -37,16 +39,16 @@ pub(crate) enum Paging {
 #[derive(Debug)]
 pub(crate) struct Page {
     pub(crate) objects: Vec<ListedObject>,
-    /// `None` on the last page.
+    /// How to ask for the next page. `None` on the last page.
     pub(crate) next: Option<Cursor>,
 }
 
 /// How to ask for the next page.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Cursor {
-    /// With the continuation token of the previous page.
+    /// Send the continuation token of the previous page.
     Token(String),
-    /// With the last key of the previous page, as in version 1 of the listing API.
+    /// Send the last key of the previous page, as in version 1 of the listing API.
     Marker(String),
 }
 
@@ -67,7 +69,7 @@ struct Entry {
     last_modified: String,
     #[serde(rename = "ETag")]
     etag: String,
-    /// Normal, Multipart, Appendable or Symlink.
+    /// The type of the object in OSS: `Normal`, `Multipart`, `Appendable` or `Symlink`.
     #[serde(rename = "Type", default)]
     kind: String,
     size: u64,
@@ -78,8 +80,8 @@ struct Entry {
 
 /// Parses a page of the listing below the prefix `base`. The objects' names are relative to `base`.
 ///
-/// An object whose key equals `base` is the folder's own marker, and is skipped. An error is always a single line, even
-/// if a key contains line breaks.
+/// An object whose key equals `base` only marks the folder itself, and is skipped. An error message is always a single
+/// line, even if it quotes a key that contains line breaks.
 pub(crate) fn parse(body: &[u8], base: &str, paging: Paging, polynomial: Polynomial) -> Result<Page, String> {
     parse_document(body, base, paging, polynomial).map_err(|reason| sanitize_for_log(&reason))
 }
@@ -127,12 +129,15 @@ fn parse_document(body: &[u8], base: &str, paging: Paging, polynomial: Polynomia
     Ok(Page { objects, next })
 }
 
-/// Escapes the carriage returns in keys, such as the one in the name of macOS's file `Icon\r`. The store Garage sends
-/// them unescaped, and an XML parser would turn them into line feeds (XML 1.0, 2.11).
+/// Escapes the carriage returns in the keys of a listing, so that they survive parsing.
+///
+/// The name of macOS's file `Icon\r`, for example, contains a carriage return. The S3-compatible store Garage sends
+/// that character unescaped, and an XML parser would turn it into a line feed (XML 1.0, section 2.11).
 fn keep_carriage_returns(text: &str) -> Cow<'_, str> {
     if !text.contains('\r') {
         return text.into();
     }
+    // The text is split after each `<Key>`, so every piece except the first begins with a key.
     let escape = |piece: &str| match piece.split_once("</Key>") {
         Some((key, rest)) if !key.contains("<![CDATA[") => {
             format!("{}</Key>{rest}", key.replace('\r', "&#13;"))
@@ -142,8 +147,8 @@ fn keep_carriage_returns(text: &str) -> Cow<'_, str> {
     text.split_inclusive("<Key>").map(escape).collect()
 }
 
-/// Validates an entry of the listing below `base`, and builds its object. `modified` is `None` if the time is
-/// unreadable.
+/// Validates an entry of the listing below the prefix `base`, and builds the entry's object. `modified` is `None` if
+/// the entry's time could not be parsed.
 pub(crate) fn checked_object(
     key: String,
     base: &str,

@@ -12,24 +12,27 @@ use crate::directory::ThreadPool;
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Config {
-    /// Returns true if writing a model into the directory `written` cannot modify this source. Also records `written`,
-    /// so that later listings refuse links into it.
+    /// Checks that writing a model into the directory `written` cannot modify this source, and returns true if so.
+    ///
+    /// This function also records `written`, so that later listings refuse links that point into it.
     pub fn keep_apart(&mut self, written: &Path) -> bool {
         let Some((source, written)) = self.path().zip(std::path::absolute(written).ok()) else { return true };
+        // This comparison of the paths as text is the result if the check below does not run, or times out.
         let is_apart = !written.starts_with(&source);
 
         let check = move || {
             let source = resolve(&source);
             let written = resolve(&written);
-            // A source that is a single file overlaps only if it lies directly in `written`, not if it lies in a
-            // subdirectory. So check only two levels: the file and its parent. `usize::MAX` checks all ancestors.
+            // The two overlap if `written` is inside the source, or if the source is inside `written`. But a source
+            // that is a single file overlaps only if it lies directly in `written`, not in a subdirectory. For a file,
+            // check only two levels: the file and its parent. `usize::MAX` checks all ancestors.
             let levels = if source.is_file() { 2 } else { usize::MAX };
             let overlaps = is_within(&written, &source, usize::MAX) || is_within(&source, &written, levels);
             (!overlaps, written)
         };
 
-        // For a pod's volume (`roots` is set), only compare the paths as text. The CSI driver must not wait for the
-        // file system, and it writes into a folder of its own.
+        // For the volume of a Kubernetes pod (`roots` is set), only compare the paths as text. The CSI driver must not
+        // wait for the file system, and it writes into a folder of its own anyway.
         let pool = if self.access.roots.is_none() { ThreadPool::start(&self.access).ok() } else { None };
         let Some((is_apart, written)) = pool.and_then(|pool| pool.wait_for(TIMEOUT, check)) else {
             return is_apart;
@@ -40,8 +43,10 @@ impl Config {
     }
 }
 
-/// Whether `folder` is `path` or one of its ancestors, checking at most `levels` paths. Also compares inodes, because
-/// bind mounts give one folder several paths.
+/// Whether `folder` is `path` or one of its ancestors. Only the first `levels` of these paths are checked, beginning
+/// with `path` itself.
+///
+/// This function also compares inodes, because bind mounts give one folder several paths.
 fn is_within(path: &Path, folder: &Path, levels: usize) -> bool {
     let inode = |path: &Path| path.metadata().ok().map(|metadata| (metadata.dev(), metadata.ino()));
     let folder_inode = inode(folder);

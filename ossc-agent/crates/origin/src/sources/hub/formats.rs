@@ -1,8 +1,8 @@
 //! Skips redundant copies of the weights in a repository on a model hub.
 //!
-//! Many repositories contain the same weights in formats for several frameworks, but vLLM, SGLang and transformers read
-//! only one format. This selection does not apply if the user passes `--include` or `--exclude`. The module does no I/O
-//! except for logging.
+//! Many repositories contain the same weights in formats for several frameworks. The inference engines vLLM and SGLang
+//! and the library transformers read only one format, so only the best available format is downloaded. Nothing is
+//! skipped if the user passes `--include` or `--exclude`. This module does no I/O except for logging.
 
 use std::collections::HashSet;
 
@@ -28,23 +28,23 @@ const OTHER_SUFFIXES: [&str; 11] = [
 ];
 /// Suffixes of the files that PyTorch itself writes.
 const PYTORCH_SUFFIXES: [&str; 5] = [".bin", ".bin.index.json", ".pt", ".pth", ".ckpt"];
-/// Words that mark a PyTorch file as a weight file. The suffix alone is not enough, because a file such as
-/// `training_args.bin` contains no weights.
+/// A file with one of `PYTORCH_SUFFIXES` counts as a weight file only if its name contains one of these words. The
+/// suffix alone is not enough, because a file such as `training_args.bin` contains no weights.
 const WEIGHT_WORDS: [&str; 2] = ["model", "consolidated"];
 
-/// The format of a weight file. Earlier variants are preferred.
+/// The format of a weight file. The variants are ordered from best to worst, so a smaller value is a better format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Format {
     Safetensors,
-    /// The whole model in its authors' own layout (`consolidated*.safetensors`), stored in addition to the files for
-    /// transformers.
+    /// The whole model in its authors' own layout (`consolidated*.safetensors`). Repositories store this layout in
+    /// addition to the files for the library transformers.
     Consolidated,
     PyTorch,
     Other,
 }
 
 impl Format {
-    /// Returns `None` for a file that contains no weights.
+    /// Determines a file's format from its name. Returns `None` for a file that contains no weights.
     fn of(name: &str) -> Option<Self> {
         let name = name.to_ascii_lowercase();
         let (folder, file) = name.rsplit_once('/').unwrap_or(("", &name));
@@ -62,11 +62,11 @@ impl Format {
     }
 }
 
-/// Splits the listing of a repository into the files of the model, and copies of its weights.
+/// Splits the listing of a repository in two: the files to download, and the redundant copies of the weights.
 pub(super) fn split_off_copies(listed: Vec<ListedObject>) -> (Vec<ListedObject>, Vec<Object>) {
     let folder = |name: &str| name.rsplit_once('/').map_or("", |(folder, _)| folder).to_owned();
 
-    // Collect which formats each folder contains, apart from `Other`.
+    // Collect the pairs of a folder and a format that occurs in that folder. The format `Other` is left out.
     let mut preferred_formats = HashSet::new();
     for entry in &listed {
         let name = entry.object.name.as_str();
@@ -81,7 +81,8 @@ pub(super) fn split_off_copies(listed: Vec<ListedObject>) -> (Vec<ListedObject>,
         let name = entry.object.name.as_str();
         match Format::of(name) {
             None | Some(Format::Safetensors) => false,
-            // `Other` is the worst format, so any other format in the repository makes this file a copy.
+            // `Other` is the worst format. This file is a copy if the repository has weights in any better format, in
+            // whichever folder.
             Some(Format::Other) => !preferred_formats.is_empty(),
             // Only a better format in the same folder makes this file a copy, because another folder may hold a
             // different part of the model.

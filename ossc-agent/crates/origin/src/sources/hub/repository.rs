@@ -21,9 +21,9 @@ use ossc_http::exchange::Response;
 /// The extra headers that a hub expects.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct HubHeaders {
-    /// Name of a cookie in which the token is sent a second time.
+    /// The name of a cookie that must also carry the token, in addition to the `Authorization` header.
     pub(crate) cookie: Option<&'static str>,
-    /// Name of a header in which the region of this machine is sent.
+    /// The name of the header that tells the hub in which cloud region this machine is.
     pub(crate) region: Option<&'static str>,
 }
 
@@ -31,7 +31,7 @@ pub(crate) struct HubHeaders {
 #[derive(Debug)]
 pub(crate) struct Repository {
     pub(crate) session: Session,
-    /// `ORG/NAME`, or `HOST/NAME` in a registry.
+    /// The repository's name: `ORG/NAME` on a hub, or `HOST/NAME` in a registry.
     pub(crate) name: String,
     /// The configured branch, tag or commit, percent-encoded.
     pub(crate) revision: String,
@@ -55,7 +55,8 @@ impl Signer for HubHeaders {
 }
 
 impl Repository {
-    /// The path of the hub on its server, without a trailing `/`.
+    /// Returns the path prefix of the hub on its server, without a trailing `/`. It is empty unless the endpoint has a
+    /// path.
     pub(crate) fn base(&self) -> &str {
         &self.session.endpoint.base
     }
@@ -69,8 +70,8 @@ impl Repository {
         Route::at_hub(self.session.endpoint.authority().clone(), target)
     }
 
-    /// Sends a GET and follows redirects, which occur for example after a repository was renamed. Only a registry may
-    /// redirect to another server.
+    /// Sends a GET and follows redirects, which occur for example after a repository was renamed. A registry may
+    /// redirect to another server, but for a hub such a redirect is an error.
     pub(crate) async fn get(&self, target: &str, headers: &[(&'static str, &str)]) -> Result<Response> {
         let mut route = self.at_hub(target);
         for _ in 0..=MAX_REDIRECTS {
@@ -91,7 +92,8 @@ impl Repository {
         Err(self.bad_listing("too many redirects"))
     }
 
-    /// Sends a request, and returns a redirect like any other response. `key` names the file in messages.
+    /// Sends a request with the session's retries. A redirect is not followed, but returned to the caller. `key` names
+    /// the file in error messages.
     pub(crate) async fn ask(
         &self,
         method: Method,
@@ -112,12 +114,15 @@ impl Repository {
         self.session.attempt(&request, attempt, &mut AuthRecovery::default()).await.map(drop)
     }
 
-    /// Selects the model's files, which are the files at the prefix. The prefix names a folder or a single file.
+    /// Selects the model's files from all files of the repository: those at the source's prefix that pass `filter`. The
+    /// prefix names a folder or a single file.
     ///
-    /// On a hub, only one format of the weights is selected, unless the user gave patterns.
+    /// A repository on a hub may contain the same weights in several formats. Only one format is then selected, unless
+    /// the user gave patterns.
     pub(crate) fn select(&self, mut files: Vec<Object>, filter: &ObjectFilter) -> Result<Selection> {
         let prefix = self.session.prefix.as_str();
         let is_folder = prefix.is_empty() || prefix.ends_with('/');
+        // `rest` is the part of a key after the prefix. The prefix `a` selects `a` and `a/b`, but not `ab`.
         let is_below = |rest: &str| is_folder || rest.is_empty() || rest.starts_with('/');
 
         files.retain(|file| file.key.strip_prefix(prefix).is_some_and(is_below));
@@ -143,7 +148,8 @@ pub(crate) fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> 
     serde_json::from_slice(body).map_err(|error| format!("the response is not that of a hub: {error}"))
 }
 
-/// Builds the object for a listed file, with its path as key and name, and its id as ETag.
+/// Builds the object for a listed file. The file's path becomes the object's key and name, and the file's id (a hash or
+/// a commit) becomes its ETag.
 pub(crate) fn file(
     path: String,
     size: u64,

@@ -1,8 +1,9 @@
 //! Finds the address from which each file of a model hub is downloaded.
 //!
-//! A hub, such as Hugging Face, redirects the request for a large file to a presigned address in its storage. That
-//! address is valid for a limited time. The first connection that needs the file asks the hub for the address, and all
-//! connections then use this [`Route`]. The user's token is sent only to the hub.
+//! A hub, such as Hugging Face, redirects the request for a large file to a presigned address on another server, the
+//! hub's *storage*. That address is valid for a limited time. The first connection that needs the file asks the hub for
+//! the address, and all connections then use the same address, which is the file's [`Route`]. The user's token is sent
+//! only to the hub, and never to the storage.
 
 use std::io;
 use std::sync::Arc;
@@ -33,7 +34,7 @@ impl Repository {
         }
 
         let mut search = file.search.lock().await;
-        // Another connection may have asked meanwhile.
+        // Another connection may have found the address while this task was waiting for the lock.
         if let Some(route) = file.get() {
             return Ok(route);
         }
@@ -41,8 +42,8 @@ impl Repository {
         let this = Arc::clone(self);
         let owned = object.clone();
         let route = self.at_hub(target);
-        // Look the address up in a separate task, which survives if this caller gives up. If an earlier caller has left
-        // such a task behind, wait for that task instead.
+        // Look up the address in a separate task, which continues even if this caller's future is dropped. If an
+        // earlier caller has left such a task behind, wait for that task instead of starting another.
         let found = search
             .get_or_insert_with(|| tokio::spawn(async move { this.find_route(&owned, route).await }))
             .await;
@@ -61,8 +62,9 @@ impl Repository {
 
     /// Asks the hub where a file is stored. Small files are not looked up, because the hub usually serves them itself.
     ///
-    /// Like huggingface_hub, this follows redirects within the hub and sends the token with them. It stops at a
-    /// redirect to another server, which is not contacted until the bytes are requested.
+    /// Like huggingface_hub, this function follows redirects within the hub, and sends the token with those requests.
+    /// It stops at the first redirect to another server. That server is not contacted until the file's bytes are
+    /// requested.
     async fn find_route(&self, object: &Object, mut route: Route) -> Result<Route> {
         let url = self.session.object_url(&object.key);
         if object.size < MIN_STORED_BYTES {
@@ -80,7 +82,8 @@ impl Repository {
             let next = self.session.follow(response.header("location").unwrap_or_default(), &route.server);
             route = next.map_err(|reason| Error::protocol(&url, reason))?;
             if !route.is_at_hub {
-                // Validate the hash, because it becomes part of later requests (huggingface.co/docs/xet/file-id).
+                // The response may state the file's hash in Xet, the storage system of Hugging Face. Validate that
+                // hash, because it becomes part of later requests (huggingface.co/docs/xet/file-id).
                 let is_hash =
                     |text: &&str| text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
                 if let Some(hash) = response.header("x-xet-hash").filter(is_hash) {
@@ -98,11 +101,12 @@ impl Repository {
         Err(Error::protocol(&url, "too many redirects"))
     }
 
-    /// Reads a small file, and compares its contents with the SHA-256 in the listing. Does nothing if the hub serves
-    /// the file by commit, because the file then cannot change.
+    /// Reads a small file, and compares its contents with the SHA-256 in the listing.
     ///
-    /// This detects a branch that has moved since the listing. If the contents match, the ETag of the response is
-    /// recorded ("pinned"), and all later responses must have the same ETag.
+    /// The comparison detects that the branch has moved to another commit since the listing. If the contents match, the
+    /// ETag of the response is recorded (*pinned*), and all later responses must have the same ETag.
+    ///
+    /// This function does nothing if requests name a commit rather than a branch, because the file then cannot change.
     async fn pin_contents(&self, url: &str, object: &Object, route: &Route) -> Result<()> {
         let Some(pin) = &self.session.routes.for_file(&object.key).pin else { return Ok(()) };
         let response = self.ask(Method::GET, &object.key, route, &[]).await?;
@@ -128,7 +132,8 @@ impl Repository {
     /// Compares the size and id of a file with the listing, if the hub's response includes them.
     fn check_version(url: &str, response: &Response, object: &Object) -> Result<()> {
         let found = response.any_header(&["x-linked-etag", "etag"]).map(|etag| etag.trim_start_matches("W/"));
-        // Ignore an id of a different length, because mirrors may use another kind of id.
+        // Ignore an id whose length differs from the listed id, because a mirror may use another kind of id, which
+        // cannot be compared.
         let found =
             found.and_then(parse_etag).filter(|etag| etag.as_str().len() == object.etag.as_str().len());
         if let Some(found) = found

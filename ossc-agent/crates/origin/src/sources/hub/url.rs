@@ -4,13 +4,14 @@
 
 use crate::location::{Location, Parsed, decode};
 
-/// Longest name of a repository (`huggingface_hub/utils/_validators.py`).
+/// Maximum length of a repository's name (`huggingface_hub/utils/_validators.py`).
 const MAX_REPOSITORY_LEN: usize = 96;
 
 /// Parses a URL that has one of the `schemes`, or that is a web page at one of the `hosts`. Returns `None` for any
 /// other URL.
 ///
-/// Each host is paired with its endpoint, if that differs from the hub's default.
+/// Each entry of `hosts` is a host name, paired with the endpoint to use for that host. `None` stands for the hub's
+/// default endpoint.
 pub(crate) fn parse(text: &str, schemes: &[&str], hosts: &[(&str, Option<&str>)]) -> Option<Parsed> {
     let (scheme, rest) = text.split_once("://").unwrap_or(("", text));
     match scheme.to_ascii_lowercase().as_str() {
@@ -32,16 +33,19 @@ fn parse_short(text: &str) -> Parsed {
     refuse_other_kinds(text)?;
     let text = text.strip_prefix("models/").unwrap_or(text);
 
-    // An `@` after the second slash belongs to the path.
+    // An `@` starts the revision only if it directly follows the repository's name. An `@` after the second slash
+    // belongs to the path.
     let (repository, path, revision) = match text.split_once('@') {
         Some((name, rest)) if name.matches('/').count() <= 1 => {
-            // Only revisions such as `refs/pr/1` contain slashes, and they have three components.
+            // Find the slash at which the revision ends and the path begins. A revision has one component, except that
+            // a revision such as `refs/pr/1` has three.
             let revision_parts = if rest.starts_with("refs/") { 3 } else { 1 };
             let end = rest.match_indices('/').nth(revision_parts - 1).map_or(rest.len(), |(at, _)| at);
             let (revision, path) = rest.split_at(end);
             (name, path, Some(decode(revision)?))
         }
         _ => {
+            // Without a revision, the repository's name ends at the second slash.
             let end = text.match_indices('/').nth(1).map_or(text.len(), |(at, _)| at);
             let (repository, path) = text.split_at(end);
             (repository, path, None)
@@ -60,10 +64,10 @@ fn parse_page(path: &str) -> Parsed {
     let mut parts = path.split('/');
     let repository = [parts.next(), parts.next()].into_iter().flatten().collect::<Vec<_>>().join("/");
 
-    // `tab` is the component after the repository, which selects the view of the web page, such as `tree`.
+    // `tab` is the component after the repository. It selects the view of the web page, such as `tree`.
     let mut tab = parts.next().unwrap_or_default();
     if tab == "file" {
-        // ModelScope: `file/view/REVISION/PATH`.
+        // On ModelScope, the page of a file is `file/view/REVISION/PATH`, so the next component is the tab.
         tab = parts.next().unwrap_or_default();
     }
 
@@ -73,6 +77,7 @@ fn parse_page(path: &str) -> Parsed {
         _ => None,
     };
     let file_path = parts.collect::<Vec<_>>().join("/");
+    // Only the page of a folder or a file names a path. The page of a commit stands for the whole repository.
     let file_path = if revision.is_some() && tab != "commit" { decode(&file_path)? } else { String::new() };
     checked(&repository, revision, &file_path)
 }
@@ -99,6 +104,7 @@ fn checked(repository: &str, revision: Option<String>, path: &str) -> Parsed {
         return Err("the name of the model must be ORG/NAME, of letters, digits, '-', '_' and '.'");
     }
 
+    // Reject a revision that git would not accept as a name, or that would change the meaning of a URL.
     let is_revision = |name: &String| {
         !name.is_empty()
             && !name.starts_with(['/', '-'])

@@ -16,23 +16,24 @@ use crate::credentials::user_shell::UserShell;
 use ossc_base::Json;
 use ossc_http::address::is_host_name;
 
-/// The name under which Docker stores the keys of its own registry.
+/// The name under which Docker's configuration stores the credentials for Docker Hub.
 const DOCKER_HUB: &str = "https://index.docker.io/v1/";
 
 /// The special user name which indicates that the password is an OAuth 2.0 refresh token.
 pub(super) const REFRESH_TOKEN: &str = "<token>";
 
-/// What a configuration contains for one repository.
+/// What Docker's configuration contains for one repository.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Entry {
     /// The credentials of the entry that matches the repository best.
     keys: Option<Credentials>,
-    /// The first credentials in the configuration that are for another namespace on the same host.
+    /// The first credentials in the configuration that are for the same host, but for another namespace. A namespace is
+    /// a leading part of a repository's name, such as `team` in `team/model`.
     other_namespace: Option<Credentials>,
     /// The name of the credential helper, which is the program `docker-credential-NAME`.
     pub(crate) helper: Option<String>,
-    /// Whether the configuration contains credentials for the repository, or lists the registry for a credential
-    /// helper. A general `credsStore` alone does not count.
+    /// Whether the configuration contains credentials for the repository, or lists the registry and has a credential
+    /// helper for it. A helper for all registries (`credsStore`) is not enough if the registry is not listed.
     has_login: bool,
 }
 
@@ -41,7 +42,8 @@ pub(super) enum Keys {
     None,
     /// A login for the repository, a namespace above it, or its host.
     Own(Credentials),
-    /// A login for another namespace on the same host. It may have expired, so the client tries anonymous access first.
+    /// A login for another namespace on the same host. This login may have expired, so the client tries anonymous
+    /// access first.
     OtherNamespace(Credentials),
 }
 
@@ -56,7 +58,8 @@ impl Entry {
     }
 }
 
-/// Converts a user name and a secret into a refresh token, or into credentials for the scheme `Basic`.
+/// Builds credentials from a user name and a secret. If the user is `REFRESH_TOKEN`, the secret is a refresh token.
+/// Otherwise both are encoded for HTTP Basic authentication.
 fn user_credentials(user: &str, secret: &str) -> Credentials {
     match user {
         REFRESH_TOKEN => Credentials::new(user, secret),
@@ -64,8 +67,9 @@ fn user_credentials(user: &str, secret: &str) -> Credentials {
     }
 }
 
-/// Whether the file has a login for the repository `HOST[:PORT]/NAME`. A pipe counts as having none, because it can be
-/// read only once and [`find`] must still read it.
+/// Whether the configuration file has a login for the repository `HOST[:PORT]/NAME`.
+///
+/// Returns false for a pipe without reading it, because a pipe can be read only once, and [`find`] must still read it.
 pub(super) fn has_login(path: &Path, repository: &str) -> bool {
     path.is_file()
         && UserFile::read(path)
@@ -74,8 +78,8 @@ pub(super) fn has_login(path: &Path, repository: &str) -> bool {
 
 /// Finds the credentials for `HOST[:PORT]/NAME`.
 ///
-/// A credential helper runs only if the configuration comes from a file. If the configuration comes from an environment
-/// variable, a pod's secret may have supplied it, and must not be able to start a program.
+/// A credential helper runs only if the configuration comes from a file. A configuration in an environment variable may
+/// have been supplied by a pod's secret, and a pod must not be able to start a program.
 pub(super) async fn find(
     source: &CredentialSource,
     repository: &str,
@@ -90,6 +94,7 @@ pub(super) async fn find(
     let Some(helper) = &entry.helper else { return Ok(entry.stored_keys()) };
 
     let (host, _) = split(repository);
+    // The helper knows Docker Hub by its URL, and any other registry by its host name.
     let server = if host == split(DOCKER_HUB).0 { DOCKER_HUB } else { host };
     let command = format!("printf %s '{server}' | docker-credential-{helper} get");
     let (output, status) = shell.output(&command, file.user()?).await.map_err(|error| error.to_string())?;
@@ -109,6 +114,7 @@ pub(crate) fn parse(text: &str, repository: &str) -> Result<Entry, String> {
     let text = if text.trim().is_empty() { "{}" } else { text.trim_start_matches('\u{feff}') };
     let config = Json::parse_foreign(text).map_err(|error| format!("it is not valid JSON: {error}"))?;
 
+    // Returns the entry of a section whose key matches the repository best.
     let closest = |section| {
         let Json::Object(entries) = config.get(section)? else { return None };
         let ranked = entries.iter().filter_map(|(key, value)| Some((closeness(key, repository)?, value)));
@@ -120,6 +126,7 @@ pub(crate) fn parse(text: &str, repository: &str) -> Result<Entry, String> {
     let own_helper = closest("credHelpers");
     let helper =
         own_helper.or(config.get("credsStore")).and_then(Json::as_str).filter(|name| !name.is_empty());
+    // The helper's name becomes part of a shell command, so allow only the characters of a host name.
     if helper.is_some_and(|name| !is_host_name(name)) {
         return Err(
             "the name of a credential helper may contain only letters, digits, '.', '_' and '-'".to_owned()
@@ -133,7 +140,7 @@ pub(crate) fn parse(text: &str, repository: &str) -> Result<Entry, String> {
     Ok(Entry { keys, other_namespace, helper: helper.map(str::to_owned), has_login })
 }
 
-/// The keys in one entry of `auths`.
+/// Returns the credentials in one entry of the configuration's section `auths`.
 fn keys_in(auth: &Json) -> Option<Credentials> {
     let field = |name| auth.get(name)?.as_str().filter(|value| !value.is_empty());
 
@@ -146,7 +153,7 @@ fn keys_in(auth: &Json) -> Option<Credentials> {
     Some(user_credentials(field("username")?, field("password")?))
 }
 
-/// The first keys in `auths` that are for the host of a repository, but for another namespace.
+/// Returns the first credentials in `auths` that are for the repository's host, but for another namespace.
 fn keys_of_other_namespace(config: &Json, repository: &str) -> Option<Credentials> {
     let Json::Object(entries) = config.get("auths")? else { return None };
     let (host, _) = split(repository);
@@ -157,14 +164,14 @@ fn keys_of_other_namespace(config: &Json, repository: &str) -> Option<Credential
         .find_map(|(_, auth)| keys_in(auth))
 }
 
-/// Ranks how well a key of the configuration matches a repository. Returns `None` if the key is for a different
-/// repository.
+/// Ranks how well an entry of the configuration matches a repository. `key` is the entry's name, such as
+/// `HOST/NAMESPACE`. Returns `None` if the entry does not apply to the repository.
 ///
 /// The longest matching namespace wins, as in Podman. A `*` matches one label of the host name, as in the kubelet
 /// (`matchImages` in kubernetes.io "Kubelet Configuration"). A host with a `*` ranks below the exact host name.
 ///
-/// The rank consists of whether the host matches exactly, and the length of the matching namespace. A greater rank is a
-/// better match.
+/// The rank is a pair: whether the host matches exactly, and the length of the matching namespace. Pairs are compared
+/// in that order, and a greater rank is a better match.
 fn closeness(key: &str, repository: &str) -> Option<(bool, usize)> {
     let (pattern, namespace) = split(key);
     let (host, name) = split(repository);
@@ -187,7 +194,8 @@ fn closeness(key: &str, repository: &str) -> Option<(bool, usize)> {
     names_whole_registry.then_some((is_exact, 0))
 }
 
-/// Splits a repository, or a key of the configuration, into host and path. The text may be a URL.
+/// Splits a repository, or the name of an entry of the configuration, into host and path. The text may be a URL. All
+/// names of Docker Hub become `docker.io`.
 fn split(text: &str) -> (&str, &str) {
     let rest = text.split_once("://").map_or(text, |(_, rest)| rest).trim_end_matches('/');
     match rest.split_once('/').unwrap_or((rest, "")) {

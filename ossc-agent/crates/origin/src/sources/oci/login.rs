@@ -1,6 +1,11 @@
-//! Obtains the authorization that a registry asks for.
+//! Obtains the authorization that a container registry asks for.
 //!
-//! Protocol: "Token Authentication Specification" and "Oauth2 Token Authentication" at distribution.github.io.
+//! A registry answers an unauthorized request with status 401 and a *challenge*, a header that says how to
+//! authenticate. The client then either sends its user name and password directly, or exchanges them for a token at a
+//! token service.
+//!
+//! Protocol: the pages `Token Authentication Specification` and `Oauth2 Token Authentication` at
+//! distribution.github.io.
 
 use async_trait::async_trait;
 use hyper::Method;
@@ -23,7 +28,7 @@ pub(super) struct Login {
     pub(super) server: Authority,
     /// Name of the repository.
     pub(super) name: String,
-    /// URL of its manifest.
+    /// URL of the repository's manifest.
     pub(super) manifest: String,
 
     pub(super) shell: UserShell,
@@ -45,7 +50,7 @@ impl CredentialProvider for Login {
 
 impl Login {
     /// Requests the manifest without credentials, and answers the registry's authentication challenge. The request is a
-    /// HEAD, which does not count toward Docker Hub's pull limit.
+    /// HEAD, because a HEAD does not count toward Docker Hub's limit on pulls.
     async fn log_in(&self, client: TokenClient<'_>) -> Fetched {
         let host = self.server.host_header();
         let response = client.send(Method::HEAD, &self.manifest, &[("accept", MEDIA_TYPES)], "").await;
@@ -69,6 +74,7 @@ impl Login {
         match keys {
             Keys::None => self.answer(client, challenge, None).await,
             Keys::Own(keys) => self.answer(client, challenge, Some(keys)).await,
+            // The login is for another namespace on this host. Use it only if anonymous access does not work.
             Keys::OtherNamespace(keys) => match self.anonymous_token(client, challenge).await? {
                 Some(token) => Ok(Some(token)),
                 None => self.answer(client, challenge, Some(keys)).await,
@@ -76,8 +82,9 @@ impl Login {
         }
     }
 
-    /// Requests a token without credentials, and returns it if it gives access to the repository. The token must be
-    /// tested, because registries also issue anonymous tokens for private repositories.
+    /// Requests a token without credentials, and returns the token if it gives access to the repository.
+    ///
+    /// The token must be tested, because registries also issue anonymous tokens for private repositories.
     async fn anonymous_token(&self, client: TokenClient<'_>, challenge: &str) -> Fetched {
         let token = match self.answer(client, challenge, None).await {
             Ok(Some(token)) => token,
@@ -89,7 +96,7 @@ impl Login {
         let headers = [("accept", MEDIA_TYPES), (name, value.as_str())];
         let response = client.send(Method::HEAD, &self.manifest, &headers, "").await?;
         match response.status {
-            // Some registries hide a private repository behind 404.
+            // Some registries respond with 404 for a private repository, to hide that it exists.
             401 | 403 | 404 => Ok(None),
             status @ (429 | 500..) => {
                 Err(format!("the registry answered {status}; hint: try again later").into())
@@ -98,8 +105,8 @@ impl Login {
         }
     }
 
-    /// Returns the authorization that answers a challenge. For the scheme `Bearer`, this is a token that is issued for
-    /// `keys`. For the scheme `Basic`, it is `keys` itself.
+    /// Returns the authorization that answers a challenge. If the challenge asks for the scheme `Bearer`, the result is
+    /// a token that the token service issues for `keys`. For the scheme `Basic`, the result is `keys` itself.
     async fn answer(&self, client: TokenClient<'_>, challenge: &str, keys: Option<Credentials>) -> Fetched {
         let host = self.server.host_header();
         // A challenge looks like `Bearer realm="URL",service="NAME"`. The realm is the URL of the token service.
@@ -131,6 +138,7 @@ impl Login {
             return client.post_form(realm, &form).await.map(Some);
         }
 
+        // Ask for a token with the user name and password, or anonymously if there are no keys.
         let basic = keys.as_ref().map(|keys| keys.authorization());
         let header = basic.as_ref().map(|(name, value)| (*name, value.as_str()));
         let url = format!("{realm}{}{}", if realm.contains('?') { '&' } else { '?' }, uri::query(&form));

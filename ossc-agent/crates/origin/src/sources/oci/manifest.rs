@@ -1,4 +1,4 @@
-//! Finds a model's layers in an OCI manifest, and how each layer is packed.
+//! Finds a model's layers in an OCI manifest, and determines how each is packed.
 //!
 //! Several tools publish models in container registries. A *modelcar* is a container image for KServe with the model in
 //! `/models`, and *olot* is a tool that adds model files to such an image as separate layers. KitOps publishes a
@@ -17,15 +17,15 @@ use super::reference::sha256;
 use crate::clock::parse_time;
 use ossc_base::{ByteSize, Digest, Object};
 
-/// The `Accept` header of a request for a manifest. A registry responds with 404 if the manifest's type is not in this
-/// list.
+/// The `Accept` header of a request for a manifest. It lists all supported manifest types, because a registry responds
+/// with 404 if the manifest's type is missing from the header.
 pub(super) const MEDIA_TYPES: &str = "application/vnd.oci.image.manifest.v1+json, application/vnd.oci.image.index.v1+json, \
     application/vnd.docker.distribution.manifest.v2+json, application/vnd.docker.distribution.manifest.list.v2+json";
 /// Maximum number of layers. Registries must accept manifests of up to 4 MiB, and a manifest of that size lists about
 /// this many layers.
 const MAX_LAYERS: usize = 20_000;
-/// Maximum size of a compressed layer that is treated as part of the base image. For comparison, the layer of Red Hat's
-/// base image ubi9 has 80 MB.
+/// Maximum size in bytes of a compressed layer that is treated as part of the base image (the operating system below
+/// the model). For comparison, the layer of Red Hat's base image ubi9 has 80 MB.
 ///
 /// `may_be_weights` uses the same limit: any larger file may contain weights, whatever its name.
 const MAX_BASE_BYTES: u64 = 256 << 20;
@@ -33,14 +33,14 @@ const MAX_BASE_BYTES: u64 = 256 << 20;
 /// stands for a file without an extension, such as `LICENSE`.
 const COMPANION_EXTENSIONS: [&str; 12] =
     ["", "json", "yaml", "yml", "txt", "model", "tiktoken", "jinja", "py", "md", "png", "jpg"];
-/// Annotations with the name of a layer's file.
+/// The annotations that may contain the name of a layer's file, in order of precedence.
 const NAME_KEYS: [&str; 3] =
     ["org.cncf.model.filepath", "org.cnai.model.filepath", "org.opencontainers.image.title"];
 /// The annotation in which KitOps keeps the Kitfile of a ModelPack (`pkg/lib/constants` of
 /// github.com/kitops-ml/kitops).
 const KITFILE_KEY: &str = "ml.kitops.modelkit.kitfile";
-/// File names for the unnamed layers of Ollama and Docker. Each row has the suffix of a media type, the file's stem and
-/// its extension.
+/// File names for the layers of Ollama and Docker, whose manifests do not name the files. Each row has the suffix of a
+/// layer's media type, followed by the stem and the extension of the file name for such a layer.
 const ROLES: [(&str, &str, &str); 12] = [
     ("ollama.image.model", "model", ".gguf"),
     ("ollama.image.projector", "mmproj", ".gguf"),
@@ -60,6 +60,7 @@ const ROLES: [(&str, &str, &str); 12] = [
 #[derive(Debug, Deserialize, Default)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Manifest {
+    /// The manifests that an index lists. This is empty in an ordinary manifest.
     manifests: Vec<Descriptor>,
     artifact_type: Option<String>,
     config: Descriptor,
@@ -94,8 +95,8 @@ pub(crate) struct Layer {
 pub(crate) enum Packing {
     /// The layer is a single file with this name.
     Raw(String),
-    /// The layer is a tar archive with the model in `folder`. For a layer that olot created, the digest of its only
-    /// file is known too.
+    /// The layer is a tar archive, and the model's files are in `folder` within the archive. `single_file_digest` is
+    /// set if olot created the layer, and is the digest of the archive's only file.
     Tar { folder: &'static str, single_file_digest: Option<Digest> },
 }
 
@@ -109,6 +110,7 @@ impl Descriptor {
         NAME_KEYS.iter().find_map(|key| self.annotations[key].as_str())
     }
 
+    /// Whether the layer is a modelcar's model card, which is documentation that is not downloaded.
     fn is_model_card(&self) -> bool {
         self.annotations["io.opendatahub.modelcar.layer.type"] == "modelcard"
     }
@@ -116,8 +118,8 @@ impl Descriptor {
 
 /// Whether a file may contain weights.
 ///
-/// Weights have many formats, so every file counts unless it is known to be something else. A file with the stem
-/// `model` always counts, because XGBoost writes its weights to `model.json`.
+/// Weights have many formats, so this returns true for every file that is not known to be something else. It always
+/// returns true for a file with the stem `model`, because XGBoost writes its weights to `model.json`.
 #[must_use]
 pub fn may_be_weights(name: &str, size: u64) -> bool {
     let path = Path::new(name);
@@ -131,8 +133,9 @@ impl Manifest {
         serde_json::from_slice(body).map_err(|error| format!("the response is not a manifest: {error}"))
     }
 
-    /// If this is an index, returns the digest of the manifest for this machine's architecture, or else the digest of
-    /// the first manifest.
+    /// Chooses a manifest from an index, and returns its digest. Returns `None` if `self` is not an index.
+    ///
+    /// The manifest for this machine's architecture is preferred. If there is none, the first manifest is chosen.
     pub(crate) fn in_index(&self) -> Option<Digest> {
         let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
         let for_this_machine =
@@ -153,8 +156,10 @@ impl Manifest {
         if is_kitfile && !has_model { sha256(&self.config.digest) } else { None }
     }
 
-    /// If this ModelKit only refers to its model, returns the reference of the ModelKit that contains the model.
-    /// `kitfile` is the blob that [`Self::kitfile_without_model`] identifies.
+    /// Returns the reference of the ModelKit that contains the model, if this ModelKit has no model of its own.
+    ///
+    /// `kitfile` is the content of the blob that [`Self::kitfile_without_model`] identifies. If it is `None`, the
+    /// Kitfile is taken from the manifest's annotations.
     ///
     /// KitOps treats a model path that contains `:` or `@` as a reference (`IsModelKitReference`), and packs no layer
     /// for such a path.
@@ -167,8 +172,8 @@ impl Manifest {
         is_reference.then(|| path.to_owned())
     }
 
-    /// Whether this is a container image. The type of the configuration is not enough to tell, because Ollama uses the
-    /// same type for its models.
+    /// Whether this is a container image. The media type of the configuration blob is not enough to decide this,
+    /// because Ollama uses the same media type for its models.
     pub(super) fn is_image(&self) -> bool {
         self.artifact_type.is_none()
             && self.config.media_type.contains(".image.")
@@ -177,8 +182,8 @@ impl Manifest {
 
     /// Returns how many of the lowest layers are compressed layers of the base image.
     ///
-    /// olot gives a name to each layer that it adds, which distinguishes the model's layers from the base image. If no
-    /// layer has a name, any layer may contain a part of the model, so the result is 0.
+    /// olot gives a name to each layer that it adds, so the unnamed layers at the bottom are the base image. If no
+    /// layer has a name, the base image cannot be told from the model, and the result is 0.
     fn base_layers(&self) -> usize {
         let has_names = self.layers.iter().any(|layer| layer.name().is_some() && !layer.is_model_card());
         let is_base = |layer: &&Descriptor| {
@@ -221,13 +226,15 @@ impl Manifest {
     fn packing(&self, index: usize, layer: &Descriptor, is_image: bool) -> Result<Packing, String> {
         let kind = &layer.media_type;
         let name = layer.name();
-        // The tool oras gives every file the media type of a tar archive, even if the file is not an archive.
+        // The tool oras uploads plain files with the media type of a tar archive. Such a layer has a name, and is not
+        // part of a container image.
         let is_oras_file =
             !is_image && name.is_some() && kind.starts_with("application/vnd.oci.image.layer.");
 
         let is_plain_tar = kind.ends_with(".tar") && !is_oras_file;
         if layer.is_compressed() || is_plain_tar {
             let single_file_digest = layer.annotations["olot.layer.content.digest"].as_str().and_then(sha256);
+            // Container images and olot keep the model in `/models`. In other archives, all files belong to the model.
             let folder = if is_image || single_file_digest.is_some() { "models/" } else { "" };
             Ok(Packing::Tar { folder, single_file_digest })
         } else if let Some(name) = name {
@@ -240,6 +247,7 @@ impl Manifest {
     /// Derives a file name from the media type of an unnamed layer. Layers of the same type are numbered, as in
     /// `model-00001-of-00002.gguf`.
     fn name_by_role(&self, index: usize, kind: &str) -> Result<String, String> {
+        // A license gets the fixed name `LICENSE`. The tuple has the same form as a row of `ROLES`.
         let license = kind.ends_with(".license").then_some(("", "LICENSE", ""));
         let role = ROLES.into_iter().find(|(end, ..)| kind.ends_with(end)).or(license);
         let (_, stem, extension) =

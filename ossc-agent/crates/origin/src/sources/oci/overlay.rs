@@ -1,7 +1,8 @@
 //! Combines a model's layers into one file tree, as a container runtime does.
 //!
-//! Each layer adds, replaces or removes files. A *whiteout* is an entry that removes a file of a lower layer. A link
-//! becomes an additional object with the ETag of the file that it points to. This module does no I/O.
+//! Each layer adds, replaces or removes files. A *whiteout* is an entry that removes a file of a lower layer. A hard or
+//! symbolic link becomes an additional object, which has the same ETag as the file that the link points to. This module
+//! does no I/O.
 //!
 //! Source: the OCI Image Specification 1.1, layer.md, "Applying Changesets" and "Whiteouts".
 
@@ -24,12 +25,13 @@ pub(super) enum Change {
         name: String,
         target: String,
     },
-    /// Removes this file or folder of the lower layers.
+    /// Removes this file or folder from the lower layers.
     Whiteout(String),
-    /// Removes what the lower layers put into this folder.
+    /// Removes everything that the lower layers put into this folder.
     Opaque(String),
 }
 
+/// An entry of the file tree. A symbolic link holds the name of its target.
 #[derive(Debug, Clone)]
 enum Node {
     File(Object),
@@ -47,8 +49,8 @@ pub(super) struct Overlay {
 impl Overlay {
     /// Applies the next layer.
     pub(super) fn apply(&mut self, changes: Vec<Change>) -> Result<(), String> {
-        // Apply the whiteouts first, because a whiteout never removes files of its own layer, wherever it appears in
-        // the layer.
+        // Apply the whiteouts first. A whiteout removes only files of lower layers, so it must not affect a file of its
+        // own layer, even if that file comes earlier in the layer.
         for change in &changes {
             if let Change::Whiteout(name) = change {
                 self.nodes.remove(name);
@@ -77,12 +79,13 @@ impl Overlay {
         if folder.is_empty() {
             return !std::mem::take(&mut self.nodes).is_empty();
         }
-        // `0` is the character after `/`, so this range contains exactly the names below the folder.
+        // In ASCII, `0` is the character after `/`, so this range contains exactly the names that begin with `FOLDER/`.
+        // Counting the extracted entries removes all of them.
         self.nodes.extract_if(format!("{folder}/")..format!("{folder}0"), |_, _| true).count() > 0
     }
 
-    /// Adds a node. It replaces a file or folder of the same name, and any file that has the name of a parent folder.
-    /// For example, adding `a/b` removes a file named `a`.
+    /// Adds a node, and removes whatever is in its way: a file or folder of the same name, and any file that has the
+    /// name of one of the node's parent folders. For example, adding `a/b` removes a file named `a`.
     fn insert(&mut self, name: String, node: Node) {
         let mut has_replaced = self.remove_below(&name);
         for (end, _) in name.match_indices('/') {

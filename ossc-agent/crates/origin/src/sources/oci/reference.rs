@@ -4,10 +4,11 @@ use crate::location::{Location, Parsed};
 use ossc_base::{Algorithm, Digest};
 use ossc_http::authority::Authority;
 
-/// The name and the server of Docker Hub, which is the registry of a reference without a host.
+/// The name and the URL of Docker Hub. A reference that names no host refers to this registry.
 const DOCKER_HUB: (&str, &str) = ("docker.io", "https://registry-1.docker.io");
 
-/// Parses `oci://[HOST/]NAME[:TAG][@DIGEST][/PATH]`, or the same with `ollama://`. The bucket is `HOST/NAME`.
+/// Parses `oci://[HOST/]NAME[:TAG][@DIGEST][/PATH]`, or the same with `ollama://`. The `bucket` of the resulting
+/// location is `HOST/NAME`.
 pub(crate) fn parse(text: &str) -> Option<Parsed> {
     let (scheme, rest) = text.split_once("://")?;
     let default = match &*scheme.to_ascii_lowercase() {
@@ -20,6 +21,7 @@ pub(crate) fn parse(text: &str) -> Option<Parsed> {
     // github.com/distribution/reference).
     let is_host = |(first, _): &(&str, &str)| first.contains(['.', ':']) || *first == "localhost";
     let (host, rest) = rest.split_once('/').filter(is_host).unwrap_or((default, rest));
+    // The name ends at the `:` of a tag or the `@` of a digest. The path begins at the first slash after that.
     let (name, rest) = rest.split_at(rest.find([':', '@']).unwrap_or(rest.len()));
     let (version, prefix) = rest.split_once('/').unwrap_or((rest, ""));
     let (tag, digest) = version.split_once('@').map_or((version, None), |(tag, digest)| (tag, Some(digest)));
@@ -54,7 +56,8 @@ pub(crate) fn parse(text: &str) -> Option<Parsed> {
     Some(location)
 }
 
-/// Returns the server of `HOST/NAME`. Like Docker, this assumes that a registry on this machine does not use TLS.
+/// Returns the URL of the registry for the repository `HOST/NAME`. Like Docker, this function assumes that a registry
+/// on this machine does not use TLS.
 pub(super) fn endpoint(repository: &str) -> String {
     let host = repository.split('/').next().unwrap_or_default();
     match host.rsplit_once(':').map_or(host, |(name, _)| name) {
@@ -64,7 +67,7 @@ pub(super) fn endpoint(repository: &str) -> String {
     }
 }
 
-/// The value of `sha256:HEX`.
+/// Parses a digest of the form `sha256:HEX`.
 pub(super) fn sha256(digest: &str) -> Option<Digest> {
     Digest::from_hex(Algorithm::Sha256, digest.strip_prefix("sha256:")?)
 }

@@ -1,16 +1,18 @@
 //! Lists the files of a repository in a container registry, and locates their bytes.
 //!
-//! A registry stores a model as a list of blobs, called layers. A layer is a single file or a tar archive. The ETag of
-//! a file is the digest of its layer. For a file in a tar archive, the ETag also contains the file's offset and the
-//! layer's size, so that a saved listing is enough to fetch the file.
+//! A registry stores a model as a list of blobs, called layers. A layer is a single file or a tar archive. This module
+//! uses the digest of a file's layer as the file's ETag. For a file in a tar archive, the ETag also contains the file's
+//! offset and the layer's size. The ETag thus says where the bytes are, so a saved listing is enough to fetch the file.
 //!
-//! Some layers are not read by ranges, but *streamed*: the caller downloads and unpacks the whole layer (see the module
-//! `layer`). This applies if range requests would be useless, as with a compressed layer. It also applies if the
-//! registry redirects to an address without TLS, because such bytes must not be used before their digest is checked.
+//! Some layers are not read with range requests, but *streamed*: the caller downloads and unpacks the whole layer (see
+//! the module `layer`). A layer is streamed if range requests would be useless, as with a compressed layer. A layer is
+//! also streamed if the registry redirects to an address without TLS, because bytes from such an address must not be
+//! used before their digest is checked.
 //!
-//! In a container image, all layers are streamed as soon as one layer must be streamed or one file is replaced. A file
-//! that a later layer replaces would not be downloaded by ranges. But the digest of its tar archive covers all files in
-//! the archive, so the other files could then not be verified.
+//! In a container image, all layers are streamed as soon as one layer must be streamed, or as soon as a later layer
+//! replaces a file of an earlier layer. The reason for the second case is verification. Range requests would skip the
+//! replaced file. But the digest of a tar archive covers all files in the archive, so without the replaced file the
+//! other files of that archive could not be verified.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};
@@ -51,11 +53,12 @@ const MAX_PARALLEL_LAYERS: usize = 32;
 #[derive(Debug)]
 struct Registry {
     repository: Repository,
-    /// `/v2/NAME`.
+    /// The path of the repository in the registry's API: `/v2/NAME`.
     path: String,
     /// The configured tag or digest.
     reference: String,
-    /// The image. It is read only once, so that the download is not affected if the tag moves.
+    /// The image that `reference` names. It is read only once, so the download is not affected if somebody moves the
+    /// tag to another image.
     image: OnceCell<Image>,
     /// The verified bytes of the manifests, by their references.
     manifests: Mutex<BTreeMap<String, Vec<u8>>>,
@@ -63,7 +66,8 @@ struct Registry {
     redirects_to_http: OnceCell<bool>,
     /// Gives access to the entries of the layers that were already unpacked. The caller sets it.
     indexes: Mutex<Option<Arc<dyn LayerIndexes>>>,
-    /// The tar archive that verifies each file, by the file's key.
+    /// For the key of each file, the tar archive that contains the file. The file is verified through the archive's
+    /// digest.
     archives: Mutex<HashMap<String, Arc<Archive>>>,
 }
 
@@ -74,8 +78,8 @@ struct Image {
     version: String,
     manifest: Manifest,
     layers: Vec<ImageLayer>,
-    /// If this is a ModelKit (the format of KitOps) that only adds files to a model, the reference of the ModelKit that
-    /// contains the model.
+    /// The reference of the ModelKit that contains the base model. A ModelKit is a package in the format of KitOps.
+    /// This field is set only if this image is a ModelKit that merely adds files to another model.
     base_kit: Option<String>,
 }
 
@@ -88,7 +92,7 @@ struct ImageLayer {
     ranged: OnceCell<Option<Vec<Object>>>,
 }
 
-/// What is known about one layer before it is applied.
+/// How one layer is read, and how the layer changes the file tree of the layers below it.
 struct LayerChanges {
     /// Whether the layer is streamed rather than read by ranges.
     is_stream: bool,
@@ -96,9 +100,10 @@ struct LayerChanges {
     changes: Option<Vec<Change>>,
 }
 
-/// The result of applying some layers.
+/// The file tree that results from applying layers on top of each other.
 #[derive(Debug, Default)]
 struct Contents {
+    /// The files of the layers that were applied.
     overlay: Overlay,
     /// The layers that have yet to be unpacked.
     packed: Vec<Object>,
@@ -163,6 +168,8 @@ impl Registry {
         let target = format!("{}/manifests/{reference}", self.path);
         let response = self.repository.get(&target, &[("accept", MEDIA_TYPES)]).await?;
 
+        // The expected digest is the reference itself if the reference is a digest. For a tag, the registry may state
+        // the digest in a header.
         let expected = sha256(reference).or_else(|| sha256(response.header("docker-content-digest")?));
         let found = Sha256::digest(&*response.body);
         if expected.is_some_and(|expected| *expected.value() != *found) {
@@ -192,8 +199,10 @@ impl Registry {
             .map_err(|reason| self.repository.bad_listing(&reason))
     }
 
-    /// Lists the files of an uncompressed layer, or returns `None` if the layer must be streamed. For files without a
-    /// digest, records the archive through which they can be verified.
+    /// Lists the files of an uncompressed layer, or returns `None` if the layer must be streamed.
+    ///
+    /// A file that has no digest of its own is verified through the digest of its tar archive. This function records
+    /// that archive in `self.archives`.
     async fn ranged_files(&self, image: &Image, layer: &Layer) -> Result<Option<Vec<Object>>> {
         let Layer { digest, size, packing, .. } = layer;
         let (folder, single_file_digest) = match packing {
@@ -219,8 +228,10 @@ impl Registry {
             files.push(self.object(image, &member.name, member.range.len(), &id, file_digest)?);
         }
 
-        // `parts` is `None` if an unread file is outside the model's folder. That file is never downloaded, so the
-        // archive's digest cannot be computed. The archive is also not needed if the single file has its own digest.
+        // Record the archive for verification. `unread` lists the files whose bytes were skipped while the tar headers
+        // were read, each with the bytes that precede it. A file outside the model's folder has no name in this list,
+        // which makes `parts` `None`. Such a file is never downloaded, so the archive's digest cannot be computed. The
+        // archive is also not recorded if its only file has a digest of its own.
         let parts: Option<_> = unread.into_iter().map(|(before, name)| Some((before, name?))).collect();
         if let (Some(parts), None) = (parts, single_file_digest) {
             let archive = Arc::new(Archive { digest: digest.clone(), size: *size, parts, tail });
@@ -233,8 +244,8 @@ impl Registry {
     /// Returns the changes of a layer that was unpacked before.
     fn unpacked_changes(&self, image: &Image, layer: &ImageLayer) -> Option<Result<Vec<Change>>> {
         let entries = lock(&self.indexes).clone()?.entries(&layer.packed.id)?;
-        // Release 0.5 stored a sparse file under its substitute name, without expanding it. Treat such a layer as not
-        // unpacked, so that it is unpacked again.
+        // A tar archive lists a sparse file under a substitute name. Release 0.5 stored the file under that name,
+        // without expanding the file. Treat a layer with such a file as not unpacked, so that it is unpacked again.
         let is_stand_in = |entry: &LayerEntry| match entry {
             LayerEntry::File { name, .. } => SparseFile::is_stand_in(name),
             _ => false,
@@ -260,7 +271,8 @@ impl Registry {
         Some(entries.into_iter().enumerate().map(change).collect())
     }
 
-    /// Decides how a layer is read, and finds its changes if they are known.
+    /// Decides whether a layer is streamed or read by ranges. Also returns the layer's changes to the file tree, unless
+    /// the layer must be unpacked first.
     async fn changes(&self, image: &Image, layer: &ImageLayer, must_stream: bool) -> Result<LayerChanges> {
         if let Some(changes) = self.unpacked_changes(image, layer) {
             return Ok(LayerChanges { is_stream: true, changes: Some(changes?) });
@@ -288,8 +300,10 @@ impl Registry {
             && *self.redirects_to_http.get_or_init(async || ask().await == Some(true)).await
     }
 
-    /// Reads the tar headers of a layer. The headers may have been corrupted in transit, so every error is retryable,
-    /// except for an exceeded limit.
+    /// Reads the tar headers of a layer with range requests.
+    ///
+    /// Invalid headers cause a retryable error, because they may have been corrupted in transit. An archive that
+    /// exceeds the limits of `TarIndex` causes a permanent error.
     async fn index(&self, digest: &Digest, size: u64, folder: &str) -> Result<TarIndex> {
         let target = self.session().object_url("");
         let blob = format!("{}/blobs/sha256:{digest}", self.path);
@@ -301,9 +315,9 @@ impl Registry {
         while let Some(range) = index.next_range(size) {
             let header = format!("bytes={}-{}", range.start(), range.end() - 1);
             let headers = [("range", header.as_str())];
-            // Fetch the range twice and compare the responses. These bytes are kept, and are later hashed together with
-            // the files to verify the layer's digest. If they were corrupt, that check would fail however often the
-            // files were downloaded again.
+            // Fetch the range twice and compare the responses, to detect corruption now. These bytes are kept, and are
+            // later hashed together with the files to verify the layer's digest. A failed verification downloads only
+            // the files again, so corrupt header bytes would make it fail every time.
             let get = || self.repository.get(&blob, &headers);
             let (response, second_response) = match tokio::try_join!(get(), get()) {
                 // The range is far smaller than the limit for responses, so the server must have sent the whole layer.
@@ -327,14 +341,16 @@ impl Registry {
             }
         }
 
-        // If no file was left unread, `tail` holds the whole layer, so the layer can be verified right away.
+        // If the requests for the headers have also read every file, `tail` holds the whole layer. The layer can then
+        // be verified right away.
         if !index.needs_stream && index.unread.is_empty() && *Sha256::digest(&index.tail) != *digest.value() {
             return Err(invalid("it does not match its digest"));
         }
         Ok(index)
     }
 
-    /// See [`Manifest::base_kit`]. This sends a request only for a ModelKit without a model layer.
+    /// Returns the reference of the ModelKit that contains the base model (see [`Manifest::base_kit`]). This function
+    /// sends a request only for a ModelKit without a model layer, to fetch the kit's description (the Kitfile).
     async fn base_kit(&self, manifest: &Manifest) -> Result<Option<String>> {
         let Some(digest) = manifest.kitfile_without_model() else { return Ok(manifest.base_kit(None)) };
         let response = self.repository.get(&format!("{}/blobs/sha256:{digest}", self.path), &[]).await?;
@@ -361,7 +377,8 @@ impl Registry {
                     (Some(folder), if folder.is_empty() { "tar" } else { "image" })
                 }
             };
-            // The same blob yields different files depending on how it is unpacked, so the id includes the way.
+            // The same blob yields different files depending on how it is unpacked: as a single file, as a whole tar
+            // archive, or as one folder of an image. The id therefore includes the way of unpacking.
             let id = format!("{}_{way}", layer.digest);
             let name = format!("layer sha256:{:.12}", layer.digest.to_string());
             let etag = format!("{id}{}", Object::LAYER_MARK);
@@ -378,8 +395,10 @@ impl Registry {
         })
     }
 
-    /// Applies the layers to each other. If `must_stream` is true, all layers are used and streamed. Otherwise the base
-    /// image is skipped, and each layer is read by ranges if possible.
+    /// Applies the layers on top of each other, and returns the resulting file tree.
+    ///
+    /// If `must_stream` is true, all layers are used and streamed. Otherwise the layers of the base image are skipped,
+    /// and each other layer is read by ranges if possible.
     async fn contents(&self, image: &Image, must_stream: bool) -> Result<Contents> {
         let layers: Vec<_> =
             image.layers.iter().filter(|entry| must_stream || !entry.layer.is_base).collect();
@@ -391,7 +410,8 @@ impl Registry {
             contents.has_streams |= is_stream;
             match changes {
                 None => contents.packed.push(layer.packed.object.clone()),
-                // Skip this layer for now, because it may contain a link into a layer that is not unpacked yet.
+                // An earlier layer is not unpacked yet, and this layer may contain a link to one of its files. Skip
+                // this layer for now.
                 Some(_) if is_stream && !contents.packed.is_empty() => {}
                 Some(changes) => {
                     contents.overlay.apply(changes).map_err(|reason| self.repository.bad_listing(&reason))?
@@ -413,8 +433,9 @@ impl Registry {
         let must_stream = is_image && has_compressed;
         let mut contents = self.contents(image, must_stream).await?;
 
-        // The first attempt skipped the base image, and read the layers by ranges where possible. Start over and stream
-        // all layers if a layer had to be streamed, if a file was replaced, or if the weights may be in the base image.
+        // The call of `contents` above skipped the base image, and read the layers by ranges where possible. Start over
+        // and stream all layers in three cases: a layer had to be streamed, a file was replaced, or no weights were
+        // found outside the base image.
         if is_image && !has_compressed {
             let has_weights = || {
                 contents
@@ -448,6 +469,7 @@ impl Registry {
         Ok(files)
     }
 
+    /// Calls [`Self::read_files`], and retries after a protocol error.
     async fn files(&self) -> Result<Vec<Object>> {
         let mut retry = RetryState::default();
         loop {
@@ -494,7 +516,8 @@ impl HttpSource for Registry {
         let Some(base) = self.image.get().and_then(|image| image.base_kit.as_deref()) else {
             return Ok(());
         };
-        // A path or an `--include` shows that the user wants only a part of the model.
+        // A path or an `--include` shows that the user wants only some of the files, so the missing base model is no
+        // error.
         if !self.session().prefix.is_empty() || filter.is_allowlist {
             return Ok(());
         }
@@ -518,6 +541,7 @@ impl HttpSource for Registry {
 
     /// Ignores the checksum in the response, because it describes the whole layer rather than the file.
     fn digest_in(&self, _: HeaderLookup<'_>, _: bool) -> (Option<Digest>, bool) {
+        // `true` tells the caller that another request would reveal no checksum either.
         (None, true)
     }
 
@@ -536,9 +560,11 @@ impl HttpSource for Registry {
         lock(&self.archives).get(&object.key).cloned()
     }
 
-    /// Returns the blob's address at the registry. If the registry redirects, the GET follows the redirect. This
-    /// function sends no HEAD, because Amazon's public registry (ECR) rejects HEAD requests for blobs
-    /// (github.com/distribution/distribution/issues/4383).
+    /// Returns the blob's address at the registry.
+    ///
+    /// The registry may redirect to another address, and the GET for the data then follows that redirect. This function
+    /// does not resolve the redirect in advance with a HEAD, because Amazon's public registry (ECR) rejects HEAD
+    /// requests for blobs (github.com/distribution/distribution/issues/4383).
     async fn route(&self, object: &Object) -> Result<Option<Arc<Route>>> {
         if object.is_unpacked() {
             let reason = format!(

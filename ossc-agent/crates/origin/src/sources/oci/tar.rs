@@ -1,7 +1,8 @@
 //! Finds the files in an uncompressed tar layer by reading only a few ranges.
 //!
-//! A layer is a blob in a container registry. Each range begins at a tar header, and that header tells where the next
-//! header begins. The contents of a large file are therefore never read. This module does no I/O.
+//! A layer is a blob in a container registry. Each requested range, called a *window*, begins at a tar header. That
+//! header states the file's size, and thus where the next header begins, so the contents of a large file can be
+//! skipped. This module does no I/O: the caller fetches each window.
 
 use std::io::Cursor;
 
@@ -11,7 +12,7 @@ use tar::EntryType;
 use crate::sparse::SparseFile;
 use ossc_base::{Algorithm, ByteRange, Digest};
 
-/// Size of each range in bytes. All headers of one file must fit into a range, and so must the end marker of the
+/// Size of each window in bytes. All headers of one file must fit into one window, and so must the end marker of the
 /// archive.
 const WINDOW_BYTES: u64 = 128 << 10;
 /// Headers and contents are padded to a multiple of this size (tar(5)).
@@ -23,10 +24,10 @@ const MAX_ENTRIES: usize = 100_000;
 /// These bytes are the headers and the contents of small files. Contents are kept only until half of this limit is
 /// used, which leaves the rest for headers.
 const MAX_KEPT_BYTES: usize = 64 << 20;
-/// Number of short steps after which a layer of up to 1 GiB is downloaded whole instead.
+/// Number of short steps after which indexing stops, and a layer of up to 1 GiB is downloaded whole instead.
 ///
-/// A step is short if a range advances the position by less than 1 MiB. Many short steps mean many small files, for
-/// which one large request is faster.
+/// A *step* is the processing of one window. It is short if the next window begins less than 1 MiB further on. Many
+/// short steps mean that the layer has many small files, and one large request fetches those files faster.
 const MAX_SHORT_STEPS: u32 = 4;
 /// A step is short if it advances the position by less than this many bytes.
 const SHORT_STEP_BYTES: u64 = 1 << 20;
@@ -37,6 +38,7 @@ const MAX_STREAMED_BYTES: u64 = 1 << 30;
 #[derive(Debug)]
 pub(crate) struct Member {
     pub(crate) name: String,
+    /// The position of the file's contents in the layer.
     pub(crate) range: ByteRange,
     /// The SHA-256 of the file. `None` if the file's contents were not read.
     pub(crate) digest: Option<Digest>,
@@ -44,24 +46,28 @@ pub(crate) struct Member {
 
 /// The files that were found so far in one layer.
 ///
-/// The index also keeps every byte of the layer that is not part of an unread file. Together with the downloaded files,
-/// these bytes make up the whole layer, so that its digest can be verified.
+/// A file is *unread* if its contents were skipped, and so must be downloaded later. The index keeps every byte of the
+/// layer that is not part of an unread file. These bytes and the downloaded files together make up the whole layer, so
+/// the layer's digest can be verified.
 #[derive(Debug, Default)]
 pub(crate) struct TarIndex {
     /// The files in the folder of the model.
     pub(crate) members: Vec<Member>,
-    /// One entry for each file whose contents were not read. The entry has the bytes that precede the file, and the
-    /// file's name. The name is `None` if the file is outside the model's folder.
+    /// One entry for each unread file. The entry holds the bytes between the previous unread file and this file, and
+    /// this file's name. The name is `None` if the file is outside the model's folder.
     pub(crate) unread: Vec<(Vec<u8>, Option<String>)>,
     /// The bytes after the last file in `unread`.
     pub(crate) tail: Vec<u8>,
     /// Whether the layer must be downloaded and unpacked whole, because it has links, whiteouts (deletions), sparse
     /// files or many small files. This index is then incomplete.
     pub(crate) needs_stream: bool,
+    /// Number of short steps so far (see `MAX_SHORT_STEPS`).
     short_steps: u32,
     /// Offset of the first byte of the layer that is not indexed yet.
     position: u64,
+    /// Number of tar entries that were indexed so far.
     entries: usize,
+    /// Total size of the bytes that are kept in `unread` and `tail`.
     kept_bytes: usize,
 }
 
@@ -74,7 +80,8 @@ impl TarIndex {
         Some(ByteRange::new(self.position, size.min(self.position + WINDOW_BYTES)))
     }
 
-    /// Indexes the bytes of the range from [`Self::next_range`]. The model is in `folder`.
+    /// Indexes `window`, which holds the bytes of the range from [`Self::next_range`]. `size` is the size of the layer,
+    /// and `folder` is the folder of the model within the archive.
     pub(crate) fn add(&mut self, window: &[u8], size: u64, folder: &str) -> Result<(), String> {
         let start = self.position;
         self.add_entries(window, size, folder)?;
@@ -107,12 +114,14 @@ impl TarIndex {
         };
 
         let mut archive = tar::Archive::new(Cursor::new(window_slice(first_header, window_end)));
-        // This stays true if the window contains no entry, which means that it begins with the archive's end marker.
+        // This stays true if the window contains no entry, which means that the window begins with the archive's end
+        // marker.
         let mut is_at_end = true;
         for entry in archive.entries_with_seek().map_err(|error| error.to_string())? {
             let mut entry = match entry {
                 Ok(entry) => entry,
-                // The range may end within the headers of this entry. The next range will begin with them.
+                // An earlier entry of this window was indexed, so the window may simply end within the headers of this
+                // entry. The next window will begin with these headers.
                 Err(_) if self.position > window_start => return Ok(()),
                 Err(error) => return Err(format!("it is not a tar archive at byte {first_header}: {error}")),
             };
@@ -150,14 +159,16 @@ impl TarIndex {
             if self.exceeds_limits() {
                 return Err(format!(
                     "it has more than {MAX_ENTRIES} entries, or {} MiB of headers",
-                    // This is half of the limit, in MiB.
+                    // The limit for headers is half of `MAX_KEPT_BYTES`. The shift halves it and converts it to MiB.
                     MAX_KEPT_BYTES >> 21
                 ));
             }
 
+            // The file's contents were skipped, so the bytes that were kept so far are the bytes before an unread file.
             if !is_read && data_end > data_start {
                 self.unread.push((std::mem::take(&mut self.tail), name.clone()));
             }
+            // The digest is valid only if the whole file was read, or if the file is empty.
             let digest = Digest::new(Algorithm::Sha256, &Sha256::digest(window_slice(data_start, data_end)))
                 .filter(|_| is_read || data_end == data_start);
             if let Some(name) = name {
@@ -167,6 +178,8 @@ impl TarIndex {
         }
 
         let has_read_rest_of_layer = window_end == size && self.position <= window_end;
+        // The archive has ended. Keep the remaining bytes (padding and end marker), because the layer's digest covers
+        // them too.
         if is_at_end || has_read_rest_of_layer {
             if window_end < size {
                 return Err("it has more data after the end of its archive".to_owned());

@@ -1,7 +1,8 @@
-//! A bucket of OSS: its signatures, its region and its symbolic links.
+//! A bucket of Alibaba Cloud OSS: its signatures, its region and its symbolic links.
 //!
-//! Signature V4 needs the bucket's region. If neither the settings nor the endpoint specify the region, the client asks
-//! OSS for it with a request that is signed with V1.
+//! OSS has two versions of request signatures. V4 needs the bucket's region, while the older V1 does not. If neither
+//! the settings nor the endpoint specify the region, the client therefore asks OSS for the region with a request that
+//! is signed with V1.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -35,6 +36,7 @@ use ossc_http::{uri, with_timeout};
 struct OssSigner {
     /// Whether to sign with V1 even if the region is known.
     is_v1: bool,
+    /// Whether requests declare that the requester pays for them, rather than the bucket's owner.
     is_requester_pays: bool,
 }
 
@@ -44,7 +46,7 @@ struct OssBucket {
     signer: OssSigner,
 }
 
-/// The response of GetBucketLocation, with a region such as `oss-cn-hangzhou`.
+/// The response to the request `GetBucketLocation`. It contains a region such as `oss-cn-hangzhou`.
 #[derive(Debug, Deserialize)]
 #[serde(rename = "LocationConstraint")]
 struct LocationConstraint {
@@ -120,6 +122,8 @@ impl HttpSource for OssBucket {
     }
 
     fn get_headers(&self, _: bool) -> Headers {
+        // By default, OSS ignores an invalid range and sends the whole object. This header asks for HTTP's standard
+        // behavior instead.
         &[("x-oss-range-behavior", "standard")]
     }
 }
@@ -145,19 +149,21 @@ impl OssBucket {
         Ok(found)
     }
 
-    /// Fetches the checksum of a symbolic link's target, which a HEAD of the link does not return. Returns `None` if
-    /// the credentials may not read the target by its own key.
+    /// Fetches the checksum of a symbolic link's target, because a HEAD of the link does not return that checksum.
+    ///
+    /// Returns `None` if the credentials may read the target only through the link, and not under the target's own key.
     async fn digest_of_target(&self, link: &Object) -> Option<Digest> {
         let response = self.session.request(Method::GET, &link.key, &[("symlink", "")], &[]).await.ok()?;
         let target_key = uri::decode(response.header("x-oss-symlink-target")?)?;
         let target = self.stat_itself(&target_key).await.ok()?.object;
 
-        // Compare the ETags, because the link may have been pointed to another target in the meantime.
+        // Compare the ETags, because somebody may have pointed the link to another target in the meantime.
         if target.etag == link.etag { target.digest } else { None }
     }
 }
 
-/// Switches to path style if the host name with the bucket does not exist.
+/// Switches to path style (`ENDPOINT/BUCKET`) if the host name `BUCKET.ENDPOINT` does not exist, but the host name
+/// `ENDPOINT` does.
 async fn discover_style(session: &Session) {
     if let Some(path_style) = session.endpoint.path_style_candidate()
             && !resolves(session, session.endpoint.authority()).await
@@ -176,13 +182,15 @@ async fn discover_style(session: &Session) {
     }
 }
 
-/// Whether the name lookup for a server, or for its proxy if it has one, succeeds.
+/// Whether the host name of a server can be resolved. If the server is behind a proxy, the proxy's name is resolved
+/// instead.
 async fn resolves(session: &Session, authority: &Authority) -> bool {
     let lookup = tokio::net::lookup_host(authority.next_hop());
     with_timeout(session.request_timeout, lookup).await.is_ok_and(|mut found| found.next().is_some())
 }
 
-/// Asks the bucket for its region. Returns `false` if the store is unreachable.
+/// Asks the store for the bucket's region, and stores the region in the endpoint. Returns `false` if the store is
+/// unreachable.
 async fn discover_region(session: &Session) -> bool {
     let mut recovery = AuthRecovery::default();
     let request = ControlRequest { query: &[("location", "")], ..Default::default() };
@@ -207,7 +215,8 @@ async fn discover_region(session: &Session) -> bool {
                 None => "the response contains no region".to_owned(),
             }
         }
-        // Do not log this error. The listing will fail for the same reason and report it.
+        // The store did not respond. Do not log this error, because the listing will fail for the same reason and
+        // report it.
         Err(error) if error.service().is_none() => return false,
         Err(error) => error_chain(&error),
     };

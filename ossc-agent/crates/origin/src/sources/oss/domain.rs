@@ -3,12 +3,12 @@
 //! The forms are listed at help.aliyun.com "OSS regions and endpoints", and in `endpoints.go` of the OSS Go SDK v2.
 //! This module parses endpoints, and also an `OSS_PATH` that is the web address of an object.
 
-/// Parent domain of all endpoints.
+/// The parent domain of all OSS endpoints.
 const DOMAIN: &str = ".aliyuncs.com";
-/// Suffixes that may follow the region in an endpoint's name. They mark the endpoints for VPCs, and the public endpoint
-/// of a finance region.
+/// Suffixes that may follow the region in an endpoint's name. `-internal` and `-vpc` mark the endpoints for private
+/// networks (VPCs), and `-pub` marks the public endpoint of a finance cloud region.
 const ENDPOINT_SUFFIXES: [&str; 3] = ["-internal", "-pub", "-vpc"];
-/// The cities of the regions `cn-CITY`. Users often write only the city.
+/// The cities that have a region named `cn-CITY`. Users often write only the city instead of the region's id.
 const CITIES: [&str; 14] = [
     "beijing",
     "chengdu",
@@ -34,7 +34,7 @@ const REGION_PREFIXES: [&str; 8] = ["cn", "ap", "us", "eu", "me", "sa", "na", "a
 pub(crate) struct AliyunEndpoint {
     /// The bucket, if the host name has a bucket in front of the endpoint.
     pub(crate) bucket: Option<String>,
-    /// The endpoint alone.
+    /// The host name of the endpoint, without the bucket.
     pub(crate) endpoint: String,
     /// The region id in the form that signatures need. `None` for transfer acceleration endpoints, which have no
     /// region.
@@ -42,10 +42,11 @@ pub(crate) struct AliyunEndpoint {
 }
 
 impl AliyunEndpoint {
-    /// Parses a host name; None if it is not an OSS endpoint of Alibaba Cloud. Letter case does not matter.
+    /// Parses a host name, ignoring letter case. Returns `None` if the host is not an OSS endpoint of Alibaba Cloud.
     pub(crate) fn parse(host: &str) -> Option<Self> {
         let host = host.to_ascii_lowercase();
         let labels: Vec<&str> = host.strip_suffix(DOMAIN)?.split('.').collect();
+        // Split the labels into those in front of the endpoint (`before`), the endpoint's own name, and the region.
         let (before, service, region) = match labels[..] {
             // Dual-stack endpoints (`REGION.oss`) and regional accelerators (`REGION.oss-data-acc`).
             [ref before @ .., region, service @ ("oss" | "oss-data-acc")] => {
@@ -61,7 +62,8 @@ impl AliyunEndpoint {
         };
 
         let bucket = match before {
-            // With `s3.` in front, the same endpoint speaks the S3 protocol.
+            // An endpoint with `s3.` in front is the same endpoint, speaking the S3 protocol. That label is not a
+            // bucket.
             [] | ["s3"] => None,
             [bucket] | [bucket, "s3"] => Some((*bucket).to_owned()),
             _ => return None,
@@ -70,7 +72,8 @@ impl AliyunEndpoint {
     }
 }
 
-/// Extracts the region id from any of its forms: `cn-beijing`, `oss-cn-beijing`, `cn-beijing-internal`, an endpoint.
+/// Extracts the region id from a text such as `cn-beijing`, `oss-cn-beijing` or `cn-beijing-internal`, or from the host
+/// name of an endpoint.
 pub(crate) fn region_id(text: &str) -> Option<String> {
     let text = text.trim_end_matches('.').to_ascii_lowercase();
     if text.contains('.') {
@@ -84,8 +87,8 @@ pub(crate) fn region_id(text: &str) -> Option<String> {
         .unwrap_or(name)
         .replace('_', "-");
 
-    // A region id begins with a two-letter code for a country or an area, or with `eusc` at AWS. This rule rejects
-    // `accelerate`, which is not a region.
+    // A region id begins with a two-letter code for a country or an area, followed by a hyphen. AWS also has ids that
+    // begin with `eusc-`. This rule rejects the name of the endpoint `oss-accelerate`, which has no region.
     let bytes = id.as_bytes();
     let is_region = bytes.len() > 3
         && bytes[..2].iter().all(u8::is_ascii_lowercase)

@@ -1,8 +1,9 @@
-//! Resolves the endpoint of a bucket in OSS.
+//! Resolves the endpoint of a bucket in Alibaba Cloud's Object Storage Service (OSS).
 //!
-//! An endpoint without a scheme uses https. As in the OSS SDKs, an IP address implies path style (the bucket is in the
-//! path), because `bucket.127.0.0.1` is not a host name. A CNAME, which is a domain that is bound to the bucket, is
-//! used unchanged. In all other cases, the bucket is put in front of the host name. This module does no I/O.
+//! An endpoint without a scheme uses https. A request names the bucket in one of three ways. Normally, the bucket is
+//! put in front of the host name. If the endpoint is an IP address, the bucket is put in the path (*path style*), as in
+//! the OSS SDKs, because `bucket.127.0.0.1` is not a host name. If the endpoint is a custom domain that is bound to the
+//! bucket (a *CNAME*), the domain is used unchanged. This module does no I/O.
 
 use std::net::IpAddr;
 
@@ -25,7 +26,8 @@ const WRONG_REGION_EC: &str = "0002-00000226";
 const WRONG_BUCKET_CODES: [&str; 4] =
     ["InvalidBucketName", "NoSuchBucket", "NoSuchKey", "SignatureDoesNotMatch"];
 
-/// Resolves an endpoint for one bucket. If `style` is `None`, an IP address implies path style.
+/// Resolves the endpoint that the user wrote as `text`, for one bucket. If `style` is `None`, the bucket goes in the
+/// host name, or in the path if the endpoint is an IP address.
 ///
 /// `region` takes precedence over the region in the endpoint. It may be written as `oss-cn-hangzhou`, and is converted
 /// to `cn-hangzhou`, the form that signatures need.
@@ -40,7 +42,7 @@ pub(crate) fn resolve(
     let mut authority =
         parse_endpoint(text, bucket).map_err(|reason| Error::setting("endpoint", text, reason))?;
     // `official` is set if the host is one of Alibaba Cloud's own endpoints. Such a host may already begin with the
-    // bucket's name, which is removed here because each request adds it again.
+    // bucket's name. Remove that name here, because each request adds the name again.
     let official = AliyunEndpoint::parse(&authority.host);
     if let Some(official) = &official
         && style != Some(AddressingStyle::Cname)
@@ -62,12 +64,14 @@ pub(crate) fn resolve(
     let style =
         style.unwrap_or(if is_address { AddressingStyle::Path } else { AddressingStyle::VirtualHost });
     let mut endpoint = Endpoint::new(&PROVIDER, authority, bucket, style, region);
-    // Allow a later fallback to path style only for other servers, because OSS itself does not accept path style.
+    // If the host name with the bucket turns out not to exist, the client may fall back to path style. Allow this only
+    // for servers other than OSS itself, because OSS does not accept path style.
     endpoint.may_use_path_style = style == AddressingStyle::VirtualHost && !is_official;
     Ok(endpoint)
 }
 
-/// Returns a hint about the setting that probably causes an error response with this code and this `EC`.
+/// Returns a hint about the setting that probably caused an error response. `code` is the response's error code, and
+/// `ec` is its detailed code.
 pub(super) fn advice_on_setting(endpoint: &Endpoint, code: &str, ec: &str) -> Option<String> {
     if ec == WRONG_REGION_EC {
         let region = endpoint.region()?;
@@ -81,6 +85,7 @@ pub(super) fn advice_on_setting(endpoint: &Endpoint, code: &str, ec: &str) -> Op
     }
 
     let given = &endpoint.server;
+    // Give the hint only if the configured host really begins with `BUCKET.`.
     let host = given.host.strip_prefix(&endpoint.bucket)?.strip_prefix('.')?;
     let without_bucket = Authority { host: host.to_owned(), ..given.clone() };
     Some(format!(
@@ -90,7 +95,8 @@ pub(super) fn advice_on_setting(endpoint: &Endpoint, code: &str, ec: &str) -> Op
     ))
 }
 
-/// Parses the configured region. OSS's own endpoints need the exact id, while other servers may use any name.
+/// Parses the configured region. For OSS's own endpoints (`is_official`), the text must be the id of a region or the
+/// name of its city. Other servers may use any name for a region.
 fn parse_region(text: &str, is_official: bool) -> Result<String> {
     let city = if is_official { domain::region_for_city(text) } else { None };
     match city.or_else(|| domain::region_id(text)) {
@@ -108,7 +114,8 @@ pub(super) fn check_bucket(name: &str) -> Result<(), &'static str> {
     if is_valid { Ok(()) } else { Err("the bucket name must be 3 to 63 characters from a-z, 0-9 and '-'") }
 }
 
-/// Parses an endpoint in any form that users copy: a region alone, or a URL with the path to the bucket.
+/// Parses an endpoint in the forms that users tend to paste: a host, a region alone, or a URL whose path leads to the
+/// bucket.
 fn parse_endpoint(text: &str, bucket: &str) -> Result<Authority, &'static str> {
     let text = text.trim();
     if let Some(host) = domain::endpoint_for_region(text) {
@@ -121,8 +128,8 @@ fn parse_endpoint(text: &str, bucket: &str) -> Result<Authority, &'static str> {
     let path = path.trim_matches('/');
     let is_bucket_path =
         path.strip_prefix(bucket).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
-    // Ignore any path after one of OSS's own endpoints. It can only name objects, and `OSS_PATH` says which objects to
-    // load.
+    // Ignore any path after one of OSS's own endpoints. Such a path can only name objects, and the setting `OSS_PATH`
+    // already says which objects to load.
     if path.is_empty() || is_bucket_path || AliyunEndpoint::parse(&authority.host).is_some() {
         Ok(authority)
     } else {

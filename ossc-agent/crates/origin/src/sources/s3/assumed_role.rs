@@ -1,8 +1,9 @@
-//! Fetches temporary keys for an AWS role that is assumed with other keys.
+//! Fetches temporary keys for an AWS role, using other keys to assume the role.
 //!
-//! An AWS profile describes the role with `role_arn` and `source_profile`. The request to the Security Token Service
-//! (STS) is signed with the keys of the source profile. Like the `aws` command, the client sends a POST with a form,
-//! because MinIO accepts nothing else. Protocol: docs.aws.amazon.com "AssumeRole".
+//! An AWS profile names the role in `role_arn`, and names another profile in `source_profile`. The request to the
+//! Security Token Service (STS) is signed with the keys of that source profile. Like the `aws` command, the client
+//! sends a POST with a form, because MinIO's STS accepts nothing else. Protocol: docs.aws.amazon.com, page
+//! `AssumeRole`.
 
 use sha2::{Digest as _, Sha256};
 
@@ -23,11 +24,11 @@ const ACTION: &str = "AssumeRole";
 /// A role to assume.
 #[derive(Debug, Clone)]
 pub(super) struct AssumedRole {
-    /// `arn:aws:iam::<account>:role/<name>`
+    /// The role's resource name: `arn:aws:iam::<account>:role/<name>`.
     pub(super) role_arn: String,
     /// Name of the session in audit logs.
     pub(super) session_name: String,
-    /// A secret that the owners of two accounts have agreed on, if the role requires it.
+    /// An id that the role's owner requires from other accounts that assume the role, if any.
     pub(super) external_id: Option<String>,
     /// Region of STS.
     pub(super) region: Option<String>,
@@ -36,7 +37,7 @@ pub(super) struct AssumedRole {
 }
 
 impl AssumedRole {
-    /// Assumes the role with these keys.
+    /// Assumes the role with `keys`, and returns the role's temporary keys.
     pub(super) async fn fetch(
         &self,
         keys: &Credentials,
@@ -54,6 +55,7 @@ impl AssumedRole {
         }
         let body = uri::query(&query);
 
+        // Signs the request for the time `now`. `request_keys` calls this again if it has to correct the clock.
         let build = |now| {
             let (server, path) = uri::split_address(&self.sts_url);
             let sts = Authority::parse(server)?;

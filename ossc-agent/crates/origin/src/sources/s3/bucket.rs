@@ -1,4 +1,4 @@
-//! A bucket of a store that speaks S3: its signatures, its region and its checksums.
+//! A bucket of an S3-compatible store: its signatures, its region and its checksums.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -35,6 +35,7 @@ const CHECKSUM_MODE: Headers = &[("x-amz-checksum-mode", "ENABLED")];
 
 #[derive(Debug)]
 struct S3Signer {
+    /// Whether requests declare that the requester pays for them, rather than the bucket's owner.
     is_requester_pays: bool,
 }
 
@@ -43,6 +44,7 @@ struct S3Bucket {
     session: Arc<Session>,
     /// Whether requests send `CHECKSUM_MODE`. This is cleared once the store has rejected that header.
     asks_for_checksum: AtomicBool,
+    /// Finds the sizes of the parts of a multipart upload, which are needed to verify its checksum.
     parts: PartRequests,
 }
 
@@ -53,7 +55,8 @@ pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<So
 
 /// Opens the bucket at a resolved endpoint.
 pub(crate) fn at(endpoint: Endpoint, config: &Config, observer: Arc<RequestObserver>) -> Result<Source> {
-    // Only stores with S3's own checksums (`Nvme`) need to be asked. The others send a CRC-64/XZ with every response.
+    // Only stores that use S3's own checksums (their polynomial is `Nvme`) must be asked to send them. The other stores
+    // send a CRC-64/XZ with every response.
     let asks_for_checksum = AtomicBool::new(endpoint.provider.polynomial == Polynomial::Nvme);
     let session = config.session(endpoint, S3Signer { is_requester_pays: config.request_payer }, observer)?;
     let session = Arc::new(session);
@@ -76,6 +79,7 @@ impl Signer for S3Signer {
         credentials: &Credentials,
         now: SystemTime,
     ) -> Result<Vec<Header>> {
+        // A bearer token, such as Google's, is sent as it is. An access key signs the request.
         match credentials.bearer_token() {
             Some(_) => Ok(vec![credentials.authorization()]),
             None => v4::sign(&v4::S3, request, region.unwrap_or(DEFAULT_REGION), credentials, now),
@@ -109,13 +113,15 @@ impl HttpSource for S3Bucket {
         self.asks_for_checksum.store(false, Ordering::Relaxed);
     }
 
-    /// This is true for stores with S3's own checksums. Their checksum in a ranged response cannot be used, because it
-    /// might cover only one part of the object.
+    /// This is true for stores that use S3's own checksums. Such a store may put a checksum in the response to a ranged
+    /// GET, but that checksum cannot be used, because it might cover only one part of the object.
     fn needs_digest_request(&self) -> bool {
         self.session.endpoint.provider.polynomial == Polynomial::Nvme
     }
 
     fn digest_in(&self, header: HeaderLookup<'_>, is_whole: bool) -> (Option<Digest>, bool) {
+        // The second value of the result says whether the response is conclusive, so that a HEAD would reveal nothing
+        // more about the digest.
         if !self.needs_digest_request() {
             return (crc64_xz(header), true);
         }
@@ -125,7 +131,8 @@ impl HttpSource for S3Bucket {
 
         match offered(header) {
             Some(Offered::Whole(digest)) => (Some(digest), true),
-            // A composite checksum is usable only with the sizes of the parts, which take further requests.
+            // A composite checksum is computed from the checksums of the parts of a multipart upload. It is usable only
+            // with the sizes of the parts, and finding those sizes takes further requests.
             Some(Offered::Composite(..)) => (None, false),
             None => (None, true),
         }
@@ -145,20 +152,22 @@ impl Bucket for S3Bucket {
             return found;
         }
 
-        // The response to a HEAD carries no error code. Send a GET for a listing, only so that the session sees the
-        // error code and can correct a wrong clock or region. Then repeat the HEAD.
+        // The cause may be a wrong clock or region, but the response to a HEAD carries no error code that would say so.
+        // Request a listing and ignore its result: its error response has a code, from which the session corrects the
+        // clock or the region. Then repeat the HEAD.
         listing::list_one(self, key).await;
         self.stat(key).await
     }
 }
 
 impl S3Bucket {
-    /// Fetches an object's metadata with a HEAD. For a composite checksum, sends further HEADs to find the sizes of the
-    /// parts.
+    /// Fetches an object's metadata with a HEAD. If the object has a composite checksum, which is computed from the
+    /// checksums of its parts, this function sends further HEADs to find the sizes of the parts.
     async fn describe(&self, key: &str, ask: Ask) -> Result<ListedObject> {
         let is_whole = true;
         let headers = self.get_headers(is_whole);
         let mut response = self.session.request(Method::HEAD, key, &[], headers).await;
+        // Status 400 may mean that the store rejects the header that asks for checksums. Try again without it.
         if !headers.is_empty() && has_status(&response, &[400]) {
             response = self.session.request(Method::HEAD, key, &[], &[]).await;
             // If the request succeeded without the header, stop sending the header.
@@ -178,6 +187,8 @@ impl S3Bucket {
             Some(Offered::Whole(digest)) => Some(digest),
             Some(Offered::Composite(digest, count)) => {
                 let with_part_sizes = self.parts.ask(&found.object, &digest, count, ask).await;
+                // If the sizes of the parts are not available, fall back to the MD5 that rclone stores in the object's
+                // metadata, and finally to a guess of the sizes.
                 with_part_sizes
                     .or_else(|| rclone_md5(&|name| response.header(name)))
                     .or_else(|| parts::guess(digest, found.object.size, count))
@@ -192,8 +203,9 @@ fn has_status<T>(result: &Result<T>, statuses: &[u16]) -> bool {
     result.as_ref().err().and_then(Error::service).is_some_and(|error| statuses.contains(&error.status))
 }
 
-/// Asks for the bucket's region with an unsigned HEAD. Even a response that refuses access states the region. Returns
-/// `false` if the store is unreachable.
+/// Asks for the bucket's region with an unsigned HEAD.
+///
+/// The store states the region even if it refuses access. Returns `false` if the store is unreachable.
 async fn discover_region(session: &Session) -> bool {
     let Ok(response) = session.probe(&session.endpoint.path(""), session.request_timeout).await else {
         return false;

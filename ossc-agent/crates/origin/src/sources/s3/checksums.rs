@@ -9,7 +9,8 @@ use base64::engine::general_purpose::STANDARD;
 use crate::http_source::HeaderLookup;
 use ossc_base::{Algorithm, Digest, Polynomial};
 
-/// Headers with a checksum in base64, ordered from the cheapest to the most expensive algorithm.
+/// The headers that carry a checksum in base64, ordered from the fastest to the slowest algorithm. The first header
+/// that is present is used.
 const HEADERS: [(&str, Algorithm); 5] = [
     ("x-amz-checksum-crc64nvme", Algorithm::Crc64(Polynomial::Nvme)),
     ("x-amz-checksum-crc32c", Algorithm::Crc32c),
@@ -18,13 +19,13 @@ const HEADERS: [(&str, Algorithm); 5] = [
     ("x-amz-checksum-sha1", Algorithm::Sha1),
 ];
 
-/// A checksum that a store offers.
+/// A checksum that a store has sent for an object.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Offered {
     /// The checksum of all bytes.
     Whole(Digest),
-    /// A checksum of the checksums of an upload's parts, and the number of parts. The headers do not state the sizes of
-    /// the parts.
+    /// A checksum that is computed from the checksums of the parts of a multipart upload, together with the number of
+    /// parts. The headers do not state the sizes of the parts.
     Composite(Digest, u32),
 }
 
@@ -38,8 +39,9 @@ pub(super) fn offered(header: HeaderLookup<'_>) -> Option<Offered> {
         let value = header(name)?;
         let digest = decode(algorithm, value.split('-').next()?)?;
         let is_crc64 = digest.crc64().is_some();
-        // Garage and MinIO do not always send the checksum's type, so infer it from the number of parts in the value or
-        // in the ETag. A CRC-64 is never composite.
+        // Find the number of parts, which is `None` for a checksum of the whole object. The stores Garage and MinIO do
+        // not always send the checksum's type. Without the type, a number of parts in the value or in the ETag
+        // indicates a composite checksum. A CRC-64 is never composite.
         let parts = match header("x-amz-checksum-type") {
             Some("FULL_OBJECT") => parts_in(value),
             Some("COMPOSITE") => Some(parts_in(value).or(parts_in(etag))?),
@@ -57,8 +59,9 @@ pub(super) fn offered(header: HeaderLookup<'_>) -> Option<Offered> {
         decode(Algorithm::Crc32c, crc32c?)
     };
 
-    // The ETag is normally an MD5. For a multipart upload, it is the MD5 of the parts' MD5s. It is not an MD5 if the
-    // object is encrypted with a KMS key or with a customer's key.
+    // As a last resort, use the ETag, which is normally an MD5. For a multipart upload, the ETag is the MD5 of the
+    // parts' MD5s. The ETag is not an MD5 if the object is encrypted with a key from the Key Management Service (KMS)
+    // or with a customer's key.
     let has_own_key = header("x-amz-server-side-encryption").is_some_and(|kind| kind != "AES256")
         || header("x-amz-server-side-encryption-customer-algorithm").is_some();
     let md5 = || {
@@ -76,7 +79,8 @@ pub(super) fn offered(header: HeaderLookup<'_>) -> Option<Offered> {
     HEADERS.into_iter().find_map(s3_checksum).or_else(|| google_checksum().map(Offered::Whole)).or_else(md5)
 }
 
-/// The MD5 of all bytes that rclone adds to a multipart upload (rclone.org/s3 "Hashes").
+/// Returns the MD5 of the whole object, which rclone stores in the metadata of a multipart upload (rclone.org/s3,
+/// section `Hashes`).
 pub(super) fn rclone_md5(header: HeaderLookup<'_>) -> Option<Digest> {
     decode(Algorithm::Md5, header("x-amz-meta-md5chksum")?)
 }

@@ -1,4 +1,4 @@
-//! Resolves the endpoint of a store that speaks S3.
+//! Resolves the endpoint of an S3-compatible store.
 //!
 //! AWS and a few other providers expect the bucket in the host name. Self-hosted servers rarely have a DNS name for
 //! each bucket, so they default to path style, which puts the bucket in the path.
@@ -15,12 +15,12 @@ use ossc_http::address::is_host_name;
 use ossc_http::authority::Authority;
 use ossc_http::uri;
 
-/// The parts before the region in the host names of AWS's ordinary S3 endpoints (docs.aws.amazon.com "Amazon S3
-/// endpoints and quotas").
+/// The part before the region in the host name of each ordinary S3 endpoint of AWS (docs.aws.amazon.com, page `Amazon
+/// S3 endpoints and quotas`).
 const AWS_SERVICES: [&str; 4] = ["s3", "s3.dualstack", "s3-fips", "s3-fips.dualstack"];
 
-/// Resolves an endpoint for one bucket. An empty `text` means AWS. If `style` is set, it overrides the store's usual
-/// addressing style.
+/// Resolves the endpoint that the user wrote as `text`, for one bucket. An empty `text` means AWS. If `style` is set,
+/// it overrides the store's usual addressing style.
 pub(crate) fn resolve(
     text: &str,
     bucket: &str,
@@ -38,7 +38,8 @@ pub(crate) fn resolve(
     let mut authority =
         Authority::parse(server).map_err(|reason| Error::setting("endpoint", text, reason))?;
 
-    // Users also paste the address of the bucket, so remove the bucket from the end of the path.
+    // Users sometimes paste the address of the bucket as the endpoint. If the path ends with the bucket's name, remove
+    // that name.
     let path = path.trim_end_matches('/');
     let base = path.strip_suffix(bucket).and_then(|rest| rest.strip_suffix('/')).unwrap_or(path);
     if !base.bytes().all(|byte| byte.is_ascii_graphic() && !matches!(byte, b'?' | b'#')) {
@@ -58,10 +59,10 @@ pub(crate) fn resolve(
         authority.host = host.to_owned();
     }
 
-    // Prefer the region in the host name, because such an endpoint serves no other region.
+    // Prefer the region in the host name to the configured region, because such an endpoint serves only its own region.
     let region = store.region_of(&authority.host).or_else(|| region.map(str::to_owned));
-    // Put the bucket in the host name only if it is a single DNS label. The provider's certificate does not cover names
-    // with additional dots.
+    // Put the bucket in the host name only if the bucket's name is a single DNS label. A name with dots would give a
+    // host name that the provider's TLS certificate does not cover.
     let is_dns_label = bucket.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-');
     let is_bucket_in_host =
         store.is_virtual_host && is_dns_label && authority.host.parse::<IpAddr>().is_err();
@@ -74,8 +75,8 @@ pub(crate) fn resolve(
     Ok(endpoint)
 }
 
-/// Returns the host of an AWS service in a region. Without a region, returns S3's global host, or another service's
-/// host in the default region.
+/// Returns the host name of an AWS service in a region. If `region` is `None`, returns the global host for S3, and the
+/// host in the default region for any other service.
 pub(super) fn aws_host(service: &str, region: Option<&str>) -> String {
     let domain = aws_domain(region.unwrap_or_default());
     let region = if service == "s3" { region } else { region.or(Some(DEFAULT_REGION)) };
@@ -86,6 +87,7 @@ pub(super) fn aws_host(service: &str, region: Option<&str>) -> String {
 /// If `host` is an ordinary S3 endpoint of AWS, returns the same kind of endpoint in another region.
 fn aws_host_in_region(host: &str, region: &str) -> Option<String> {
     let name = strip_aws_domain(host)?;
+    // Remove the old region from the end of the name. The global endpoint has no region.
     let service = match name.rsplit_once('.') {
         Some((service, last)) if region_id(last).is_some() => service,
         _ => name,
@@ -94,7 +96,7 @@ fn aws_host_in_region(host: &str, region: &str) -> Option<String> {
 }
 
 /// Checks the name of a bucket. The check is more lenient than AWS's current rules, because old buckets and the buckets
-/// of other stores use more characters.
+/// of other stores may have characters that those rules forbid.
 pub(super) fn check_bucket(name: &str) -> Result<(), &'static str> {
     check_name(name)?;
     let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_');

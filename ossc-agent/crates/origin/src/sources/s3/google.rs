@@ -1,8 +1,8 @@
-//! Features of Google Cloud Storage: application default credentials, requester pays, and object generations.
+//! Handles the credentials, billing and object versions of Google Cloud Storage.
 //!
 //! Google's XML API is compatible with S3. It accepts either an access token, or an S3 signature made with an *HMAC
-//! key*. The order in which credentials are tried follows google.aip.dev/auth/4110. The module `key` handles Google's
-//! key files.
+//! key*, which is Google's equivalent of an AWS access key. The order in which credentials are tried follows Google's
+//! *application default credentials* (google.aip.dev/auth/4110). The module `key` handles Google's key files.
 
 pub(crate) mod key;
 
@@ -25,8 +25,9 @@ const TOKEN_PATH: &str = "/computeMetadata/v1/instance/service-accounts/default/
 const KEY_FILE: &str = "GOOGLE_APPLICATION_CREDENTIALS";
 /// Minimum number of digits in a generation.
 ///
-/// A generation identifies a version of an object. It is a time in microseconds, so it has at least this many digits. A
-/// shorter number after a `#` is treated as part of the object's name.
+/// A generation identifies a version of an object, and follows the object's name after a `#`. It is a time in
+/// microseconds, so it has at least this many digits. A shorter number after a `#` is treated as part of the object's
+/// name.
 const GENERATION_DIGITS: usize = 16;
 
 /// Whether Google runs the server at this endpoint.
@@ -34,8 +35,10 @@ pub(super) fn is_at(endpoint: &str) -> bool {
     Store::at(endpoint).provider.scheme == GOOGLE.scheme
 }
 
-/// Sets the location's endpoint to Google's. If the prefix ends in `#GENERATION`, as `gcloud storage ls --all-versions`
-/// prints it, the generation becomes the revision.
+/// Completes the location of a `gs://` URL with Google's endpoint.
+///
+/// If the prefix ends in `#GENERATION`, as `gcloud storage ls --all-versions` prints it, the generation becomes the
+/// revision.
 pub(super) fn locate(mut location: Location) -> Parsed {
     let is_generation =
         |text: &str| text.len() >= GENERATION_DIGITS && text.bytes().all(|byte| byte.is_ascii_digit());
@@ -59,14 +62,15 @@ pub(super) fn configure(
 ) -> Result<Option<CredentialSource>, SettingError> {
     let env = settings.env;
     let is_at_google = is_at(&config.endpoint);
+    // The rest applies only if the endpoint is Google's, or if the URL is a `gs://` URL.
     if !is_at_google && settings.location.endpoint.as_deref() != Some(GOOGLE_ENDPOINT) {
         return Ok(None);
     }
 
     let key = find_key(settings, is_at_google)?;
 
-    // Send the project as a query parameter, because Google rejects its own project header in a request that also has
-    // S3's headers (`ExcessHeaderValues`).
+    // Find the project that is billed if the requester pays. It is sent as a query parameter, because Google rejects
+    // its own project header in a request that also has S3's headers (`ExcessHeaderValues`).
     let project =
         |variable, field| env.get(variable).map(str::to_owned).or_else(|| key.as_ref()?.field(field));
     let project = project("GOOGLE_CLOUD_QUOTA_PROJECT", "quota_project_id")
@@ -83,7 +87,7 @@ pub(super) fn configure(
     Ok(key.map(CredentialSource::provider))
 }
 
-/// Whether the URL is a `gs://` URL, and the profile is meant for AWS instead.
+/// Whether the URL is a `gs://` URL, but the selected profile is meant for AWS and so must be ignored.
 ///
 /// This is assumed if only an environment variable such as `AWS_PROFILE` selects the profile, and the profile has no
 /// key for Google.
@@ -97,8 +101,8 @@ pub(super) fn is_profile_for_aws(settings: &Settings<'_>, profile: Section<'_>) 
 
 /// Whether a profile has a key for Google.
 ///
-/// This does not run a `credential_process` to find out, because a program for AWS may prompt for a login. It looks at
-/// the profile's endpoint instead.
+/// If the profile has a `credential_process`, this function does not run that program to see the key, because a program
+/// for AWS may prompt for a login. It checks whether the profile's endpoint is Google's instead.
 fn has_hmac_key(profile: Section<'_>) -> bool {
     if let Some(id) = profile.get("aws_access_key_id") {
         return !is_aws_key(&id);
@@ -117,6 +121,7 @@ fn is_aws_key(id: &str) -> bool {
 fn find_key(settings: &Settings<'_>, is_at_google: bool) -> Result<Option<Key>, SettingError> {
     let env = settings.env;
     let choice = settings.credentials.to_ascii_lowercase();
+    // An access key id that AWS did not issue is taken to be an HMAC key of Google.
     let has_hmac_key = env.get_raw("AWS_ACCESS_KEY_ID").is_some_and(|id| !is_aws_key(id));
 
     let named_file = settings.given_file()?;
@@ -128,6 +133,7 @@ fn find_key(settings: &Settings<'_>, is_at_google: bool) -> Result<Option<Key>, 
         return Ok(Key::read(path).ok());
     }
 
+    // From here on, a selected profile also rules out Google's key files.
     let is_auto = is_auto && settings.profile.is_none();
     let text = env.get_raw(KEY_TEXT).filter(|text| !text.is_empty());
     let is_env_without_hmac_key = choice == "env" && !has_hmac_key;
@@ -146,6 +152,7 @@ fn find_key(settings: &Settings<'_>, is_at_google: bool) -> Result<Option<Key>, 
     let login = folder.map(|folder| folder.join("application_default_credentials.json"));
     let (name, path) = match (env.get(KEY_FILE), login) {
         _ if !is_auto => return Ok(None),
+        // The variable for the path seems to contain the key's JSON. Do not quote it in the error.
         (Some(text), _) if text.contains('{') => {
             return Err(SettingError::invalid(
                 KEY_FILE,
@@ -160,7 +167,7 @@ fn find_key(settings: &Settings<'_>, is_at_google: bool) -> Result<Option<Key>, 
     Key::read(&path).map(Some).map_err(|reason| SettingError::invalid(name, &path.to_string_lossy(), reason))
 }
 
-/// This machine's service account, whose token comes from the metadata server at this host.
+/// This machine's service account. The field is the host of the metadata server that issues the account's tokens.
 ///
 /// See cloud.google.com "Authenticate workloads to Google Cloud APIs using service accounts".
 #[derive(Debug)]
@@ -176,7 +183,8 @@ impl CredentialProvider for ServiceAccount {
         let url = format!("http://{}{TOKEN_PATH}", self.0);
         let response = client.local().get(&url, &[("metadata-flavor", "Google")]).await?;
 
-        // The machine has no service account. Continue anonymously, because public buckets can still be read.
+        // Status 404 means that the machine has no service account. Continue anonymously, because public buckets can
+        // still be read.
         if response.status == 404 {
             return Ok(None);
         }

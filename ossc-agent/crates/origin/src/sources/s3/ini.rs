@@ -1,13 +1,14 @@
 //! Parses AWS's `config` and `credentials` files, as Python's configparser and botocore do.
 //!
 //! Keys are case-insensitive, and are followed by `=` or `:`. A line that is indented further than the preceding key is
-//! nested in that key.
+//! nested in that key. For example, an indented `addressing_style = path` after `s3 =` is a setting within `s3`.
 
 use zeroize::Zeroizing;
 
 use crate::credentials::file::strip_comment;
 
-/// Finds the value of `key` in the section whose name consists of the words in `section`.
+/// Finds the value of `key` in one section. `section` holds the words of the section's header, such as `profile` and
+/// `work` for `[profile work]`.
 ///
 /// `key` must be in lower case. `a.b` means the key `b` that is nested in the key `a`.
 pub(super) fn find(text: &str, section: &[&str], key: &str) -> Option<Zeroizing<String>> {
@@ -40,7 +41,8 @@ pub(super) fn find(text: &str, section: &[&str], key: &str) -> Option<Zeroizing<
             }
         };
 
-        // Do not strip comments from a command, because it may contain quotes and `;` anywhere.
+        // Do not strip a comment from the command in `credential_process`, because a command may contain quotes and `;`
+        // anywhere.
         let value = if key == "credential_process" { value.trim() } else { strip_comment(value) };
         if is_found && !value.is_empty() {
             return Some(Zeroizing::new(value.to_owned()));

@@ -1,11 +1,12 @@
 //! Finds the sizes of the parts of a multipart upload, for its composite checksum.
 //!
-//! A composite checksum is the checksum of the parts' checksums, so verifying it requires the size of each part. A HEAD
-//! with `partNumber` returns the size of one part (docs.aws.amazon.com "HeadObject").
+//! A large object is usually uploaded in parts. Its *composite checksum* is the checksum of the parts' checksums, so
+//! verifying it requires the size of each part. A HEAD with `partNumber` returns the size of one part
+//! (docs.aws.amazon.com, page `HeadObject`).
 //!
-//! Nearly all programs upload parts of equal size. The client therefore asks only for the first and the last part, and
-//! asks for the other parts only if the file's checksum does not match. Some stores, such as SeaweedFS, ignore
-//! `partNumber`.
+//! Nearly all programs upload parts of equal size. The client therefore asks only for the first and the last part at
+//! first. It asks for the other parts only if those two sizes do not explain the object's size, or if the downloaded
+//! file does not match the checksum. Some stores, such as SeaweedFS, ignore `partNumber`.
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -25,7 +26,8 @@ const MAX_PARTS: u32 = 10_000;
 const MAX_REQUESTS: usize = 32;
 const MIB: u64 = 1 << 20;
 const MEGABYTE: u64 = 1_000_000;
-/// The default part sizes of common tools, in this order: `aws` and boto3, mc, s5cmd, s3cmd, and rclone.
+/// The default part sizes of common upload tools: 8 MiB for `aws` and boto3, 16 for mc, 50 for s5cmd, 15 for s3cmd, and
+/// 5 for rclone.
 const USUAL_SIZES: [u64; 5] = [8 * MIB, 16 * MIB, 50 * MIB, 15 * MIB, 5 * MIB];
 
 /// Asks a bucket for the sizes of parts.
@@ -40,8 +42,8 @@ impl PartRequests {
         Self { session, permits: Semaphore::new(MAX_REQUESTS) }
     }
 
-    /// Asks for the sizes of the object's `count` parts, and adds them to the composite checksum `digest`. Returns
-    /// `None` if the store does not report the sizes.
+    /// Asks for the sizes of the object's `count` parts. Returns the composite checksum `digest` together with those
+    /// sizes, or `None` if the store does not report the sizes.
     pub(super) async fn ask(&self, object: &Object, digest: &Digest, count: u32, ask: Ask) -> Option<Digest> {
         if count == 1 {
             return Some(digest.clone().by_part_sizes(&[object.size]));
@@ -51,11 +53,13 @@ impl PartRequests {
         }
 
         let (first, last) = tokio::join!(self.size_of(&object.key, 1), self.size_of(&object.key, count));
+        // A store that ignores `partNumber` reports the size of the whole object.
         let first = first.filter(|first| *first < object.size)?;
         let last = last?;
 
-        // The parts between probably have the size of the first part if that assumption adds up to the object's size,
-        // and the last part is no larger. With only two parts, there is nothing to infer.
+        // Assume that all parts except the last have the size of the first part. The assumption is plausible if these
+        // sizes add up to the object's size, and if the last part is no larger than the first. With only two parts,
+        // both sizes are known, and nothing needs to be assumed.
         let parts_may_be_equal = count > 2
             && (1..=first).contains(&last)
             && first.checked_mul(u64::from(count - 1)) == Some(object.size - last);
@@ -73,7 +77,7 @@ impl PartRequests {
         if sum == Some(object.size) { Some(digest.clone().by_part_sizes(&sizes)) } else { inferred }
     }
 
-    /// The sizes of all parts but the first and the last one.
+    /// Asks for the sizes of all parts except the first and the last.
     async fn sizes_between(&self, key: &str, count: u32) -> Option<Vec<u64>> {
         let ask = |number| async move {
             let _permit = self.permits.acquire().await;
@@ -89,14 +93,14 @@ impl PartRequests {
     }
 }
 
-/// Completes the composite checksum `digest` by guessing the part size. The guess is a usual part size that divides
-/// `size` bytes into `count` parts.
+/// Adds a guessed part size to the composite checksum `digest`. The guess is the first of `USUAL_SIZES` that splits an
+/// object of `size` bytes into `count` parts.
 ///
-/// The guess counts as certain if no other whole number of MiB or MB gives the same number of parts. It is enough to
-/// test the nearest such sizes below and above the guess.
+/// The guess counts as certain if no other whole number of MiB or MB gives the same number of parts. The sizes that
+/// give this number form one interval, so it is enough to test the nearest such sizes below and above the guess.
 ///
-/// This function guesses only for an MD5. With an MD5, a wrong guess merely causes one more download of the file. With
-/// any other checksum, a wrong guess would make the file fail.
+/// This function guesses only for an MD5. If a file does not match an MD5, the file is merely downloaded once more. If
+/// it does not match any other checksum, the download fails, so a wrong guess would do harm.
 pub(super) fn guess(digest: Digest, size: u64, count: u32) -> Option<Digest> {
     if digest.algorithm() != Algorithm::Md5 {
         return None;

@@ -39,7 +39,7 @@ pub(crate) struct AwsProfile {
     pub(crate) config_file: PathBuf,
     /// Home directory with the cache of `aws sso login`.
     pub(crate) home: PathBuf,
-    /// The region from ossc's settings. If it is `None`, the profile's region is used.
+    /// The region from ossc's own settings. If it is `None`, the profile's region is used.
     pub(crate) region: Option<String>,
     /// The address of the Security Token Service (STS). If it is `None`, the address comes from the profile or from the
     /// region.
@@ -47,8 +47,9 @@ pub(crate) struct AwsProfile {
     /// The address of the portal of IAM Identity Center. If it is `None`, the address comes from the profile or from
     /// the region.
     pub(crate) sso_url: Option<String>,
-    /// The sources that `credential_source` may name.
+    /// The credential sources that the profile's setting `credential_source` can choose from, each with its name.
     pub(crate) named_sources: Vec<(&'static str, CredentialSource)>,
+    /// Runs the commands that print keys.
     pub(crate) shell: UserShell,
 }
 
@@ -59,26 +60,29 @@ pub(super) struct Section<'a> {
     pub(super) files: &'a SharedFiles,
 }
 
-/// The credentials file and the config file.
+/// The contents of the credentials file and of the config file, in this order.
 pub(super) type SharedFiles = [io::Result<UserFile>; 2];
 
 /// Where the keys of a profile come from.
 enum ProfileKeys {
+    /// Keys that are written in the files.
     Keys(Credentials),
+    /// Another credential source, such as a web identity or the role of this machine.
     Source(CredentialSource),
-    /// A `credential_process`, and the user as whom it runs.
+    /// The command in the profile's `credential_process`, and the user who must run it.
     Process(Zeroizing<String>, Uid),
-    /// The command that prints the keys of `aws login`, and the user as whom it runs.
+    /// The command that prints the keys from `aws login`, and the user who must run it.
     Login(String, Uid),
     /// A role of IAM Identity Center.
     ///
-    /// The second field holds the command that renews the login, and the user as whom that command runs. The field is
-    /// `None` if the files were not written by one trusted user, in which case no command may run.
+    /// The second field holds the command that renews the login, and the user who must run it. The field is `None` if
+    /// the files were not written by one trusted user, in which case no command may run.
     Sso(SsoRole, Option<(String, Uid)>),
 }
 
 impl Section<'_> {
-    /// Returns the sections that may define the profile, each with its file, in order of precedence.
+    /// Returns the ini sections that may define the profile, in order of precedence. Each item is a file, and the words
+    /// of the section's header. Files that could not be read are skipped.
     fn candidates(&self) -> impl Iterator<Item = (&UserFile, Vec<&str>)> {
         let [credentials, config] = self.files;
         // The credentials file calls the section `[NAME]`, and the config file calls it `[profile NAME]`. The config
@@ -98,7 +102,8 @@ impl Section<'_> {
         self.candidates().find_map(|(file, section)| ini::find(&file.text, &section, key))
     }
 
-    /// Returns a setting from another section, `[KIND NAME]`, where NAME is the value of the profile's key `link`.
+    /// Returns the setting `key` from another section that the profile refers to. That section is `[KIND NAME]`, where
+    /// KIND is `kind`, and NAME is the value of the profile's setting `link`.
     ///
     /// For example, `sso_session = work` in the profile links to the section `[sso-session work]`.
     fn get_linked(&self, kind: &str, link: &str, key: &str) -> Option<String> {
@@ -107,7 +112,8 @@ impl Section<'_> {
             .map(|value| value.as_str().to_owned())
     }
 
-    /// The endpoint for a service (SDK reference, "Service-specific endpoints").
+    /// Returns the endpoint for an AWS service, or else the profile's endpoint for all services (SDK reference, page
+    /// `Service-specific endpoints`).
     pub(super) fn endpoint_of(&self, service: &str) -> Option<String> {
         self.get_linked("services", "services", &format!("{service}.endpoint_url"))
             .or_else(|| self.get("endpoint_url"))
@@ -123,8 +129,9 @@ impl Section<'_> {
         SOURCE_KEYS.iter().any(|key| self.get_secret(key).is_some())
     }
 
-    /// Returns the user as whom the profile's program must run, which is the user who wrote the files.
+    /// Returns the user who must run the profile's program. This is the user who wrote the files.
     fn author(&self) -> Result<Uid, String> {
+        // Start with this process's user, and let each readable file confirm or change that choice.
         let user = self.files.iter().flatten().try_fold(geteuid(), |chosen, file| file.user_after(chosen));
         user.map_err(|reason| format!("credential_process is not started, because {reason}"))
     }
@@ -167,6 +174,7 @@ impl CredentialProvider for AwsProfile {
             }
         };
 
+        // Assume each role of the chain with the keys from the step before.
         for role in roles {
             keys = role.fetch(&keys, client).await?;
         }
@@ -180,7 +188,8 @@ impl AwsProfile {
         [&self.credentials_file, &self.config_file].map(|path| UserFile::read(path))
     }
 
-    /// Returns the source of the initial keys, and the roles to assume one after another, starting with these keys.
+    /// Reads the profile. Returns the source of the initial keys, and the chain of roles to assume. The first role is
+    /// assumed with the initial keys, and each further role with the keys of the role before it.
     fn read(&self) -> Result<(ProfileKeys, Vec<AssumedRole>), String> {
         let files = &self.files();
         let mut name = self.name.clone();
@@ -226,6 +235,7 @@ impl AwsProfile {
 
         // The role that was found last is closest to the keys, so it must be assumed first.
         roles.reverse();
+        // If the error is in another profile of the chain, name that profile in the message.
         let in_source =
             |reason| if name == self.name { reason } else { format!("source_profile {name}: {reason}") };
         Ok((keys.map_err(in_source)?, roles))
@@ -262,7 +272,8 @@ impl AwsProfile {
             return Ok(ProfileKeys::Process(command, section.author()?));
         }
 
-        // Leave logins to the `aws` command, which renews their tokens and stores the new tokens in its cache.
+        // For a login, let the `aws` command print the keys, because that command also renews the login's tokens and
+        // stores them in its cache. The `replace` escapes single quotes for the shell.
         let command = format!(
             "aws configure export-credentials --profile '{}' 2>/dev/null",
             section.name.replace('\'', r"'\''")

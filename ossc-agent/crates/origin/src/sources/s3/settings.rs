@@ -1,9 +1,10 @@
 //! Chooses endpoint, region and credentials for S3, from the settings of AWS's own clients.
 //!
-//! `--credentials auto` takes the first credentials that exist, in the same order as AWS's clients: a key pair, a web
-//! identity, the shared files (`~/.aws/credentials` and `~/.aws/config`), the container's role, and the instance's role
-//! (AWS SDK reference, "Standardized credential providers"). The instance's role is used only for endpoints of the
-//! instance's own cloud, because its keys are useless elsewhere.
+//! `--credentials auto` takes the first credentials that exist, in the same order as AWS's clients (AWS SDK reference,
+//! page `Standardized credential providers`): a key pair in the environment, a web identity, the shared files
+//! (`~/.aws/credentials` and `~/.aws/config`), the container's role, and the role of the virtual machine (the
+//! instance). The instance's role is used only if the endpoint belongs to the cloud in which the instance runs, because
+//! the role's keys are useless elsewhere.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -24,7 +25,7 @@ use ossc_base::text::{self, parse_bool};
 use ossc_http::secret::Secret;
 use ossc_sys::{small_file, user_path};
 
-/// Environment variables of a key pair.
+/// The environment variables of a key pair: the key's id, its secret, and an optional session token.
 const KEY_PAIR: [&str; 3] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"];
 /// Environment variable that makes clients ignore any endpoint in other variables or in a profile.
 const IGNORE_ENDPOINTS: &str = "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS";
@@ -52,7 +53,8 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
     let files = &profile.files();
     for (file, path) in files.iter().zip([&profile.credentials_file, &profile.config_file]) {
         let is_default = path.starts_with(profile.home.join(".aws"));
-        // Warn about every error, except that a file in the default folder does not exist.
+        // Warn if a file cannot be read. A missing file in the default folder `~/.aws` is normal, and causes no
+        // warning.
         if let Err(error) = file
             && (error.kind() != ErrorKind::NotFound || !is_default)
         {
@@ -80,7 +82,8 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
     }
 
     let store = Store::at(&config.endpoint);
-    // As with the `aws` command, an endpoint that is set for all services also applies to STS.
+    // As with the `aws` command, the endpoint for all services (`AWS_ENDPOINT_URL`) also applies to the Security Token
+    // Service (STS). This holds only if that endpoint is in use, and is not a store that ossc knows.
     let shared_endpoint =
         env.get("AWS_ENDPOINT_URL").filter(|url| *url == config.endpoint && !store.is_known());
     profile.sts_url = env.get("AWS_ENDPOINT_URL_STS").or(shared_endpoint).map(str::to_owned);
@@ -94,6 +97,7 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
 
 /// Takes the region, the endpoint and the addressing style from the profile, unless another setting specifies them.
 fn apply_profile(config: &mut Config, section: Section<'_>, env: &dyn Variables) {
+    // Whether a switch is on. The environment variable takes precedence over the profile's setting.
     let is_on =
         |variable, key| env.get_bool(variable).or_else(|| parse_bool(&section.get(key)?)) == Some(true);
     config.region = config.region.take().or_else(|| section.get("region"));
@@ -129,7 +133,7 @@ fn credentials(
     let sts_url = profile.sts_url.clone().unwrap_or_else(|| Oidc::aws_sts_url(config.region.as_deref()));
     let oidc = oidc(env, sts_url);
 
-    // These are the values that a profile's `credential_source` may have.
+    // Collect the sources that a profile can choose with its setting `credential_source`.
     let named = [
         ("Environment", settings.key_pair(KEY_PAIR).ok().flatten()),
         ("EcsContainer", container(env)),
@@ -137,8 +141,8 @@ fn credentials(
     ];
     profile.named_sources = named.into_iter().filter_map(|(name, source)| Some((name, source?))).collect();
 
-    // The credentials file may be JSON instead of AWS's ini format. For example, the credential that a systemd unit
-    // passes in is JSON, and so are other files for OSS.
+    // The credentials file may be JSON instead of AWS's ini format. For example, a systemd unit passes its credential
+    // as JSON, and tools for OSS write JSON files too.
     let is_json = is_json(&profile.credentials_file);
     let shared_files = if is_json {
         CredentialSource::File(profile.credentials_file)
@@ -160,14 +164,15 @@ fn credentials(
             container(env).ok_or(missing("role of the container", "AWS_CONTAINER_CREDENTIALS_FULL_URI"))
         }
         "instance" if config.endpoint == GOOGLE_ENDPOINT => Ok(service_account(env)),
-        // This is a `gs://` URL with another endpoint. EC2's role belongs to a different cloud. Google's token must not
-        // be sent either, because the other server could misuse it.
+        // The URL is a `gs://` URL, but the user has chosen an endpoint that is not Google's. Neither kind of machine
+        // credentials fits: EC2's role belongs to a different cloud, and the other server could misuse Google's token.
         "instance" if settings.location.endpoint.as_deref() == Some(GOOGLE_ENDPOINT) => {
             let wanted = "this machine's service account is used only with Google's endpoint; \
                  hint: omit --endpoint, or use a key";
             Err(SettingError::invalid("credentials", settings.credentials, wanted))
         }
         "instance" => Ok(instance(env)),
+        // A profile that was chosen with a flag takes precedence even over a key pair in the environment.
         "auto" if settings.is_profile_flag && has_keys => Ok(shared_files),
         // A key id that is set to the empty string asks for anonymous access.
         "auto" if settings.is_set_empty(KEY_PAIR[0]) => Ok(CredentialSource::Anonymous),
@@ -175,7 +180,8 @@ fn credentials(
             let are_files_requested =
                 settings.profile.is_some() || settings.credentials_file.is_some() || is_json;
             let found = if settings.has_endpoint_in_url {
-                // Use the shared files only if the user asked for them, so that keys for AWS are not sent to Google.
+                // A URL that implies its endpoint is a `gs://` URL. Use the shared files only if the user asked for
+                // them, so that keys for AWS are not sent to Google.
                 if are_files_requested { Some(shared_files) } else { google_machine_account(config, env) }
             } else if oidc.is_some() {
                 oidc
@@ -236,6 +242,8 @@ fn profile(settings: &Settings<'_>, region: Option<String>) -> Result<AwsProfile
     })
 }
 
+/// The role that is assumed with a web identity token (OIDC), if the environment variables name a role and a token
+/// file.
 fn oidc(env: &dyn Variables, sts_url: String) -> Option<CredentialSource> {
     Some(CredentialSource::Oidc(Oidc {
         is_aws: true,
@@ -262,6 +270,7 @@ fn container(env: &dyn Variables) -> Option<CredentialSource> {
     }))
 }
 
+/// The role of this EC2 instance, whose keys come from the instance metadata service.
 fn instance(env: &dyn Variables) -> CredentialSource {
     let mut role = InstanceRole::new(&AWS);
     role.allow_v1 = env.get_bool("AWS_EC2_METADATA_V1_DISABLED") != Some(true);

@@ -1,4 +1,4 @@
-//! Stores that speak S3: their domains, regions, checksums and error codes.
+//! Describes the S3-compatible stores: their domains, regions, checksums and error codes.
 
 use crate::aws_domains::AWS_DOMAINS;
 use crate::provider::{Provider, Reaction, Row};
@@ -6,16 +6,16 @@ use crate::sources::oss::domain::region_id;
 use ossc_base::Polynomial;
 use ossc_http::{address, uri};
 
-/// Endpoint of Google Cloud Storage for clients of S3.
+/// The endpoint of Google Cloud Storage for S3 clients.
 pub(super) const GOOGLE_ENDPOINT: &str = "https://storage.googleapis.com";
-/// Region to sign for if a store names none. Most stores accept any region.
+/// The region for which requests are signed if the store names no region. Most stores accept any region.
 pub(super) const DEFAULT_REGION: &str = "us-east-1";
 
 /// The peculiarities of one store.
 #[derive(Debug)]
 pub(super) struct Store {
     pub(super) provider: Provider,
-    /// Domains of its endpoints.
+    /// The suffixes by which the host names of the store's endpoints are recognized.
     domains: &'static [&'static str],
     /// The word in front of the region in the host names of its endpoints, such as `s3` in
     /// `s3.eu-west-1.amazonaws.com`.
@@ -45,18 +45,20 @@ const PROVIDER: Provider = Provider {
     keys: Some("AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"),
     is_web_api: false,
 };
-/// A provider that sends a CRC-64/XZ with each response, as OSS does.
+/// The base for providers that send a CRC-64/XZ checksum with each response, as Alibaba Cloud OSS does.
 const WITH_XZ: Provider = Provider { id_prefix: "s3-xz:", polynomial: Polynomial::Xz, ..PROVIDER };
 
 /// The defaults, which apply to every store without a known domain, such as MinIO and Ceph.
 const ANY: Store =
     Store { provider: PROVIDER, domains: &[], service: "s3", region: None, is_virtual_host: false };
 
+/// Returns the default provider with another name.
 const fn named(name: &'static str) -> Provider {
     Provider { name, ..PROVIDER }
 }
 
-/// The known stores. The first entry must be AWS, and the last entry stands for all unknown stores.
+/// The known stores. `Store::at` relies on the order: the first entry must be AWS, and the last entry stands for all
+/// unknown stores.
 static STORES: [Store; 9] = [
     Store { domains: &AWS_DOMAINS, is_virtual_host: true, ..ANY },
     // cloud.google.com "Interoperability with other storage providers"; the second domain is that of Private Service
@@ -98,7 +100,8 @@ static STORES: [Store; 9] = [
     ANY,
 ];
 
-/// Codes of S3 (docs.aws.amazon.com "Error responses"), and those that compatible stores add.
+/// The error codes of S3 (docs.aws.amazon.com, page `Error responses`), and the codes that compatible stores add. Each
+/// row has the code, the client's reaction, and a hint for the user.
 const CODES: &[Row] = &[
     (
         "AccessDenied",
@@ -119,7 +122,8 @@ const CODES: &[Row] = &[
     ("ExpiredToken", Reaction::RenewKeys, "renew the temporary credentials"),
     ("TokenRefreshRequired", Reaction::RenewKeys, "renew the temporary credentials"),
     ("InvalidToken", Reaction::RenewKeys, "access key and session token must come from the same response"),
-    // A HEAD with an expired token gets a bare status 400, because its response has no body to explain the error.
+    // A HEAD with an expired token receives only status 400, because its response has no body to explain the error.
+    // `status_codes` turns that status into this code.
     ("BadRequest", Reaction::RenewKeys, "the credentials may have expired"),
     ("SlowDown", Reaction::SlowDown, ""),
     ("SlowDownRead", Reaction::SlowDown, ""),
@@ -190,21 +194,22 @@ impl Store {
         self.domains == AWS_DOMAINS
     }
 
-    /// Whether the endpoint belongs to a provider that is known by its domain.
+    /// Whether this store was recognized by its domain, as opposed to being the default for unknown stores.
     pub(super) fn is_known(&self) -> bool {
         !self.domains.is_empty()
     }
 
     /// Whether a host name is a bare endpoint, without a bucket in front of it.
     ///
-    /// An endpoint begins with the name of the service. At Cloudflare R2, it begins with the 32 digits of an account id
-    /// instead.
+    /// A bare endpoint begins with the name of the service, such as `s3`. At Cloudflare R2, it begins with the 32
+    /// digits of an account id instead.
     pub(super) fn is_endpoint(host: &str) -> bool {
         let store = Self::at(host);
         store.is_known() && (host.starts_with(store.service) || host.find('.') == Some(32))
     }
 
-    /// The region that the name of an endpoint contains.
+    /// Returns the region of an endpoint: the store's only region, or else the region in the host name. Returns `None`
+    /// for an unknown store.
     pub(super) fn region_of(&self, host: &str) -> Option<String> {
         if self.region.is_some() || !self.is_known() {
             return self.region.map(str::to_owned);

@@ -1,7 +1,11 @@
-//! Key files of Google Cloud, and their exchange for an access token.
+//! Reads the key files of Google Cloud, and exchanges them for access tokens.
+//!
+//! A key file is a JSON document. It describes a service account (the identity of a program), a user's login with the
+//! `gcloud` command, or an external account (an identity from another provider). A key may also *impersonate* a service
+//! account, which means that its token is exchanged for a token of that account. Error messages never quote the file.
 //!
 //! Formats and protocols: google.aip.dev/auth 4112 (service accounts), 4113 (logins of `gcloud`) and 4117 (external
-//! accounts), and the Python package google-auth 2.63. No error quotes the file.
+//! accounts), and the Python package google-auth 2.63.
 
 use std::path::Path;
 
@@ -23,11 +27,12 @@ use ossc_http::uri;
 /// Environment variable with the text of a key file. The crate object_store reads the same variable.
 pub(crate) const KEY_TEXT: &str = "GOOGLE_SERVICE_ACCOUNT_KEY";
 const TOKEN_URL: &str = "https://oauth2.googleapis.com/token";
-/// The field of a key file that holds the URL at which a token is exchanged for the token of a service account.
+/// The field of a key file with the URL for impersonating a service account.
 const IMPERSONATION_URL: &str = "service_account_impersonation_url";
 const LOGIN_ADVICE: &str =
     "run `gcloud auth application-default login`, or set --credentials anonymous for a public bucket";
-/// The supported values of a key's `type`. Keys of the first two types work without a URL, a path or a program.
+/// The supported values of a key's `type`. Only the first two types are accepted from [`KEY_TEXT`], because they work
+/// without naming a URL, a path or a program.
 const TYPES: [&str; 5] = [
     "service_account",
     "authorized_user",
@@ -35,7 +40,7 @@ const TYPES: [&str; 5] = [
     "external_account_authorized_user",
     "impersonated_service_account",
 ];
-/// The fields that are kept of a key from [`KEY_TEXT`]. None of them names a URL, a path or a program.
+/// The fields that are kept if a key comes from [`KEY_TEXT`]. None of them names a URL, a path or a program.
 const PLAIN_FIELDS: [&str; 9] = [
     "type",
     "client_email",
@@ -51,6 +56,7 @@ const PLAIN_FIELDS: [&str; 9] = [
 /// A key file.
 #[derive(Debug)]
 pub(crate) struct Key {
+    /// Where the key comes from, for error messages.
     name: String,
     /// The key's JSON, whose `type` is one of [`TYPES`].
     text: Secret,
@@ -64,8 +70,10 @@ impl Key {
         Ok(Self { name: format!("file {}", path.display()), text })
     }
 
-    /// Parses the key in an environment variable. A pod's Kubernetes secret may have set the variable, so every field
-    /// that names a URL, a path or a program is dropped.
+    /// Parses the key in an environment variable.
+    ///
+    /// A pod's Kubernetes secret may have set the variable, and a pod must not choose what ossc contacts, reads or
+    /// runs. Every field that names a URL, a path or a program is therefore dropped.
     pub(crate) fn from_text(text: &str) -> Result<Self, String> {
         let document = parse(text, &TYPES[..2])?;
         let plain: Value = PLAIN_FIELDS.into_iter().map(|name| (name, document[name].clone())).collect();
@@ -119,8 +127,9 @@ impl Key {
                 }
                 client.post_form(url, &form).await
             }
-            // The key is a login of `gcloud`. RFC 6749, 2.3.1 allows the client's id and secret either in the form or
-            // in the `Authorization` header.
+            // The key is a login of `gcloud`, so exchange its refresh token. RFC 6749, section 2.3.1 allows the
+            // client's id and secret either in the form or in the `Authorization` header. The key's type decides which
+            // of the two is used.
             kind => {
                 let id = field("client_id")?;
                 let secret = field("client_secret")?;
@@ -148,7 +157,9 @@ impl CredentialProvider for Key {
 
     async fn fetch(&self, client: TokenClient<'_>) -> Fetched {
         let key = self.document();
+        // A key that impersonates a service account may contain another key, which provides the first token.
         let source = &key["source_credentials"];
+        // Impersonation needs a token with the wide scope. Otherwise, permission to read the storage is enough.
         let scope =
             if key[IMPERSONATION_URL].is_string() { "cloud-platform" } else { "devstorage.read_only" };
         let scope = format!("https://www.googleapis.com/auth/{scope}");
@@ -156,8 +167,8 @@ impl CredentialProvider for Key {
         let own_key = if source.is_object() { source } else { &key };
         let mut token = Self::own_token(client, own_key, &scope).await?;
 
-        // Both the nested key and the outer key may impersonate a service account. Each such step exchanges the current
-        // token for that account's token.
+        // Both the nested key and the outer key may impersonate a service account. Each impersonation exchanges the
+        // current token for a token of that service account.
         for key in [source, &key] {
             let Some(url) = key[IMPERSONATION_URL].as_str() else { continue };
             let bearer = format!("Bearer {}", token.access_key_secret.expose());
@@ -175,7 +186,8 @@ impl CredentialProvider for Key {
 async fn subject_token(client: TokenClient<'_>, source: &Value) -> Result<String, CredentialsError> {
     let text = match (source["file"].as_str(), source["url"].as_str()) {
         (Some(path), _) => read_token(path.as_ref()).await?.to_string(),
-        // A source with an `environment_id` has the URL of AWS's metadata service, which is not supported.
+        // A source with an `environment_id` describes an AWS identity, which is not supported. Its URL is that of AWS's
+        // metadata service.
         (_, Some(url)) if source["environment_id"].is_null() => {
             let headers = source["headers"].as_object().into_iter().flatten();
             let headers: Vec<_> =
@@ -193,6 +205,7 @@ async fn subject_token(client: TokenClient<'_>, source: &Value) -> Result<String
         }
     };
 
+    // The token is either the whole text, or the field of a JSON document that the key names.
     let Some(name) = source["format"]["subject_token_field_name"].as_str() else { return Ok(text) };
     required(&serde_json::from_str(&text).unwrap_or_default(), name).map(str::to_owned)
 }
