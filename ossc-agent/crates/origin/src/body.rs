@@ -182,8 +182,8 @@ impl<'a> Body<'a> {
             let wanted = self.pieces.missing(max, self.remaining);
             // A read from a file overwrites the buffer. So do not read again until the bytes in the buffer have been
             // lent.
-            let has_piece_of_file = self.file.is_some() && !self.received().is_empty();
-            if wanted == 0 || has_piece_of_file {
+            let has_unlent_file_bytes = self.file.is_some() && !self.received().is_empty();
+            if wanted == 0 || has_unlent_file_bytes {
                 break;
             }
             if let Err(error) = self.receive(wanted).await {

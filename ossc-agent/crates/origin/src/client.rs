@@ -338,8 +338,8 @@ impl Client {
     /// Returns the first source. Only the checks of `ossc-agent doctor` use it, and they work on a client with a single
     /// source.
     fn source(&self) -> Result<&dyn HttpSource> {
-        let only = self.sources.first().and_then(|located| located.source.http());
-        only.ok_or_else(|| Error::NoObject { target: "the model".to_owned() })
+        let first = self.sources.first().and_then(|located| located.source.http());
+        first.ok_or_else(|| Error::NoObject { target: "the model".to_owned() })
     }
 
     /// Sends a single request for the repository to a hub, and returns the error if the hub is limiting requests.
@@ -354,9 +354,9 @@ impl Client {
     pub async fn resolve_endpoint(&self) -> Result<Vec<SocketAddr>> {
         let authority = self.source()?.session().endpoint.authority();
         let lookup = tokio::net::lookup_host(authority.next_hop()).await;
-        let found =
+        let addresses =
             lookup.map_err(|error| Error::transport(&authority.host_header(), "name lookup", error))?;
-        Ok(found.collect())
+        Ok(addresses.collect())
     }
 
     /// The region for which requests are signed. This is the configured region, unless the store reported a different
@@ -383,10 +383,10 @@ impl Client {
 fn connect_ahead(located: &Arc<LocatedSource>, connections: u32) {
     let Some(session) = located.session() else { return };
     for _ in 0..connections {
-        let to = session.endpoint.authority().clone();
+        let server = session.endpoint.authority().clone();
         let located = Arc::clone(located);
         tokio::spawn(async move {
-            located.session()?.dialer.connect_ahead(&to).await;
+            located.session()?.dialer.connect_ahead(&server).await;
             Some(())
         });
     }

@@ -258,7 +258,7 @@ impl Config {
         // The proxy from the settings takes precedence. Otherwise, look up which proxy the environment variables
         // prescribe for this endpoint.
         let env_proxy = || self.proxy_variables.apply(endpoint.authority().clone()).proxy;
-        let first_hop = proxy.clone().or_else(env_proxy);
+        let endpoint_proxy = proxy.clone().or_else(env_proxy);
 
         // A web API (a hub or a registry) needs TLS even at an http endpoint, because it may redirect to an https
         // address.
@@ -270,7 +270,7 @@ impl Config {
 
         let clock = ServerClock::default();
         Ok(Session {
-            endpoint: endpoint.with_proxy(first_hop),
+            endpoint: endpoint.with_proxy(endpoint_proxy),
             proxy,
             prefix: self.prefix.clone(),
             query: self.query.clone(),

@@ -586,12 +586,12 @@ impl Get<'_> {
         let Response { head, stream, .. } = response;
         head.check_range(target, object, range, route.map(|route| &*route.pin))?;
 
-        let length = if head.is_whole() { object.size } else { range.len() };
-        if !head.is_chunked() && stream.received.len() as u64 > length {
+        let body_length = if head.is_whole() { object.size } else { range.len() };
+        if !head.is_chunked() && stream.received.len() as u64 > body_length {
             return Err(Error::protocol(target, "the response is longer than the requested range"));
         }
         // If the body is exactly the range, there is nothing to skip. Otherwise the body is the whole object.
-        if length == range.len() {
+        if body_length == range.len() {
             return Ok(());
         }
 
@@ -672,11 +672,11 @@ async fn round_trip(
     request: &str,
     timeout: Duration,
 ) -> Result<ResponseHead> {
-    let work = async {
+    let send_and_receive = async {
         let head = stream.round_trip([request.as_bytes(), &[]], MAX_HEAD, response::parse_final).await?;
         head.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     };
-    let result = with_timeout(timeout, work).await;
+    let result = with_timeout(timeout, send_and_receive).await;
     result.map_err(|error| {
         // `InvalidData` after some bytes have arrived means that those bytes are not a valid response head.
         if error.kind() == io::ErrorKind::InvalidData && !stream.received.is_empty() {

@@ -104,9 +104,10 @@ impl ResponseHead {
                 self.transfer_encoding = Some(others + &value.to_ascii_lowercase());
             }
             "connection" => {
-                let has = |token: &str| value.split(',').any(|part| part.trim().eq_ignore_ascii_case(token));
+                let has_token =
+                    |token: &str| value.split(',').any(|part| part.trim().eq_ignore_ascii_case(token));
                 // `keep_alive` starts as the protocol's default: true for HTTP/1.1, and false for HTTP/1.0.
-                self.keep_alive = !has("close") && (self.keep_alive || has("keep-alive"));
+                self.keep_alive = !has_token("close") && (self.keep_alive || has_token("keep-alive"));
             }
             "content-range" => self.content_range = Some(value.to_owned()),
             "etag" => self.etag = Some(value.to_owned()),

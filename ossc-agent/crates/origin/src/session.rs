@@ -147,7 +147,7 @@ impl Session {
         credentials: Option<&Credentials>,
     ) -> Result<Vec<Header>> {
         let headers = &[headers, self.signer.headers()].concat();
-        let mut signed: Vec<Header> =
+        let mut all_headers: Vec<Header> =
             headers.iter().map(|(name, value)| (*name, Zeroizing::new((*value).to_owned()))).collect();
 
         if let Some(credentials) = credentials {
@@ -157,9 +157,14 @@ impl Session {
             let host = &endpoint.authority().host_header();
             let path = &endpoint.path(key);
             let request = sign::Request { method, bucket, key, host, path, query, headers };
-            signed.extend(self.signer.sign(&request, endpoint.region(), credentials, self.clock.now())?);
+            all_headers.extend(self.signer.sign(
+                &request,
+                endpoint.region(),
+                credentials,
+                self.clock.now(),
+            )?);
         }
-        Ok(signed)
+        Ok(all_headers)
     }
 
     /// Parses the error in a response, and adds hints about the settings that probably cause it.
@@ -395,9 +400,9 @@ impl Session {
         let url = self.object_url(request.subject());
         let mut error = self.service_error(request.operation(), &url, &error_response, is_signed);
 
-        let is_to_https =
+        let location_is_https =
             response.header("location").is_some_and(|location| location.starts_with("https://"));
-        if is_to_https && (300..400).contains(&response.status) && !self.endpoint.authority().tls {
+        if location_is_https && (300..400).contains(&response.status) && !self.endpoint.authority().tls {
             "the server redirects to https".clone_into(&mut error.message);
             error.wrong_settings.push("write https:// instead of http:// in the endpoint".to_owned());
         }
@@ -491,12 +496,12 @@ impl AuthRecovery {
         }
 
         // The response to a HEAD has no body with an error code, so infer clock skew from its `Date` header.
-        let is_clock_wrong = || {
+        let date_shows_skew = || {
             service.operation == "HEAD"
                 && service.status == 403
                 && service.date.as_deref().is_some_and(|date| session.clock.is_skewed_from(date))
         };
-        if !self.has_corrected_clock && (error.reaction() == Reaction::SetClock || is_clock_wrong()) {
+        if !self.has_corrected_clock && (error.reaction() == Reaction::SetClock || date_shows_skew()) {
             self.has_corrected_clock = true;
             return service.date.as_deref().is_some_and(|date| session.clock.sync_to_date_header(date));
         }
@@ -514,8 +519,8 @@ impl AuthRecovery {
 
         if error.is_expired_credentials() && !self.has_renewed_credentials {
             self.has_renewed_credentials = true;
-            let Some(used) = &self.last_credentials else { return false };
-            return session.credentials.renew_rejected(used, &session.dialer).await;
+            let Some(rejected) = &self.last_credentials else { return false };
+            return session.credentials.renew_rejected(rejected, &session.dialer).await;
         }
         false
     }

@@ -116,11 +116,11 @@ impl<'a> Settings<'a> {
         let env = self.env;
         // Returns the spelling in which a variable is set. The name in lower case takes precedence over the name in
         // upper case, even if its value is empty.
-        let find = |name: &str| {
+        let find_spelling = |name: &str| {
             [name.to_ascii_lowercase(), name.to_owned()].into_iter().find(|name| env.get_raw(name).is_some())
         };
         // Returns the variable's value, and the spelling of its name that was found.
-        let value = |name: &str| find(name).and_then(|name| Some((env.get(&name)?, name)));
+        let value = |name: &str| find_spelling(name).and_then(|name| Some((env.get(&name)?, name)));
 
         let [http, https] = ["HTTP_PROXY", "HTTPS_PROXY"].map(|name| {
             let (text, name) = value(name).or_else(|| value("ALL_PROXY"))?;

@@ -110,8 +110,9 @@ impl SparseFile {
         // The end of the previous region. The next region must not begin before it.
         let mut end = 0;
         for &[offset, length] in pairs {
-            let stop = offset.checked_add(length).filter(|stop| offset >= end && *stop <= self.size);
-            end = stop.ok_or_else(|| invalid("has regions that overlap, or end after the file"))?;
+            let region_end =
+                offset.checked_add(length).filter(|region_end| offset >= end && *region_end <= self.size);
+            end = region_end.ok_or_else(|| invalid("has regions that overlap, or end after the file"))?;
             regions.push(offset..end);
         }
 

@@ -290,7 +290,7 @@ impl Xet {
     async fn query(&self, kept_token: &mut Option<Token>, object: &Object, offset: u64) -> Result<()> {
         let session = &self.repository.session;
         let now = session.clock.now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
-        let is_first = kept_token.is_none();
+        let had_no_token = kept_token.is_none();
         let token = match kept_token.take().filter(|token| token.expires > now + TOKEN_MARGIN) {
             Some(token) => token,
             None => self.new_token(object).await?,
@@ -318,7 +318,7 @@ impl Xet {
         let terms = reconstruction::parse(&body, range, object.size, parse_url);
         let terms = terms.map_err(|reason| self.invalid(object, &reason))?;
 
-        if is_first && let Some(term) = terms.first() {
+        if had_no_token && let Some(term) = terms.first() {
             // Test the connection to the server that stores the xorbs, because a firewall may block that server and no
             // other. Without this test, each download connection would find that out only through its own timeout. The
             // test runs at the first query, and again after a failed query.

@@ -61,7 +61,7 @@ impl SignedHead {
         let is_at_origin = route.as_ref().is_none_or(|route| route.is_at_hub);
         let signing_credentials = if is_at_origin { credentials.as_deref() } else { None };
         let headers = session.signed_headers("GET", &object.key, &[], form.headers, signing_credentials)?;
-        let (to, path) = match &route {
+        let (server, path) = match &route {
             Some(route) => (&route.server, route.target()),
             None => (session.endpoint.authority(), &*session.target(&object.key, &[], signing_credentials)?),
         };
@@ -72,14 +72,14 @@ impl SignedHead {
         // The ETag of the response is checked in any case.
         let if_match =
             if route.is_some() || etag.is_weak() { String::new() } else { format!("if-match: {etag}\r\n") };
-        let path = to.request_target(path);
-        let host = to.host_header();
+        let path = server.request_target(path);
+        let host = server.host_header();
         let mut text = Zeroizing::new(format!(
             "GET {path} HTTP/1.1\r\nhost: {host}\r\nuser-agent: {AGENT}\r\naccept-encoding: identity\r\n{if_match}"
         ));
 
         let headers = headers.iter().map(|(name, value)| (*name, value.as_str()));
-        let proxy_authorization = to.forward_proxy().and_then(Proxy::authorization);
+        let proxy_authorization = server.forward_proxy().and_then(Proxy::authorization);
         let proxy_authorization = proxy_authorization.map(|value| ("proxy-authorization", value));
         for (name, value) in headers.chain(proxy_authorization) {
             text.push_str(&format!("{name}: {value}\r\n"));

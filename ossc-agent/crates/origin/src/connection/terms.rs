@@ -60,14 +60,14 @@ impl Connection {
 
         // Use Xet only if the caller allows it, and if a term that is worth a request begins within the range.
         if let Some(xet) = xet.filter(|_| accepts_term)
-            && let Some((term, bytes)) = xet.compressed_term(object, range)
+            && let Some((term, term_range)) = xet.compressed_term(object, range)
         {
             let (_priority, attempt) = self.audit_context;
             if attempt > MAX_ATTEMPTS {
                 xet.on_failure(&object.key, &xet.invalid(object, "requests for a term keep failing"));
-            } else if bytes.start() > range.start() {
+            } else if term_range.start() > range.start() {
                 // Request only the bytes before the term, with plain HTTP.
-                range = range.clip(bytes.start());
+                range = range.clip(term_range.start());
             } else {
                 // The range begins with the term. If the request to Xet fails, continue with plain HTTP below.
                 match Box::pin(self.request_term(session, &xet, object, range, &term)).await {

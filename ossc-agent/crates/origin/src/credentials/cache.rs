@@ -100,40 +100,40 @@ impl CredentialCache {
             // Renew the keys if the renewal is due. If the lock is taken, another caller is already renewing the keys,
             // and this caller continues with the old keys.
             if self.is_past(cached.renew_at)
-                && let Ok(mut last) = self.last_attempt.try_lock()
+                && let Ok(mut last_attempt) = self.last_attempt.try_lock()
             {
-                return self.renew(&mut last, dialer).await;
+                return self.renew(&mut last_attempt, dialer).await;
             }
             return Ok(cached.credentials);
         }
 
         // There are no usable keys. Wait for the lock, and then check whether another caller has fetched keys in the
         // meantime.
-        let mut last = self.last_attempt.lock().await;
+        let mut last_attempt = self.last_attempt.lock().await;
         if let Some(cached) = usable() {
             return Ok(cached.credentials);
         }
         // If a query failed while this caller waited for the lock, share its error instead of querying again.
-        if let Some(failure) = &last.failure
-            && last.ended >= Some(started_at)
+        if let Some(failure) = &last_attempt.failure
+            && last_attempt.ended >= Some(started_at)
         {
             return Err(failure.clone());
         }
-        self.renew(&mut last, dialer).await
+        self.renew(&mut last_attempt, dialer).await
     }
 
     /// Renews keys that the store rejected as expired or unknown. Returns whether the cache now holds different keys,
     /// with which the request can be retried.
     pub(crate) async fn renew_rejected(&self, rejected: &Arc<Credentials>, dialer: &Dialer) -> bool {
         let started_at = Instant::now();
-        let mut last = self.last_attempt.lock().await;
+        let mut last_attempt = self.last_attempt.lock().await;
         let is_replaced =
             || self.cached().and_then(|cached| cached.credentials).is_some_and(|key| key != *rejected);
         if is_replaced() {
             return true;
         }
         // A query ended while this caller waited for the lock, and produced no other keys. Do not repeat that query.
-        if last.ended >= Some(started_at) {
+        if last_attempt.ended >= Some(started_at) {
             return false;
         }
 
@@ -142,18 +142,18 @@ impl CredentialCache {
             source = self.source.name(),
             "the store rejected the credentials; requesting new ones from their source"
         );
-        self.renew(&mut last, dialer).await.is_ok() && is_replaced()
+        self.renew(&mut last_attempt, dialer).await.is_ok() && is_replaced()
     }
 
     /// Queries the source and caches the keys. If that fails, the old keys stay in use while they are valid.
     async fn renew(
         &self,
-        last: &mut LastAttempt,
+        last_attempt: &mut LastAttempt,
         dialer: &Dialer,
     ) -> Result<ActiveCredentials, CredentialsError> {
         let result = self.source.fetch(TokenClient::new(dialer, &self.clock)).await;
-        last.ended = Some(Instant::now());
-        last.failure = result.as_ref().err().cloned();
+        last_attempt.ended = Some(Instant::now());
+        last_attempt.failure = result.as_ref().err().cloned();
 
         let now = self.clock.now();
         let old = self.cached();
@@ -198,9 +198,9 @@ impl CachedCredentials {
     fn new(credentials: Option<Credentials>, now: SystemTime) -> Self {
         let expires = credentials.as_ref().and_then(|credentials| credentials.expiration);
         let renew_at = expires.map(|expires| {
-            let life = expires.duration_since(now).unwrap_or_default();
-            let usual_delay = (life / 100).saturating_mul(RENEW_AT_PERCENT);
-            let longest_delay = life.saturating_sub(MIN_REMAINING_LIFETIME);
+            let lifetime = expires.duration_since(now).unwrap_or_default();
+            let usual_delay = (lifetime / 100).saturating_mul(RENEW_AT_PERCENT);
+            let longest_delay = lifetime.saturating_sub(MIN_REMAINING_LIFETIME);
             let delay = usual_delay.min(longest_delay);
             now + delay.max(MIN_RENEWAL_INTERVAL)
         });

@@ -79,11 +79,11 @@ impl ParsedKeys {
         let name = normalize_key(name);
         let value = unquote(value);
         let name = KEY_NAME_PREFIXES.iter().find_map(|prefix| name.strip_prefix(prefix)).unwrap_or(&name);
-        let given = if value.is_empty() { None } else { Some(value) };
-        let secret = || given.map(Secret::new);
+        let nonempty_value = if value.is_empty() { None } else { Some(value) };
+        let secret = || nonempty_value.map(Secret::new);
         match name {
             "type" | "mode" => self.kind = value.to_owned(),
-            "accesskeyid" => self.id = given.map(str::to_owned),
+            "accesskeyid" => self.id = nonempty_value.map(str::to_owned),
             "accesskeysecret" | "secretaccesskey" => self.secret = secret(),
             "securitytoken" | "ststoken" | "sessiontoken" => self.token = secret(),
             "expiration" => self.expiration = parse_expiration(value)?,

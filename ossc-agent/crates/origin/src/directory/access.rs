@@ -70,11 +70,11 @@ impl DirectoryAccess {
     pub(super) fn with<T>(&self, path: &Path, action: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
         let Some(roots) = &self.roots else { return action(path) };
         let file = open_with_flags(path, OFlag::O_PATH)?;
-        let pinned = fd_path(&file);
-        let real = fs::read_link(&pinned)?;
-        if !roots.iter().any(|root| real.starts_with(root)) {
+        let descriptor_path = fd_path(&file);
+        let real_path = fs::read_link(&descriptor_path)?;
+        if !roots.iter().any(|root| real_path.starts_with(root)) {
             return Err(io::Error::other("a link points outside volumes.directories"));
         }
-        action(&pinned)
+        action(&descriptor_path)
     }
 }

@@ -139,8 +139,8 @@ impl Drop for FileReader {
 /// `O_DIRECT` requires an aligned offset and length, so the read may include bytes before and after `range`. The range
 /// in the result excludes these bytes.
 fn read_piece(file: &File, range: ByteRange, mut buffer: PooledBuffer) -> io::Result<Piece> {
-    let alignment_bytes = usize::try_from(range.start() % ALIGNMENT as u64).map_err(io::Error::other)?;
-    let aligned_start = range.start() - alignment_bytes as u64;
+    let bytes_before_range = usize::try_from(range.start() % ALIGNMENT as u64).map_err(io::Error::other)?;
+    let aligned_start = range.start() - bytes_before_range as u64;
     // `end` is the position in the buffer at which the range ends, or the buffer's length if that is smaller.
     let end = usize::try_from(range.end() - aligned_start).unwrap_or(usize::MAX).min(buffer.len());
     let bytes = buffer.get_mut(..end.next_multiple_of(ALIGNMENT)).unwrap_or_default();
@@ -153,5 +153,5 @@ fn read_piece(file: &File, range: ByteRange, mut buffer: PooledBuffer) -> io::Re
         }
         count => count?,
     };
-    Ok((buffer, alignment_bytes..count.min(end), current_metadata(file)?))
+    Ok((buffer, bytes_before_range..count.min(end), current_metadata(file)?))
 }

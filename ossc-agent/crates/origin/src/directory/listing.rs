@@ -345,7 +345,7 @@ impl Directory {
         let Self { prefix, access, pool, .. } = self;
         let root = self.root()?;
         let is_in_model_directory =
-            |real: PathBuf| access.written.iter().any(|written| real.starts_with(written));
+            |real_path: PathBuf| access.written.iter().any(|written| real_path.starts_with(written));
         let mut walked = Walked { root: root.clone(), listed: Vec::new(), errors: HashMap::new() };
 
         let metadata = access.metadata(&root)?;

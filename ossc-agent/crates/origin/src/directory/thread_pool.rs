@@ -41,7 +41,7 @@ pub(super) struct JobHandle<T> {
 impl ThreadPool {
     /// Starts the pool. Its threads read as the user of `access`.
     pub(crate) fn start(access: &DirectoryAccess) -> io::Result<Self> {
-        let reader = access.user;
+        let reading_user = access.user;
         let is_for_pod = access.roots.is_some();
         let (jobs, queue) = mpsc::channel::<Job>();
         let (started, result) = mpsc::channel();
@@ -53,14 +53,14 @@ impl ThreadPool {
                 // On behalf of a Kubernetes pod, the threads read as the user `nobody`, and switch only their effective
                 // ids. If they also switched their real ids, any other program that runs as `nobody` could send signals
                 // to this process.
-                if let Some((user, group)) = reader {
+                if let Some((user, group)) = reading_user {
                     let all_ids = !is_for_pod;
                     privileges::access_files_as(user, group, all_ids)?;
                 }
 
                 // Root keeps only the capabilities that let it bypass file permissions. Any other user keeps none.
                 let root_capabilities = [Capability::CAP_DAC_READ_SEARCH, Capability::CAP_DAC_OVERRIDE];
-                let is_root = reader.is_none_or(|(user, _)| user == 0);
+                let is_root = reading_user.is_none_or(|(user, _)| user == 0);
                 privileges::retain_capabilities(if is_root { &root_capabilities } else { &[] });
 
                 // The tokio runtime runs no async tasks. It serves only as a pool of threads that grows on demand.

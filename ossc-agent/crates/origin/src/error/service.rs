@@ -190,7 +190,8 @@ impl ServiceError {
         }
 
         let has_no_code = document.code.is_empty();
-        let header_or = |header: Option<&str>, other: String| sanitize_for_log(header.unwrap_or(&other));
+        let header_or_document =
+            |header: Option<&str>, other: String| sanitize_for_log(header.unwrap_or(&other));
         Self {
             operation,
             target: target.to_owned(),
@@ -198,8 +199,8 @@ impl ServiceError {
             code: if has_no_code { "BadErrorResponse".to_owned() } else { sanitize_for_log(&document.code) },
             provider: response.provider,
             message,
-            request_id: header_or(response.request_id, document.request_id),
-            ec: header_or(ec, document.ec),
+            request_id: header_or_document(response.request_id, document.request_id),
+            ec: header_or_document(ec, document.ec),
             proxy: proxy.map(|proxy| sanitize_for_log(&proxy.to_string())),
             date: response.date.map(str::to_owned),
             // Use the header only with status 429. Hugging Face sends `RateLimit` with every response, so the header
@@ -252,11 +253,11 @@ impl ServiceError {
     /// Returns the text that the store signed, with the token masked, for the debug log. Only `SignatureDoesNotMatch`
     /// errors contain this text.
     pub(crate) fn string_to_sign(&self) -> Option<String> {
-        let masked = |line: &str| match line.split_once(':') {
+        let mask_token = |line: &str| match line.split_once(':') {
             Some((name @ ("x-oss-security-token" | "x-amz-security-token"), _)) => format!("{name}:***"),
             _ => line.to_owned(),
         };
-        self.string_to_sign.as_ref().map(|text| text.lines().map(masked).collect::<Vec<_>>().join("\n"))
+        self.string_to_sign.as_ref().map(|text| text.lines().map(mask_token).collect::<Vec<_>>().join("\n"))
     }
 
     /// Returns the hint for the user, or an empty string if there is none for this error.

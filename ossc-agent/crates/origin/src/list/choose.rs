@@ -162,7 +162,7 @@ fn select_model_objects(listed: Vec<ListedObject>, patterns: &ObjectFilter) -> S
     let mut skipped = Skipped::default();
     let mut matched_patterns = patterns.no_matches();
     let mut chosen = Vec::with_capacity(listed.len());
-    let mut left_out = Vec::new();
+    let mut excluded_objects = Vec::new();
     for (mut entry, (is_parent, is_hadoop_marker)) in listed.into_iter().zip(roles) {
         if is_hadoop_marker {
             continue;
@@ -184,12 +184,12 @@ fn select_model_objects(listed: Vec<ListedObject>, patterns: &ObjectFilter) -> S
             FilterResult::Included => {}
             FilterResult::DefaultExcluded => {
                 skipped.tool_files.add(&entry);
-                left_out.push(entry.object);
+                excluded_objects.push(entry.object);
                 continue;
             }
             FilterResult::Excluded => {
                 skipped.excluded.add(&entry);
-                left_out.push(entry.object);
+                excluded_objects.push(entry.object);
                 continue;
             }
         }
@@ -209,7 +209,7 @@ fn select_model_objects(listed: Vec<ListedObject>, patterns: &ObjectFilter) -> S
             "the pattern of --include or --exclude matches no object; hint: check its spelling"
         );
     }
-    (chosen, left_out)
+    (chosen, excluded_objects)
 }
 
 /// Whether the listing contains objects below `name`, so that `name` acts as a folder.

@@ -103,11 +103,12 @@ impl ObjectFilter {
         // Users of `aws s3 cp` write `--exclude '*' --include '*.safetensors'` to select only the safetensors files. An
         // exclude pattern that matches everything is therefore set aside. Its only effect is that a name must then
         // match an include pattern.
-        let (everything, exclude): (Vec<_>, Vec<_>) = exclude.iter().cloned().partition(is_everything);
+        let (exclude_all_patterns, exclude): (Vec<_>, Vec<_>) =
+            exclude.iter().cloned().partition(is_everything);
         Ok(Self {
             // An include pattern for a file that is excluded by default, such as `.gitattributes`, only adds that file
             // to the model. Any other include pattern restricts the model to the matching names.
-            is_allowlist: !everything.is_empty()
+            is_allowlist: !exclude_all_patterns.is_empty()
                 || include.iter().any(|pattern| !is_default_excluded(pattern)),
             include: GlobList::new("include", include.to_vec())?,
             exclude: GlobList::new("exclude", exclude)?,
@@ -132,22 +133,22 @@ impl ObjectFilter {
     ///
     /// A file that is excluded by default is included only by a pattern that names it, or by a pattern that matches
     /// everything. For example, `*.safetensors` does not include `._model.safetensors`.
-    pub(crate) fn classify(&self, name: &str, used: &mut MatchedPatterns) -> FilterResult {
-        if !self.exclude.matches(name, &mut used.exclude).is_empty() {
+    pub(crate) fn classify(&self, name: &str, matched: &mut MatchedPatterns) -> FilterResult {
+        if !self.exclude.matches(name, &mut matched.exclude).is_empty() {
             return FilterResult::Excluded;
         }
 
-        let including = self.include.matches(name, &mut used.include);
+        let matching_includes = self.include.matches(name, &mut matched.include);
         if is_default_excluded(name) {
             let selects_tool_files = |text: &&str| is_default_excluded(text) || MATCH_ALL.contains(text);
-            return if including.iter().any(selects_tool_files) {
+            return if matching_includes.iter().any(selects_tool_files) {
                 FilterResult::Included
             } else {
                 FilterResult::DefaultExcluded
             };
         }
 
-        if self.is_allowlist && including.is_empty() {
+        if self.is_allowlist && matching_includes.is_empty() {
             FilterResult::Excluded
         } else {
             FilterResult::Included
@@ -155,10 +156,10 @@ impl ObjectFilter {
     }
 
     /// Returns the patterns that matched no name.
-    pub(crate) fn unmatched(&self, used: &MatchedPatterns) -> Vec<&str> {
-        let include = self.include.texts.iter().zip(&used.include);
-        let exclude = self.exclude.texts.iter().zip(&used.exclude);
-        include.chain(exclude).filter(|(_, used)| !**used).map(|(text, _)| text.as_str()).collect()
+    pub(crate) fn unmatched(&self, matched: &MatchedPatterns) -> Vec<&str> {
+        let include = self.include.texts.iter().zip(&matched.include);
+        let exclude = self.exclude.texts.iter().zip(&matched.exclude);
+        include.chain(exclude).filter(|(_, matched)| !**matched).map(|(text, _)| text.as_str()).collect()
     }
 }
 
@@ -187,7 +188,7 @@ impl GlobList {
     }
 
     /// Returns the patterns that match `name`. For each of them, sets the flag at the pattern's index in `matched`.
-    fn matches(&self, name: &str, used: &mut [bool]) -> Vec<&str> {
+    fn matches(&self, name: &str, matched: &mut [bool]) -> Vec<&str> {
         if self.texts.is_empty() {
             return Vec::new();
         }
@@ -196,7 +197,7 @@ impl GlobList {
         let found = self.set.matches(name).into_iter().map(|glob_index| glob_index / 2);
         found
             .filter_map(|pattern_index| {
-                *used.get_mut(pattern_index)? = true;
+                *matched.get_mut(pattern_index)? = true;
                 self.texts.get(pattern_index).map(String::as_str)
             })
             .collect()

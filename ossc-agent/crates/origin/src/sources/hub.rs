@@ -147,9 +147,9 @@ pub(crate) fn expand(path: &str, env: &dyn Variables, home: Option<&Path>) -> Pa
     for part in parts {
         // Each part follows a `$`, so it begins with `NAME` or `{NAME}`. Split it into that name and the rest. If the
         // variable is not set, the text stays as it is.
-        let end = part.find(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
+        let name_end = part.find(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
         let in_braces = part.strip_prefix('{').and_then(|part| part.split_once('}'));
-        let (name, rest) = in_braces.unwrap_or_else(|| part.split_at(end.unwrap_or(part.len())));
+        let (name, rest) = in_braces.unwrap_or_else(|| part.split_at(name_end.unwrap_or(part.len())));
         match env.get(name) {
             Some(value) => path.extend([value, rest]),
             None => path.extend(["$", part]),
@@ -157,9 +157,10 @@ pub(crate) fn expand(path: &str, env: &dyn Variables, home: Option<&Path>) -> Pa
     }
 
     // Expand `~` and `~/PATH`, but not `~USER`.
-    let below = path.strip_prefix('~').filter(|below| below.is_empty() || below.starts_with('/'));
-    match (below, home) {
-        (Some(below), Some(home)) => home.join(below.trim_start_matches('/')),
+    let after_tilde =
+        path.strip_prefix('~').filter(|after_tilde| after_tilde.is_empty() || after_tilde.starts_with('/'));
+    match (after_tilde, home) {
+        (Some(after_tilde), Some(home)) => home.join(after_tilde.trim_start_matches('/')),
         _ => path.into(),
     }
 }

@@ -68,8 +68,8 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
     let home = settings.engine_home.as_deref();
 
     // The token file is `HF_TOKEN_PATH`, or else the file `token` in the home folder of huggingface_hub.
-    let named = env.get("HF_TOKEN_PATH").map(|path| expand(path, env, home));
-    let mut token_file = named.or_else(|| Some(client_home(env, home)?.join("token")));
+    let configured_path = env.get("HF_TOKEN_PATH").map(|path| expand(path, env, home));
+    let mut token_file = configured_path.or_else(|| Some(client_home(env, home)?.join("token")));
     if env.get_bool("HF_HUB_DISABLE_IMPLICIT_TOKEN") == Some(true) {
         token_file = None;
     }
@@ -82,9 +82,11 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
 
 /// Returns the repository's folder in the cache of huggingface_hub.
 fn folder(repository: &str, env: &dyn Variables, home: Option<&Path>) -> Option<PathBuf> {
-    let named = ["HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE"].into_iter().find_map(|name| env.get(name));
-    let cache =
-        named.map(|path| expand(path, env, home)).or_else(|| Some(client_home(env, home)?.join("hub")))?;
+    let configured_path =
+        ["HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE"].into_iter().find_map(|name| env.get(name));
+    let cache = configured_path
+        .map(|path| expand(path, env, home))
+        .or_else(|| Some(client_home(env, home)?.join("hub")))?;
     Some(cache.join(format!("models--{}", repository.replace('/', "--"))))
 }
 
@@ -158,12 +160,12 @@ impl HuggingFace {
 
     /// Returns the commit that all requests use. The first call asks the hub to resolve the revision to a commit.
     async fn pinned(&self) -> Result<&Commit> {
-        let find = || async {
+        let resolve_revision = || async {
             let response = self.ask_for_commit().await?;
             parse_commit(&response.body, &self.repository.name)
                 .map_err(|reason| self.repository.bad_listing(&reason))
         };
-        self.commit.get_or_try_init(find).await
+        self.commit.get_or_try_init(resolve_revision).await
     }
 
     /// Asks the hub for the revision's commit. If the hub rejects the token from the token file, asks again
@@ -175,11 +177,12 @@ impl HuggingFace {
         let target = self.first_target();
         let ask = || self.repository.get(&target, &[]);
         let credentials = &self.repository.session.credentials;
-        let is_stored = matches!(&credentials.source, CredentialSource::TokenFile(path) if path.exists());
+        let has_token_file =
+            matches!(&credentials.source, CredentialSource::TokenFile(path) if path.exists());
 
         let mut refusal = match ask().await {
             Err(Error::Service(refusal))
-                if refusal.status == 401 && is_stored && !refusal.is_from_proxy() =>
+                if refusal.status == 401 && has_token_file && !refusal.is_from_proxy() =>
             {
                 refusal
             }
@@ -276,21 +279,21 @@ impl HttpSource for HuggingFace {
             return None;
         }
 
-        let file = self.session().routes.for_file(&object.key);
+        let file_route = self.session().routes.for_file(&object.key);
         let base = self.repository.base();
-        if file.xet_hash.get().is_none() {
+        if file_route.xet_hash.get().is_none() {
             // The Xet hash arrives together with the file's download address. If the address is known but the hash is
             // not, the file is not in Xet. If the address is not known yet, the file may still turn out to be in Xet.
             // In that case, return the Xet storage, provided that another file has already created it.
             return match xet.get() {
-                Some(xet) if file.get().is_none() => Some(Arc::clone(xet)),
+                Some(xet) if file_route.get().is_none() => Some(Arc::clone(xet)),
                 _ => None,
             };
         }
 
         let new_xet = || {
-            let token = format!("{base}/api/models/{repository}/xet-read-token/{id}");
-            Xet::new(Arc::clone(&self.repository), token, format!("{base}/{repository}/resolve/{id}"))
+            let token_target = format!("{base}/api/models/{repository}/xet-read-token/{id}");
+            Xet::new(Arc::clone(&self.repository), token_target, format!("{base}/{repository}/resolve/{id}"))
         };
         Some(Arc::clone(xet.get_or_init(new_xet)))
     }
@@ -322,7 +325,7 @@ fn parse_commit(body: &[u8], repository: &str) -> Result<Commit, String> {
 /// Parses the files of one page. The listing contains no times, so the time of the commit is used.
 pub(crate) fn parse_page(body: &[u8], committed: SystemTime) -> Result<Vec<Object>, String> {
     let entries = parse_json::<Vec<Entry>>(body)?.into_iter().filter(|entry| entry.kind == "file");
-    let object = |entry: Entry| {
+    let to_object = |entry: Entry| {
         let Entry { path, size, oid, lfs, .. } = entry;
         let (id, algorithm) = match lfs {
             Some(lfs) => (Some(lfs.oid), Algorithm::Sha256),
@@ -334,7 +337,7 @@ pub(crate) fn parse_page(body: &[u8], committed: SystemTime) -> Result<Vec<Objec
         });
         file(path, size, id.as_deref(), digest, committed)
     };
-    entries.map(object).collect()
+    entries.map(to_object).collect()
 }
 
 /// Extracts the cursor of the next page from a `Link` header such as `<https://hub/api/...?cursor=X>; rel=next`.

@@ -79,11 +79,11 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
     let region = first_of(["MODELSCOPE_DOWNLOAD_INTRA_CLOUD_REGION", "INTRA_CLOUD_ACCELERATION_REGION"]);
     config.region = config.region.take().or(region.map(str::to_owned));
 
-    let is_off = ["MODELSCOPE_DOWNLOAD_INTRA_CLOUD", "INTRA_CLOUD_ACCELERATION"]
+    let is_intra_cloud_disabled = ["MODELSCOPE_DOWNLOAD_INTRA_CLOUD", "INTRA_CLOUD_ACCELERATION"]
         .iter()
         .any(|name| env.get_bool(name) == Some(false));
-    config.metadata_service =
-        (!is_off && is_machine_vendor("Alibaba Cloud")).then(|| InstanceRole::new(&ALIBABA_CLOUD));
+    config.metadata_service = (!is_intra_cloud_disabled && is_machine_vendor("Alibaba Cloud"))
+        .then(|| InstanceRole::new(&ALIBABA_CLOUD));
 
     let endpoint =
         first_of(["MODELSCOPE_ENDPOINT", "MODELSCOPE_DOMAIN"]).unwrap_or("https://www.modelscope.cn");
@@ -97,20 +97,20 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
 /// (`_find_legacy_repo_dir` of modelscope-hub). Otherwise they use `models/ORG--NAME`, which contains a snapshot folder
 /// for each revision.
 fn folder(repository: &str, env: &dyn Variables, home: Option<&Path>) -> Option<PathBuf> {
-    let named = env.get("MODELSCOPE_CACHE").map(|path| expand(path, env, home));
-    let cache = named.clone().or_else(|| Some(home?.join(".cache/modelscope")))?;
+    let configured_cache = env.get("MODELSCOPE_CACHE").map(|path| expand(path, env, home));
+    let cache = configured_cache.clone().or_else(|| Some(home?.join(".cache/modelscope")))?;
     let (organization, name) = repository.split_once('/')?;
     // The old folder. Its name has three underscores in place of each dot in the model's name.
     let flat_folder_in = |root: &Path| root.join("models").join(organization).join(name.replace('.', "___"));
 
     if has_earlier_client(env, home) {
-        return Some(flat_folder_in(&named.unwrap_or_else(|| cache.join("hub"))));
+        return Some(flat_folder_in(&configured_cache.unwrap_or_else(|| cache.join("hub"))));
     }
 
-    let used = [flat_folder_in(&cache), flat_folder_in(&cache.join("hub"))]
+    let old_folder_in_use = [flat_folder_in(&cache), flat_folder_in(&cache.join("hub"))]
         .into_iter()
         .find(|folder| entries(folder).next().is_some());
-    Some(used.unwrap_or_else(|| cache.join("models").join(repository.replace('/', "--"))))
+    Some(old_folder_in_use.unwrap_or_else(|| cache.join("models").join(repository.replace('/', "--"))))
 }
 
 /// Whether a ModelScope client older than 1.38 is installed, either for a Python in `PATH` or in the user's `~/.local`.
@@ -283,14 +283,18 @@ pub(crate) fn parse_page(body: &[u8]) -> Result<Vec<Object>, String> {
         ));
     }
 
-    let object = |Entry { path, size, sha256, revision, committed_date, .. }| {
+    let to_object = |Entry { path, size, sha256, revision, committed_date, .. }| {
         let sha256 = sha256.filter(|id: &String| !id.is_empty());
         let digest = sha256.as_deref().and_then(|id| Digest::from_hex(Algorithm::Sha256, id));
         let time =
             committed_date.and_then(|time| SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(time)));
         file(path, size, sha256.or(revision).as_deref(), digest, time.unwrap_or(SystemTime::UNIX_EPOCH))
     };
-    entries.into_iter().filter(|entry| matches!(entry.r#type.as_str(), "file" | "blob")).map(object).collect()
+    entries
+        .into_iter()
+        .filter(|entry| matches!(entry.r#type.as_str(), "file" | "blob"))
+        .map(to_object)
+        .collect()
 }
 
 #[cfg(test)]

@@ -89,14 +89,14 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
     let from_variable = KEY_VARIABLES
         .iter()
         .find_map(|name| Some(CredentialSource::Token(Secret::new(env.get_raw(name).filter(is_set)?), name)));
-    let named = settings.named_file()?.map(CredentialSource::File);
+    let credentials_file = settings.named_file()?.map(CredentialSource::File);
 
     let credentials = match settings.credentials {
         "anonymous" => None,
         "env" => from_variable,
-        "auto" | "file" => {
-            named.or(from_variable).or_else(|| usual_file(config, settings).map(CredentialSource::File))
-        }
+        "auto" | "file" => credentials_file
+            .or(from_variable)
+            .or_else(|| usual_file(config, settings).map(CredentialSource::File)),
         other => {
             return Err(SettingError::invalid(
                 "credentials",

@@ -104,14 +104,14 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
 
 fn credentials(settings: &Settings<'_>) -> Result<CredentialSource, SettingError> {
     let env = settings.env;
-    let in_home = env.get("HOME").map(|home| PathBuf::from(home).join(HOME_CREDENTIALS_FILE));
+    let home_file = env.get("HOME").map(|home| PathBuf::from(home).join(HOME_CREDENTIALS_FILE));
 
     match settings.credentials.to_ascii_lowercase().as_str() {
         "anonymous" => Ok(CredentialSource::Anonymous),
         "env" => key_pair(settings)?
             .ok_or(SettingError::no_credentials("access key", "OSS_ACCESS_KEY_ID and OSS_ACCESS_KEY_SECRET")),
         "file" => {
-            let file = settings.given_file()?.or(in_home);
+            let file = settings.given_file()?.or(home_file);
             file.map(CredentialSource::File).ok_or(SettingError::Missing {
                 what: "credentials file",
                 flag: "--credentials-file",
@@ -131,7 +131,7 @@ fn credentials(settings: &Settings<'_>) -> Result<CredentialSource, SettingError
                 return Ok(found);
             }
 
-            let file = settings.given_file()?.or(in_home.filter(|path| path.is_file()));
+            let file = settings.given_file()?.or(home_file.filter(|path| path.is_file()));
             let role = || settings.ecs_role.map(|role| ecs(Some(role), env));
             Ok(file.map(CredentialSource::File).or_else(role).unwrap_or(CredentialSource::Anonymous))
         }
@@ -182,10 +182,12 @@ fn oidc(env: &dyn Variables) -> Option<CredentialSource> {
         name.clone_into(&mut role.session_name);
     }
 
-    let vpc = env.get_bool("ALIBABA_CLOUD_VPC_ENDPOINT_ENABLED").unwrap_or(false);
+    let uses_vpc_endpoint = env.get_bool("ALIBABA_CLOUD_VPC_ENDPOINT_ENABLED").unwrap_or(false);
     match (env.get(env_vars::OSSC_STS_ENDPOINT), env.get("ALIBABA_CLOUD_STS_REGION")) {
         (Some(url), _) => url.clone_into(&mut role.sts_url),
-        (None, Some(region)) if vpc => role.sts_url = format!("https://sts-vpc.{region}.aliyuncs.com"),
+        (None, Some(region)) if uses_vpc_endpoint => {
+            role.sts_url = format!("https://sts-vpc.{region}.aliyuncs.com")
+        }
         (None, Some(region)) => role.sts_url = format!("https://sts.{region}.aliyuncs.com"),
         (None, None) => {}
     }

@@ -149,10 +149,10 @@ fn in_aws(labels: &str, path: &str) -> Option<Location> {
         .or_else(|| labels.get(service_index + 1..)?.last().copied());
 
     let bucket = labels.get(..service_index)?.join(".");
-    let url = if bucket.is_empty() {
+    let location = if bucket.is_empty() {
         Location::in_bucket(path)
     } else {
         Location::in_bucket(&format!("{bucket}/{path}"))
     };
-    Some(Location { region: region.filter(|region| *region != "dualstack").map(str::to_owned), ..url })
+    Some(Location { region: region.filter(|region| *region != "dualstack").map(str::to_owned), ..location })
 }

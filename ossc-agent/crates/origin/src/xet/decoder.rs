@@ -150,7 +150,7 @@ fn unpack(Header { packed, compression, unpacked }: Header, buffer: &mut [u8]) -
     const LZ4: u8 = 1;
     const BYTE_GROUPING_LZ4: u8 = 2;
     // Choose how the decompressed bytes get from the scratch buffer back into `buffer`.
-    let copy: fn(&mut [u8], &[u8]) = match compression {
+    let copy_back: fn(&mut [u8], &[u8]) = match compression {
         NONE => return (packed == unpacked).then_some(()),
         LZ4 => <[u8]>::copy_from_slice,
         BYTE_GROUPING_LZ4 => ungroup,
@@ -158,7 +158,7 @@ fn unpack(Header { packed, compression, unpacked }: Header, buffer: &mut [u8]) -
     };
     SCRATCH.with_borrow_mut(|scratch| {
         decompress_frame(&buffer[..packed], &mut scratch[..unpacked])?;
-        copy(&mut buffer[..unpacked], &scratch[..unpacked]);
+        copy_back(&mut buffer[..unpacked], &scratch[..unpacked]);
         Some(())
     })
 }
@@ -191,9 +191,9 @@ fn decompress_frame(frame: &[u8], output: &mut [u8]) -> Option<()> {
 
         let (block, after) = after.split_at_checked((size & !IS_UNCOMPRESSED) as usize)?;
         // A compressed block may refer to the output of earlier blocks, so that output serves as its dictionary.
-        let (earlier, room) = output.split_at_mut(filled);
+        let (earlier_output, room) = output.split_at_mut(filled);
         filled += if size & IS_UNCOMPRESSED == 0 {
-            lz4_flex::block::decompress_into_with_dict(block, room, earlier).ok()?
+            lz4_flex::block::decompress_into_with_dict(block, room, earlier_output).ok()?
         } else {
             room.get_mut(..block.len())?.copy_from_slice(block);
             block.len()

@@ -139,7 +139,7 @@ pub(super) fn principal(
 ///
 /// `is_selected` means that a setting explicitly selects the managed identity. The machine is then assumed to be in
 /// Azure, even if its firmware does not say so.
-fn identity_service(env: &dyn Variables, is_named: bool) -> Option<IdentityService> {
+fn identity_service(env: &dyn Variables, is_selected: bool) -> Option<IdentityService> {
     let pair = |url, secret| env.get(url).zip(env.get(secret));
     // For each service: its URL, its API version, the name and value of the header that it requires, and the name of
     // its query parameter for the client id.
@@ -149,7 +149,7 @@ fn identity_service(env: &dyn Variables, is_named: bool) -> Option<IdentityServi
         } else if let Some((url, secret)) = pair("MSI_ENDPOINT", "MSI_SECRET") {
             (url.to_owned(), "2017-09-01", "secret", secret, "clientid")
         } else {
-            let is_in_azure = is_named || has_firmware_entry("chassis_asset_tag", ASSET_TAG);
+            let is_in_azure = is_selected || has_firmware_entry("chassis_asset_tag", ASSET_TAG);
             let host = env.get(METADATA_HOST).or(is_in_azure.then_some("http://169.254.169.254"))?;
             let url = format!("{}/metadata/identity/oauth2/token", host.trim_end_matches('/'));
             (url, "2018-02-01", "metadata", "true", "client_id")
@@ -167,8 +167,9 @@ fn identity_service(env: &dyn Variables, is_named: bool) -> Option<IdentityServi
 /// returns anonymous access.
 pub(super) fn machine_identity(settings: &Settings<'_>, selection: Selection) -> CredentialSource {
     let env = settings.env;
-    let is_named = selection == Selection::Managed;
-    let service = if selection.allows(Selection::Managed) { identity_service(env, is_named) } else { None };
+    let is_selected = selection == Selection::Managed;
+    let service =
+        if selection.allows(Selection::Managed) { identity_service(env, is_selected) } else { None };
 
     let folder = env
         .get("AZURE_CONFIG_DIR")
@@ -215,8 +216,8 @@ impl CredentialProvider for Principal {
                 // (`iss`) and the subject (`sub`), and give the token a unique id (`jti`).
                 let header = json!({"x5t": BASE64_URL_SAFE_NO_PAD.encode(Sha1::digest(certificate))});
                 let id = &self.client_id;
-                let unique = fastrand::u128(..).to_string();
-                let claims = json!({"aud": self.token_url, "iss": id, "sub": id, "jti": unique});
+                let token_id = fastrand::u128(..).to_string();
+                let claims = json!({"aud": self.token_url, "iss": id, "sub": id, "jti": token_id});
                 assertion = client.sign_jwt(header, claims, &assertion)?.into();
             }
             let kind = "urn:ietf:params:oauth:client-assertion-type:jwt-bearer";

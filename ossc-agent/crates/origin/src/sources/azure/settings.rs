@@ -129,7 +129,7 @@ fn choose_credentials(
 
     let selection = if choice == "auto" { Selection::of(settings) } else { Selection::All };
     // Find the first variable that is set and that can authenticate a service principal of an allowed kind.
-    let proof = [
+    let principal_variable = [
         (SECRET, Selection::Principal),
         (CERTIFICATE, Selection::Principal),
         (TOKEN_FILE, Selection::Workload),
@@ -137,7 +137,7 @@ fn choose_credentials(
     .into_iter()
     .find(|(name, kind)| selection.allows(*kind) && settings.env.get(name).is_some());
 
-    let credentials = match (&*choice, keys, proof) {
+    let credentials = match (&*choice, keys, principal_variable) {
         (_, Some(keys), _) => keys,
         // With `env`, a pod's Kubernetes secret may have set the variables. Use only the client secret then, because
         // the other two variables name a file, which a pod must not be able to choose.
@@ -174,11 +174,11 @@ fn keys(
     are_usable: bool,
 ) -> Result<Option<CredentialSource>, SettingError> {
     // Each of these three look-ups returns a value, and the name of its origin for error messages.
-    let variable = |name: &'static str| Some((settings.first_word(name).filter(|_| are_usable)?, name));
+    let in_variable = |name: &'static str| Some((settings.first_word(name).filter(|_| are_usable)?, name));
     let in_connection = |name| Some((connection.get(name)?, CONNECTION));
     let in_url = settings.location.signature.as_ref().map(|sas| (sas.expose(), "the SAS in the URL"));
 
-    let sas = in_url.or(variable(SAS)).or(in_connection("SharedAccessSignature"));
+    let sas = in_url.or(in_variable(SAS)).or(in_connection("SharedAccessSignature"));
     if let Some((text, name)) = sas {
         let wanted = "write the whole SAS, with its sig=, in quotes";
         return as_sas(text, name).map(Some).ok_or(SettingError::invalid(name, "***", wanted));
@@ -190,7 +190,7 @@ fn keys(
             let wanted = "write the whole string, with its AccountKey or SharedAccessSignature, in quotes";
             return Err(SettingError::invalid(CONNECTION, "***", wanted));
         }
-        key => key.or(KEY.into_iter().find_map(variable)),
+        key => key.or(KEY.into_iter().find_map(in_variable)),
     };
     let Some((key, name)) = key else { return Ok(None) };
 

@@ -206,12 +206,12 @@ async fn list_all_pages<B: Bucket>(bucket: &B, prefix: &str) -> Result<Vec<Liste
 async fn resolve_symlinks<B: Bucket>(bucket: &B, listed: Vec<ListedObject>) -> Result<Vec<ListedObject>> {
     let listing_hides_restores = B::PAGING == Paging::Plain;
     let needs_head = |entry: &ListedObject| entry.is_symlink || (entry.is_archived && listing_hides_restores);
-    let (links, mut found): (Vec<_>, Vec<_>) = listed.into_iter().partition(needs_head);
+    let (entries_to_stat, mut found): (Vec<_>, Vec<_>) = listed.into_iter().partition(needs_head);
 
     let stat = |link: ListedObject| async move { (bucket.stat(&link.object.key).await, link.object.key) };
-    let mut requests = stream::iter(links).map(stat).buffer_unordered(SYMLINK_CONCURRENCY);
-    while let Some(done) = requests.next().await {
-        match done {
+    let mut requests = stream::iter(entries_to_stat).map(stat).buffer_unordered(SYMLINK_CONCURRENCY);
+    while let Some(response) = requests.next().await {
+        match response {
             (Ok(entry), _) => found.push(entry),
             (Err(Error::Service(error)), key) if (400..500).contains(&error.status) && !is_weight(&key) => {
                 tracing::warn!(

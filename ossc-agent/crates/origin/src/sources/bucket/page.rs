@@ -97,9 +97,9 @@ fn parse_document(body: &[u8], base: &str, paging: Paging, polynomial: Polynomia
             }
         })?;
 
-    let encoded = document.encoding_type.as_deref() == Some("url");
+    let is_encoded = document.encoding_type.as_deref() == Some("url");
     let decode = |text: &str| -> Result<String, String> {
-        if !encoded {
+        if !is_encoded {
             return Ok(text.to_owned());
         }
         uri::decode(text).map(Cow::into_owned).ok_or_else(|| format!("key {text} is not UTF-8"))

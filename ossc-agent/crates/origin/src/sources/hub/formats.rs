@@ -48,15 +48,15 @@ impl Format {
     fn of(name: &str) -> Option<Self> {
         let name = name.to_ascii_lowercase();
         let (folder, file) = name.rsplit_once('/').unwrap_or(("", &name));
-        let ends_with = |ends: &[&str]| ends.iter().any(|end| file.ends_with(end));
+        let has_suffix = |ends: &[&str]| ends.iter().any(|end| file.ends_with(end));
 
-        if folder.split('/').any(|part| COPY_FOLDERS.contains(&part)) || ends_with(&OTHER_SUFFIXES) {
+        if folder.split('/').any(|part| COPY_FOLDERS.contains(&part)) || has_suffix(&OTHER_SUFFIXES) {
             Some(Self::Other)
-        } else if ends_with(&[".safetensors", ".safetensors.index.json"]) {
+        } else if has_suffix(&[".safetensors", ".safetensors.index.json"]) {
             Some(if file.starts_with("consolidated") { Self::Consolidated } else { Self::Safetensors })
         } else {
             let is_weight =
-                ends_with(&PYTORCH_SUFFIXES) && WEIGHT_WORDS.iter().any(|word| file.contains(word));
+                has_suffix(&PYTORCH_SUFFIXES) && WEIGHT_WORDS.iter().any(|word| file.contains(word));
             is_weight.then_some(Self::PyTorch)
         }
     }

@@ -28,24 +28,24 @@ const MIN_STORED_BYTES: u64 = 1 << 20;
 impl Repository {
     /// Returns the route to a file. `target` is its path and query at the hub.
     pub(crate) async fn route(self: &Arc<Self>, object: &Object, target: &str) -> Result<Arc<Route>> {
-        let file = self.session.routes.for_file(&object.key);
-        if let Some(route) = file.get() {
+        let file_route = self.session.routes.for_file(&object.key);
+        if let Some(route) = file_route.get() {
             return Ok(route);
         }
 
-        let mut search = file.search.lock().await;
+        let mut search = file_route.search.lock().await;
         // Another connection may have found the address while this task was waiting for the lock.
-        if let Some(route) = file.get() {
+        if let Some(route) = file_route.get() {
             return Ok(route);
         }
 
         let this = Arc::clone(self);
-        let owned = object.clone();
+        let task_object = object.clone();
         let route = self.at_hub(target);
         // Look up the address in a separate task, which continues even if this caller's future is dropped. If an
         // earlier caller has left such a task behind, wait for that task instead of starting another.
-        let found = search
-            .get_or_insert_with(|| tokio::spawn(async move { this.find_route(&owned, route).await }))
+        let joined = search
+            .get_or_insert_with(|| tokio::spawn(async move { this.find_route(&task_object, route).await }))
             .await;
         *search = None;
 
@@ -56,8 +56,8 @@ impl Repository {
                 io::Error::other(error),
             )
         };
-        let search_result = found.map_err(failed)?;
-        Ok(file.set(search_result?))
+        let search_result = joined.map_err(failed)?;
+        Ok(file_route.set(search_result?))
     }
 
     /// Asks the hub where a file is stored. Small files are not looked up, because the hub usually serves them itself.

@@ -71,9 +71,9 @@ fn parse_page(path: &str) -> Parsed {
         tab = parts.next().unwrap_or_default();
     }
 
-    let names_revision = ["tree", "blob", "resolve", "raw", "commit", "view"].contains(&tab);
+    let tab_has_revision = ["tree", "blob", "resolve", "raw", "commit", "view"].contains(&tab);
     let revision = match parts.next() {
-        Some(revision) if names_revision => Some(decode(revision)?),
+        Some(revision) if tab_has_revision => Some(decode(revision)?),
         _ => None,
     };
     let file_path = parts.collect::<Vec<_>>().join("/");

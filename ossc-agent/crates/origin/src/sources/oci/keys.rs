@@ -123,9 +123,9 @@ pub(crate) fn parse(text: &str, repository: &str) -> Result<Entry, String> {
     };
 
     let auth = closest("auths");
-    let own_helper = closest("credHelpers");
+    let registry_helper = closest("credHelpers");
     let helper =
-        own_helper.or(config.get("credsStore")).and_then(Json::as_str).filter(|name| !name.is_empty());
+        registry_helper.or(config.get("credsStore")).and_then(Json::as_str).filter(|name| !name.is_empty());
     // The helper's name becomes part of a shell command, so allow only the characters of a host name.
     if helper.is_some_and(|name| !is_host_name(name)) {
         return Err(
@@ -134,7 +134,7 @@ pub(crate) fn parse(text: &str, repository: &str) -> Result<Entry, String> {
     }
 
     let keys = auth.and_then(keys_in);
-    let is_registry_listed = auth.or(own_helper).is_some();
+    let is_registry_listed = auth.or(registry_helper).is_some();
     let has_login = keys.is_some() || (helper.is_some() && is_registry_listed);
     let other_namespace = keys_of_other_namespace(&config, repository);
     Ok(Entry { keys, other_namespace, helper: helper.map(str::to_owned), has_login })

@@ -254,7 +254,7 @@ impl Registry {
             return None;
         }
 
-        let change = |(index, entry)| {
+        let to_change = |(index, entry)| {
             Ok(match entry {
                 LayerEntry::File { name, size, crc64 } => {
                     let name = if let Packing::Raw(name) = &layer.layer.packing { name } else { &name };
@@ -268,7 +268,7 @@ impl Registry {
                 LayerEntry::Opaque { name } => Change::Opaque(name),
             })
         };
-        Some(entries.into_iter().enumerate().map(change).collect())
+        Some(entries.into_iter().enumerate().map(to_change).collect())
     }
 
     /// Decides whether a layer is streamed or read by ranges. Also returns the layer's changes to the file tree, unless
@@ -289,7 +289,7 @@ impl Registry {
     /// Whether a registry with TLS redirects the request for its largest layer to plain HTTP. An error is ignored here,
     /// because the download will fail in the same way and report the error.
     async fn redirects_to_http(&self, image: &Image) -> bool {
-        let ask = async || {
+        let largest_redirects_to_http = async || {
             let largest = image.layers.iter().map(|entry| &entry.layer).max_by_key(|layer| layer.size)?;
             let route = self.repository.at_hub(&format!("{}/blobs/sha256:{}", self.path, largest.digest));
             let response =
@@ -297,7 +297,10 @@ impl Registry {
             Some(response.header("location")?.starts_with("http://"))
         };
         self.session().endpoint.authority().tls
-            && *self.redirects_to_http.get_or_init(async || ask().await == Some(true)).await
+            && *self
+                .redirects_to_http
+                .get_or_init(async || largest_redirects_to_http().await == Some(true))
+                .await
     }
 
     /// Reads the tar headers of a layer with range requests.
@@ -498,8 +501,8 @@ impl HttpSource for Registry {
         }
         // Do not filter yet, because any layer that is still packed may contain files that match the prefix and the
         // patterns.
-        let listed = |object| ListedObject { object, is_symlink: false, is_archived: false };
-        Ok((files.into_iter().map(listed).collect(), Vec::new()))
+        let to_listed = |object| ListedObject { object, is_symlink: false, is_archived: false };
+        Ok((files.into_iter().map(to_listed).collect(), Vec::new()))
     }
 
     fn save_version(&self) -> SavedVersion {
@@ -576,8 +579,8 @@ impl HttpSource for Registry {
 
         // The first 64 characters of the ETag are the layer's SHA-256.
         let blob = format!("{}/blobs/sha256:{:.64}", self.path, object.etag.as_str().trim_matches('"'));
-        let file = self.session().routes.for_file(&object.key);
-        Ok(Some(file.get().unwrap_or_else(|| file.set(self.repository.at_hub(&blob)))))
+        let file_route = self.session().routes.for_file(&object.key);
+        Ok(Some(file_route.get().unwrap_or_else(|| file_route.set(self.repository.at_hub(&blob)))))
     }
 
     async fn commit(&self) -> Result<Option<String>> {

@@ -108,9 +108,9 @@ impl TarIndex {
         let first_header = window_start.next_multiple_of(RECORD_BYTES);
         // Returns the bytes between two offsets of the layer, as far as they are in the window.
         let window_slice = |from: u64, to: u64| {
-            let index =
+            let index_in_window =
                 |offset: u64| usize::try_from(offset.min(window_end) - window_start).unwrap_or(usize::MAX);
-            window.get(index(from)..index(to)).unwrap_or_default()
+            window.get(index_in_window(from)..index_in_window(to)).unwrap_or_default()
         };
 
         let mut archive = tar::Archive::new(Cursor::new(window_slice(first_header, window_end)));

@@ -80,9 +80,9 @@ impl Signer for OssSigner {
     }
 
     fn wrong_settings(&self, endpoint: &Endpoint, error: &ServiceError, is_signed: bool) -> Vec<String> {
-        let is_v1 = is_signed && (self.is_v1 || endpoint.region().is_none());
+        let was_signed_with_v1 = is_signed && (self.is_v1 || endpoint.region().is_none());
         let is_refused = (400..500).contains(&error.status) && error.status != 404;
-        let v1_advice = (is_v1 && is_refused).then_some(
+        let v1_advice = (was_signed_with_v1 && is_refused).then_some(
             "the request was signed with signature V1, which OSS refuses for new accounts and buckets: set OSS_REGION, such as \
              cn-hangzhou, for V4",
         );

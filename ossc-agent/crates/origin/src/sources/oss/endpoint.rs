@@ -109,8 +109,8 @@ fn parse_region(text: &str, is_official: bool) -> Result<String> {
 /// Checks the name of a bucket by the rules in `validation.py` of the OSS Python SDK v2. The error states the rule.
 pub(super) fn check_bucket(name: &str) -> Result<(), &'static str> {
     check_name(name)?;
-    let is_plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
-    let is_valid = (3..=63).contains(&name.len()) && name.bytes().all(is_plain);
+    let is_allowed_byte = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
+    let is_valid = (3..=63).contains(&name.len()) && name.bytes().all(is_allowed_byte);
     if is_valid { Ok(()) } else { Err("the bucket name must be 3 to 63 characters from a-z, 0-9 and '-'") }
 }
 

@@ -33,7 +33,7 @@ pub(super) enum Offered {
 pub(super) fn offered(header: HeaderLookup<'_>) -> Option<Offered> {
     let etag = header("etag")?.trim_start_matches("W/").trim_matches('"');
     // For a multipart upload, a checksum or an ETag ends with the number of parts, as in `VALUE-12`.
-    let parts_in = |text: &str| text.rsplit_once('-')?.1.parse::<u32>().ok().filter(|parts| *parts > 0);
+    let part_count_in = |text: &str| text.rsplit_once('-')?.1.parse::<u32>().ok().filter(|parts| *parts > 0);
 
     let s3_checksum = |(name, algorithm): (&str, Algorithm)| {
         let value = header(name)?;
@@ -43,9 +43,9 @@ pub(super) fn offered(header: HeaderLookup<'_>) -> Option<Offered> {
         // not always send the checksum's type. Without the type, a number of parts in the value or in the ETag
         // indicates a composite checksum. A CRC-64 is never composite.
         let parts = match header("x-amz-checksum-type") {
-            Some("FULL_OBJECT") => parts_in(value),
-            Some("COMPOSITE") => Some(parts_in(value).or(parts_in(etag))?),
-            _ => parts_in(value).or(parts_in(etag).filter(|_| !is_crc64)),
+            Some("FULL_OBJECT") => part_count_in(value),
+            Some("COMPOSITE") => Some(part_count_in(value).or(part_count_in(etag))?),
+            _ => part_count_in(value).or(part_count_in(etag).filter(|_| !is_crc64)),
         };
         match parts {
             None => Some(Offered::Whole(digest)),
@@ -62,15 +62,15 @@ pub(super) fn offered(header: HeaderLookup<'_>) -> Option<Offered> {
     // As a last resort, use the ETag, which is normally an MD5. For a multipart upload, the ETag is the MD5 of the
     // parts' MD5s. The ETag is not an MD5 if the object is encrypted with a key from the Key Management Service (KMS)
     // or with a customer's key.
-    let has_own_key = header("x-amz-server-side-encryption").is_some_and(|kind| kind != "AES256")
+    let is_etag_opaque = header("x-amz-server-side-encryption").is_some_and(|kind| kind != "AES256")
         || header("x-amz-server-side-encryption-customer-algorithm").is_some();
     let md5 = || {
-        if has_own_key {
+        if is_etag_opaque {
             return None;
         }
         let digest = Digest::from_hex(Algorithm::Md5, etag.split('-').next()?)?;
         if etag.contains('-') {
-            Some(Offered::Composite(digest, parts_in(etag)?))
+            Some(Offered::Composite(digest, part_count_in(etag)?))
         } else {
             Some(Offered::Whole(digest))
         }

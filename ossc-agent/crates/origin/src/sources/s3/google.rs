@@ -92,11 +92,11 @@ pub(super) fn configure(
 /// This is assumed if only an environment variable such as `AWS_PROFILE` selects the profile, and the profile has no
 /// key for Google.
 pub(super) fn is_profile_for_aws(settings: &Settings<'_>, profile: Section<'_>) -> bool {
-    let shell_profile = settings.env.get("AWS_PROFILE").or(settings.env.get("AWS_DEFAULT_PROFILE"));
-    let is_given =
-        settings.is_profile_flag || settings.location.profile.is_some() || settings.profile != shell_profile;
+    let env_profile = settings.env.get("AWS_PROFILE").or(settings.env.get("AWS_DEFAULT_PROFILE"));
+    let is_explicit =
+        settings.is_profile_flag || settings.location.profile.is_some() || settings.profile != env_profile;
 
-    settings.location.endpoint.as_deref() == Some(GOOGLE_ENDPOINT) && !is_given && !has_hmac_key(profile)
+    settings.location.endpoint.as_deref() == Some(GOOGLE_ENDPOINT) && !is_explicit && !has_hmac_key(profile)
 }
 
 /// Whether a profile has a key for Google.

@@ -106,10 +106,10 @@ pub(super) fn guess(digest: Digest, size: u64, count: u32) -> Option<Digest> {
         return None;
     }
 
-    let fits = |part: &u64| size.div_ceil(*part) == u64::from(count);
-    let part = USUAL_SIZES.into_iter().find(fits)?;
+    let gives_same_count = |part: &u64| size.div_ceil(*part) == u64::from(count);
+    let part = USUAL_SIZES.into_iter().find(gives_same_count)?;
     let nearest = [part - MIB, part + MIB, part - part % MEGABYTE, part.next_multiple_of(MEGABYTE)];
-    let certainty = if nearest.iter().any(fits) { Certainty::Guessed } else { Certainty::Known };
+    let certainty = if nearest.iter().any(gives_same_count) { Certainty::Guessed } else { Certainty::Known };
     Some(digest.by_parts(NonZeroU64::new(part)?, certainty))
 }
 

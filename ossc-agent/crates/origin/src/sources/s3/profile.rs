@@ -87,9 +87,10 @@ impl Section<'_> {
         let [credentials, config] = self.files;
         // The credentials file calls the section `[NAME]`, and the config file calls it `[profile NAME]`. The config
         // file may also call the default profile just `[default]`.
-        let plain = (self.name == "default").then(|| (config, vec![self.name]));
-        let all =
-            [(credentials, vec![self.name]), (config, vec!["profile", self.name])].into_iter().chain(plain);
+        let default_section = (self.name == "default").then(|| (config, vec![self.name]));
+        let all = [(credentials, vec![self.name]), (config, vec!["profile", self.name])]
+            .into_iter()
+            .chain(default_section);
         all.filter_map(|(file, section)| Some((file.as_ref().ok()?, section)))
     }
 
@@ -236,9 +237,9 @@ impl AwsProfile {
         // The role that was found last is closest to the keys, so it must be assumed first.
         roles.reverse();
         // If the error is in another profile of the chain, name that profile in the message.
-        let in_source =
+        let name_profile =
             |reason| if name == self.name { reason } else { format!("source_profile {name}: {reason}") };
-        Ok((keys.map_err(in_source)?, roles))
+        Ok((keys.map_err(name_profile)?, roles))
     }
 
     fn role(&self, section: Section<'_>, role_arn: String) -> AssumedRole {
@@ -291,20 +292,20 @@ impl AwsProfile {
             return Err(reason.to_owned());
         };
 
-        let required = |key| {
+        let required_setting = |key| {
             section
                 .get_linked("sso-session", "sso_session", key)
                 .or_else(|| section.get(key))
                 .ok_or(format!("{key} is missing"))
         };
-        let regional_portal = aws_host("portal.sso", Some(&required("sso_region")?));
+        let regional_portal = aws_host("portal.sso", Some(&required_setting("sso_region")?));
         let portal_url =
             self.sso_url.clone().or_else(|| section.get_linked("services", "services", "sso.endpoint_url"));
         let role = SsoRole {
             login,
             portal_url: portal_url.unwrap_or(regional_portal),
-            account_id: required("sso_account_id")?,
-            role_name: required("sso_role_name")?,
+            account_id: required_setting("sso_account_id")?,
+            role_name: required_setting("sso_role_name")?,
         };
         Ok(ProfileKeys::Sso(role, section.author().ok().map(|user| (command, user))))
     }

@@ -106,11 +106,11 @@ fn apply_profile(config: &mut Config, section: Section<'_>, env: &dyn Variables)
     }
 
     let fips = if is_on("AWS_USE_FIPS_ENDPOINT", "use_fips_endpoint") { "-fips" } else { "" };
-    let is_dual = ["use_dualstack_endpoint", "s3.use_dualstack_endpoint"]
+    let is_dualstack = ["use_dualstack_endpoint", "s3.use_dualstack_endpoint"]
         .iter()
         .any(|key| is_on("AWS_USE_DUALSTACK_ENDPOINT", key));
-    if config.endpoint.is_empty() && (is_dual || !fips.is_empty()) {
-        let service = format!("s3{fips}{}", if is_dual { ".dualstack" } else { "" });
+    if config.endpoint.is_empty() && (is_dualstack || !fips.is_empty()) {
+        let service = format!("s3{fips}{}", if is_dualstack { ".dualstack" } else { "" });
         config.endpoint = aws_host(&service, config.region.as_deref());
     }
 
@@ -134,12 +134,13 @@ fn credentials(
     let oidc = oidc(env, sts_url);
 
     // Collect the sources that a profile can choose with its setting `credential_source`.
-    let named = [
+    let named_sources = [
         ("Environment", settings.key_pair(KEY_PAIR).ok().flatten()),
         ("EcsContainer", container(env)),
         ("Ec2InstanceMetadata", Some(instance(env))),
     ];
-    profile.named_sources = named.into_iter().filter_map(|(name, source)| Some((name, source?))).collect();
+    profile.named_sources =
+        named_sources.into_iter().filter_map(|(name, source)| Some((name, source?))).collect();
 
     // The credentials file may be JSON instead of AWS's ini format. For example, a systemd unit passes its credential
     // as JSON, and tools for OSS write JSON files too.
