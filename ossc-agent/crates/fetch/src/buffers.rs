@@ -1,7 +1,8 @@
 //! Bounds the memory of all connections by limiting how many may buffer bytes.
 //!
-//! A connection without a permit writes its bytes as soon as they arrive, so that it holds no buffer while it waits.
-//! The crate `origin` owns the buffers themselves.
+//! A connection needs a permit in order to collect bytes in a buffer. A connection without a permit writes its bytes
+//! as soon as they arrive, so that it holds no buffer while it waits. This module only counts the permits, and the
+//! crate `origin` owns the buffers themselves.
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -16,14 +17,16 @@ const CHUNK_SIZE: u64 = 256 << 10;
 
 /// Number of bytes that a fast connection with a large buffer receives and writes in one step.
 ///
-/// With this size, the page cache consists of huge pages, which are cheaper than small pages. For a model in memory,
-/// smaller writes have another cost: if a write fills only part of a huge page, the kernel zeroes the rest.
+/// With writes of this size, the kernel builds the page cache from huge pages, which cost less CPU time than small
+/// pages. For a model in memory, smaller writes have another cost: if a write fills only part of a huge page, the
+/// kernel zeroes the rest.
 const MAX_CHUNK_SIZE: u64 = ossc_sys::pages::PIECE_SIZE;
 
-/// Number of large buffers, before it is [`scaled`]: 32 MiB of the 128 MiB that the agent may use.
+/// Number of large buffers, before [`scaled`] adjusts it. These buffers take 32 MiB of the 128 MiB that the agent may
+/// use.
 const LARGE_BUFFERS: u32 = 16;
 
-/// Number of small buffers, before it is [`scaled`]: another 24 MiB.
+/// Number of small buffers, before [`scaled`] adjusts it. These buffers take another 24 MiB.
 const SMALL_BUFFERS: u32 = 96;
 
 /// Permits to hold a buffer.

@@ -1,7 +1,8 @@
 //! Tracks the requests for the checksum of each whole object.
 //!
-//! S3 sends that checksum in response to a GET of a whole object and to a HEAD, but never with a range. `worker`
-//! sends the HEAD alongside the first range of the file, so that the end of the load does not wait for the HEAD.
+//! S3 sends that checksum in response to a GET of a whole object and to a HEAD, but never with a range. A file that
+//! is fetched in ranges therefore needs a HEAD request. `worker` sends it together with the first range of the file,
+//! so that the end of the load does not wait for its response.
 //!
 //! A file is *full* when all its blocks have arrived, but it has not been verified yet. The *origin* is the store
 //! that the model comes from.
@@ -25,8 +26,8 @@ const UNKNOWN: u8 = 0;
 const ASKED: u8 = 1;
 /// The origin has sent the checksum, or has said that there is none.
 const ANSWERED: u8 = 2;
-/// The file does not match a composite checksum (a checksum over the parts of an upload) whose part sizes were
-/// inferred. The origin must therefore be asked for the real sizes of all parts.
+/// The file does not match a composite checksum, which is a checksum over the parts of a multipart upload. The sizes
+/// of the parts were only inferred and may be wrong, so the origin must be asked for the real sizes.
 const DOUBTED: u8 = 3;
 /// The origin has answered the request for the real sizes of all parts.
 const EXACT: u8 = 4;
@@ -34,14 +35,16 @@ const EXACT: u8 = 4;
 /// State of the checksum of each file.
 pub(super) struct Checksums {
     states: Vec<AtomicU8>,
+    /// Permits for concurrent checksum requests.
     requests: Semaphore,
     /// The digest that was found at each file's latest mismatch.
     mismatches: Lock<HashMap<FileId, Digest>>,
     /// Files whose MD5 differs from their ETag. They wait until other files show whether this store's ETags are MD5s.
     pub(super) undecided: Lock<HashSet<FileId>>,
-    /// Files in which a block could not be fetched. The files in `undecided` do not wait for these files.
+    /// Files in which a block could not be fetched. They may never become full, so the files in `undecided` do not
+    /// wait for them.
     pub(super) unavailable: Lock<HashSet<FileId>>,
-    /// Full files that wait for the digest of their archive.
+    /// Full files that are members of a tar archive, and wait until the digest of the whole archive is verified.
     pub(super) in_archives: Lock<HashSet<FileId>>,
 }
 
@@ -83,7 +86,8 @@ impl Checksums {
         self.advance(file, EXACT);
     }
 
-    /// Takes the checksum from a response.
+    /// Records the object's checksum if the response for a range or an object contains it. A response that reports
+    /// checksums but has no usable digest also counts as the origin's answer.
     pub(super) fn on_response(&self, file: &File, body: &impl Body) {
         if body.object_digest().is_some() || body.has_checksums() {
             self.answer(file, body.object_digest());

@@ -10,31 +10,32 @@ use super::connections::{self, MAX_THREADS};
 use ossc_base::Nic;
 use ossc_sys::processors::{self, scaled};
 
-/// Default number of connections per thread. Half of them request blocks from peers, which is enough to fill a link
-/// between nodes.
+/// Default number of connections per thread. Up to half of all these connections request blocks from peers, which is
+/// enough to fill a link between nodes.
 const CONNECTIONS_PER_THREAD: u32 = 8;
-/// Default limit for the number of threads times the connections per thread. With many threads, it lowers
-/// `CONNECTIONS_PER_THREAD`. Each thread still keeps at least two connections.
+/// Default limit for the product of the threads and the connections per thread. With many threads, each thread
+/// therefore has fewer than `CONNECTIONS_PER_THREAD` connections, but at least two.
 const MAX_CONNECTIONS_WITH_PEERS: u32 = 96;
 /// Maximum number of concurrent block requests to peers, before it is [`scaled`]. More requests would only delay each
 /// block.
 const MAX_PEER_SLOTS: u32 = 16;
 /// Default maximum number of connections to the object store.
 ///
-/// AWS's own client uses 1000 connections for 400 Gbit/s (`aws-c-s3`, `s3_client.c`). We add a quarter, which fills
-/// the link while other connections wait for a response. We also add the spare connections, which are kept free for
-/// waiting readers.
+/// AWS's own client uses 1000 connections for 400 Gbit/s (`aws-c-s3`, `s3_client.c`). This value is a quarter higher,
+/// so that the link stays full while some connections wait for a response. It also includes the spare connections,
+/// which are kept free for waiting readers.
 pub(super) const MAX_CONNECTIONS: u32 = 1280;
 
 /// Default number of tries per request. With the backoff between them, the tries take up to 25 s.
 const TRIES: u32 = 8;
 /// Default time for which a reader waits while no request succeeds.
 ///
-/// It is longer than the default timeouts of inference engines and Kubernetes, which are 10 to 30 minutes. Those
-/// timeouts therefore expire first, and decide whether the engine has failed to start.
+/// It is longer than the default timeouts of inference engines and Kubernetes, which are 10 to 30 minutes. Their
+/// timeouts therefore expire first, so that they, and not ossc, decide when an engine has failed to start.
 const READER_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Default pause before planned and background work retry a file that could not be fetched. The pause is long enough
-/// not to overload the object store, and short enough that a load continues by itself after an outage.
+/// Default pause after a file could not be fetched, during which the file is fetched only for waiting readers. The
+/// pause is long enough not to overload the object store, and short enough that a load continues by itself after an
+/// outage.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_secs(30);
 
 /// Settings of the fetcher.
@@ -72,8 +73,9 @@ pub struct Config {
     pub has_copy: bool,
     /// Whether readers start together with the load, as they do when a pod's mount starts the load.
     ///
-    /// Parts of blocks are then fetched for the readers even before the network path is measured, because the
-    /// measurement takes as long as the first blocks do.
+    /// If set, the bytes that readers wait for are fetched ahead of their blocks even before the network path is
+    /// measured. Waiting for the measurement would not help these readers, because it takes as long as the first
+    /// blocks do.
     pub has_early_readers: bool,
 }
 

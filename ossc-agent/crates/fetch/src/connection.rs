@@ -1,7 +1,8 @@
 //! Traits for a connection to an origin and for the body of its response.
 //!
-//! An *origin* is a store that the model comes from. Connections to stores and to peers (other nodes) implement these
-//! traits. The traits let tests run `worker` against a scripted source, and let other origins be added.
+//! An *origin* is a store that the model comes from. Connections to stores implement [`Connection`]. The bodies from
+//! stores and from peers (other nodes) implement [`Body`]. The traits let tests run `worker` against a scripted
+//! source, and let other origins be added.
 
 use std::sync::Arc;
 
@@ -19,24 +20,27 @@ pub(super) trait Connection {
     /// Sets the priority of the next GETs, and the number of the try, counted from 1. Both are used only for logs.
     fn set_purpose(&mut self, _priority: Priority, _attempt: u32) {}
 
-    /// Lets the next GET accept the whole object if the server ignores ranges. The range of that GET must reach the
-    /// end of the object.
+    /// Lets the next GET succeed even if the server ignores the range and sends the whole object. The range of that
+    /// GET must reach the end of the object.
     fn accept_whole_object(&mut self) {}
 
-    /// See [`ossc_origin::Connection::xet`].
+    /// The client for Hugging Face's Xet storage, if the object can be fetched from there. See
+    /// [`ossc_origin::Connection::xet`].
     fn xet(&self, _object: &Object) -> Option<Arc<Xet>> {
         None
     }
 
-    /// See [`ossc_origin::Connection::accept_term`].
+    /// Lets the next GET fetch a term, which is a compressed run of chunks in Xet storage. See
+    /// [`ossc_origin::Connection::accept_term`].
     fn accept_term(&mut self) {}
 
-    /// Connects before a request for this object. Returns whether the connection is open.
+    /// Opens the connection in advance, for a later request for this object. Returns whether the connection is open.
     async fn open(&mut self, _object: &Object) -> bool {
         false
     }
 
-    /// See [`ossc_origin::Connection::release_if_scarce`].
+    /// Gives the idle socket to other requests if new connections are hard to open. See
+    /// [`ossc_origin::Connection::release_if_scarce`].
     fn release_if_scarce(&mut self, _is_sharing: bool) -> bool {
         false
     }
@@ -50,18 +54,19 @@ pub(super) trait Connection {
     async fn get<'a>(&'a mut self, object: &Object, range: ByteRange)
     -> Result<Self::Body<'a>, RequestError>;
 
-    /// Asks for the checksum of the whole object; `None` if the origin has none.
+    /// Asks for the checksum of the whole object. Returns `None` if the origin has none. By default, the checksum is
+    /// taken from the response for the object's first byte.
     async fn object_digest(&mut self, object: &Object) -> Result<Option<Digest>, RequestError> {
         Ok(self.get(object, ByteRange::new(0, 1)).await?.object_digest().cloned())
     }
 
-    /// Like [`Self::object_digest`], but also asks for the sizes of all parts of the upload. This may take one
-    /// request for each part.
+    /// Like [`Self::object_digest`], but also asks for the sizes of all parts of a multipart upload, on which the
+    /// checksum depends. This may take one request for each part.
     async fn exact_digest(&mut self, object: &Object) -> Result<Option<Digest>, RequestError> {
         self.object_digest(object).await
     }
 
-    /// The archive whose digest covers this object.
+    /// The tar archive that contains this object, if the object can be verified only through the archive's digest.
     fn archive_of(&self, _object: &Object) -> Option<Arc<Archive>> {
         None
     }
@@ -92,7 +97,7 @@ pub(super) trait Body {
         false
     }
 
-    /// What TCP has received since the last sample of the connection.
+    /// The kernel's statistics about what TCP has received on the connection since the previous call.
     fn tcp_sample(&mut self) -> Option<TcpSample> {
         None
     }
@@ -103,7 +108,7 @@ pub(super) trait Body {
     /// Announces that no later call will ask for more than this number of bytes at once.
     fn limit_pieces(&mut self, _bytes: usize) {}
 
-    /// Like `fill`, but may return when fewer than `max` bytes have arrived. It waits for at least one byte.
+    /// Like `fill`, but may return as soon as at least one byte has arrived.
     async fn fill_some(&mut self, max: usize) -> Result<(), RequestError> {
         self.fill(max).await
     }
@@ -111,7 +116,7 @@ pub(super) trait Body {
     /// Waits until `next` can return `max` bytes at once. The future may be dropped, and the method called again.
     async fn fill(&mut self, max: usize) -> Result<(), RequestError>;
 
-    /// How many of the bytes that `fill` waits for have arrived.
+    /// Number of bytes that have arrived so far, out of those that `fill` waits for.
     fn buffered(&self) -> usize;
 
     /// Bytes that `fill` has received and `next` has not returned yet.
@@ -120,8 +125,8 @@ pub(super) trait Body {
     /// Whether the body is not encrypted, so that the kernel can write it into a file.
     fn is_plain(&self) -> bool;
 
-    /// Puts the next bytes of a plain body into `sink`, and returns their number. The number is from 1 to `max`, or 0
-    /// after the end of the range. The future may be dropped, and the method called again.
+    /// Puts the next bytes of an unencrypted body into `sink`, and returns their number. The number is from 1 to
+    /// `max`, or 0 after the end of the range. The future may be dropped, and the method called again.
     async fn receive_into(&mut self, sink: &mut impl Sink, max: usize) -> Result<usize, RequestError>;
 
     /// The next bytes, at least one and at most `max`; `None` after the end of the range.

@@ -1,7 +1,8 @@
 //! Number of connections of a load, and the role of each.
 //!
-//! All threads report their requests here, and the controller of the crate `flow` derives the limit on connections
-//! from these reports. `worker_threads` starts the task of a connection when the connection first receives a role.
+//! All threads report their requests here. From these reports, the connection controller of the crate `flow` derives
+//! the *limit*, which is the number of active connections. A connection is active if its number is below the limit.
+//! `worker_threads` starts the task of a connection when the connection first becomes active or spare.
 //!
 //! A *reader* is a process that waits for bytes of a model file. A *part* is a piece of a block that is fetched with
 //! its own request, so that it arrives sooner.
@@ -15,11 +16,11 @@ use tokio::sync::{Notify, watch};
 use super::sync::Lock;
 use ossc_flow::ConnectionController;
 
-/// Default maximum number of threads, before it is [`scaled`](ossc_sys::processors::scaled). A thread moves about 5
-/// Gbit/s over https into a file whose page cache consists of small folios.
+/// Default maximum number of threads, before it is [`scaled`](ossc_sys::processors::scaled). One thread can receive
+/// about 5 Gbit/s over https and write it to a file whose page cache consists of small pages.
 pub(super) const MAX_THREADS: u32 = 16;
-/// Number of spare connections. They exist beyond the limit, and fetch only the parts that readers wait for. Model
-/// loaders read with up to 16 threads.
+/// Number of spare connections, which exist in addition to the active ones and fetch only the parts that readers wait
+/// for. The number exceeds 16, which is the most threads with which model loaders read.
 const SPARE: u32 = 24;
 /// At most one connection in this many is *reserved*, which means that it is always a spare. For example, 8 of 256
 /// connections are reserved. The other, *unreserved* spare connections exist only while the active connections leave
@@ -39,6 +40,7 @@ pub(super) enum Role {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Limit {
+    /// Number of active connections.
     active: u32,
     /// Highest value of `active` so far. The connections whose numbers are below this value may still be busy with
     /// long requests.
@@ -58,16 +60,17 @@ pub(super) struct Connections {
     max: u32,
     /// Number of open connections with a request in flight.
     pub(super) busy: AtomicU32,
-    /// Number of bytes that TCP has received, in order or not. They are counted while the store is far away.
+    /// Number of bytes that TCP has received on all connections, including bytes that arrived out of order. Counted
+    /// only on a path with a long round trip.
     pub(super) arrived: AtomicU64,
-    /// Signals to one task that a request has reported to the controller.
+    /// Notified whenever a request has reported a measurement to the controller. One task waits for this signal.
     pub(super) measured: Notify,
 }
 
 /// Creates the controller for at most `max` connections, including the spare connections.
 ///
-/// Having many threads does not prove that the link is fast. Threads beyond `MAX_THREADS` therefore receive
-/// connections only as the throughput grows.
+/// Each thread normally starts with one connection. Having many threads does not prove that the link is fast,
+/// however. Threads beyond `MAX_THREADS` therefore receive connections only as the throughput grows.
 pub(super) fn controller(max: u32, threads: u32) -> ConnectionController {
     ConnectionController::new(reserved(max).start, threads.min(MAX_THREADS))
 }
@@ -160,7 +163,7 @@ impl Connections {
         self.limit.borrow().role(number, self.max)
     }
 
-    /// Whether this connection was added after the start of the load, and is no longer active.
+    /// Whether this connection is beyond the initial limit, and is not active at present.
     pub(super) fn is_surplus(&self, number: u32) -> bool {
         number >= self.initial && self.role(number) != Role::Active
     }
@@ -172,7 +175,8 @@ impl Connections {
 
     /// Waits until the number of active connections differs from `known`. A pause does not change that number.
     ///
-    /// Returns that number, and the number of unreserved connections that were ever given a role.
+    /// Returns two numbers: the new number of active connections, and how many connections have ever been active or
+    /// spare, not counting the reserved connections.
     pub(super) async fn next_limit(&self, known: u32) -> (u32, u32) {
         let Limit { active, peak, unreserved, .. } = self.wait_for(|limit| limit.active != known).await;
         (active, peak.saturating_add(unreserved).min(self.reserved().start))
@@ -192,8 +196,9 @@ impl Connections {
 
 impl Limit {
     fn role(self, number: u32, max: u32) -> Role {
-        // There are two ranges of unreserved spare connections. One begins after the active connections. The other
-        // begins after the peak, because the connections below the peak may still be busy with long requests.
+        // There are two ranges of unreserved spare connections. One range begins right after the active connections.
+        // After the limit has fallen, however, the connections in that range may still be busy with long requests. A
+        // second range therefore begins after the peak, where no connection has ever been active.
         let is_spare_after = |start: u32| (start..start.saturating_add(self.unreserved)).contains(&number);
         if self.is_paused {
             Role::Inactive

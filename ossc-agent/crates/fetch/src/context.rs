@@ -37,8 +37,10 @@ use ossc_modeldir::{File, ModelFiles};
 use ossc_peer::Peers;
 use ossc_sys::process;
 
-/// Connections may use the free file descriptors divided by this number. The gate (the fanotify listener that blocks
-/// readers) leaves that share to the connections.
+/// Limits the connections to one eighth of the free file descriptors.
+///
+/// The gate (the fanotify listener that blocks readers) also needs descriptors, and leaves that share to the
+/// connections.
 pub const DESCRIPTOR_RATIO: u64 = 8;
 /// Log target for failed blocks and files. Earlier releases use this name, so it must not change.
 pub(super) const FAILURE_TARGET: &str = "ossc_fetch::worker::failure";
@@ -58,12 +60,13 @@ pub(super) struct FetchContext {
     pub(super) sources: Vec<Nic>,
     pub(super) stall_detector: StallDetector,
     pub(super) connections: Connections,
-    /// Lower bound for the number of connections among which the scheduler divides the work when it sizes requests.
+    /// Smallest number of connections that the scheduler assumes when it divides the missing blocks into requests,
+    /// even if fewer connections are active.
     min_shares: u32,
     /// Number of connections that are active for peers, in addition to the connections for the object store.
     pub(super) peer_slots: u32,
     /// Maximum number of concurrent reads from the object store while this node has peers. It is derived from the
-    /// cluster's rate limit.
+    /// limit on the rate at which all nodes together may read from the store.
     max_origin_reads: u32,
     /// Permits to keep a whole block from a peer in memory.
     pub(super) block_buffers: Semaphore,
@@ -94,13 +97,16 @@ pub(super) struct FetchContext {
     /// A single permit, so that the ready files of complete files are written one by one. A ready file is the record
     /// on disk of which blocks of a file are downloaded.
     pub(super) ready_file_permit: Semaphore,
-    /// Complete files that wait for `ready_file_permit`.
+    /// Complete files whose ready file is not written yet, because they wait for `ready_file_permit`.
     pub(super) unrecorded: Lock<Vec<Arc<File>>>,
     pub(super) buffers: Buffers,
     pub(super) peers: Option<Peers>,
-    /// If set, no block is fetched in parts. This is needed in two cases. A block from a copy on disk is written
-    /// before it is verified, so it could overwrite slices that readers already read. A streamed file serves only
-    /// whole blocks.
+    /// If set, no block is fetched in parts. This is needed in two cases:
+    ///
+    /// - Blocks also come from a copy of the model on disk. Such a block is written before it is verified, so it
+    ///   could overwrite slices that readers are already reading.
+    /// - The files are streamed, which means that each block is passed on to a decoder and not stored. A streamed
+    ///   file serves only whole blocks.
     has_whole_blocks: bool,
     /// See [`Config::has_early_readers`].
     has_early_readers: bool,
@@ -129,6 +135,8 @@ impl FetchContext {
             (Some(rate), Some(block_bytes)) => max_reads(rate, block_bytes),
             _ => u32::MAX,
         };
+        // The free descriptors limit the connections, but never to fewer than the configured threads times their
+        // connections.
         let max_connections = config.max_connections.get().min(max_by_descriptors.max(connections));
 
         Ok(Self {
@@ -212,7 +220,8 @@ impl FetchContext {
         }
     }
 
-    /// Called when `ModelFiles` commits a block. Releases the block's readers, and lets the file's digest catch up.
+    /// Called when `ModelFiles` commits a block. Releases the block's readers, and lets a hasher add the block to the
+    /// file's digest.
     pub(super) fn block_ready(&self, file: &Arc<File>, block: BlockIndex, source: BlockState) -> AfterBlock {
         self.arrived.with(|blocks| blocks.remove(&(file.id(), block)));
         let after_block = self.queue.block_ready(file.id(), block, source);
@@ -229,6 +238,7 @@ impl FetchContext {
         self.completion_waiters.with(|waiters| waiters.push((file, done)));
 
         // Check only after registering the callback, because the file may become complete at any moment.
+        // `lacks_digest` means that the file is full, and waits only for its own digest or that of its archive.
         let lacks_digest =
             self.checksums.in_archives.with(|held| held.contains(&file)) || self.hashers.is_awaited(file);
         if lacks_digest || self.model.file(file).is_some_and(|file| file.is_complete()) {
@@ -281,11 +291,13 @@ impl FetchContext {
         }
     }
 
-    /// Tells the queue and `peer` how many connections the controller allows for the object store.
+    /// Tells the scheduler and the crate `peer` how many connections the connection controller allows for the object
+    /// store.
     pub(super) fn set_active_connections(&self, active: u32) {
         self.queue.with_scheduler(|scheduler| scheduler.set_connections(active.max(self.min_shares)));
         if let Some(peers) = &self.peers {
-            // The connections that are neither reserved as spares nor needed for requests to peers.
+            // The spare connections have the highest numbers, so `reserved().start` is the number of all other
+            // connections. Requests to peers need `peer_slots` of them, and the rest may read from the store.
             let left_by_peers = self.connections.reserved().start.saturating_sub(self.peer_slots);
             peers.set_origin_slots(active.min(left_by_peers).min(self.max_origin_reads).max(1));
             self.queue.wake();
@@ -317,7 +329,8 @@ impl FetchContext {
         is_awaited: impl Fn() -> bool,
     ) {
         let wait_start = self.peers.as_ref().map(|peers| (peers, Instant::now()));
-        // This node's own limit is not divided among nodes, so the share is 1.
+        // The second argument is this node's share of the limit. This limit applies to this node alone, so the share
+        // is 1.
         self.rate_limiter.acquire(bytes, || 1.0, &is_awaited).await;
         if let Some((peers, began)) = wait_start
             && began.elapsed() > MAX_BANDWIDTH_WAIT
@@ -361,8 +374,8 @@ fn initial_queue(model: &ModelFiles, mut scheduler: BlockScheduler, peers: Optio
 
     let queue = Queue::new(scheduler, full, peers.cloned());
     for file in model.files() {
-        // An unproven file has yet to be compared with its object. Until then, none of its blocks is fetched, and its
-        // readers wait.
+        // A file is *unproven* if it has yet to be compared with its object in the store. Until that comparison, none
+        // of its blocks is fetched, and its readers wait.
         if file.is_unproven() {
             queue.suspend_file(file.id());
         }

@@ -1,9 +1,9 @@
 //! Fills files from a copy on disk while connections fetch the rest.
 //!
-//! Each block comes from whichever source is free first. A few threads take blocks from the same queue as the
-//! connections. When the queue is empty, these threads also read blocks that connections are still fetching
-//! (hedging), because the disk may deliver the blocks sooner. In the same way, idle connections fetch the blocks that
-//! the threads are still reading from the disk.
+//! Each block comes from whichever source is free first. A few *copy threads* take blocks from the same queue as the
+//! connections. When the queue is empty, the copy threads also read blocks that connections are still fetching
+//! (hedging), because the disk may deliver the blocks sooner. Conversely, idle connections fetch the blocks that the
+//! copy threads are still reading from the disk.
 //!
 //! The copy is a separate model directory. The checksums that it records for its blocks show whether a block is still
 //! intact. A damaged block is fetched from the object store.
@@ -24,7 +24,7 @@ use ossc_sys::privileges;
 
 /// Number of threads that read the copy. Cloud disks need several concurrent reads for their full throughput.
 const THREADS: u32 = 8;
-/// How often to poll for idle connections.
+/// How often to check whether connections are idle, and could fetch the blocks that are being copied.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Size above which a file is read with direct I/O. A smaller file is not worth a second descriptor.
 const MIN_DIRECT_BYTES: u64 = 2 << 20;
@@ -43,9 +43,10 @@ struct FileCopy {
 /// The copy of the model.
 struct ModelCopy {
     shared: Arc<FetchContext>,
-    /// The copy of each file, indexed by the id of the original file.
+    /// The copy of each file, indexed by the id of the file to fill. It is `None` if the copy lacks that version of
+    /// the file.
     files: Vec<Option<FileCopy>>,
-    /// Blocks whose read has begun.
+    /// Blocks that a copy thread has started to read. No other copy thread reads them.
     begun: Mutex<HashSet<(FileId, BlockIndex)>>,
     /// The blocks in `begun` that a thread took from the queue. No connection fetches these blocks.
     claimed: Mutex<Vec<Extent>>,
@@ -95,6 +96,8 @@ impl ModelCopy {
         let Some(copy) = self.file_with_block(id, block) else { return Ok(None) };
         let Some(expected) = copy.file.block_crc64(block) else { return Ok(None) };
 
+        // Take over the digests that the copy has recorded for the file, and then copy the block and verify its
+        // checksum.
         file.copy_digests(&copy.file);
         let copied = copy.file.open().map_err(CopyError::Read).and_then(|cached| {
             file.copy_block(copy.direct.as_ref().unwrap_or(&cached), block, Some(expected), buffer)
@@ -111,6 +114,7 @@ impl ModelCopy {
                  the source"
             ),
         }
+        // Mark the damaged copy as invalid, so that none of its other blocks is used.
         copy.file.invalidate();
         Ok(None)
     }
@@ -127,12 +131,13 @@ impl ModelCopy {
             lock(&self.claimed).push(extent.clone());
             let copied = self.copy_block(extent.file, block, &mut buffer);
 
+            // Remove this block from `claimed`. If it is no longer there, another thread has removed it.
             let removed_claims = lock(&self.claimed).extract_if(.., |claimed| *claimed == extent).count();
             let is_claimed = removed_claims > 0;
             if !is_claimed {
                 // `share_claimed_blocks` has returned the block to the queue. The queue accepts a block as ready only
-                // while that block is handed out, so it may have ignored this copy. Allow the block to be taken
-                // again.
+                // while that block is handed out, so it may have ignored that this thread has copied the block. Allow
+                // a copy thread to take the block again.
                 lock(&self.begun).remove(&(extent.file, block));
             } else if !matches!(copied, Ok(Some(_))) {
                 queue.give_back(&extent);
@@ -167,8 +172,8 @@ impl ModelCopy {
     }
 }
 
-/// Returns the blocks that are being copied to the queue whenever connections are idle, so that the connections can
-/// race the disk. Runs for as long as threads use the copy.
+/// Lets idle connections race the disk. Whenever connections are idle, returns the blocks that are being copied to
+/// the queue. Runs for as long as a copy thread is running.
 fn share_claimed_blocks(copy: &Weak<ModelCopy>) {
     while let Some(copy) = copy.upgrade() {
         if copy.shared.queue.has_idle_connections() {
@@ -211,8 +216,8 @@ impl BlockPicker for ModelCopy {
 impl Fetcher {
     /// Starts threads that fill the files from this copy of the model. Called by the agent.
     ///
-    /// The threads run until the copy contains none of the missing blocks. When they exit, a
-    /// [pause](super::Config::is_paused) ends.
+    /// The threads run until the copy contains none of the missing blocks. When they exit, the connections start
+    /// fetching if they were [paused](super::Config::is_paused).
     ///
     /// # Errors
     /// If the kernel refuses to create a thread.

@@ -35,17 +35,19 @@ pub(super) enum RequestError {
     ShortBody { at: u64, missing: u64 },
     #[error("the file has lost bytes, because another program truncated it")]
     LostBytes,
-    /// `silent` means that the request's NIC receives nothing.
+    /// The request has received nothing for too long. `silent` means that its whole NIC receives nothing, although
+    /// another NIC does.
     #[error("the request stalled: the source or its name server does not answer")]
     Stalled { silent: bool },
-    /// `blames_nic` means that the request was compared with the requests through another NIC.
+    /// The request is far slower than the others. `blames_nic` means that it was compared with the requests through
+    /// another NIC, so that its own NIC is suspected.
     #[error("the request is far slower than the others")]
     Straggler { blames_nic: bool },
     /// The request moves to another NIC. Either that NIC is faster and the load is about to end, or that NIC was down
     /// and is being tried again.
     #[error("the request continues through NIC {nic}")]
     Moved { nic: usize },
-    /// The rest of the request is back in the queue.
+    /// The request was aborted on purpose, and its remaining bytes are back in the queue.
     #[error("the request was ended early, so that other connections can fetch its remaining bytes")]
     Preempted,
     #[cfg(test)]
@@ -60,7 +62,7 @@ pub(super) enum RetryAction {
     TryAgain,
     /// Retry later, because the origin throttles requests.
     SlowDown,
-    /// Fail the whole file, because the object is no longer the listed version.
+    /// Fail the whole file, because the object has changed since the model's files were listed.
     GiveUpFile,
     /// Fail the block, because a retry cannot help.
     GiveUp,
@@ -133,14 +135,17 @@ impl FetchError {
         matches!(*self.0, Cause::Changed(_))
     }
 
-    /// Whether the load has ended, and nothing is wrong with the bytes or their source.
+    /// Whether the only cause is that the load is shutting down. Nothing is wrong with the bytes or their source
+    /// then.
     #[must_use]
     pub fn is_shutdown(&self) -> bool {
         matches!(*self.0, Cause::ShuttingDown)
     }
 
-    /// Converts this failure into the error that a failed load reports. `target` names the source of the model. If
-    /// the store answered with an error, the result keeps the status and the code of that answer.
+    /// Converts this failure into an error of the crate `origin`, which is the type that a failed load reports.
+    ///
+    /// `target` names the source of the model. If the store answered with an error, the result keeps the status and
+    /// the code of that answer.
     #[must_use]
     pub fn to_origin_error(&self, target: &str) -> OriginError {
         let target = target.to_owned();

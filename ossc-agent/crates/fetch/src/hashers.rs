@@ -1,8 +1,9 @@
 //! Threads that calculate digests while files are loaded.
 //!
 //! The threads hash the blocks of each file as the blocks become ready, while their bytes are still in the page
-//! cache. They run at a lower priority than connections and readers. Several threads hash one file if the kind of
-//! digest allows it. The crate `modeldir` implements the digests. A CRC-64 needs no thread.
+//! cache. They run at a lower priority than the connections and the processes that read the model. Several threads
+//! hash one file if the kind of digest allows it. The crate `modeldir` implements the digests. A CRC-64 needs none of
+//! these threads, because it is calculated while the bytes are received.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -18,7 +19,8 @@ use ossc_sys::{privileges, process};
 
 /// The hashing threads, which exist only while they have work.
 pub(super) struct Hashers {
-    /// A runtime that is used only for its pool of blocking threads. It is `None` after the drop.
+    /// A Tokio runtime that is used only for its pool of blocking threads. It is an `Option` so that `drop` can take
+    /// it.
     pool: Option<Runtime>,
     threads: usize,
     state: Arc<State>,
@@ -32,6 +34,7 @@ struct State {
     is_stopped: AtomicBool,
 }
 
+/// The hashing of one file.
 #[derive(Default)]
 struct Job {
     /// Number of threads that work on the file, or are about to.
@@ -56,16 +59,17 @@ impl Hashers {
         Ok(Self { pool: Some(pool.build()?), threads, state: Arc::default() })
     }
 
-    /// Hashes the ready blocks of a file, as far as its kind of digest allows. `waiter` is notified when the hashing
-    /// is done.
+    /// Starts threads that hash the ready blocks of a file, as far as its kind of digest allows.
+    ///
+    /// The task that finalizes the file passes a `waiter`, which receives the result when the hashing is done.
     pub(super) fn follow(&self, file: &Arc<File>, waiter: Option<oneshot::Sender<Result<(), Error>>>) {
         let Some(pool) = &self.pool else { return };
         let max_threads = if file.hashes_in_parallel() { self.threads } else { 1 };
 
         let mut jobs = lock(&self.state.jobs);
         let job = jobs.entry(file.id()).or_default();
-        // A new block adds at most one thread. If there is a waiter, all blocks have arrived, so all available
-        // threads are added.
+        // Without a waiter, the call reports one new block, which needs at most one more thread. With a waiter, all
+        // blocks have arrived, so all available threads are added.
         let available_threads = max_threads.saturating_sub(job.threads);
         let added_threads = if waiter.is_some() { available_threads } else { available_threads.min(1) };
         // Tell the running threads, if any, to check for ready blocks once more before they exit.
@@ -83,8 +87,8 @@ impl Hashers {
         }
     }
 
-    /// Calculates the digest of an archive, after all blocks of its `files` have arrived. After [`Self::stop`], the
-    /// receiver is sent no result.
+    /// Starts to calculate the digest of an archive, after all blocks of its `files` have arrived. The returned
+    /// receiver gets the digest, unless [`Self::stop`] is called first.
     pub(super) fn hash_archive(
         &self,
         archive: Arc<Archive>,
@@ -134,7 +138,8 @@ impl State {
     fn hash_archive(&self, archive: &Archive, files: Vec<Arc<File>>) -> Result<Option<Digest>, Error> {
         let mut hasher = Hasher::new(&archive.digest, archive.size);
 
-        // `before` is the archive's own bytes in front of the file, such as its tar header.
+        // `before` holds the bytes of the archive that precede the file and are not part of it, such as its tar
+        // header.
         for ((before, _), file) in archive.parts.iter().zip(files) {
             hasher.update(before);
             for block in file.layout().blocks() {
@@ -171,7 +176,7 @@ impl State {
                 job.error = outcome.err();
             }
             job.threads -= 1;
-            // The last thread removes the job. If there is no waiter, an error is dropped, because the next ready
+            // The last thread removes the job. If there is no waiter, an error is ignored, because the next ready
             // block starts a thread that tries again.
             if job.threads == 0
                 && let Some(Job { waiter: Some(waiter), error, .. }) = jobs.remove(&file.id())

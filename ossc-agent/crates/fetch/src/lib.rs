@@ -9,8 +9,10 @@
 //! block is slow to fetch, the part that a reader needs is fetched first (`parts`).
 //!
 //! Failed requests are retried while readers wait, up to the reader timeout. A permanent failure is logged once with
-//! its cause. It is returned as an errno to exactly the readers that wait for the block. The gate decides which
-//! readers are blocked, and `ModelFiles` knows which blocks are ready.
+//! its cause. Only the readers that wait for the failed block receive an errno.
+//!
+//! This crate does not decide which readers are blocked, which the gate does. It also does not record which blocks
+//! are ready, which `ModelFiles` in the crate `modeldir` does.
 //!
 //! A file is *full* when all its blocks have arrived. It is *complete* once it has also been finalized, which
 //! includes verifying it.
@@ -121,7 +123,7 @@ impl Fetcher {
         Ok(Self { shared, threads: Arc::new(threads) })
     }
 
-    /// Ends a pause ([`Config::is_paused`]).
+    /// Lets the connections start fetching, if they were paused (see [`Config::is_paused`]).
     pub fn resume(&self) {
         self.shared.connections.resume();
     }
@@ -134,14 +136,16 @@ impl Fetcher {
 
     /// Calls `done` once a full file is verified and its timestamps are set. Called by the gate.
     ///
-    /// If the file's digest must still be calculated over its bytes in order, `done` is called without waiting for
-    /// that digest. If the file fails ([`Event::Failed`]), `done` is never called.
+    /// Some digests must be calculated over the file's bytes in order, which may last beyond the download. `done`
+    /// does not wait for such a digest. If the file fails ([`Event::Failed`]), `done` is never called.
     pub fn await_completion(&self, file: FileId, done: FetchCallback) {
         self.shared.await_completion(file, done);
     }
 
-    /// Plans `range` as [`Self::plan`] does, and calls `done` as [`Self::demand`] does. Called by the agent, which
-    /// reads the header of a model file in order to plan the ranges that readers need first.
+    /// Queues `range` behind the other planned ranges, and calls `done` when the range is ready or has failed.
+    ///
+    /// The agent uses this function to read the header of a model file. From the header it learns which ranges
+    /// readers need first.
     pub fn plan_then(&self, file: FileId, range: ByteRange, done: FetchCallback) {
         self.request(file, range, Priority::Planned, done);
     }
@@ -160,12 +164,15 @@ impl Fetcher {
             self.shared.queue.request_parts(file, range, policy);
         }
         self.shared.queue.request(file, range, priority, |block| stored.ready().is_ready(block), done);
-        // The parts may have arrived before the waiter was added.
+        // The parts may have arrived before the waiter was added, in which case nothing else would release the
+        // waiter.
         self.shared.release_readers_of_parts(stored);
 
         if priority != Priority::Demand {
             return;
         }
+        // A reader now waits for these blocks. Tell the peers and the rate limiters, so that they serve the blocks
+        // first.
         if let Some(peers) = &self.shared.peers {
             peers.prioritize(file, &stored.layout().blocks_of(range));
         }
@@ -199,7 +206,8 @@ impl Fetcher {
         size - stored.ready().bytes()
     }
 
-    /// Starts to fetch all other blocks, file by file. Called by the agent when the default order is planned.
+    /// Starts to fetch all blocks that are neither demanded nor planned, file by file. The agent calls this function
+    /// after it has planned the default order of the ranges.
     pub fn start_background(&self) {
         self.shared.queue.start_background();
     }
@@ -225,8 +233,8 @@ impl Fetcher {
     /// Written bytes of the blocks that are not ready yet.
     fn bytes_in_flight(&self) -> u64 {
         self.shared.arrived.with(|blocks| {
-            // A request may keep writing slices after a second request (a hedge) has completed the block. Such blocks
-            // must not be counted.
+            // A request may keep writing slices (fixed-size pieces of a block) after a second request has completed
+            // the block. Such a block already counts as ready, so remove it here.
             blocks.retain(|(file, block), _| !self.is_ready(*file, *block));
             blocks.values().map(|slices| u64::from(slices.count_ones()) * Layout::SLICE_BYTES).sum()
         })
@@ -271,8 +279,11 @@ impl Fetcher {
         self.shared.queue.suspend_file(file);
     }
 
-    /// Called by the agent after the eviction succeeded or failed, or after a file was compared ([`File::compare`]). An
-    /// evicted file is not fetched again until a reader, a peer or an operator requests it.
+    /// Ends [`Self::suspend_file`].
+    ///
+    /// The agent calls this function after the eviction has succeeded or failed, or after the file was compared with
+    /// its object ([`File::compare`]). An evicted file is not fetched again until a reader, a peer or an operator
+    /// requests it.
     ///
     /// [`File::compare`]: ossc_modeldir::File::compare
     pub fn resume_file(&self, file: FileId) {
@@ -297,6 +308,7 @@ impl Fetcher {
     /// It stops handing out work, waits up to `timeout` for the blocks in flight, joins the threads, and fails all
     /// remaining waiters. Later demands fail at once.
     pub fn drain(&self, timeout: Duration) {
+        // If the load is complete, no block in flight is needed, so the remaining requests are aborted at once.
         self.threads.drain(self.file_counts().is_load_complete(), timeout);
         self.shared.hashers.stop();
     }

@@ -10,12 +10,12 @@ pub struct LoadProgress {
     pub ready: u64,
     /// Bytes of the model.
     pub total: u64,
-    /// Bytes received from the store in this run.
+    /// Bytes of the blocks that were fetched in this run, from the store or from other nodes.
     pub fetched: u64,
     /// Bytes read from the copy on a disk.
     pub copied: u64,
-    /// Received bytes of the blocks that are not ready yet. They show progress on a slow link, where the first blocks
-    /// take a minute.
+    /// Received bytes of the blocks that are not ready yet. On a slow link, the first blocks may take a minute, and
+    /// only this number shows progress during that time.
     pub in_flight: u64,
     /// Files of the model.
     pub files: FileCounts,
@@ -38,7 +38,7 @@ impl LoadProgress {
 }
 
 impl Fetcher {
-    /// The progress of the load. A reader counts as held while it waits for this fetcher.
+    /// The current progress of the load. `held` counts only the readers that wait for this fetcher.
     #[must_use]
     pub fn load_progress(&self) -> LoadProgress {
         let progress = self.progress();

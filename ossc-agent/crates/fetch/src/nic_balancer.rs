@@ -4,10 +4,13 @@
 //! connection takes its next blocks as soon as it has finished the previous blocks. At the end of a load, requests on
 //! a slow NIC move to a fast NIC.
 //!
-//! The breaker of a NIC opens in two cases: several requests in a row fail and the NIC receives nothing in between,
-//! or several requests in a row are far slower than those on other NICs. The breaker opens only if another NIC works.
-//! The connections then move to the other NICs, and after a while one connection tries the NIC again. `worker` calls
-//! this module, and the crate `http` binds the sockets.
+//! A *circuit breaker* takes a faulty NIC out of use. The NIC is *up* while its breaker is closed, and *down* once
+//! the breaker has opened. The breaker opens in two cases: several requests in a row fail and the NIC receives
+//! nothing in between, or several requests in a row are far slower than the requests on other NICs. The breaker opens
+//! only if another NIC works. The connections then move to the other NICs, and after a while one connection tries the
+//! NIC again.
+//!
+//! This module only keeps the counts and chooses NICs. `worker` calls it, and the crate `http` binds the sockets.
 //!
 //! With one NIC, or none configured, connections never move.
 
@@ -48,7 +51,7 @@ struct NicState {
 #[derive(Debug, Default)]
 struct RxCounter {
     bytes: AtomicU64,
-    /// Nanoseconds from the epoch to the last byte received; 0 if there was none.
+    /// When the last byte was received, in nanoseconds since `NicBalancer::epoch`. It is 0 if no byte was received.
     last: AtomicU64,
 }
 
@@ -70,7 +73,7 @@ impl NicState {
         !self.breaker.has_reached_max_failures()
     }
 
-    /// Whether the NIC is down, but one connection may try it.
+    /// Whether the NIC is down, but the breaker's pause is over, so that one connection may try the NIC.
     fn is_half_open(&self, now: Instant) -> bool {
         !self.is_up() && self.breaker.is_closed(now)
     }
@@ -117,7 +120,8 @@ impl NicBalancer {
         Some(total.saturating_sub(before))
     }
 
-    /// The other NIC with the most bytes per connection since the snapshot, and that number of bytes.
+    /// Among the working NICs other than `own`, finds the NIC that has received the most bytes per connection since
+    /// the snapshot. Returns its number and its bytes per connection.
     pub(super) fn fastest_other(&self, own: usize, since: &RxSnapshot) -> Option<(usize, u64)> {
         self.nics.with(|nics| {
             others_up(nics, own)
@@ -144,7 +148,7 @@ impl NicBalancer {
         !has_received(own) && (0..self.rx.len()).any(|other| other != own && has_received(other))
     }
 
-    /// When a NIC last received a byte, in nanoseconds since the epoch.
+    /// When a NIC last received a byte, in nanoseconds since `self.epoch`.
     fn last_rx(&self, nic: usize) -> u64 {
         self.rx.get(nic).map_or(0, |counter| counter.last.load(Ordering::Relaxed))
     }
@@ -161,8 +165,9 @@ impl NicBalancer {
 
     /// Chooses the NIC of a new connection, which is the `nth` connection of its thread.
     ///
-    /// Each thread connects through every NIC. All connections of a thread fetch the same file, so each file is
-    /// spread over all NICs. A problem with one file therefore does not look like a problem with one NIC.
+    /// The connections of each thread use all NICs in turn. A thread's connections usually fetch the same file, so
+    /// each file is spread over all NICs. A problem with one file therefore does not look like a problem with one
+    /// NIC.
     pub(super) fn assign(&self, nth: u32, thread: u32, threads: u32) -> usize {
         self.nics.with(|nics| {
             // Each thread starts at a different NIC, so that the first connections are spread over the NICs too.
@@ -199,7 +204,9 @@ impl NicBalancer {
     pub(super) fn on_failure(&self, own: usize, failure: NicFailure, now: Instant) -> bool {
         let own_last_rx = self.last_rx(own);
         self.nics.with(|nics| {
-            // If no other NIC has received bytes more recently than this NIC, the fault is probably not in this NIC.
+            // A broken request is blamed on this NIC only if another NIC has received bytes more recently. Otherwise
+            // the fault probably lies elsewhere. A slow request was already compared with other NICs, so any other
+            // NIC that is up is enough.
             let others_work = others_up(nics, own)
                 .any(|(at, _)| failure == NicFailure::Slow || self.last_rx(at) > own_last_rx);
 
@@ -278,6 +285,7 @@ fn others_up(nics: &[NicState], own: usize) -> impl Iterator<Item = (usize, &Nic
 
 /// The NIC with the fewest connections among the NICs that are up. If all NICs are down, all are considered.
 fn least_loaded(nics: &[NicState]) -> usize {
+    // `false` sorts before `true`, so the NICs that are up come first.
     let least = nics.iter().enumerate().min_by_key(|(_, nic)| (!nic.is_up(), nic.connections));
     least.map_or(0, |(at, _)| at)
 }

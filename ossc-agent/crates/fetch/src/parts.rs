@@ -3,28 +3,34 @@
 //! A *reader* is a process that waits for bytes of a model file. A block consists of *slices* of a fixed size, and a
 //! *part* is a run of slices that one request fetches. This module does no I/O: `queue` calls it under its lock.
 //!
-//! When a reader needs a missing block, the block is split. The slices that readers wait for go first, over several
-//! connections if there are many slices. The rest of the block follows. If a longer request is already fetching the
-//! slices, they are requested a second time (hedging), within a budget.
+//! When a reader needs a missing block, the block is split into parts. The slices that readers wait for go first,
+//! over several connections if there are many slices. The rest of the block follows. If a longer request is already
+//! fetching the block, the reader's slices are requested a second time. This is called *hedging*, and a budget limits
+//! it.
 //!
-//! The last blocks of a load are also split if they take long, so that all connections work until the end. When a
-//! request is preempted, the rest of its block is split in the same way.
+//! The last blocks of a load are also split if they take long, so that all connections work until the end. The same
+//! is done with the rest of a block whose request was *preempted*, which means aborted in order to reduce the number
+//! of connections on a full link.
+//!
+//! A store is *distant* if it is known to answer each request late, and *near* otherwise.
 
 use std::time::Duration;
 
 use super::scheduler::BlockScheduler;
 use ossc_base::{BlockIndex, BlockSize, ByteRange, Extent, FileId, Layout};
 
-/// If a near store sends a block within this time, the block is never fetched in parts.
+/// If one connection receives a whole block from a near store within this time, readers wait for whole blocks.
 const MAX_BLOCK_TIME: Duration = Duration::from_millis(50);
-/// A block of up to 2 MiB is not hedged if a near store sends it within this time.
+/// Replaces `MAX_BLOCK_TIME` as the limit for hedging if blocks are small: up to `BlockSize::MIN_AUTOMATIC`, which is
+/// 2 MiB.
 const MAX_SMALL_BLOCK_TIME: Duration = Duration::from_secs(1);
 /// Smallest size of the parts into which a long read is divided.
 const MIN_PART_BYTES: u64 = 512 << 10;
-/// Maximum number of bytes that are hedged in a burst. This is the budget for hedging. One read takes at most a
-/// quarter of the remaining budget, so that some budget is left for short reads.
+/// The budget for hedging: the maximum number of bytes that are hedged in a burst. One read takes at most a quarter
+/// of the remaining budget, so that some budget is left for short reads.
 const HEDGE_BURST: u64 = 16 << 20;
-/// One byte in this many may be hedged in the long run.
+/// Each block that arrives refills the budget for hedging by its size divided by this number. In the long run, at
+/// most 1 % of the bytes are thus hedged.
 const HEDGE_RATIO: u64 = 100;
 
 /// Maximum number of retries per block. They apply to failed hedges, and to failed parts of the load's last blocks.
@@ -65,19 +71,24 @@ pub(super) struct PathEstimate {
     pub(super) latency: Duration,
     /// Bytes per second of one connection; `None` before the first bytes.
     pub(super) speed: Option<f64>,
-    /// Whether the first response was late, and no quick response has followed.
+    /// Whether the store is probably distant, because its first response was late and no quick response has followed.
+    /// This guess is available sooner than `is_distant`, which needs more responses.
     pub(super) is_presumed_distant: bool,
 }
 
 impl PartPolicy {
-    /// `None` if whole blocks arrive soon enough.
+    /// Chooses the policy for blocks of this size. Returns `None` if whole blocks arrive soon enough.
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
     pub(super) fn new(block: BlockSize, path: PathEstimate) -> Option<Self> {
         let bytes_in = |time: Duration| path.speed.map(|speed| (speed * time.as_secs_f64()) as u64);
         let is_slow = bytes_in(MAX_BLOCK_TIME).is_none_or(|bytes| bytes < block.bytes());
         let is_very_slow = bytes_in(MAX_SMALL_BLOCK_TIME).is_some_and(|bytes| bytes < block.bytes());
 
+        // Hedging costs additional bytes, so it is allowed only if a reader would wait long for a whole block: the
+        // store is distant, a block takes over `MAX_SMALL_BLOCK_TIME`, or a block of more than 2 MiB takes over
+        // `MAX_BLOCK_TIME`.
         let may_hedge = path.is_distant || is_very_slow || (is_slow && block > BlockSize::MIN_AUTOMATIC);
+        // If the store is only presumed to be distant, missing blocks are split, but nothing is hedged.
         let has_parts = may_hedge || (is_slow && path.is_presumed_distant);
         // A part should take at least one latency to arrive.
         let part_bytes = MIN_PART_BYTES.max(bytes_in(path.latency).unwrap_or(0));
@@ -91,8 +102,8 @@ struct SplitBlock {
     file: FileId,
     block: BlockIndex,
     layout: Layout,
-    /// Whether the parts must fetch the whole block. If not, a connection fetches the block, and the parts are only
-    /// hedges.
+    /// Whether the block was claimed from the scheduler for the parts, so that the parts must fetch all of it. If
+    /// false, an ordinary request is fetching the whole block, and the parts are only hedges.
     is_claimed: bool,
     /// Slices that readers have asked for.
     asked: u128,
@@ -102,15 +113,16 @@ struct SplitBlock {
     rest: u128,
     /// Maximum size of a part that a reader waits for.
     part_bytes: u64,
-    /// Whether this is one of the last blocks of the load, or the rest of a preempted block. `part_bytes` then
-    /// applies to all its parts.
+    /// Whether the block was split in order to spread it over connections, and not for a reader. That applies to the
+    /// last blocks of the load, and to the rest of a preempted block. `part_bytes` then limits all parts of the
+    /// block.
     is_last: bool,
     /// Number of parts in flight.
     running: u32,
     retries: u32,
 }
 
-/// All blocks with parts, in the order of their first readers.
+/// All blocks that are fetched in parts, in the order in which they were split.
 #[derive(Debug, Default)]
 pub(super) struct Parts {
     blocks: Vec<SplitBlock>,
@@ -151,7 +163,9 @@ impl Parts {
         // requesting them is a hedge, which uses up budget.
         let mut slices = layout.slices_of(block, range) & !split.asked;
         let hedged_bytes = u64::from((slices & !split.rest).count_ones()) * Layout::SLICE_BYTES;
-        // The whole read must fit the budget, because a reader gains nothing from only some of its bytes.
+        // Only `hedged_bytes` are charged to the budget, but the whole read must fit into it. The read may span
+        // several blocks, and its reader gains nothing if the budget runs out after some of them. If the read does
+        // not fit, keep only the slices that need no hedge.
         let budget_for_one_read = (HEDGE_BURST - self.hedged) / 4;
         if hedged_bytes.max(range.len()) <= budget_for_one_read {
             self.hedged += hedged_bytes;
@@ -167,7 +181,10 @@ impl Parts {
         }
     }
 
-    /// Splits a claimed extent into parts of `part_bytes`, if it is one of the last blocks. Returns the first part.
+    /// Splits the block of `extent` into parts of `part_bytes`, and returns the first part.
+    ///
+    /// The scheduler has already handed `extent` out to the caller. The result is `None` unless the extent is a
+    /// single block, and fewer blocks are missing than there are connections.
     pub(super) fn split_last(
         &mut self,
         scheduler: &BlockScheduler,
@@ -273,6 +290,8 @@ impl Parts {
             (true, _) => &mut split.rest,
             // The part is a hedge. Without a retry, its reader would have to wait for the whole block.
             (false, false) => &mut split.awaited,
+            // The block was split for a reader. The part is not retried, because `end` lets the caller queue the
+            // whole block again.
             (false, true) => return false,
         };
 
@@ -299,7 +318,8 @@ impl Parts {
             return false;
         }
 
-        // A block that has become ready is no longer in the list, so a claimed block is still missing here.
+        // `block_ready` removes a block from the list as soon as the block is complete. This block is still in the
+        // list, so it is incomplete. If only its parts were fetching it, nothing fetches it now.
         let is_missing = self.blocks.remove(at).is_claimed;
         if is_missing {
             self.failures = self.failures.saturating_add(1);
@@ -354,6 +374,7 @@ impl SplitBlock {
     /// not be empty.
     fn take(&mut self, is_awaited: bool, max_bytes: u64) -> Part {
         let slices = if is_awaited { &mut self.awaited } else { &mut self.rest };
+        // Bit n stands for slice n, so the lowest set bit is the first slice of the set.
         let first = slices.trailing_zeros();
         let max_slices = u32::try_from(max_bytes / Layout::SLICE_BYTES).unwrap_or(u32::MAX).max(1);
         let consecutive_slices = (*slices >> first).trailing_ones();

@@ -12,8 +12,8 @@ use ossc_peer::{BodyError, FetchSource, OriginLease, PeerMode};
 
 /// Result of a fetch from peers.
 pub(super) enum PeerFetch {
-    /// The caller must read the origin. It must hold the lease during the read, because the lease tells peers to wait
-    /// for these blocks.
+    /// The caller must read the blocks from the origin. If there is a lease, the caller must hold it during the read.
+    /// The lease tells peers that this node is reading these blocks, so that they wait instead of reading them too.
     ReadOrigin(Option<OriginLease>),
     /// The extent has arrived or failed, or the load is shutting down.
     Done,
@@ -42,14 +42,17 @@ pub(super) async fn fetch_from_peers(transfer: &mut Transfer<'_>, priority: Prio
             FetchSource::Origin(lease) => return PeerFetch::ReadOrigin(Some(lease)),
         };
 
-        // A slow peer is abandoned anyway, so there is no need for small chunks that show progress.
+        // Use large chunks. Small chunks only serve to show the progress of a slow sender, and a slow peer is
+        // abandoned anyway.
         let is_fast = true;
         transfer.choose_chunk_size(is_fast);
 
-        // A peer's unverified bytes must not overwrite slices that readers can already read. A block of which parts
-        // were fetched separately is therefore buffered until it is verified. The first check below finds parts that
-        // are still running. A part writes its slices before it ends, so the second check finds the parts that have
-        // ended.
+        // Pieces of this block may have been fetched separately (as *parts*), and readers may already be reading
+        // them. A peer's unverified bytes must not overwrite these pieces, so such a block is buffered until it is
+        // verified.
+        //
+        // `begin_peer_block` finds the parts that are still running, and `slices` finds the bytes of parts that have
+        // ended. No part is missed, because a part writes its bytes before it ends.
         let has_running_parts = !shared.queue.begin_peer_block(file.id(), block);
         let has_parts = has_running_parts || file.ready().slices(block).is_some();
         let _permit = if has_parts { shared.block_buffers.acquire().await.ok() } else { None };
@@ -67,6 +70,7 @@ pub(super) async fn fetch_from_peers(transfer: &mut Transfer<'_>, priority: Prio
         };
         shared.queue.end_peer_block(file.id(), block);
 
+        // `None` means that the peer took too long. Start the block again with the next source.
         let Some(received) = received else {
             transfer.restart_block();
             continue;

@@ -9,12 +9,13 @@ use ossc_base::{FileId, Priority};
 /// Event of a file, for the agent's event loop.
 #[derive(Debug)]
 pub enum Event {
-    /// Every block is ready and the checksum matches (or the object store has none). Not sent for files that were
-    /// complete at start.
+    /// Every block of the file is ready, and its checksum matches or the object store has none.
+    ///
+    /// The event is not sent for files that were already complete when the agent started.
     Complete(FileId),
     /// The object store refuses to send bytes of the file, for the given reason, and an immediate retry cannot help.
-    /// The bytes are requested again when the next reader needs them. Planned and background work requests them again
-    /// after `retry_pause`.
+    ///
+    /// The bytes are requested again as soon as a process tries to read them, and otherwise after `retry_pause`.
     Refused(FileId, String),
     /// The file cannot be completed, because its object was replaced or its bytes are wrong. The event is sent once
     /// per file. The file's ready blocks stay ready, unless its bytes are wrong.
@@ -28,13 +29,13 @@ pub enum BlockState {
     Missing,
     /// Being fetched.
     Fetching,
-    /// Ready since the start of the agent.
+    /// Already ready when the agent started.
     AtStart,
     /// Fetched from the object store.
     Origin,
-    /// Fetched from a peer.
+    /// Fetched from a peer, which is another node that loads the same model.
     Peer,
-    /// Read from the copy on a disk.
+    /// Read from a copy of the model on a local disk.
     Copy,
 }
 
@@ -66,7 +67,8 @@ pub enum FileState {
     Loading,
     /// Every block is ready, and the file is verified.
     Complete,
-    /// The file is being evicted, or compared with its object. None of its blocks is fetched, and its readers wait.
+    /// The file is being evicted, or is being compared with its object in the store. Meanwhile none of its blocks is
+    /// fetched, and its readers wait.
     Suspended,
     /// The file was evicted, and is not fetched until it is requested.
     Evicted,
@@ -94,7 +96,7 @@ impl FileCounts {
         Self { total: states.len(), complete, evicted }
     }
 
-    /// Files that still lack bytes, or a checksum.
+    /// Number of files that still lack bytes or are not verified yet. Evicted files do not count.
     #[must_use]
     pub fn incomplete(self) -> usize {
         self.total - self.complete - self.evicted
@@ -135,11 +137,11 @@ pub struct FetchStats {
     pub requests: u64,
     /// Requests that were retried.
     pub retries: u64,
-    /// Retries after a response that asked for fewer requests (QPS or bandwidth limit); part of `retries`.
+    /// The part of `retries` that followed a response in which the store throttled requests or bandwidth.
     pub throttled: u64,
     /// Blocks that failed after all tries.
     pub failed_blocks: u64,
-    /// Blocks handed out for each of [`Priority::ALL`].
+    /// Number of blocks whose fetch was started, for each priority in the order of [`Priority::ALL`].
     pub(super) started: [u64; Priority::ALL.len()],
 }
 

@@ -4,11 +4,15 @@
 //! these bytes arrive). An *extent* is a run of adjacent blocks. A file is *full* when all its blocks have arrived.
 //!
 //! The lock is taken once per block and once per request, and never while bytes are transferred. Callbacks run after
-//! the lock is released. The queue changes a block's state and finds the block's waiters under the same lock, so that
-//! no reader is missed.
+//! the lock is released. The queue marks a block as ready and finds the block's waiters in one step under the lock. A
+//! reader that arrives at the same moment therefore either sees the block ready, or is found as a waiter.
 //!
-//! When an extent fails, its waiters fail. When a file fails, later requests for the file are rejected as well. A
-//! closed queue rejects all requests.
+//! When a block fails, its waiters receive the error. When a whole file fails, later requests for the file are
+//! rejected as well. A closed queue rejects all requests for missing blocks.
+//!
+//! `ModelFiles`, in the crate `modeldir`, owns the files and is the authority on which blocks are ready. A *part* is
+//! a piece of one block that is fetched with its own request. A *spare* connection is reserved for the parts that
+//! readers wait for.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -29,8 +33,8 @@ mod failures;
 #[path = "queue/parts.rs"]
 mod parts;
 
-/// How often to poll for blocks that peers (other nodes) offer. One idle connection polls on behalf of all. An
-/// announcement from a peer wakes that connection earlier.
+/// How often to check whether peers (other nodes) offer a missing block. Only one idle connection polls, on behalf of
+/// all idle connections. An announcement from a peer wakes that connection before the interval is over.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Next task of a connection.
@@ -143,6 +147,8 @@ impl Queue {
         is_ready: impl Fn(BlockIndex) -> bool,
         done: FetchCallback,
     ) {
+        // The closure returns the callback and its result if the request can be answered at once, so that the
+        // callback runs outside the lock. It returns `None` if it has registered the callback as a waiter.
         let immediate = self.state.with(|state| {
             if let Some(failure) = state.scheduler.failure(file) {
                 return Some((done, Err(failure.clone())));
@@ -157,7 +163,8 @@ impl Queue {
 
             let mut missing = state.scheduler.pending(file, blocks.clone());
             if missing == 0 {
-                // `ModelFiles` invalidated the blocks: their bytes were wrong, or the disk lost them.
+                // A block is not ready, although the scheduler considers all blocks fetched. So `ModelFiles` has
+                // invalidated the block, because its bytes were wrong or the disk lost them.
                 state.add_missing(file, is_ready);
                 missing = state.scheduler.pending(file, blocks.clone());
             }
@@ -180,8 +187,8 @@ impl Queue {
         }
     }
 
-    /// Extends an extent by the missing blocks that follow it, up to but not including block `end`. Returns false if
-    /// no block was added.
+    /// Extends an extent by the missing blocks that follow it, up to but not including block `end`. Blocks are added
+    /// only while background work is enabled. Returns false if no block was added.
     pub(super) fn extend(&self, extent: &mut Extent, end: u64, priority: Priority) -> bool {
         self.state.with(|State { scheduler, counts, .. }| {
             let Extent { file, blocks } = extent;
@@ -217,6 +224,7 @@ impl Queue {
         let has_waiter = || {
             self.state.with(|state| state.waiters.for_file(file).any(|(blocks, _)| blocks.contains(&block.0)))
         };
+        // `Err(None)` tells `wait_until` to sleep until the next signal, without a deadline.
         self.reader_signal
             .wait_until(|| if has_waiter() || is_needless() { Ok(()) } else { Err(None) })
             .await;
@@ -274,6 +282,7 @@ impl Queue {
     /// Waits for the next work of a connection on `thread` that requests about `request_bytes` bytes at a time.
     /// `had_no_peers` is the result of [`Self::has_no_peers`] when the connection became active.
     pub(super) async fn next(&self, request_bytes: u64, thread: usize, had_no_peers: bool) -> Work {
+        // While this guard lives, the connection is counted among the active connections that wait for work.
         let _idle = parts::Idle::new(self, &self.idle.active);
         let mut idle_poller = IdlePoller { queue: self, is_active: false };
         let try_next = || self.try_next(request_bytes, thread, had_no_peers, &mut idle_poller.is_active);
@@ -339,8 +348,11 @@ impl Queue {
                     state.counts.requests += 1;
                     Ok(Work::Fetch(extent, priority))
                 }
-                // Without peers, new work appears unannounced only when a backoff ends.
+                // Without peers, the only new work that wakes no connection is a file whose backoff ends. So check
+                // again at that time.
                 None if mode.is_none() => Err(state.scheduler.next_retry_at(now)),
+                // With peers, a missing block may become available at any time. This connection becomes the one that
+                // polls for such blocks.
                 None if state.scheduler.has_missing() && !state.has_idle_poller => {
                     state.has_idle_poller = true;
                     *is_idle_poller = true;
@@ -376,8 +388,8 @@ impl Queue {
 
     /// Called when `ModelFiles` commits a block from the copy on disk.
     ///
-    /// Two threads may copy the same block, but the block counts only once. A block is copied twice if one thread
-    /// takes the block from the queue, and another thread copies it because it is in flight.
+    /// Two threads may copy the same block: one thread takes the block from the queue, and another thread sees the
+    /// block in flight and copies it too. The block is counted only once.
     pub(super) fn block_copied(&self, file: FileId, block: BlockIndex) -> AfterBlock {
         self.block_ready(file, block, BlockState::Copy)
     }
@@ -385,6 +397,8 @@ impl Queue {
     /// Called when `ModelFiles` commits a block from this `source`.
     pub(super) fn block_ready(&self, file: FileId, block: BlockIndex, source: BlockState) -> AfterBlock {
         let (callbacks, after_block, is_full) = self.state.with(|state| {
+            // `pending` is the number of the file's blocks that are not ready yet. It is `None` if this block was not
+            // in flight, for example because it has already arrived from another source.
             let pending = state.scheduler.block_ready(file, block, source);
             let is_full = pending == Some(0);
             if is_full {
@@ -414,9 +428,9 @@ impl Queue {
         });
 
         if is_full {
-            // The connection that fetched the last block may become inactive now (`connections`), and all active
-            // connections may be waiting for a stalled file. So also wake an inactive connection to finalize the
-            // file.
+            // Some connection must finalize the file. The connection that fetched the last block may become inactive
+            // now (see `connections`), and all active connections may be stuck in stalled requests. So wake an
+            // inactive connection as well as an active one.
             self.wake();
             self.full_signal.notify_one();
         }

@@ -4,10 +4,13 @@
 //! link. The second applies to the bytes that a whole cluster reads from the object store, and each node keeps to its
 //! share of that limit.
 //!
-//! Each connection reserves a time slot for one chunk at a time, in the order of the requests. If a blocked reader
-//! waits for a chunk, the chunk is received before its slot. No other chunk takes over that slot, so the mean rate
-//! stays the same. However, bytes may arrive at up to twice the rate for a moment, while chunks with earlier slots
-//! are still due. Also, the kernel's receive buffers fill once before the limit takes effect.
+//! Before a connection receives a chunk of bytes, it reserves the next free time slot and waits for it. A chunk that
+//! a blocked reader waits for may be received before its slot. That slot then stays empty, so the mean rate stays the
+//! same. For a moment, however, bytes may arrive at up to twice the rate, because the chunks with earlier slots are
+//! still received on time.
+//!
+//! The limit applies when bytes are taken from a socket. The kernel's receive buffers therefore fill once at full
+//! speed before the limit takes effect.
 
 use std::num::NonZeroU64;
 use std::time::{Duration, Instant};
@@ -17,8 +20,8 @@ use tokio::time::sleep_until;
 use super::sync::{Lock, Signal};
 use ossc_flow::{TokenBucket, transfer_time};
 
-/// How long a time slot that went unused remains available. This makes up for late wake-ups, so that the mean rate is
-/// exact.
+/// How long a time slot that went unused remains available. A task that wakes up late can thus catch up, so that the
+/// mean rate is exact.
 const MAX_BURST: Duration = Duration::from_millis(50);
 /// Upper limit for a wait. It is longer than any load, and only keeps sums within the range of `Instant`.
 const MAX_DELAY: Duration = Duration::from_nanos(u64::MAX >> 8);
@@ -28,7 +31,8 @@ const MAX_DELAY: Duration = Duration::from_nanos(u64::MAX >> 8);
 pub(super) struct RateLimiter {
     bytes_per_second: Option<NonZeroU64>,
     bucket: Lock<TokenBucket>,
-    /// A second bucket for the chunks that a reader waits for.
+    /// A second bucket with the same rate, for the chunks that a reader waits for. These chunks queue only behind
+    /// each other.
     priority_bucket: Lock<TokenBucket>,
     /// Notified when a reader begins to wait.
     priority_changed: Signal,
@@ -45,7 +49,8 @@ impl RateLimiter {
         }
     }
 
-    /// Makes waiting chunks check again whether a reader waits for them. Called for each demand.
+    /// Makes the tasks that wait for a slot check again whether a reader waits for their chunk. Called whenever a
+    /// reader begins to wait.
     pub(super) fn recheck_priority(&self) {
         if self.bytes_per_second.is_some() {
             self.priority_changed.notify_all();
@@ -69,7 +74,9 @@ impl RateLimiter {
             return;
         }
 
-        // Wait for the slot, or until a reader waits for the bytes. If a reader does, reserve an earlier slot below.
+        // Wait for the slot, or until a reader waits for the bytes. `check` returns `Ok(None)` in the first case, and
+        // `Ok(Some(now))` in the second case, in which an earlier slot is reserved below. `Err` means to keep
+        // waiting.
         let check = || match Instant::now() {
             now if slot <= now => Ok(None),
             now if is_awaited() => Ok(Some(now)),
@@ -93,8 +100,8 @@ fn shared_transfer_time(bytes: u64, rate: NonZeroU64, share: f64) -> Duration {
 
 /// Maximum number of concurrent requests for blocks of this size, under a limit in bytes per second.
 ///
-/// The store fills the socket of each request regardless of the limit. The number of requests is therefore chosen so
-/// that all sockets together buffer only what the limit allows in a few seconds.
+/// The store fills the socket buffer of each request at full speed, regardless of the limit. The number of requests
+/// is therefore chosen so that all sockets together buffer only as many bytes as the limit allows in a few seconds.
 pub(super) fn max_reads(bytes_per_second: NonZeroU64, block_bytes: u64) -> u32 {
     /// How many seconds' worth of bytes the sockets may buffer.
     const SECONDS: u64 = 4;
@@ -104,6 +111,7 @@ pub(super) fn max_reads(bytes_per_second: NonZeroU64, block_bytes: u64) -> u32 {
     /// leave their shares of the rate unused.
     const MIN_READS: u32 = 12;
 
+    // A socket buffers at most one block, and at most one receive window.
     let reads = bytes_per_second.get().saturating_mul(SECONDS) / block_bytes.clamp(1, WINDOW_BYTES);
     u32::try_from(reads).unwrap_or(u32::MAX).max(MIN_READS)
 }

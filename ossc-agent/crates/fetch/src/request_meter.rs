@@ -1,7 +1,8 @@
 //! Measures one request for the controller: its latency, its bytes, and TCP's signals.
 //!
-//! The controller, in the crate `flow`, derives the number of connections from these measurements. A *far* path is a
-//! network path with a long round trip.
+//! The connection controller, in the crate `flow`, derives the number of connections from these measurements. A *far*
+//! path is a network path with a long round trip, and a *near* path has a short one. A *TCP sample* is a reading of
+//! the kernel's statistics for a connection.
 
 use std::cell::Cell;
 use std::sync::atomic::Ordering;
@@ -19,8 +20,8 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(10);
 /// the round trip.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(25);
 const MAX_SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
-/// Number of bytes that end a `Comparison` early. A connection that receives this many bytes is not *trickling*, that
-/// is, far slower than the other connections.
+/// Number of bytes that end a `Comparison` early. A connection is *trickling* if it is far slower than the other
+/// connections. A connection that receives this many bytes in one comparison does not count as trickling.
 const TRICKLE_BYTES: u64 = 256 << 10;
 /// Minimum duration of a comparison, in round trips.
 const TRICKLE_RTTS: u32 = 15;
@@ -30,7 +31,8 @@ const TRICKLE_RTTS: u32 = 15;
 struct Comparison {
     /// How long the request has waited for bytes. Time spent on rate limits and writes does not count.
     waited: Duration,
-    /// Bytes that had arrived at the start of the period: for this request, and for all requests.
+    /// Bytes that had arrived at the start of the period. `own_before` counts this request, and `all_before` counts
+    /// all requests.
     own_before: u64,
     all_before: u64,
 }
@@ -48,7 +50,7 @@ pub(super) struct RequestMeter<'a> {
     /// arrives.
     sample_interval: Option<Duration>,
     sampled_at: Cell<Instant>,
-    /// The sum of the bytes of all samples.
+    /// Bytes that TCP has received for this request, summed over all samples.
     arrived: Cell<u64>,
     comparison: Cell<Comparison>,
 }
@@ -129,8 +131,8 @@ impl<'a> RequestMeter<'a> {
         }
     }
 
-    /// Whether the connection receives only a trickle of bytes on a far path, although a new connection would be
-    /// fast.
+    /// Whether the connection is on a far path, and is so much slower than the others that a new connection would be
+    /// faster. A call that finishes a comparison also starts the next comparison.
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
     pub(super) fn is_trickling(&self) -> bool {
         let Comparison { waited, own_before, all_before } = self.comparison.get();
@@ -160,8 +162,8 @@ impl<'a> RequestMeter<'a> {
             _ => 0,
         };
 
-        // A request that receives nothing is left to the stall detector. `left` is 1, because a request that is still
-        // waiting lacks at least one byte.
+        // A request that has received nothing is not trickling, and the stall detector handles it. The number of
+        // bytes `left` is unknown here, but a request that is still waiting lacks at least one byte.
         own_bytes > 0
             && is_straggler(
                 Pace { time: waited, received: own_bytes, left: 1 },
@@ -175,7 +177,7 @@ impl<'a> RequestMeter<'a> {
         self.comparison.set(Comparison { waited: Duration::ZERO, own_before: self.arrived(), all_before });
     }
 
-    /// A number that grows while segments arrive on a far path, in order or not.
+    /// A number that grows while TCP segments arrive on a far path, even if they arrive out of order.
     pub(super) fn arrived(&self) -> u64 {
         self.arrived.get()
     }

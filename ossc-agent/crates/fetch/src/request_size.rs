@@ -1,17 +1,19 @@
 //! Chooses the size of requests by the measured speed of their connection.
 //!
-//! The size is chosen so that receiving each body takes the request time that the connection controller (in the crate
-//! `flow`) sets. The module does no I/O and reads no clock.
+//! The connection controller (in the crate `flow`) sets how long the body of a request should take. This module
+//! multiplies that time by the connection's speed. It also chooses the size of *parts*, which are pieces of one block
+//! that are fetched with their own requests. The module does no I/O and reads no clock.
 
 use std::time::Duration;
 
 use ossc_base::{BlockSize, Layout};
 use ossc_flow::ConnectionController;
 
-/// Highest speed that requests are sized for, in bytes per second: 32 MiB in 100 ms. At this size, the overhead per
-/// request is small.
+/// Highest speed that requests are sized for, in bytes per second. It corresponds to 32 MiB in 100 ms. Requests of
+/// that size already have little overhead, so larger requests would gain little.
 const MAX_SPEED: f64 = (320 << 20) as f64;
-/// Lowest speed at which a connection fills a large buffer within 100 ms, in bytes per second.
+/// Speed from which a connection counts as fast, in bytes per second. At this speed, it fills a large buffer (see
+/// `buffers`) within 100 ms.
 const FAST_SPEED: f64 = (20 << 20) as f64;
 /// A request is at most this many times as large as the bodies on which the speed was measured. The measured speed
 /// may be too high, because a short body may already be in the kernel's buffer when it is timed.
@@ -19,9 +21,10 @@ const MAX_GROWTH: f64 = 16.0;
 /// Highest speed that is assumed for a connection before it is measured.
 const MAX_FIRST_SPEED: f64 = (80 << 20) as f64;
 /// Minimum size of a connection's first request, in blocks. The size is then multiplied by a random factor and
-/// rounded down. About half of these requests end up with one block, and the rest with two blocks.
+/// rounded down to whole blocks. With 1.75, about half of these requests have one block, and the rest have two
+/// blocks.
 const MIN_FIRST_BLOCKS: f64 = 1.75;
-/// Lowest latency at which the idle gaps between requests matter.
+/// Lowest latency at which it matters that a connection is idle between two requests.
 const MIN_LATENCY: Duration = Duration::from_millis(5);
 /// Minimum time that it should take to fetch one part of the load's last blocks. Chosen in the simulation.
 const MIN_LAST_PART_TIME: Duration = Duration::from_millis(500);
@@ -40,12 +43,13 @@ pub(super) fn last_part_bytes(path: &ConnectionController, block: BlockSize) -> 
         return None;
     }
 
-    // Small blocks on a path without loss need no split. The link is full then, so the other connections take over
-    // the bandwidth of an idle connection.
+    // Small blocks on a path without loss need no split. On such a path, a connection is slow only because the link
+    // is full. When some connections become idle, the remaining connections take over their bandwidth.
     if block <= BlockSize::MIN_AUTOMATIC && !path.is_lossy() {
         return None;
     }
 
+    // Divide the block into parts of equal size, rounded up to whole slices.
     Some(block.bytes().div_ceil(parts).next_multiple_of(Layout::SLICE_BYTES))
 }
 
@@ -67,7 +71,8 @@ pub(super) struct RequestSizer {
 }
 
 impl RequestSizer {
-    /// Size of the next request in bytes; 0 stands for the smallest size, one block of `block` bytes.
+    /// Size of the next request in bytes. `block` is the block size in bytes. The result 0 stands for the smallest
+    /// request, which is one block.
     ///
     /// `random` is a number from 0 to 1, which adds jitter to the size. Without jitter, requests of equal size on one
     /// link would end together, and would leave the link idle for one latency.
@@ -77,6 +82,7 @@ impl RequestSizer {
         let has_gaps = path.latency() >= MIN_LATENCY;
         let seconds = path.request_time().as_secs_f64();
 
+        // A connection that is not measured yet uses the controller's estimate, or one block if the latency is short.
         let bytes = match self.speed() {
             Some(speed) => (speed.min(MAX_SPEED) * seconds).min(self.bytes * MAX_GROWTH),
             None if has_gaps => {
@@ -91,7 +97,7 @@ impl RequestSizer {
         jittered as u64
     }
 
-    /// Whether the connection fills a large buffer soon.
+    /// Whether the connection is fast enough to deserve a large buffer (see `FAST_SPEED`).
     pub(super) fn is_fast(&self) -> bool {
         self.speed().is_some_and(|speed| speed >= FAST_SPEED)
     }

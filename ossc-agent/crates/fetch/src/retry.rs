@@ -1,14 +1,17 @@
 //! Retry policy: whether and when a failed request is retried.
 //!
-//! The caller provides the kind of failure and the randomness.
+//! The caller classifies the failure, and supplies the random number for the jitter.
 //!
-//! There are two schedules, as in Alibaba Cloud's OSS clients. After an ordinary failure (broken connection, 5xx,
-//! short body), the request waits for a random time up to a growing maximum (full jitter), as in the SDKs. The number
-//! of such failures is limited, but the count restarts from zero whenever the request has received another block. A
-//! throttled request (QPS and bandwidth limits) waits longer, and only the sum of its waits is limited, as in ossfs
-//! 2.
+//! There are two schedules, as in Alibaba Cloud's OSS clients:
 //!
-//! Blocked readers keep waiting after the last try (see `watchers`), and their bytes are requested again.
+//! - After an ordinary failure (broken connection, 5xx, short body), the request waits for a random time up to a
+//!   growing maximum (full jitter), as in the SDKs. The number of such failures is limited, but the count restarts
+//!   from zero whenever the request has received another block.
+//! - After the store has throttled a request, because of its limits on requests per second or on bandwidth, the
+//!   request waits longer. Only the sum of these waits is limited, as in ossfs 2.
+//!
+//! After the last try, processes that are blocked on the bytes keep waiting (see `watchers`), and the bytes are
+//! requested again.
 
 use std::time::{Duration, Instant};
 
@@ -38,7 +41,8 @@ impl RetryPolicy {
     pub(super) fn new(config: &Config) -> Self {
         Self {
             tries: config.tries.get(),
-            // The waits of the SDKs (`alibabacloud_oss_v2/retry`: from 0.2 to 20 s), with a lower maximum.
+            // The SDKs wait from 0.2 to 20 s (`alibabacloud_oss_v2/retry`). Use the same waits, but never wait longer
+            // than `retry_pause`.
             backoff: Backoff::new(
                 Duration::from_millis(200),
                 config.retry_pause.min(Duration::from_secs(20)),
@@ -64,8 +68,8 @@ impl Retry {
         Self { policy, failures: 0, throttle_backoff: policy.throttle_backoff }
     }
 
-    /// Resets the tries and waits, because a block has arrived. That shows that the request works, and that only its
-    /// connection broke.
+    /// Resets the count of tries and the waits, because a block has arrived. The arrival shows that the store serves
+    /// the request, and that only the connection broke.
     pub(super) fn progressed(&mut self) {
         *self = Self::new(self.policy);
     }
@@ -91,7 +95,7 @@ impl Retry {
 #[derive(Debug)]
 pub(super) struct Refusals {
     timeout: Duration,
-    /// The times of its first and last refusal.
+    /// The times of the first and the last refusal of the series. It is `None` before any refusal.
     series: Option<(Instant, Instant)>,
 }
 

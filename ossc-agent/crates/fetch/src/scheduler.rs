@@ -7,23 +7,25 @@
 //! scheduler does no I/O and reads no clock: `queue` calls it under its lock and passes the time. It keeps queues for
 //! three priorities:
 //!
-//! - Demand: ranges that blocked readers wait for. There are two queues. Single ranges, such as a header or a tensor,
-//!   go first, in order of arrival. Whole files follow one after the other. A reader asks for a whole file by mapping
-//!   it, or by reading it from its start on, which is called a *stream*. The file that was asked for first receives
-//!   all connections until it has every block. Files that were asked for at the same moment go in the order of the
-//!   files. Whole files cannot starve, although single ranges overtake them: every block is fetched only once, so the
-//!   single ranges come to an end.
-//! - Planned: first the ranges that readers are about to need, by the latest prediction of `order`, then other ranges
-//!   in the order in which they were given.
+//! - Demand: bytes that blocked readers wait for. *Single ranges*, such as a header or a tensor, go first, in order
+//!   of arrival. *Whole files* follow in a second queue.
+//! - Planned: first the ranges that the crate `order` predicts readers to need next, then other ranges in the order
+//!   in which they were given.
 //! - Background: all other blocks, files in order, and one file for each thread at a time.
 //!
-//! A file is *saturated* when it has too many concurrent writers. At each priority, requests go to the next files
-//! while the first file is saturated. This is called *spillover*.
+//! A reader asks for a whole file by mapping it, or by reading it sequentially from its start. Such a sequential
+//! reader is called a *stream*. The file that was asked for first receives all connections until all its blocks are
+//! handed out. Files that were asked for at the same moment go in the order of their numbers. Single ranges overtake
+//! whole files, but cannot starve them: every block is fetched only once, so the single ranges run out.
 //!
-//! A block is handed out once, however many readers request it. A failed block becomes missing again, and its file
-//! enters a backoff. Until the backoff ends, the file is fetched only for a reader's demand. For a moment after each
-//! round of tries, the file is not even fetched for a demand, so that a file that cannot be fetched leaves
-//! connections to the other files. `waiters` tracks the readers that wait for a block.
+//! A file is *saturated* when its blocks arrive faster than they can be written to it. While the most urgent file is
+//! saturated, connections fetch from the next files instead. This is called *spillover*.
+//!
+//! To *hand out* or *claim* a block is to assign it to a connection. A block is handed out once, however many readers
+//! request it. A failed block becomes missing again, and its file enters a backoff. Until the backoff ends, the file
+//! is fetched only for a reader's demand. After all tries of a request have failed, even demands for the file pause
+//! briefly, so that the connections can serve other files. The module `waiters` tracks the readers that wait for a
+//! block.
 
 mod file_blocks;
 
@@ -41,8 +43,8 @@ use super::write_slots::WriteSlots;
 use ossc_base::{BlockIndex, ByteRange, Extent, FileId, Layout, Priority};
 use ossc_peer::Peers;
 
-/// Maximum number of demanded blocks that are offered to `BlockPicker::claim`. If the picker takes none of these
-/// blocks, it would not take a later block either.
+/// Maximum number of demanded blocks that are offered to `BlockPicker::claim`. If the picker can fetch none of these
+/// blocks now, it is assumed that it cannot fetch a later block either.
 const MAX_CLAIMED: usize = 64;
 /// Maximum number of requests that the spillover scans in a queue. It is also the maximum number of blocks per
 /// request that are offered to a `BlockPicker`.
@@ -50,7 +52,7 @@ const MAX_SCANNED: usize = 512;
 /// Largest number of blocks of a *short* request, such as a header or a tokenizer. The spillover reorders long
 /// requests, but keeps short requests in their order.
 const MAX_SHORT_BLOCKS: usize = 16;
-/// How far ahead of its reader the oldest stream is fetched, in requests per connection.
+/// How far the oldest stream is fetched ahead of its reader. The value 2 means two requests for each connection.
 const STREAM_AHEAD: u32 = 2;
 
 /// Scheduled blocks and queues of all files. Files are numbered in the order in which they were added.
@@ -61,9 +63,10 @@ pub(super) struct BlockScheduler {
     files: Vec<FileBlocks>,
     /// Single ranges that readers wait for, in order of arrival. Each queue holds blocks that are not handed out yet.
     ranges: VecDeque<Extent>,
-    /// Whole files that readers wait for, or pieces that they read one after the other, in the order of the files.
+    /// Whole files that readers wait for, and the next blocks of streams. The file that is needed first is at the
+    /// front.
     whole_files: VecDeque<Extent>,
-    /// Files that are read from the start on, and have missing blocks.
+    /// Files that a stream reads, and that still have missing blocks.
     streams: Vec<FileId>,
     /// Ranges that readers are predicted to need next.
     readahead: VecDeque<Extent>,
@@ -155,10 +158,13 @@ impl BlockScheduler {
     ) -> Option<(Extent, Priority)> {
         self.skip_complete_files();
 
-        // Towards the end, extents become smaller, so that all connections finish at the same time.
+        // Limit the extent to one connection's share of the missing blocks. Extents thus become smaller towards the
+        // end of the load, so that all connections finish at the same time.
         let share = u32::try_from(self.missing / u64::from(self.connections)).unwrap_or(u32::MAX).max(1);
         let max_blocks = |file: &FileBlocks| blocks_per_request(request_bytes, file.layout()).min(share);
 
+        // Look for work in this order: spillover, demanded, planned, background. `next_demand` and `next_planned`
+        // claim their blocks themselves. The other two only name a candidate, which is claimed below.
         let (Extent { file, blocks }, priority) = match self.spillover(Some(thread), now).into_iter().next() {
             Some(request) => request,
             None if let Some(demand) = self.next_demand(request_bytes, now) => return Some(demand),
@@ -187,12 +193,15 @@ impl BlockScheduler {
         None
     }
 
-    /// The missing blocks of each file, in the order in which the background fetches them.
+    /// The missing blocks of each file, in the order in which background work fetches them.
     ///
-    /// A reader that maps whole files will soon map the next file, so the order starts at the file that the reader
-    /// asked for last. Without such a reader, each thread starts with a file of its own, or else with the longest
-    /// file, so that files are written and hashed in parallel. If `thread` is `None`, the files keep their own order,
-    /// which all peers follow.
+    /// The order has three cases:
+    ///
+    /// - If `thread` is `None`, the files go in the order of their numbers, which all peers follow.
+    /// - If a reader has asked for a whole file, the order starts at the last such file and wraps around. That reader
+    ///   will probably ask for the following file soon.
+    /// - Otherwise each thread starts with a different file if possible (see `preferred_file`), so that files are
+    ///   written and hashed in parallel.
     pub(super) fn background(
         &self,
         thread: Option<usize>,
@@ -205,6 +214,7 @@ impl BlockScheduler {
         };
 
         let indices = (start..self.files.len()).chain(first..start);
+        // The `take_while` makes the result empty while background work is disabled.
         let files = indices.take_while(|_| self.background).filter_map(move |index| {
             let id = FileId(u32::try_from(index).ok()?);
             let file = self.files.get(index)?;
@@ -219,8 +229,9 @@ impl BlockScheduler {
         preferred.into_iter().chain(files)
     }
 
-    /// Picks a file for `thread` among the first `files`, of which it considers as many as there are threads. It
-    /// prefers the file whose index belongs to `thread`, and otherwise picks the longest file.
+    /// Picks the file with which `thread` starts. With n threads, the candidates are the first n of `files`. A
+    /// candidate whose index modulo n equals `thread` is preferred. Otherwise the candidate with the longest range of
+    /// remaining blocks is picked.
     fn preferred_file(&self, files: impl Iterator<Item = Extent>, thread: usize) -> Option<Extent> {
         let threads = self.threads as usize;
         let candidates: Vec<_> = files.take(threads).collect();
@@ -236,10 +247,10 @@ impl BlockScheduler {
     /// The requests to serve while the file of the most urgent request is saturated, the best request first. The
     /// result is empty while that file is not saturated.
     ///
-    /// The result contains the next requests in the queues, one for every two threads. Short requests keep their
-    /// order. Among the long requests, the file with the most missing blocks goes first (longest remaining processing
-    /// time). Otherwise that file would be left over at the end, and one file alone would leave most of the link
-    /// idle.
+    /// The result contains the next requests in the queues, one request for every two threads. Short requests keep
+    /// their order. Among the long requests, the file with the most missing blocks goes first (longest remaining
+    /// processing time). Otherwise that file would be left over at the end of the load, and a single file cannot be
+    /// written fast enough to use the whole link.
     fn spillover(&self, thread: Option<usize>, now: Instant) -> Vec<(Extent, Priority)> {
         use Priority::{Background, Demand, Planned};
 
@@ -260,13 +271,14 @@ impl BlockScheduler {
             |(request, _): &(Extent, _)| self.file(request.file).is_some_and(|file| !file.is_saturated());
 
         let max_offered = self.threads.div_ceil(2) as usize;
-        // Peers may lack the last blocks of the first files, in which case the requests to peers go to a later file.
-        // With peers, it is therefore not enough to watch the first request. `thread` is `None` if blocks are shared
-        // with peers.
+        // Spillover begins when the file of a *watched* request is saturated. Normally only the first request is
+        // watched. With peers (`thread` is then `None`), several requests are watched: the peers may lack the last
+        // blocks of the first files, so a later file may be the one that receives the blocks.
         let watched_requests = if thread.is_none() && self.whole_files.is_empty() { max_offered } else { 1 };
         if requests.clone().take(watched_requests).all(|entry| has_room(&entry)) {
             return Vec::new();
         }
+        // Single ranges take precedence over the spillover, and `next` reaches them only if the result is empty.
         let has_demanded_range = || self.ranges.iter().any(|range| self.is_available(range, now, Demand));
         if thread.is_some() && has_demanded_range() {
             return Vec::new();
@@ -297,7 +309,8 @@ impl BlockScheduler {
         self.request_bytes = request_bytes;
         self.renew_streams();
 
-        // A reader waits for the last byte of its range, so every connection takes a share of the range.
+        // A reader is released only when the last byte of its range arrives. So spread the `left` blocks of the range
+        // over all connections.
         let max_blocks = |file: &FileBlocks, left: u32| {
             blocks_per_request(request_bytes, file.layout()).min(left.div_ceil(self.connections))
         };
@@ -574,8 +587,8 @@ impl BlockScheduler {
     /// Extends the demands of waiting streams again (see [`Self::queue_whole_file`]). This must happen before blocks
     /// are handed out for a file that is needed later.
     ///
-    /// A stream's demand is extended at each of its reads. Since the last read, however, a reader of a later file may
-    /// have appeared, or the number of connections may have grown.
+    /// Each read of a stream already extends its demand, but that extension may be too short by now. Since the last
+    /// read, a reader of a later file may have appeared, or the number of connections may have grown.
     fn renew_streams(&mut self) {
         let files = &self.files;
         self.streams.retain(|file| files.get(file.index()).is_some_and(FileBlocks::is_awaited));
@@ -613,8 +626,9 @@ impl BlockScheduler {
             let end = request.blocks.end.saturating_add(blocks_in_flight.saturating_mul(STREAM_AHEAD));
             request.blocks.end = end.min(stream.layout().block_count());
 
-            // Merge the demand into the stream's existing entry, because extents become smaller towards the end of
-            // each entry.
+            // If the stream already has an entry in the queue, enlarge that entry instead of adding a second one.
+            // `next_demand` hands out ever smaller extents towards the end of each entry, so two entries would cause
+            // more small requests.
             let overlaps_or_adjoins = |other: &&mut Extent| {
                 other.file == file
                     && other.blocks.start <= request.blocks.end
@@ -629,6 +643,8 @@ impl BlockScheduler {
             }
         }
 
+        // Insert the demand behind the last entry that must not wait for `file`, or at the front if there is no such
+        // entry.
         let predecessor = self.whole_files.iter().rposition(|other| !self.is_needed_before(file, other.file));
         let position = predecessor.map_or(0, |index| index + 1);
         self.whole_files.insert(position, request);
@@ -714,6 +730,7 @@ fn claim_next(
             }
         }
 
+        // The request has no missing block left, or its file is unknown.
         queue.remove(at);
     }
     None

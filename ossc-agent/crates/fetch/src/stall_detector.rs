@@ -8,32 +8,32 @@
 //! A *wait* is the time in which a request waits for its response or for its next chunk. Each wait uses one of two
 //! timeouts.
 //!
-//! The *speculative timeout* is a few times the recent latency. It limits the cost of the one response in a hundred
-//! that takes a hundred times as long as the others. This timeout may fire for a healthy request, so a retry budget
-//! limits it to a small share of the requests.
+//! The *speculative timeout* is a few times the recent latency. About one response in a hundred takes a hundred times
+//! as long as the others, and this timeout retries such a request early. It may also fire for a healthy request, so a
+//! retry budget limits it to a small share of the requests.
 //!
 //! The *stall timeout* needs no budget. It becomes longer when all responses are slow. That is necessary because each
 //! chunk takes long on a narrow path that many connections share, and even longer after TCP loses a packet.
 //!
-//! After its timeout, a request counts as stalled only if other requests have overtaken it. The detector counts the
-//! waits of the same kind that have completed since the request began to wait. If that count exceeds the number of
-//! waits that were in flight at that time, at least one later request was served first. No request is overtaken when
-//! a shared limit slows all requests down, or when a server answers them one by one. There are two exceptions to this
-//! rule:
+//! A timeout alone does not make a request stalled. Other requests must also have *overtaken* it. For example, a
+//! request begins to wait while 10 other waits of the same kind are in flight. If 11 waits of that kind have
+//! completed since then, at least one of them began later and was served first. This rule avoids useless retries: no
+//! request is overtaken when a shared limit slows all requests down, or when a server answers them one by one. There
+//! are two exceptions to the rule:
 //!
-//! - If its NIC receives nothing, a request is stalled after its first timeout.
+//! - If the request's NIC receives nothing while another NIC does, the request is stalled after its first timeout.
 //! - If no connection receives anything, the server or this machine has probably stalled, and more requests would not
-//!   help. A request is then retried only after several timeouts in a row. The fewer requests are in flight, the less
-//!   their silence says about the server, and the earlier they are retried. One timeout is enough if a request is the
-//!   only one in flight, and all requests that were in flight when it began have been served. Such a request is the
-//!   last of the load, so no later request can overtake it.
+//!   help. A request is then retried only after several timeouts in a row. With few requests in flight, their silence
+//!   says little about the server, so they are retried earlier. One timeout is enough if a request is the only one in
+//!   flight, and all requests that were in flight when it began have been served. Such a request is the last of the
+//!   load, so no later request can overtake it.
 //!
 //! The timeouts of the crate `origin` apply in any case.
 //!
-//! At the end of a load, so few waits are left that this count may never become high enough. After several timeouts
-//! without a byte, a request therefore also counts as overtaken if just one later wait was served. Without this rule,
-//! dead connections would be replaced one at a time. Each replacement makes progress, and that progress would restart
-//! the count of timeouts for the other dead connections.
+//! At the end of a load, so few waits are left that the number of completed waits may never prove that a request was
+//! overtaken. After several timeouts without a byte, it is therefore enough that just one later wait was served.
+//! Without this rule, dead connections would be replaced one at a time: each replacement receives bytes, and those
+//! bytes would restart the count of timeouts for the other dead connections.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -54,18 +54,20 @@ const MIN_SAMPLES: u32 = 16;
 const STALL_TIMEOUT_LATENCY_FACTOR: u32 = 4;
 /// One request in this many may be retried speculatively.
 const RETRY_BUDGET_RATIO: u32 = 20;
-/// Size of the budget for speculative retries. It allows a burst of four retries.
+/// Size of the budget for speculative retries. One retry costs `RETRY_BUDGET_RATIO`, so the budget allows a burst of
+/// four retries.
 const RETRY_BUDGET: u32 = 4 * RETRY_BUDGET_RATIO;
 
-/// Latencies and progress of all connections. In contrast, the minimum rates in the crates `origin` and `peer` judge
-/// each response by itself.
+/// Tracks the latencies and progress of all connections, so that a request can be compared with the others. The
+/// crates `origin` and `peer` also enforce minimum rates, but they judge each response by itself.
 #[derive(Debug, Default)]
 pub(super) struct StallDetector {
     stall_timeout: Duration,
     state: Lock<State>,
     responses: WaitStats,
     chunks: WaitStats,
-    /// How often a wait had received some, but not all, of its bytes at its timeout.
+    /// Counts progress that completes no wait: a wait that received only some of its bytes before its timeout, or
+    /// bytes of a request whose waits are not tracked.
     partial_progress: AtomicU64,
 }
 
@@ -214,7 +216,8 @@ pub(super) struct PendingWait<'a> {
     global_stalls: u64,
     /// The number of this wait among the waits of its kind.
     number: u64,
-    /// The highest number of any wait of the same kind, at the time when this wait last made progress.
+    /// The number of the newest wait of the same kind, at the time when this wait began or last made progress. A wait
+    /// with a higher number began later.
     begun_before: u64,
     /// Timeouts in a row in which this wait made no progress.
     own_stalls: u64,
@@ -237,6 +240,7 @@ impl PendingWait<'_> {
             self.detector.record_progress();
             // At the next timeout, this request's own progress must not count as progress of another request.
             self.total_progress_before += 1;
+            // Restart the comparison with the other waits, as if this wait began now.
             self.in_flight_before = in_flight.saturating_sub(1);
             self.completed_before = completed;
             self.begun_before = self.stats.begun.load(Ordering::Relaxed);
@@ -255,6 +259,8 @@ impl PendingWait<'_> {
         let is_left_over =
             is_alone && served > 0 && served == self.in_flight_before && self.global_stalls > 0;
 
+        // With few waits in flight, fewer silent timeouts are required: two for one wait, three for two waits, and
+        // otherwise `MAX_GLOBAL_STALLS`.
         let max_global_stalls = self.detector.in_flight().saturating_add(1).min(MAX_GLOBAL_STALLS);
         let is_stalled = is_overtaken || is_left_over || is_silent || self.global_stalls >= max_global_stalls;
 
@@ -279,6 +285,7 @@ impl WaitStats {
 
         let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         let average = self.ewma_nanos.load(Ordering::Relaxed);
+        // Each new duration has a weight of 1/8 in the exponentially weighted moving average (EWMA).
         self.ewma_nanos.store(average - average / 8 + nanos / 8, Ordering::Relaxed);
     }
 

@@ -1,8 +1,8 @@
 //! The rule for stragglers, which are requests so slow that another connection should continue them.
 //!
-//! One pure function compares a request with other connections, and each use of the function has its own thresholds.
-//! A limit that all connections share slows all of them down, so it makes no request a straggler. `stall_detector`
-//! handles requests that receive nothing.
+//! [`is_straggler`] compares a request with other connections, and each of its callers passes its own [`Thresholds`].
+//! Because the rule is relative, a limit that slows all connections down makes no request a straggler. Requests that
+//! receive nothing are handled by `stall_detector`.
 
 use std::time::Duration;
 
@@ -32,19 +32,20 @@ pub(super) struct Thresholds {
 pub(super) const SLOW_NIC: Thresholds =
     Thresholds { min_time: Duration::from_secs(1), min_speedup: 8, min_time_left: Duration::from_secs(1) };
 
-/// Thresholds for a comparison with another NIC, when all missing blocks are in flight.
+/// Thresholds for a comparison with another NIC at the end of the load, when all missing blocks are in flight.
 ///
-/// This resembles BitTorrent's endgame, but no byte is requested twice. The rest of the request must take longer than
-/// opening a new connection does.
+/// This resembles BitTorrent's endgame, but no byte is requested twice: the request moves to the other NIC. Moving
+/// pays off only if the rest of the request would take longer than opening a new connection.
 pub(super) const ENDGAME: Thresholds = Thresholds {
     min_time: Duration::from_millis(100),
     min_speedup: 2,
     min_time_left: Duration::from_millis(200),
 };
 
-/// Thresholds for a comparison with the other connections to a distant store. After heavy loss, the congestion
-/// control BBR can mistake the path for a traffic policer. It then sends only a few segments per round trip for many
-/// seconds.
+/// Thresholds for a comparison with the other connections to a distant store.
+///
+/// After heavy loss, the sender's congestion control (BBR) can wrongly conclude that the path limits its rate. It
+/// then sends only a few segments per round trip for many seconds, whereas a new connection would be fast.
 pub(super) const TRICKLE: Thresholds =
     Thresholds { min_time: Duration::from_secs(3), min_speedup: 8, min_time_left: Duration::ZERO };
 
@@ -55,7 +56,8 @@ pub(super) const TRICKLE: Thresholds =
 pub(super) fn is_straggler(pace: Pace, others: u64, thresholds: &Thresholds) -> bool {
     let has_lasted = pace.time >= thresholds.min_time;
     let is_much_slower = pace.received < others / thresholds.min_speedup;
-    // The time left is `left * time / received`. Both sides are multiplied by `received`, which may be 0.
+    // This tests whether the time left, `left * time / received`, exceeds `min_time_left`. Both sides are multiplied
+    // by `received` to avoid a division by 0.
     let has_much_left = u128::from(pace.left).saturating_mul(pace.time.as_nanos())
         > u128::from(pace.received) * thresholds.min_time_left.as_nanos();
 

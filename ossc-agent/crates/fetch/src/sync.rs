@@ -1,8 +1,9 @@
 //! Lock and wake-up signal for state that the threads of `fetch` share.
 //!
-//! Both types use the `primitives` of the parent module, so that `tests/interleaving` can substitute primitives that
-//! it controls. Neither type can fail. A poisoned lock is still used, because its state is consistent between any two
-//! statements.
+//! Both types are built on the module `primitives` of their parent module. `tests/interleaving` includes this file
+//! beside its own `primitives`, and can thus control the order of the threads.
+//!
+//! Neither type can fail. A poisoned lock is still used, because its state is consistent between any two statements.
 
 use std::pin::pin;
 use std::time::Instant;
@@ -10,7 +11,7 @@ use std::time::Instant;
 use super::primitives::{Mutex, Notify, sleep_until};
 use ossc_base::ignore_poison;
 
-/// State that is only reachable while holding its lock, for the length of a closure.
+/// A mutex whose state can be accessed only inside a closure.
 #[derive(Debug, Default)]
 pub(super) struct Lock<T>(Mutex<T>);
 
@@ -44,8 +45,9 @@ impl Signal {
 
     /// Waits until `condition` returns `Ok`.
     ///
-    /// The condition is checked after each wake-up. If it returns `Err(Some(time))`, it is also checked at that time.
-    /// The task registers as idle before each check, so that a change right after the check still wakes the task.
+    /// The condition is checked after each wake-up. `Err(None)` waits for the next wake-up, and `Err(Some(time))`
+    /// waits for the next wake-up or until `time`. The task registers for a wake-up before each check, so that a
+    /// change right after the check still wakes the task.
     pub(super) async fn wait_until<T>(&self, mut condition: impl FnMut() -> Result<T, Option<Instant>>) -> T {
         loop {
             let mut notified = pin!(self.0.notified());

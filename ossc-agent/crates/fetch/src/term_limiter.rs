@@ -13,24 +13,27 @@ use super::queue::Queue;
 use super::sync::Lock;
 use ossc_base::FileId;
 
-/// Number of seconds for which the link counts as full after packets were seen to queue on the path. A queue is only
-/// a hint. Proving that the link is full would take more connections, and all of them would use plain requests.
+/// Number of seconds for which the link counts as full after packets were seen to queue on the path.
+///
+/// Terms are used only on a full link. A queue is only a hint that the link is full, but the proof would take more
+/// connections, and all of them would use plain requests.
 const QUEUE_TRUST_SECONDS: f64 = 1.0;
-/// Second of the load after which a queue on the path no longer counts as a sign of a full link.
+/// Age of the load, in seconds, after which a queue on the path no longer counts as a sign of a full link.
 const QUEUE_TRUST_UNTIL_SECOND: f64 = 10.0;
 /// Bytes in flight on the path for each additional term. For example, 1.2 MB in flight add two terms to `MIN_TERMS`.
 /// The additional terms use the link while another term is starting.
 const BYTES_IN_FLIGHT: f64 = 0.6e6;
 /// Minimum number of concurrent terms. It is enough for a near store.
 const MIN_TERMS: u32 = 2;
-/// At least one term runs per this many missing bytes, since a long load can afford more.
+/// At least one term may run for each multiple of this size that is still missing. A long load can afford more
+/// concurrent terms than a short load.
 const MISSING_BYTES_PER_TERM: u64 = 512 << 20;
 /// Number of bytes that one measurement of the rate covers. The next two constants limit the measurement's duration.
 const WINDOW_BYTES: f64 = 16e6;
 const MIN_WINDOW_SECONDS: f64 = 0.5;
 const MAX_WINDOW_SECONDS: f64 = 5.0;
-/// Share of the best rate below which more terms are allowed. At a higher rate, the limit drops by one term if
-/// packets queue on the path.
+/// Share of the best rate below which the link counts as partly idle, so that more terms are allowed. At a higher
+/// rate, the limit drops by one term if packets queue on the path.
 const MIN_UTILIZATION: f64 = 0.85;
 /// Largest factor by which the number of terms grows at once. New connections take some time to reach their speed.
 const MAX_GROWTH: f64 = 2.0;
@@ -45,10 +48,11 @@ pub(super) struct TermLimiter {
     /// The file of each running term.
     pub(super) files: Arc<Lock<Vec<FileId>>>,
     state: Lock<Limit>,
-    /// Whether the last terms have left the link idle. Their blocks are then fetched in short requests.
+    /// Whether the last terms of the load have left the link idle. No new terms are started then, and the remaining
+    /// blocks are fetched with plain requests.
     pub(super) is_ending: AtomicBool,
-    /// Makes waiting connections continue one by one. If they continued together, they would take the blocks of a
-    /// term from each other.
+    /// Held by the one connection that polls for its turn to start a term. If all waiting connections continued
+    /// together, they would take the blocks of a term from each other.
     pub(super) turn: tokio::sync::Mutex<()>,
 }
 
@@ -57,12 +61,14 @@ struct Limit {
     /// The start of the current measurement, in seconds and in bytes of the load.
     window_start_seconds: f64,
     window_start_bytes: u64,
+    /// The highest rate of any measurement, in bytes per second.
     best_rate: f64,
-    /// Number of terms that the bytes in flight on the path call for.
+    /// Number of terms that the network path needs: `MIN_TERMS`, plus one for each `BYTES_IN_FLIGHT` of its
+    /// bandwidth-delay product.
     for_path: u32,
     /// Number of terms that turned out to be needed to fill the link.
     needed: u32,
-    /// The last second of the load in which the path had a queue.
+    /// The age of the load, in seconds, when packets were last seen to queue on the path.
     queued_at: Option<f64>,
 }
 
@@ -83,7 +89,8 @@ struct Sample {
 }
 
 impl Limit {
-    /// The number of terms that may run; `None` if the link is not full.
+    /// Updates the measurements, and returns the number of terms that may run. Returns `None` if the link is not
+    /// full.
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversions saturate")]
     fn update(&mut self, sample: Sample) -> Option<u32> {
         let Sample { seconds, bytes, running, missing, rtt, queued_rate, is_link_full } = sample;
@@ -103,6 +110,8 @@ impl Limit {
             self.window_start_bytes = bytes;
             self.best_rate = self.best_rate.max(rate);
 
+            // If the rate is close to the best rate and packets queue, try one term less. If the rate is low although
+            // all allowed terms are running, add terms in proportion to the missing rate.
             if rate >= MIN_UTILIZATION * self.best_rate {
                 if queued_rate.is_some() && running <= self.needed {
                     self.needed = self.needed.saturating_sub(1);

@@ -3,11 +3,14 @@
 //! Xet is the storage of Hugging Face. A *term* is a compressed run of chunks of a file. A *plain request* fetches
 //! uncompressed bytes instead. An *extent* is a run of adjacent blocks.
 //!
-//! A term has fewer bytes than the blocks that it contains, but one connection must read all of its 64 MiB in order.
-//! A term therefore saves time only if the link is the bottleneck. It costs time at the end of the load, when the
-//! file's hash has to catch up with the last terms. For these reasons, few terms run at a time (`term_limiter`), in
-//! different files if the order allows it, and a connection continues with the next term of its file. As soon as a
-//! term delays a blocked reader or the load, its blocks are returned to plain requests.
+//! Because of the compression, a term transfers fewer bytes than plain requests for the same blocks. However, one
+//! connection must read the whole term, up to 64 MiB, in order. A term therefore saves time only if the link is the
+//! bottleneck. It also costs time at the end of the load: a file is hashed in order, so terms that arrive in parallel
+//! leave bytes to be hashed afterwards.
+//!
+//! For these reasons, few terms run at a time (see `term_limiter`). They run in different files if the order of the
+//! load allows it, and a connection continues with the next term of its file. As soon as a term delays a blocked
+//! reader or the load, its blocks go back to the queue and are fetched with plain requests.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -35,9 +38,10 @@ const MAX_CONNECTIONS: u32 = 256;
 const MAX_QUERY_WAIT: Duration = Duration::from_secs(1);
 /// Number of files after the current file whose terms are listed in advance.
 const PREPARED_FILES: usize = 2;
+/// How often a waiting connection checks whether it may start a term.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Seconds that may be lost because the last terms leave the link partly idle. The time that one block takes is added
-/// to this allowance. Beyond it, the terms are split.
+/// Seconds that the load may lose because its last terms leave the link partly idle. The time that one block takes is
+/// added to this allowance. Once more time is lost, a term gives half of its blocks to idle connections.
 const MAX_LOST_TIME: f64 = 0.02;
 /// Seconds that the change from plain requests to terms may cost.
 const CHANGE_TIME: f64 = 0.5;
@@ -51,7 +55,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(150);
 pub(super) enum Choice {
     /// Fetch the extent now: as this term, or with a plain request if the value is `None`.
     Fetch(Option<TermRequest>),
-    /// The extent is in the queue again, because a term may take it.
+    /// The extent was returned to the queue, so that a later request can fetch its blocks as part of a term.
     GivenBack,
 }
 
@@ -73,9 +77,10 @@ pub(super) struct TermRequest {
     running: Arc<Lock<Vec<FileId>>>,
 }
 
-/// Swaps a background extent for a block of a file with fewer running terms.
+/// If a term is already running in the file of a background extent, swaps the extent for a block of a file with fewer
+/// running terms.
 ///
-/// A file is hashed in order, so the hash can follow only the first of the file's running terms. The bytes of the
+/// A file is hashed in order, so only the first of its running terms can be hashed as it arrives. The bytes of the
 /// other terms must be hashed later, which takes additional time.
 pub(super) fn balance_files(shared: &FetchContext, extent: &mut Extent) {
     let running = shared.term_limiter.files.with(|files| files.clone());
@@ -102,8 +107,8 @@ pub(super) fn balance_files(shared: &FetchContext, extent: &mut Extent) {
     });
 }
 
-/// Extends `extent` to the end of its term, if that saves time. What is left of an earlier term is fetched with plain
-/// requests.
+/// Decides whether to fetch `extent` as a term. If a term saves time, extends `extent` to the end of that term.
+/// Blocks that an earlier term has given back are fetched with plain requests.
 pub(super) async fn choose(
     shared: &FetchContext,
     source: &impl Connection,
@@ -136,10 +141,12 @@ pub(super) async fn choose(
     let is_at_limit =
         |requests: u32| limiter.limit(&shared.connections, queue).is_some_and(|terms| requests >= terms);
     // While Xet lists the terms, this connection would be idle. Wait for the list only if the other connections can
-    // use the link meanwhile, which is assumed if they number at least half of the limit on terms.
+    // use the link meanwhile. That is assumed if twice the number of busy connections reaches the limit on terms.
     let may_wait_for_list = |since: Instant| {
         since.elapsed() < MAX_QUERY_WAIT && is_at_limit(2 * shared.connections.busy.load(Ordering::Relaxed))
     };
+    // If the extent's term is known, wait while the maximum number of terms is running. Otherwise ask Xet for the
+    // list of terms, and wait for that list if `may_wait_for_list` allows it.
     let must_wait = || match xet.compressed_term_at(object, range.end() - 1) {
         Some(_) => is_at_limit(limiter.running()),
         None => {
@@ -148,6 +155,8 @@ pub(super) async fn choose(
     };
 
     if must_wait() {
+        // Return the blocks before waiting, and let only one connection poll at a time. The wait ends early if a
+        // reader waits for a short range, or if no blocks are left to hand out.
         give_back(shared, extent, priority);
         let _turn = limiter.turn.lock().await;
         while !queue.has_short_read() && !queue.is_endgame() {
@@ -197,13 +206,15 @@ fn extend_to_term(
     let end = xet.compressed_term_at(file.object(), offset)?.end();
     let block_bytes = file.layout().block_size().bytes();
 
-    // The block in which the term ends belongs to the next extent.
+    // The block in which the term ends belongs to the next extent. The last term of a file has no next extent, so
+    // `u64::MAX` extends the extent to the end of the file.
     let end_block = if end == file.size() { u64::MAX } else { end / block_bytes };
     if !shared.queue.extend(extent, end_block, priority) {
         return None;
     }
 
-    // The extent may end before the term, because another request may have claimed some of the blocks.
+    // The extent may end before the term does, because another request may have claimed some of the blocks. In that
+    // case, the request ends one block after the extent.
     Some(end.min((u64::from(extent.blocks.end) + 1) * block_bytes))
 }
 
@@ -233,7 +244,8 @@ fn saves_time(size: u64, rate: f64, connections: u32, threads: u32) -> bool {
     threads_keep_up && connections <= MAX_CONNECTIONS && saved_seconds > added_seconds
 }
 
-/// Returns an extent to the queue, where planned blocks keep their turn.
+/// Returns an extent to the queue. Planned blocks go to the front of the planned ranges, so that they lose no
+/// priority.
 fn give_back(shared: &FetchContext, extent: &Extent, priority: Priority) {
     shared.queue.give_back(extent);
     if priority == Priority::Planned {
@@ -294,7 +306,10 @@ impl TermRequest {
             && matches!(shared.queue.with_scheduler(|scheduler| scheduler.queued()), [0, 0, _])
     }
 
-    /// Whether the last terms of the load leave the link partly idle.
+    /// Whether the last terms of the load have left the link partly idle for longer than `MAX_LOST_TIME` allows.
+    ///
+    /// The lost time is the elapsed time minus the time that the received bytes would have taken on a full link. The
+    /// measurement restarts whenever the load is not behind, and after each result of true.
     fn is_late(&mut self, shared: &FetchContext, block_bytes: u64) -> bool {
         let bytes = shared.term_limiter.bytes();
         let rate = shared.term_limiter.full_rate();

@@ -4,10 +4,10 @@
 //! and consists of fixed-size *slices*. A *hedge* is a second fetch of bytes that are already in flight. A *peer* is
 //! another node that loads the same model. A *term* is a compressed run of chunks in Hugging Face's Xet storage.
 //!
-//! Each chunk is added to the checksum and written to the file while it is in the CPU cache, without a queue in
-//! between. Each block is committed (made readable) as soon as it is fully written. After a broken body, the next try
-//! starts at the next missing byte and continues the checksum of the partial block. `worker` decides whether to
-//! retry.
+//! The body of a response is received in *chunks*. The loop adds each chunk to the block's checksum and writes it to
+//! the file right away, while the chunk is still in the CPU cache. Each block is committed (made readable) as soon as
+//! it is fully written. If a response breaks off, the next try starts at the next missing byte and continues the
+//! checksum of the partial block. The module `worker` decides whether to retry.
 
 mod slow_requests;
 
@@ -41,11 +41,13 @@ use ossc_sys::file::ALIGNMENT;
 /// Bytes that are added to the checksum at once, while they are in the CPU cache.
 const CHECKSUM_BYTES: usize = 256 << 10;
 
-/// Number of stalled requests in a row that counts as a failure.
+/// Number of consecutive stalls at which a transfer treats a stall as a failed request, instead of retrying at once.
 const MAX_CONSECUTIVE_STALLS: u32 = 6;
 
-/// The timeout of a part, as a multiple of the stall timeout. For whole blocks, the stall detector checks whether
-/// other requests overtake a request. It cannot do so for a part, so a part has a fixed timeout instead.
+/// The timeout of a part, as a multiple of the stall timeout.
+///
+/// A request for whole blocks counts as stalled only if later requests are served before it. The stall detector
+/// cannot make that comparison for a part, so a part has a fixed timeout instead.
 const PART_TIMEOUTS: u32 = 2;
 
 /// The sender of a body.
@@ -71,9 +73,10 @@ pub(super) struct PartRequest<'a> {
 pub(super) struct PeerBlock {
     /// CRC-64/XZ from the peer.
     pub(super) crc64: u64,
-    /// BLAKE3 hash from a manifest, and the hasher of the bytes so far.
+    /// The block's expected BLAKE3 hash from a manifest, and a hasher over the bytes that have arrived so far.
     pub(super) hash: Option<(blake3::Hash, Box<blake3::Hasher>)>,
-    /// The bytes so far, if the block must be checked before it is written.
+    /// A buffer for the bytes that have arrived so far. It is `Some` if the block may be written only after it is
+    /// verified.
     pub(super) held: Option<Vec<u8>>,
 }
 
@@ -94,15 +97,15 @@ pub(super) struct Transfer<'a> {
     pub(super) shared: &'a FetchContext,
     pub(super) file: &'a Arc<File>,
     layout: Layout,
-    /// How the bytes are received. The chunk size divides the block size.
+    /// The size of the chunks, and the permit to buffer them. The block size is a multiple of the chunk size.
     chunks: Chunks<'a>,
     /// Blocks that are not committed yet.
     pub(super) remaining: Extent,
     /// Offset of the next missing byte. It lies in the first block of `remaining`, or equals `end`.
     pub(super) position: u64,
     end: u64,
-    /// Generation of the file before the first byte was written. The generation changes when the file is evicted or
-    /// loses bytes.
+    /// Generation of the file before the first byte was written. The generation is a counter that changes when the
+    /// file is evicted or loses bytes. A change tells the transfer that its earlier writes may be gone.
     generation: u32,
     /// Checksum of the first block of `remaining`, up to `position`.
     crc64: Crc64,
@@ -113,8 +116,10 @@ pub(super) struct Transfer<'a> {
     /// Number of all stalled requests. `consecutive_stalls` counts only the stalls since the last chunk arrived.
     stalls: u32,
     consecutive_stalls: u32,
-    /// Whether the scheduler may have the block on record as failing. The next bytes that arrive clear that record.
-    /// The field starts as true, because a request of an earlier transfer may have failed for the same block.
+    /// Whether the scheduler may have marked the first remaining block as failing, which means that its requests fail
+    /// and are being retried. The transfer removes that mark as soon as bytes arrive.
+    ///
+    /// The field starts as true, because an earlier transfer may have set the mark for the same block.
     is_failing: bool,
     /// Number of the connection. It is `None` if no other connection may continue the request. That is the case, for
     /// example, if the server does not support ranges, because a second request would have to restart at byte 0.
@@ -152,8 +157,10 @@ impl<'a> Transfer<'a> {
         }
     }
 
-    /// Chooses the size of the next chunks. Large chunks are used only if the connection `is_fast`. A streamed file
-    /// never uses them, because it has no page cache and would not benefit.
+    /// Chooses the size of the next chunks. Large chunks are used only if the connection `is_fast`.
+    ///
+    /// Large chunks help the page cache. They are therefore never used for a streamed file, whose blocks bypass the
+    /// page cache and stay in memory only until they are consumed.
     pub(super) fn choose_chunk_size(&mut self, is_fast: bool) {
         // Release the current buffer first, so that it can be acquired again.
         self.chunks = Chunks::UNBUFFERED;
@@ -167,8 +174,8 @@ impl<'a> Transfer<'a> {
         self.crc64 = Crc64::new(self.file.object().polynomial);
     }
 
-    /// Whether the first remaining block has yet to arrive. The block may have been completed in another way, from
-    /// the copy on disk or by parts.
+    /// Whether the first remaining block has yet to arrive. The block may already be complete without this transfer,
+    /// because it was copied from a local disk or because requests for its parts have filled it.
     pub(super) fn is_in_flight(&self) -> bool {
         self.shared
             .queue
@@ -201,7 +208,10 @@ impl<'a> Transfer<'a> {
         true
     }
 
-    /// Fetches the remaining blocks from `source`, which uses `nic` and must connect first if `is_new_connection`.
+    /// Fetches the remaining blocks over the connection `source`, which goes through the NIC with the number `nic`.
+    /// `is_new_connection` means that `source` may have to connect first.
+    ///
+    /// One request is normally enough. With Xet terms, this function sends one request for each term.
     pub(super) async fn fetch(
         &mut self,
         source: &mut impl Connection,
@@ -214,8 +224,8 @@ impl<'a> Transfer<'a> {
             }
 
             let result = self.request(source, nic, is_new_connection || self.term.is_some()).await;
-            // After a failure, the transfer does not continue with another term. Otherwise the retries of many terms
-            // would add up, and would pause the use of Xet.
+            // After a failure, mark the current term as the transfer's last term. Otherwise the retries of all
+            // following terms would add up, and that many retries would pause the use of Xet.
             if result.is_err()
                 && let Some(term) = &mut self.term
             {
@@ -259,6 +269,8 @@ impl<'a> Transfer<'a> {
                     break body;
                 }
 
+                // The response is late. `silent` means that this NIC has received nothing since the request was sent,
+                // although another NIC has received bytes.
                 let silent = nics.has_no_rx_since(nic, sent_at);
                 if !silent && let Some(dials) = &dials {
                     self.check_dial(dials.overdue(), sent_at.elapsed())?;
@@ -278,8 +290,8 @@ impl<'a> Transfer<'a> {
             stall_detector.record_latency(self.latency);
         }
 
-        // The chunks of the body use the plain stall timeout, and not the shorter speculative timeout. A new
-        // connection has the same rule, so pass `true` as if the connection were new.
+        // Waits for the chunks of the body must use the stall timeout, and never the shorter speculative timeout. The
+        // argument `true` (`is_new_connection`) is passed only because it rules out the speculative timeout.
         let timeout = stall_detector.timeout(self.consecutive_stalls, true);
         let request = OriginRequest { nic, timeout, sent_at, start: self.position, rx_before, meter };
         let result = self.receive(&mut body, Sender::Origin(request)).await;
@@ -308,9 +320,12 @@ impl<'a> Transfer<'a> {
 
         // These arguments select the plain stall timeout: no earlier stalls, and no speculative timeout.
         let limit = stall_detector.timeout(0, true).duration.saturating_mul(PART_TIMEOUTS);
-        // Only parts that no reader waits for are measured, and only on a far path, for which `rtt` is `Some`. From a
-        // near store, the whole part is already in the kernel's buffer when the timing begins.
+        // A part is measured for the connection controller only if no reader waits for it, and only if the round trip
+        // to the store is long (`rtt` is then `Some`). With a short round trip, the whole part is already in the
+        // kernel's buffer when the timing begins, so the measured speed would be wrong.
         let is_measured = !part.is_awaited && connections.with(|path| path.rtt().is_some());
+        // The meter does not count a new connection as busy before `on_response`. An unmeasured part never calls
+        // `on_response`, so declaring its connection as new keeps it out of that count.
         let mut meter = RequestMeter::start(connections, is_new_connection || !is_measured);
 
         let response = timeout(limit, source.get(self.file.object(), part.range)).await;
@@ -340,6 +355,8 @@ impl<'a> Transfer<'a> {
             self.wait_for_room().await;
 
             let start = self.position;
+            // The kernel can move bytes from the socket into the file if the body is not encrypted and the file is in
+            // memory with huge pages. Parts and buffered blocks from peers never take this shortcut.
             let is_direct = matches!(sender, Sender::Origin(_) | Sender::Peer(PeerBlock { held: None, .. }));
             if is_direct && body.is_plain() && self.file.takes_from_sockets() {
                 self.receive_into_file(body, &mut sender).await?;
@@ -395,8 +412,10 @@ impl<'a> Transfer<'a> {
         Ok(())
     }
 
-    /// Waits until the next block of a streamed file is requested. This applies only if the server does not support
-    /// ranges. Such a server would otherwise send more than the reader has requested, which would fill the memory.
+    /// Waits until the reader of a streamed file requests the next block.
+    ///
+    /// The wait is needed only if the server does not support ranges (`connection` is then `None`). Such a server
+    /// sends the whole file in one response, and blocks that the reader has not requested yet would fill the memory.
     async fn wait_for_room(&self) {
         let file = self.file;
         let block = self.block();
@@ -409,7 +428,8 @@ impl<'a> Transfer<'a> {
         }
     }
 
-    /// Records the slices that the bytes from `start` on have filled.
+    /// Records the bytes between `start` and the current position as arrived, and marks the slices that they
+    /// complete.
     fn record_arrival(&self, start: u64) {
         self.shared.term_limiter.on_bytes(self.position - start, self.term.is_some());
 
@@ -421,7 +441,8 @@ impl<'a> Transfer<'a> {
             .with(|blocks| *blocks.entry((self.file.id(), self.block())).or_default() |= slices);
     }
 
-    /// Counts received bytes for the NIC of a request.
+    /// Counts bytes from the object store for the NIC, the request's meter and the peers. Does nothing for parts and
+    /// for blocks from peers.
     fn count_bytes(&self, sender: &Sender<'_>, bytes: usize) {
         if let Sender::Origin(request) = sender {
             let now = Instant::now();
@@ -433,8 +454,8 @@ impl<'a> Transfer<'a> {
         }
     }
 
-    /// Size of the next chunk, at most `chunk_size` bytes. Chunks end at aligned offsets of the file, so that the page
-    /// cache can use large folios.
+    /// Size of the next chunk, at most `chunk_size` bytes. A chunk ends at a multiple of `chunk_size` in the file, so
+    /// that the page cache can use large folios (runs of contiguous pages).
     fn next_chunk(&self, chunk_size: u64) -> usize {
         let missing = self.end - self.position;
         let to_chunk_boundary = chunk_size - self.position % chunk_size;
@@ -447,8 +468,9 @@ impl<'a> Transfer<'a> {
         body: &mut impl Body,
         sender: &mut Sender<'_>,
     ) -> Result<(), RequestError> {
-        // The first bytes of the body arrived with the response's head, so the position may have to be realigned to a
-        // page boundary. See `ossc_sys::file::AlignedBuffer`.
+        // The first bytes of the body arrived together with the response's headers, so the position may lie inside a
+        // page. In that case, receive only up to the next page boundary, so that later chunks are aligned. See
+        // `ossc_sys::file::AlignedBuffer`.
         let is_aligned = self.position.is_multiple_of(ALIGNMENT as u64);
         let max = self.next_chunk(if is_aligned { self.chunks.size } else { ALIGNMENT as u64 });
 
@@ -493,6 +515,8 @@ impl<'a> Transfer<'a> {
         sender: &mut Sender<'_>,
     ) -> Result<(), RequestError> {
         let mut max = self.next_chunk(self.chunks.size);
+        // Without a permit to buffer bytes, the request must not wait for a whole chunk. It waits for any bytes, and
+        // shrinks the chunk to the bytes that have arrived.
         if !self.chunks.has_buffer() {
             self.wait(body, async |body| body.fill_some(max).await, sender).await?;
             max = body.received().len().clamp(1, max);
@@ -507,7 +531,8 @@ impl<'a> Transfer<'a> {
             self.wait(body, async |body| body.fill(until).await, sender).await?;
             self.count_bytes(sender, until - checked);
 
-            // Add each step to the checksum while it is in the CPU cache. The last step is added below.
+            // Add each `CHECKSUM_BYTES` of the chunk to the checksum while they are in the CPU cache. The last bytes
+            // of the chunk are added after the loop.
             match body.received().get(checked..until) {
                 Some(bytes) if until < max => crc64.update(bytes),
                 _ => break,
@@ -616,8 +641,9 @@ impl<'a> Transfer<'a> {
         mut receive: impl AsyncFnMut(&mut B) -> Result<T, RequestError>,
         sender: &Sender<'_>,
     ) -> Result<T, RequestError> {
-        // Only requests for whole blocks are tracked by the stall detector, which compares their waits with each
-        // other.
+        // `tracked` is `Some` only for a request for whole blocks, because the stall detector compares only the waits
+        // of such requests. `limit` is the time after which the loop below checks for a stall, and `buffered` is the
+        // number of bytes that the body had buffered at the last check.
         let (meter, limit, mut buffered, mut tracked) = match sender {
             Sender::Origin(request) => {
                 let wait = self.shared.stall_detector.track(WaitKind::Chunk, request.timeout);
@@ -629,6 +655,8 @@ impl<'a> Transfer<'a> {
 
         let mut last_progress = Instant::now();
         loop {
+            // Give up a connection that is far slower than the others. A part may always be given up, but a request
+            // for whole blocks only if `may_replace_straggler` allows it.
             if (tracked.is_none() || self.may_replace_straggler()) && meter.is_trickling() {
                 return Err(RequestError::Straggler { blames_nic: false });
             }

@@ -1,8 +1,9 @@
 //! Waiters for blocks: blocked readers, and requests of the agent.
 //!
-//! A reader is a process that is blocked until its bytes of a model file have arrived. One fetch serves all waiters
-//! of a block. Each waiter counts its missing blocks. A waiter ends when its last block arrives, when one of its
-//! blocks fails, or when it is a reader that has waited too long while no request succeeded.
+//! A reader is a process that is blocked until its bytes of a model file have arrived. A *waiter* is a callback
+//! together with the range that it waits for. One fetch serves all waiters of a block, and each waiter counts its own
+//! missing blocks. A waiter is removed when its last block arrives, or when one of its blocks fails. The waiter of a
+//! reader is also removed when the reader times out.
 //!
 //! This module does no I/O. `queue` calls it under its lock, and runs the returned callbacks after releasing the
 //! lock.
@@ -56,7 +57,8 @@ impl Waiters {
         self.by_file[file.index()].push(Waiter { range, blocks, missing, priority, since, callback });
     }
 
-    /// Called when a block is ready. Returns the callbacks of the waiters that missed only this block.
+    /// Called when a block is ready. Removes the waiters for which this was the last missing block, and returns their
+    /// callbacks.
     pub(super) fn block_ready(&mut self, file: FileId, block: BlockIndex) -> Vec<FetchCallback> {
         self.remove_if(file, |waiter| {
             if !waiter.blocks.contains(&block.0) {
@@ -67,7 +69,8 @@ impl Waiters {
         })
     }
 
-    /// Called when parts of blocks have arrived. Returns the callbacks of the waiters whose ranges are covered.
+    /// Called when pieces of blocks have arrived. Removes the waiters whose whole range is in the file according to
+    /// `covers`, and returns their callbacks.
     pub(super) fn take_covered(
         &mut self,
         file: FileId,
@@ -86,9 +89,10 @@ impl Waiters {
         self.remove_if(file, |_| true)
     }
 
-    /// Removes the blocked readers that have timed out, and returns their callbacks by file. A reader has timed out
-    /// if it began to wait by `deadline`, and its blocks have been failing since then. `stuck_since` returns the time
-    /// since which the given blocks could not be fetched.
+    /// Removes the blocked readers that have timed out, and returns their callbacks by file.
+    ///
+    /// A reader has timed out if it was already waiting at the time `deadline`, and its blocks have been stuck since
+    /// then. `stuck_since` returns the time since which the given blocks could not be fetched.
     pub(super) fn expire(
         &mut self,
         deadline: Instant,
@@ -108,7 +112,7 @@ impl Waiters {
         expired
     }
 
-    /// Whether a reader began to wait for a block after this time.
+    /// Whether a waiter for this block was added after `start_time`.
     pub(super) fn has_newer(&self, file: FileId, block: BlockIndex, than: Instant) -> bool {
         let is_newer = |waiter: &Waiter| waiter.since > than && waiter.blocks.contains(&block.0);
         self.by_file.get(file.index()).is_some_and(|waiters| waiters.iter().any(is_newer))

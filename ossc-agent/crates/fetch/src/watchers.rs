@@ -1,8 +1,8 @@
 //! Timer tasks that watch a whole load, alongside the tasks of its connections.
 //!
-//! The tasks enforce the timeout of readers (processes that are blocked until their bytes arrive), and time the first
-//! response. They also poll the state of the disk, and the policy for fetching parts of blocks. All tasks except
-//! [`first_response`] run until their thread ends.
+//! The tasks enforce the timeout of readers (processes that are blocked until their bytes arrive), and notice a late
+//! first response. They also poll the state of the disk, and check whether readers' bytes may be fetched ahead of
+//! their blocks. All tasks except [`first_response`] run until their thread ends.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,10 +22,10 @@ const READERS_TARGET: &str = "ossc_fetch::reader_timeout";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long requests must keep failing before a warning is logged. Most faults are over sooner.
 const REPORT_AFTER: Duration = Duration::from_secs(10);
-/// A full disk must have at least this many free bytes again before a retry is worthwhile. If the load lacks fewer
-/// bytes than this, space for those bytes is enough.
+/// Free space that a full disk must have again before a retry is worthwhile. If the load has fewer bytes left to
+/// fetch, space for those bytes is enough.
 const MIN_FREE_BYTES: u64 = 64 << 20;
-/// Shortest time between two checks of the policy for parts. Each check searches the files.
+/// Shortest time between two checks by [`hedging`]. Each check scans the list of files.
 const POLICY_INTERVAL: Duration = Duration::from_millis(100);
 /// Resolution of tokio's timers.
 const TICK: Duration = Duration::from_millis(1);
@@ -100,8 +100,8 @@ fn report(shared: &FetchContext, is_failing: bool, reader_timeout: Duration) {
 
 /// Resumes a load as soon as its full disk has space again.
 ///
-/// A file that cannot be written backs off for a long time, because each retry downloads bytes from the store.
-/// Polling the free space costs nothing, and lets this task end the backoff early.
+/// After a failed write, the file is not fetched for a long time, because each retry would download bytes from the
+/// store again. Polling the free space costs nothing, and lets this task end that backoff early.
 pub(super) async fn full_disk(shared: Arc<FetchContext>) {
     let free_bytes = || {
         let space = statvfs(shared.model.model_dir()).ok()?;
@@ -123,7 +123,8 @@ pub(super) async fn full_disk(shared: Arc<FetchContext>) {
     }
 }
 
-/// Tells the write slots whether the kernel throttles writers, while blocks are missing.
+/// Polls whether the kernel slows down writers because too many pages are dirty, and tells `write_slots`. The kernel
+/// is asked only while blocks are missing.
 pub(super) async fn dirty_pages(shared: Arc<FetchContext>) {
     loop {
         let is_throttled = !shared.queue.is_endgame() && ossc_sys::memory::throttles_writers();
@@ -139,7 +140,8 @@ pub(super) async fn dirty_pages(shared: Arc<FetchContext>) {
 pub(super) async fn hedging(shared: Arc<FetchContext>) {
     let mut was_hedging = false;
     loop {
-        // Use an incomplete file, because a complete file may have the block size of an earlier load.
+        // The policy depends on the block size. Take it from an incomplete file, because a complete file may have the
+        // block size of an earlier load.
         let file = shared.model.files().iter().find(|file| !file.is_complete());
         let hedging = file.and_then(|file| shared.part_policy(file)).filter(|policy| policy.may_hedge);
         if !was_hedging && let Some(policy) = hedging {
@@ -152,7 +154,10 @@ pub(super) async fn hedging(shared: Arc<FetchContext>) {
     }
 }
 
-/// Tells the connection controller when the first response of the load should have arrived.
+/// Waits until the first response of the load is overdue, and then tells the connection controller.
+///
+/// The controller ignores the report if a response has arrived in the meantime. If the listing of the model's files
+/// was already late, the store is presumed distant and there is no wait.
 pub(super) async fn first_response(shared: Arc<FetchContext>, dials: Option<DialStats>) {
     let was_listing_late = dials.as_ref().is_some_and(DialStats::was_listing_late);
 

@@ -6,10 +6,15 @@
 //! The task receives and writes on the same thread, and shares only the queue with other connections.
 //! `worker_threads` runs these tasks.
 //!
-//! A failed request is retried on a new connection, as far as `retry` allows. After the last try, the blocks go back
-//! to the queue, and their readers keep waiting (see `watchers`). If the object store refuses a block, the block's
-//! waiters fail at once. If the object was replaced, all waiters of its file fail. When all blocks of a file have
-//! arrived, the file is *full*, and the next free connection finalizes (verifies) it.
+//! A failed request is retried on a new connection, as often as the module `retry` allows. After the last try, the
+//! blocks go back to the queue, and their readers keep waiting (see `watchers`). If the object store refuses a block,
+//! the block's readers receive an error. If the object was replaced in the store, all readers of its file receive an
+//! error.
+//!
+//! When all blocks of a file have arrived, the file is *full*, and the next free connection finalizes (verifies) it.
+//!
+//! Each connection has a role (see `connections`). An *active* connection takes any work. A *spare* connection
+//! fetches only parts that readers wait for. An *inactive* connection fetches nothing.
 
 mod finalize;
 mod idle;
@@ -59,7 +64,7 @@ pub(super) type Connector<C> = Arc<dyn Fn(usize) -> C + Send + Sync>;
 enum OriginFetch {
     /// The blocks arrived, failed or are back in the queue, or the load is shutting down.
     Done,
-    /// A trial request failed, so the blocks are left to peers.
+    /// A trial request, which only measures the store, has failed. The blocks are left to the peers that hold them.
     LeftToPeers,
 }
 
@@ -69,6 +74,7 @@ pub(super) struct Worker<C> {
     /// The connection to the object store.
     source: C,
     connector: Connector<C>,
+    /// The idle connections to the object store that the workers of this thread share.
     idle: SharedConnections<C>,
     /// Number of the NIC that `source` uses.
     nic: usize,
@@ -125,11 +131,12 @@ impl<C: Connection + 'static> Worker<C> {
             match timeout(idle_timeout, self.next_work()).await {
                 Ok(Work::Fetch(extent, priority)) => Box::pin(self.fetch(extent, priority)).await,
                 Ok(Work::Part(part)) => Box::pin(self.fetch_part(part)).await,
-                // Finalizing may ask the object store for a checksum, and may retry that through another NIC.
+                // Finalizing may ask the object store for a checksum, and may retry that request through another NIC.
                 Ok(Work::Finalize(file)) => {
                     self.take_idle_connection();
-                    // A HEAD request takes its connection from the dialer's pool. If connections are scarce, release
-                    // this connection first.
+                    // The checksum is requested with HEAD, over a connection from the dialer's pool. If the network
+                    // allows only a few connections, return this worker's connection to the pool first, so that the
+                    // HEAD request can use it.
                     let is_sharing = true;
                     let was_released = self.source.release_if_scarce(is_sharing);
                     if was_released {
@@ -148,13 +155,15 @@ impl<C: Connection + 'static> Worker<C> {
         }
     }
 
-    /// Opens this spare connection as soon as the load uses more connections than it began with, which happens with a
-    /// distant store. The first reader would otherwise wait two more round trips for the connection to open.
+    /// Opens this spare connection in advance, so that the first reader need not wait two round trips for it to open.
+    ///
+    /// The connection is opened only once the controller has raised the number of connections above the initial
+    /// number, which happens with a distant store.
     async fn open_for_readers(&mut self) {
         let shared = &*self.shared;
         let Some(file) = shared.model.files().iter().max_by_key(|file| file.size()) else { return };
 
-        // This connection counts for its NIC only while it is active.
+        // `shared.nics` counts only active connections, and a spare connection is not active.
         shared.nics.release(self.nic);
         self.is_active = false;
 
@@ -193,7 +202,8 @@ impl<C: Connection + 'static> Worker<C> {
                 self.source = (self.connector)(self.nic);
             }
 
-            // This future completes when the idle connection is given up, because connections are scarce.
+            // `released` completes if this connection is given up while it waits for work. That happens when the
+            // network or the store accepts only a few connections.
             let released = idle::released(&mut self.source, self.shared.peers.is_some());
             if is_active {
                 let block_bytes =
@@ -227,8 +237,8 @@ impl<C: Connection + 'static> Worker<C> {
 
     /// Reports a request to the object store to the connection controller.
     ///
-    /// The first request of the load also starts the timer for the first response. The first request for a file also
-    /// starts the request for the file's checksum.
+    /// The first request of the load also starts the task that notices a late first response. The first request for a
+    /// piece of a file also starts a separate request for the file's checksum, if the store needs one.
     fn begin_request(&self, file: &Arc<File>, bytes: u64) {
         let remaining = self.shared.missing_origin_bytes();
         self.shared.connections.with(|path| path.on_request(bytes, remaining));
@@ -252,9 +262,9 @@ impl<C: Connection + 'static> Worker<C> {
 
     /// Fetches a part, and reports the result to the queue.
     ///
-    /// A part is normally tried once. It is tried a few times in three cases: the path loses packets, the part stalls
-    /// while a reader waits for it, or its connection only trickles. If the last try fails, the whole block is
-    /// fetched like any other block, with all retries and reports.
+    /// A failed part is normally not retried. It is retried a few times in three cases: the network path loses
+    /// packets, the part stalls while a reader waits for it, or its connection is far slower than the others. If the
+    /// last try fails, the whole block is fetched like any other block, with the usual retries and error reports.
     async fn fetch_part(&mut self, part: Part) {
         self.take_idle_connection();
         let shared = &*self.shared;
@@ -290,7 +300,8 @@ impl<C: Connection + 'static> Worker<C> {
         };
 
         let is_retried = may_retry && shared.queue.retry_part(&part);
-        // A part that is retried ends like a complete part, so that the other parts of its block continue.
+        // The second argument is `is_complete`. Passing false would cancel the other parts of the block, so a part
+        // that is retried is reported as complete.
         shared.queue.end_part(&part, is_retried);
         if is_retried {
             shared.queue.wake();
@@ -308,6 +319,8 @@ impl<C: Connection + 'static> Worker<C> {
         let choice = terms::choose(&shared, &self.source, file, &mut extent, priority).await;
         let Choice::Fetch(term) = choice else { return };
 
+        // Near the end of the load, a single block is split into parts, so that all connections have work. This
+        // connection then fetches the first part.
         let last_part =
             shared.last_part_bytes(file).and_then(|bytes| shared.queue.split_last(&extent, bytes));
         if let Some(part) = last_part {
@@ -320,8 +333,9 @@ impl<C: Connection + 'static> Worker<C> {
         // long as the lease is held.
         let PeerFetch::ReadOrigin(lease) = fetch_from_peers(&mut transfer, priority).await else { return };
 
-        // `is_stream` is set if the server turns out not to support ranges. `overtaken` completes when a peer can
-        // deliver the block instead, which cancels the request to the store.
+        // `read_origin` sets `is_stream` if the server turns out not to support ranges, so that one request must
+        // fetch the rest of the file. `overtaken` completes when a peer can deliver the block instead, which cancels
+        // the request to the store.
         let is_stream = Cell::new(false);
         let overtaken = async {
             if let Some(lease) = &lease {
@@ -357,8 +371,9 @@ impl<C: Connection + 'static> Worker<C> {
 
     /// Reads the blocks of a transfer from the object store.
     ///
-    /// A *trial* is a read that only measures the store, for blocks that peers already hold. If the lease is only for
-    /// a trial, a single request is tried first. If the store fails that request, the blocks are left to peers.
+    /// A *trial* is a read whose only purpose is to measure the store's speed, because peers already hold the blocks.
+    /// If the `lease` is for a trial, a single request is sent first. If the store fails that request, the blocks are
+    /// left to the peers. After any other error, the blocks are read with the usual retries.
     async fn try_origin(
         &mut self,
         transfer: &mut Transfer<'_>,
@@ -415,12 +430,14 @@ impl<C: Connection + 'static> Worker<C> {
                     moves += 1;
                     self.move_request(transfer, nic);
                 }
+                // The guard counts the stall. After too many stalls in a row it is false, and the last arm handles
+                // the stall like a failure.
                 RequestError::Stalled { .. } | RequestError::Straggler { .. } if transfer.count_stall() => {
                     self.replace_connection(transfer, &error);
                 }
-                // This arm matches only when the server ignores a range for the second time or later, because
-                // `replace` returns the flag's old value. The first time is retried like any other error, because a
-                // single cache may be at fault.
+                // The guard sets `had_no_ranges` and tests its old value, so this arm matches only from the second
+                // ignored range on. The first ignored range is retried like any other error, because only one of the
+                // server's caches may be at fault.
                 RequestError::Origin(OriginError::NoRanges { .. })
                     if std::mem::replace(&mut had_no_ranges, true) =>
                 {
@@ -435,8 +452,9 @@ impl<C: Connection + 'static> Worker<C> {
                     }
 
                     match error.action() {
-                        // A new connection has failed, and it is not the first failure. Tries that only moved the
-                        // request to another NIC do not count as failures.
+                        // The request has failed before, and has now failed on a new connection too. The store may be
+                        // refusing connections, so tell the controller. Tries that only moved the request to another
+                        // NIC do not count as failures.
                         RetryAction::TryAgain if tries > moves + 1 && self.is_new_connection => {
                             shared.connections.with(|path| path.on_refused(Instant::now()));
                         }
@@ -580,6 +598,7 @@ impl<C: Connection + 'static> Worker<C> {
         }
 
         let wait = if is_broken && transfer.is_awaited() { wait.min(MAX_READER_BACKOFF) } else { wait };
+        // Wait for the backoff. After a broken connection, a new reader of the block ends the wait early.
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
             () = shared.queue.next_reader(transfer.file.id(), transfer.block()), if is_broken => {}
@@ -587,8 +606,8 @@ impl<C: Connection + 'static> Worker<C> {
         }
         shared.queue.count_retry(action == RetryAction::SlowDown);
 
-        // If this connection is above the limit by now, leave its blocks to the active connections. The store might
-        // not accept an additional connection.
+        // The limit on connections may have fallen during the wait. If this connection now exceeds the limit, leave
+        // its blocks to the active connections, because the store might not accept an additional connection.
         let is_surplus = shared.is_surplus(self.number);
         if is_surplus {
             transfer.give_back();
@@ -636,6 +655,8 @@ fn give_up(transfer: &Transfer<'_>, error: RequestError) {
 
     let shared = transfer.shared;
     let is_refused = error.action() == RetryAction::GiveUp;
+    // Readers can keep waiting only if there is a reader timeout. After a refusal, `refusals.add` also records the
+    // refusal and decides whether they keep waiting.
     let readers_wait = shared.retry_policy.reader_timeout.is_some()
         && (!is_refused || shared.refusals.with(|refusals| refusals.add(Instant::now())));
 

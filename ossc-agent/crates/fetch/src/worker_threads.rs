@@ -1,13 +1,16 @@
 //! Thread pool that runs the connections of a load.
 //!
 //! This module starts and stops the threads. Each thread runs its own single-threaded runtime, with one task per
-//! connection (`worker`). A task starts when it is first needed. The reserved spare connections, which only fetch
-//! bytes that a reader is blocked on, run on an additional thread. These bytes therefore never queue behind a long
-//! request.
+//! connection (`worker`). A task starts when it is first needed.
 //!
-//! When the pool is drained, every task ends at its next block. At the deadline, the remaining tasks are aborted,
-//! which loses only partial blocks. If a task panics, the panic is logged and the other tasks continue. Readers of
-//! the blocks that the panicked task was fetching stay blocked, and never see wrong bytes.
+//! A few *reserved* connections fetch only the bytes that a *reader* waits for, which is a process that is blocked on
+//! a model file. They run on an additional thread, so that these bytes never queue behind a long request.
+//!
+//! To *drain* the pool is to shut it down: every task ends after its current block. When the timeout expires, the
+//! remaining tasks are aborted, which loses only partial blocks.
+//!
+//! If a task panics, the panic is logged and the other tasks continue. Readers of the blocks that the panicked task
+//! was fetching stay blocked, and never see wrong bytes.
 
 use std::mem::ManuallyDrop;
 use std::rc::Rc;
@@ -34,7 +37,8 @@ pub(super) struct WorkerThreads {
 
 struct ThreadHandles {
     handles: Vec<JoinHandle<()>>,
-    /// A channel that disconnects when the last thread has ended. Nothing is ever sent on it.
+    /// A channel on which nothing is ever sent. Each thread holds a sender, so the channel disconnects when the last
+    /// thread has ended.
     ended: Receiver<()>,
 }
 
@@ -52,8 +56,8 @@ impl WorkerThreads {
         let reserved_threads = u32::from(has_reserved_connections);
         for number in 0..threads + reserved_threads {
             let fail = |source| StartError { number, source };
-            // If the thread cannot start, this runtime would be dropped inside the caller's runtime, which panics.
-            // `ManuallyDrop` leaks it in that case.
+            // If the thread cannot start, its closure and this runtime would be dropped inside the caller's runtime.
+            // Tokio panics in that case, so `ManuallyDrop` leaks the runtime instead.
             let runtime = ManuallyDrop::new(ossc_sys::wait::event_loop().map_err(fail)?);
             let shared = Arc::clone(shared);
             let connector = Arc::clone(connector);
@@ -62,8 +66,8 @@ impl WorkerThreads {
             let run = move || {
                 let runtime = ManuallyDrop::into_inner(runtime);
                 let tasks = LocalSet::new();
-                // The supervisor is a separate task, so that it is polled only when a connection ends, and not
-                // whenever bytes arrive.
+                // Run `supervise` as a separate task, so that it is polled only for its own events, such as the end
+                // of a connection. As the main future, it would be polled whenever any connection receives bytes.
                 let supervisor = tasks.spawn_local(supervise(shared, connector, number, threads, alive));
                 if let Err(error) = tasks.block_on(&runtime, supervisor) {
                     tracing::error!(
@@ -82,8 +86,8 @@ impl WorkerThreads {
 
     /// Ends and joins the threads. Blocks in flight may still arrive until `timeout` expires.
     ///
-    /// After a complete load, the remaining requests are aborted at once. They have stalled, and their blocks came
-    /// from elsewhere.
+    /// If the load is complete, the remaining requests are aborted at once. Such requests have stalled, and their
+    /// blocks have arrived from another source.
     pub(super) fn drain(&self, is_load_complete: bool, timeout: Duration) {
         let FetchContext { queue, phase, .. } = &*self.shared;
         queue.close();
@@ -133,10 +137,10 @@ fn spawn_watchers(shared: &Arc<FetchContext>) {
     spawn_local(watchers::full_disk(Arc::clone(shared)));
 }
 
-/// Starts the connection tasks of one `thread` as the limit grows, and waits until they end.
+/// Starts the connection tasks of one `thread` as the limit on connections grows, and waits until the tasks end.
 ///
-/// `threads` does not count the thread of the reserved connections, which has the highest number. Dropping `_alive`
-/// at the end tells `drain` that this thread has ended.
+/// The ordinary threads are numbered from 0 to `threads - 1`. The thread of the reserved connections has the number
+/// `threads`. Dropping `_alive` at the end tells `drain` that this thread has ended.
 async fn supervise<C: Connection + 'static>(
     shared: Arc<FetchContext>,
     connector: Connector<C>,

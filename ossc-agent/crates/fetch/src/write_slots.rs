@@ -1,9 +1,9 @@
 //! Limits the concurrent writers per file, and counts the writers that wait.
 //!
-//! The kernel lets only one thread at a time write to a file on a disk, and the other writers spin (`inode_lock` in
-//! `ext4_buffered_write_iter`, `xfs_file_buffered_write`, `btrfs_buffered_write`). With the slots of this module,
-//! only the next writer waits in the kernel. The threads of the remaining writers serve their other connections in
-//! the meantime.
+//! The kernel lets only one thread at a time write to a file on a disk, and the other writers spin on a lock
+//! (`inode_lock` in `ext4_buffered_write_iter`, `xfs_file_buffered_write`, `btrfs_buffered_write`). A task therefore
+//! needs a *slot*, which is a permit to enter the kernel for a write to the file. Tasks without a slot wait
+//! asynchronously, so that their threads can serve other connections in the meantime.
 //!
 //! `transfer` acquires a slot for each chunk, and `scheduler` directs requests to other files while a file has too
 //! many writers.
@@ -15,13 +15,13 @@ use ossc_base::FileId;
 
 /// Number of concurrent writers per file.
 ///
-/// One writer writes, and the next writer waits in the kernel, which lets it in as soon as the first is done. If the
+/// One writer writes while the next writer waits in the kernel, where it starts as soon as the first is done. If the
 /// next writer waited outside the kernel, waking it would take too long, and the file would be idle
 /// (docs/developers/data-path.md). More writers would only keep CPUs busy, because they spin in the kernel
 /// (`rwsem_optimistic_spin`).
 const SLOTS_PER_FILE: u32 = 2;
-/// One more slot is added per this many threads. The reason is that with many files, the thread of a woken task is
-/// often busy with a write to another file.
+/// Each file receives one more slot for every this many threads. With many threads, many files are written at once,
+/// and a task that is woken for a slot often finds its thread busy with a write to another file.
 const THREADS_PER_FURTHER_SLOT: u32 = 32;
 
 /// Write slots of all files.
@@ -29,8 +29,8 @@ const THREADS_PER_FURTHER_SLOT: u32 = 32;
 pub(super) struct WriteSlots {
     files: Vec<FileSlots>,
     per_file: u32,
-    /// Whether the kernel makes writers wait for the disk. Writing more files would then only take bandwidth from the
-    /// first file.
+    /// Whether the kernel makes writers wait, because the disk cannot keep up. Writing to more files at once would
+    /// then only take disk bandwidth from the most urgent file.
     pub(super) is_throttled: AtomicBool,
 }
 
@@ -42,7 +42,7 @@ pub(super) struct WriteSlots {
 #[derive(Debug, Default)]
 struct FileSlots {
     taken: AtomicU32,
-    /// Number of tasks that have a chunk for this file, with or without a slot.
+    /// Number of tasks that have received bytes and want to write them to this file, with or without a slot.
     writers: AtomicU32,
     released: Signal,
 }
@@ -68,8 +68,10 @@ impl WriteSlots {
         Self { files: (0..files).map(|_| FileSlots::default()).collect(), per_file, ..Self::default() }
     }
 
-    /// Counts a writer of a file, and waits for a slot if `may_wait`. A writer without a buffer may not wait here,
-    /// and waits in the kernel instead. Cancel safe.
+    /// Counts the caller as a writer of a file, and takes a slot. Cancel safe.
+    ///
+    /// If all slots are taken, the function waits if `may_wait`. A writer without a permit to buffer bytes must not
+    /// wait here, so it takes an extra slot and waits in the kernel instead.
     pub(super) async fn acquire(&self, file: FileId, may_wait: bool) -> Option<WritePermit<'_>> {
         let slots = self.files.get(file.index())?;
         slots.writers.fetch_add(1, Ordering::Relaxed);
@@ -88,8 +90,8 @@ impl WriteSlots {
         Some(permit)
     }
 
-    /// Number of tasks with a chunk for this file. While the tasks queue only because the disk is slow, the result is
-    /// zero, so that the scheduler does not direct requests to other files.
+    /// Number of tasks that write to this file or wait to do so. The result is zero while `is_throttled` is set. The
+    /// tasks then queue only because the disk is slow, so the scheduler would gain nothing by fetching other files.
     pub(super) fn writers(&self, file: FileId) -> u32 {
         match self.files.get(file.index()) {
             Some(slots) if !self.is_throttled.load(Ordering::Relaxed) => {

@@ -17,8 +17,8 @@ use ossc_base::{BlockIndex, Extent, FileId, Priority};
 const DEMAND_PAUSE: Duration = Duration::from_secs(2);
 
 impl Queue {
-    /// Takes blocks back after their last try. Their readers keep waiting, and planned and background work does not
-    /// fetch from the file for `retry_pause`.
+    /// Puts blocks back into the queue after their last try has failed. Their readers keep waiting. For the time
+    /// `retry_pause`, the file is fetched only for readers, and not as planned or background work.
     pub(crate) fn back_off(&self, remaining: &Extent, retry_pause: Duration) {
         let now = Instant::now();
         let blocks = remaining.blocks.clone();
@@ -46,8 +46,9 @@ impl Queue {
 
     /// Removes the readers that have timed out, and returns their callbacks by file.
     ///
-    /// A reader has timed out if it has waited since before `deadline`, and if during that time the requests for one
-    /// of its blocks kept failing or nothing arrived at all.
+    /// A reader has timed out if two conditions hold. First, it has waited since before `deadline`. Second, during
+    /// that time either the requests for one of its blocks kept failing, or the load received nothing at all.
+    /// `last_progress` is when the load last received bytes.
     pub(crate) fn expire_readers(
         &self,
         deadline: Instant,
@@ -70,9 +71,11 @@ impl Queue {
     /// Fails the first block of an extent for its current waiters. The block is retried when a reader demands it
     /// later.
     ///
-    /// The other blocks go back to the scheduler, which fetches them again for their own waiters. Planned and
-    /// background work does not fetch from the file for `retry_pause`. A block that arrived from the copy on disk does
-    /// not fail. Returns true if the block failed and the file had no failed blocks before.
+    /// The other blocks go back to the scheduler, which fetches them again for their own waiters. For the time
+    /// `retry_pause`, the file is not fetched as planned or background work. If the first block has meanwhile arrived
+    /// from the copy on disk, nothing fails.
+    ///
+    /// Returns true if the block failed and the file had no failed blocks before.
     pub(crate) fn fail_extent(
         &self,
         remaining: &Extent,
@@ -135,7 +138,8 @@ impl Queue {
         });
     }
 
-    /// Called before `ModelFiles` evicts or compares a file. Requests for the file wait until [`Self::resume_file`].
+    /// Pauses a file before `ModelFiles` evicts it or compares it with its object in the store. Requests for the file
+    /// wait until [`Self::resume_file`].
     pub(crate) fn suspend_file(&self, file: FileId) {
         self.state.with(|state| state.scheduler.set_state(file, FileState::Suspended));
     }
@@ -146,12 +150,12 @@ impl Queue {
             state.scheduler.set_state(file, FileState::Loading);
             let has_missing_blocks = state.add_missing(file, is_ready);
             if !has_missing_blocks {
-                // No block was invalidated, so all waiters can succeed. `fail_file` only removes them, and their
-                // callbacks run below.
+                // No block was invalidated, so all waiters can succeed. Despite its name, `fail_file` only removes
+                // the waiters and returns their callbacks, which run below with `Ok`.
                 return state.waiters.fail_file(file);
             }
 
-            // Nobody waits for the missing blocks, so do not fetch them until the file is requested again.
+            // If nobody waits for the missing blocks, do not fetch them until the file is requested again.
             if state.waiters.for_file(file).next().is_none() {
                 state.scheduler.set_state(file, FileState::Evicted);
             }

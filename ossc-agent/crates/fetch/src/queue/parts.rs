@@ -3,9 +3,11 @@
 //! A *part* is a piece of a block that is fetched with its own request. A *spare* connection fetches only the parts
 //! that blocked readers wait for.
 //!
-//! Such a part goes to a spare connection that is already open, because the thread of a spare connection has no other
-//! work. If no spare connection is open, an idle active connection takes the part. A spare connection connects only
-//! as a last resort.
+//! A part that a reader waits for is given to the first of these connections that exists:
+//!
+//! - A spare connection that is already open. It is preferred because its thread has no other work.
+//! - An active (ordinary) connection that is idle.
+//! - A spare connection that must connect first.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -15,17 +17,19 @@ use crate::parts::{Part, PartPolicy};
 use ossc_base::{BlockIndex, ByteRange, Extent, FileId, Layout, Priority, millis};
 use ossc_peer::PeerMode;
 
-/// How long a read counts as waiting for its parts, in milliseconds. This is four times the latency of the most
-/// distant store. During this time, transfers yield after each chunk, so that the tasks that fetch the parts can run.
+/// How long the queue assumes that a reader is waiting after it has requested parts, in milliseconds. This is four
+/// times the latency of the most distant store. During this time, transfers yield after each chunk, so that the tasks
+/// that fetch the parts can run.
 const DEMAND_MS: u64 = 1000;
-/// How long a part is left to the idle connections before a spare connection connects to fetch it. The wait must be
-/// short, because the thread of an idle connection may be blocked in a write.
+/// How long a spare connection that is not open leaves a part to the idle connections, before it connects and fetches
+/// the part itself. The wait must be short, because the thread of an idle connection may be blocked in a write.
 const IDLE_GRACE: Duration = Duration::from_millis(10);
 
 /// The time until which readers count as waiting for parts. It is lock-free, because connections check it after each
 /// chunk.
 pub(super) struct Demand {
     start: Instant,
+    /// End of the wait, in milliseconds since `start`.
     until_ms: AtomicU64,
 }
 
@@ -52,7 +56,7 @@ impl IdleConnections {
     }
 }
 
-/// Counts a connection as idle and ready for a part, until it is dropped.
+/// A guard that counts a connection as idle and able to take a part, until the guard is dropped.
 pub(super) struct Idle<'a> {
     queue: &'a Queue,
     /// The counter in [`IdleConnections`] that includes this connection.
@@ -83,9 +87,9 @@ impl Queue {
     /// Schedules the bytes of a read before the rest of their blocks. Call it before [`Self::request`] for the same
     /// range. Does nothing for a reader of the whole file.
     ///
-    /// While this node shares blocks with peers (other nodes), the bytes are always hedged, which means that they are
-    /// requested in addition to their block. The whole block still comes from the peer that owns it, so that the
-    /// cluster reads the block from the store once.
+    /// While this node shares blocks with peers (other nodes), a block is never split. The reader's bytes can only be
+    /// hedged, which means that they are requested in addition to their block. The whole block still comes from the
+    /// peer that owns it, so that the cluster reads the block from the store once.
     pub(crate) fn request_parts(&self, file: FileId, range: ByteRange, policy: PartPolicy) {
         let now = Instant::now();
         let peers = self.peers.as_ref().filter(|peers| peers.mode() == PeerMode::Sharing);
@@ -98,6 +102,8 @@ impl Queue {
 
             let clipped = range.clip(layout.size());
             for block in layout.blocks_of(range).map(BlockIndex) {
+                // Without peers, take a missing block from the scheduler, so that the parts fetch all of it. For any
+                // other block, the reader's bytes can only be hedged.
                 let is_claimed = peers.is_none() && state.scheduler.claim_block(file, block);
                 if is_claimed {
                     state.counts.started[Priority::Demand as usize] += 1;
@@ -180,6 +186,8 @@ impl Queue {
                 && state.parts.split_rest((file, block, layout), offset, part_bytes)
         });
 
+        // If parts now fetch the rest of the first block, that block stays handed out, and only the later blocks go
+        // back.
         let start = if has_parts { block.0 + 1 } else { block.0 };
         self.give_back(&Extent { file, blocks: start..extent.blocks.end });
     }
@@ -196,6 +204,8 @@ impl Queue {
             self.state.with(|state| {
                 if state.closing || !state.parts.has_awaited() {
                     connect_at = None;
+                    // `Err` tells `wait_until` to keep waiting: until the next signal for `None`, and until the given
+                    // time for `Some`.
                     return Err(None);
                 }
 
@@ -212,8 +222,8 @@ impl Queue {
         self.part_signal.wait_until(next).await
     }
 
-    /// Requeues a failed hedge, or a failed part of one of the last blocks. Call it before [`Self::end_part`]. False if
-    /// the part may not be retried.
+    /// Queues a failed part again, if it is a hedge or belongs to one of the load's last blocks. Call this function
+    /// before [`Self::end_part`]. Returns false if the part may not be retried.
     pub(crate) fn retry_part(&self, part: &Part) -> bool {
         let is_queued = self.state.with(|state| state.parts.retry(part));
         self.part_signal.notify_all();

@@ -1,7 +1,8 @@
 //! Tracks the blocks of one file: missing, in flight, or fetched from which source.
 //!
-//! This module does no I/O and reads no clock. `ModelFiles` knows which blocks are ready. A block is handed out to a
-//! connection once, and becomes missing again if it is given back or fails.
+//! This module does no I/O and reads no clock. It does not decide whether a block is readable, which only
+//! `ModelFiles` knows. A block is *handed out* (assigned to a connection) once, and becomes missing again if it is
+//! given back or fails. A *demand* is a request of a reader that is blocked until the blocks arrive.
 //!
 //! After a failure, the file also backs off. The backoff is long for work that no reader waits for. For the demands
 //! of blocked readers it is short, just long enough to let connections serve other files.
@@ -16,16 +17,18 @@ use std::time::{Duration, Instant};
 use crate::progress::{BlockState, FileState};
 use ossc_base::{BlockIndex, ByteRange, Layout, Priority};
 
-/// Longest demand that counts as a single range, in bytes. Model loaders read 4 KiB to 16 MiB at a time, or sometimes
-/// a whole tensor (hundreds of MiB). When they map a file, they map all of it.
+/// Longest demand that counts as a single range and not as a demand for the whole file, in bytes. Model loaders read
+/// 4 KiB to 16 MiB at a time, or sometimes a whole tensor (hundreds of MiB). When they map a file, they map all of
+/// it.
 pub(crate) const SINGLE_RANGE: u64 = 32 << 20;
 /// Largest size that is assumed for a file's header. A reader that has read more than this from the start of a file,
 /// without a gap, is assumed to read the whole file.
 const MAX_HEADER: u64 = 12 << 20;
 /// Largest read that never counts as part of a stream. Programs that read a whole file read 32 KiB or more at a time.
 const SHORT_READ: u64 = 16 << 10;
-/// Time within which requests for whole files count as simultaneous. The threads of a model loader start one after
-/// the other, in any order, but the loader uses the files in the order of their names.
+/// Time within which requests for whole files count as simultaneous. The threads of a model loader start in any
+/// order, but the loader uses the files in the order of their names. The order of requests within this time is
+/// therefore ignored.
 const SAME_MOMENT: Duration = Duration::from_millis(200);
 /// Largest useful number of tasks that write to one file or wait to do so. This many writers keep the file busy,
 /// although chunks arrive in bursts.
@@ -53,8 +56,9 @@ pub(crate) struct FileBlocks {
     /// Largest useful number of blocks in flight. Only one thread writes to a file at a time, so more blocks would
     /// arrive faster than they can be written.
     ///
-    /// The window follows the length of the queue of writers, just as the window of TCP Vegas follows the queue of a
-    /// link. The queue alone would show too late that there are too many or too few requests.
+    /// The window shrinks when many writers wait for the file, and grows when few do. TCP Vegas adapts its window to
+    /// the queue of a link in the same way. The number of waiting writers cannot serve as the limit itself, because
+    /// it shows too late that there are too many or too few requests.
     window: f64,
     /// Index of the first block that may be missing.
     first_missing: u32,
@@ -66,9 +70,10 @@ pub(crate) struct FileBlocks {
     failed_blocks: BTreeSet<u32>,
     /// Blocks whose requests fail and are retried, with the time of the first failure.
     failing_since: BTreeMap<u32, Instant>,
-    /// End of the blocks that readers have requested sequentially from the start of the file, as a block index.
+    /// Index of the first block that readers have not yet requested in their sequential reading from the start of the
+    /// file.
     read_up_to: u32,
-    /// When readers requested the first of the blocks before `read_up_to`.
+    /// When the sequential reading from the start of the file began.
     read_since: Option<Instant>,
     /// When a reader first asked for the whole file.
     asked_at: Option<Instant>,
@@ -117,8 +122,8 @@ impl FileBlocks {
         self.pending - before
     }
 
-    /// Stops treating the file's readers as streams, so that no blocks are fetched ahead of them. This is for a
-    /// reader that has no room for more blocks than it requests.
+    /// Stops treating the file's readers as streams, so that no blocks are fetched ahead of them. This is needed if
+    /// fetched blocks stay in memory until the reader consumes them.
     pub(crate) fn forbid_readahead(&mut self) {
         self.has_readahead = false;
     }
@@ -156,7 +161,8 @@ impl FileBlocks {
         if self.is_paused() { 0 } else { self.missing }
     }
 
-    /// Whether a further request would not fill the file any faster.
+    /// Whether more blocks are in flight than `window` allows. A further request would then not fill the file any
+    /// faster.
     pub(super) fn is_saturated(&self) -> bool {
         f64::from(self.pending - self.missing) > self.window
     }
@@ -170,15 +176,17 @@ impl FileBlocks {
             0 | 1 => self.window + 1.0,
             2..=MAX_WRITERS => self.window,
             _ => {
-                // Each block that ends removes its share of the surplus writers. The surplus is thus gone once all
-                // blocks that are now in flight have ended.
+                // Divide the surplus writers by the blocks in flight. With 12 writers (4 too many) and 16 blocks in
+                // flight, each block that ends shrinks the window by 0.25. Once all 16 have ended, the window has
+                // shrunk by 4.
                 let decrease = WINDOW_DECREASE.max((f64::from(writers) - max_writers) / in_flight);
                 self.window.min(in_flight) - decrease
             }
         };
 
-        // Keep the window close to the blocks in flight. An unused window proves nothing (RFC 7661), and a large
-        // window would give this file all connections at once when a reader next waits for it.
+        // Keep the window close to the number of blocks in flight. A window that was never filled is not known to be
+        // safe (RFC 7661). A large window would also give this file all connections at once when a reader next waits
+        // for it.
         self.window = window.clamp(max_writers, in_flight * 2.0 + max_writers);
     }
 
@@ -205,8 +213,8 @@ impl FileBlocks {
         self.block_state(block) == BlockState::Fetching
     }
 
-    /// How many of these blocks are missing or in flight. While the file is suspended, all blocks count, because the
-    /// file may lose them.
+    /// How many of these blocks are missing or in flight. While the file is suspended, for example during an
+    /// eviction, all blocks count, because the file may lose them.
     pub(super) fn pending(&self, blocks: Range<u32>) -> u32 {
         let states = self.states.get(blocks.start as usize..blocks.end as usize).unwrap_or_default();
         let is_suspended = matches!(self.state, FileState::Suspended);
@@ -259,9 +267,9 @@ impl FileBlocks {
         Some(start..start + count(run_len))
     }
 
-    /// Hands out the rest of the file, from its first pending block on, to a single request. The result includes the
-    /// blocks of other requests, which must leave these blocks to this request. Returns `None` if another request
-    /// already streams the file.
+    /// Hands out the rest of the file, from its first pending block on, to a single request. The result includes
+    /// blocks that were handed out to other requests, and those requests can no longer give them back. Returns `None`
+    /// if another request already streams the file.
     pub(crate) fn claim_stream(&mut self) -> Option<Range<u32>> {
         let first = self.states.iter().position(|state| state.is_pending())?;
         if self.has_stream {
@@ -299,6 +307,8 @@ impl FileBlocks {
     /// Marks blocks that were handed out but not fetched as missing again. While one request streams the file, only
     /// that request can give blocks back, and it gives back all of them.
     pub(super) fn give_back(&mut self, blocks: Range<u32>) {
+        // The streaming request gives back every block in flight. If a block in flight is left out, the caller must
+        // be another request.
         let is_from_other_request =
             self.has_stream && self.in_flight().any(|block| !blocks.contains(&block.0));
         if is_from_other_request {
@@ -374,8 +384,11 @@ impl FileBlocks {
         self.bytes(blocks) <= SINGLE_RANGE && !self.is_next_piece(blocks)
     }
 
-    /// Like [`Self::is_single_range`], but for a reader that [`Self::add_reader`] has not recorded yet. Returns false
-    /// unless the file is being fetched.
+    /// Whether a read of `range` is a single range, whose bytes may be fetched ahead of their blocks.
+    ///
+    /// Unlike [`Self::is_single_range`], this function is called before [`Self::add_reader`] has recorded the reader.
+    /// The result is false if the file is paused, is fetched by one request without ranges, or has failing requests
+    /// for these blocks.
     pub(super) fn is_single_read(&self, range: ByteRange) -> bool {
         let blocks = self.layout.blocks_of(range);
         let is_next_piece = self.is_past_header(&blocks) && self.pending(self.read_up_to..blocks.start) == 0;
@@ -402,7 +415,8 @@ impl FileBlocks {
         self.asked_at.is_some() && self.missing() > 0
     }
 
-    /// The last block that a stream has asked for, while its reader waits.
+    /// The last block that a stream has asked for, as a range of one block. It is `None` if the stream is not
+    /// waiting.
     pub(super) fn awaited_piece(&self) -> Option<Range<u32>> {
         let last_block = self.read_up_to.checked_sub(1)?;
         let is_reader_waiting = self.is_stream() && self.pending(0..self.read_up_to) > 0;
@@ -413,10 +427,11 @@ impl FileBlocks {
         self.is_past_header(&(0..self.read_up_to))
     }
 
-    /// Whether readers of whole files need this file before `other`, whose number is higher.
+    /// Whether readers of whole files need this file before `other`. The number of `other` must be higher than the
+    /// number of this file, so this file wins a tie.
     ///
-    /// Two streams are ordered by the times of their first reads, because it is a matter of chance which stream gets
-    /// past the header first.
+    /// Two streams are ordered by the times of their first reads. The times at which they were recognized as streams
+    /// would not do, because it is a matter of chance which stream gets past the header first.
     pub(super) fn is_needed_before_next(&self, other: &Self) -> bool {
         let are_streams = self.is_stream() && other.is_stream();
         let needed_since = |file: &Self| if are_streams { file.read_since } else { file.asked_at };
@@ -434,7 +449,8 @@ impl FileBlocks {
     fn set_missing(&mut self, block: BlockIndex) {
         if let Some(state) = self.states.get_mut(block.0 as usize) {
             *state = BlockState::Missing;
-            // The stream has ended, or may have passed this block.
+            // A single request for the rest of the file has either ended or may have passed this block, so it no
+            // longer covers all pending blocks.
             self.has_stream = false;
             self.missing += 1;
             self.first_missing = self.first_missing.min(block.0);

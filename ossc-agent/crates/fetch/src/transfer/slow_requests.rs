@@ -10,8 +10,10 @@
 //!
 //! A block consists of fixed-size *slices*. A *part* is a run of slices that is fetched with its own request. After a
 //! preemption, the slices that are already written are kept, and the rest of the block is fetched in parts. The bytes
-//! in flight are lost with the connection, so a request is preempted only if it would last many more round trips. A
-//! shed connection that cannot connect gives up its request whether the store is distant or near.
+//! in flight are lost with the connection, so a request is preempted only if it would last many more round trips.
+//!
+//! A connection may also be shed while it is still trying to connect. It then gives up its request, even if the store
+//! is near.
 
 use std::time::{Duration, Instant};
 
@@ -24,10 +26,11 @@ use crate::stragglers::{ENDGAME, Pace, SLOW_NIC, is_straggler};
 use ossc_base::Layout;
 use ossc_flow::ConnectionController;
 
-/// Number of stalls after which a transfer's connection is no longer replaced for being slow. After that many stalls,
-/// the cause is that the store is slow for this object, and not the connection.
+/// Number of stalls after which a transfer's connection is no longer replaced for being slow. If that many
+/// connections were slow, the store is probably slow for this object, and another connection would not help.
 const MAX_STALLS_OF_STRAGGLER: u32 = 3;
-/// A request is preempted only if its rest would take at least this long, and at least this many round trips.
+/// A request is preempted only if its remaining bytes would take at least `MIN_TIME_LEFT`, and at least
+/// `MIN_RTTS_LEFT` round trips.
 const MIN_TIME_LEFT: Duration = Duration::from_secs(1);
 const MIN_RTTS_LEFT: u32 = 15;
 /// How long the request for one part should take, after a connection was shed in the middle of a block. The target is
@@ -35,10 +38,11 @@ const MIN_RTTS_LEFT: u32 = 15;
 /// these requests.
 const SHED_PART_TIME: Duration = Duration::from_secs(2);
 const SHED_PART_RTTS: u32 = 20;
-/// The connections with which a load began are preempted only if the load will last at least this many more round
-/// trips. Preempting them costs about one round trip.
+/// Shortest remaining duration of the load, in round trips, for which the load's initial connections may be
+/// preempted. A preemption costs about one round trip, which a shorter load would not make up for.
 const MIN_LOAD_LEFT: u32 = 50;
-/// Time by which a lost SYN is retransmitted and answered: the first timeout is 1 s (RFC 6298, 2.1).
+/// Time after which the kernel has retransmitted a lost SYN, and its answer should have arrived. The first
+/// retransmission happens after 1 s (RFC 6298, 2.1).
 const SYN_RETRIED: Duration = Duration::from_secs(2);
 
 /// The measurements on which the decision to preempt a request is based. They are read under one lock of the
@@ -87,15 +91,16 @@ impl Transfer<'_> {
         let left = self.end.saturating_sub(offset);
         let pace = Pace { time: request.sent_at.elapsed(), received, left };
 
-        // Return early if the request would be no straggler even beside infinitely fast connections. `ENDGAME` has
-        // the weaker thresholds, so a request that does not meet them does not meet those of `SLOW_NIC` either.
+        // Return early if the request would not be a straggler even when compared with infinitely fast connections.
+        // One test is enough: `ENDGAME`, the thresholds for the end of the load, are weaker than the thresholds
+        // `SLOW_NIC`.
         let infinitely_fast = u64::MAX;
         if !is_straggler(pace, infinitely_fast, &ENDGAME) {
             return Ok(());
         }
 
-        // If a NIC that was down is due to be tried again, try it with this request. The next new request may be many
-        // seconds away.
+        // The request may be slow. If a NIC that was down is due to be tried again, move this request to that NIC.
+        // Waiting for the next new request could take many seconds.
         if is_straggler(pace, infinitely_fast, &SLOW_NIC)
             && let Some(nic) = nics.begin_trial(request.nic, Instant::now())
         {
@@ -110,8 +115,9 @@ impl Transfer<'_> {
             return Err(RequestError::Straggler { blames_nic: true });
         }
 
-        // Also require that the other NIC as a whole is faster. Among many connections, some are slow by chance. If
-        // they all moved, they would leave an equally fast NIC idle.
+        // At the end of the load, move a slow request to the fastest NIC, but only if that NIC is also faster in
+        // total. Among many connections, some are slow by chance. If they all moved, they would leave an equally fast
+        // NIC idle.
         if is_straggler(pace, bytes_per_connection, &ENDGAME)
             && nics.is_faster(fastest, request.nic, &request.rx_before)
             && self.shared.queue.is_endgame()
@@ -146,6 +152,8 @@ impl Transfer<'_> {
         let block = self.block();
         let Some(part_bytes) = self.part_bytes_if_preempted(request) else { return Ok(()) };
 
+        // At a block boundary, only whole blocks go back to the queue. Inside a block, the written slices are kept,
+        // and the rest of the block is queued as parts.
         if self.position == self.layout.range_of(block).start() {
             self.give_back();
         } else {
@@ -179,6 +187,7 @@ impl Transfer<'_> {
         let shared = self.shared;
         let left = self.end - self.position;
         let elapsed = request.sent_at.elapsed();
+        // Preempt only at the end of a slice, because only whole slices are kept.
         if !self.position.is_multiple_of(Layout::SLICE_BYTES) || elapsed < MIN_TIME_LEFT {
             return None;
         }
@@ -191,6 +200,8 @@ impl Transfer<'_> {
             return None;
         }
 
+        // On a congested link, preempt only a connection that was shed. On a link with room, preempt only if idle
+        // connections can take over the work.
         let part_bytes = match path.congested_rate {
             Some(rate) => self.part_bytes_if_shed(number, rate, &path)?,
             None if path.has_room && shared.queue.has_idle_connections() => path.part_bytes,
@@ -199,7 +210,8 @@ impl Transfer<'_> {
         shared.queue.may_split_rest().then_some(part_bytes)
     }
 
-    /// The size of the parts if connection `number` is shed from a link that is congested at `rate` bytes per second.
+    /// Decides whether to preempt connection `number` on a link that is congested at `rate` bytes per second. Returns
+    /// the size of the parts for the rest of its block, or `None` if the request continues.
     fn part_bytes_if_shed(&self, number: u32, rate: f64, path: &PathSnapshot) -> Option<u64> {
         let shared = self.shared;
         let is_long_load =

@@ -27,10 +27,10 @@ use ossc_modeldir::File;
 const DIGEST_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 impl<C: Connection + 'static> Worker<C> {
-    /// Asks the origin for the checksum of the whole object, if no response has contained it. S3 never sends the
-    /// checksum with a range, and other nodes are not trusted to supply it.
+    /// Asks the origin for the checksum of the whole object, if no response has contained it so far.
     ///
-    /// Returns false if the file has failed or will be finalized later.
+    /// The separate request is needed because S3 never sends the checksum with a range, and because other nodes are
+    /// not trusted to supply it. Returns false if the file has failed or will be finalized later.
     async fn fetch_digest(&mut self, file: &File) -> bool {
         let mut retry = Retry::new(self.shared.retry_policy);
         while !self.shared.checksums.is_answered(file) && file.size() > 0 {
@@ -81,12 +81,13 @@ impl<C: Connection + 'static> Worker<C> {
 
     /// Verifies a full file.
     ///
-    /// Readers were allowed to read each block as soon as it arrived, because its response had passed the checks of a
-    /// single request. A mismatch now means that the network path or the origin has corrupted bytes, and that earlier
-    /// readers may have seen these bytes. After a mismatch, the file is fetched once more. It fails permanently after
-    /// a second mismatch.
+    /// Each block became readable as soon as it arrived and its response had passed the checks of a single request. A
+    /// mismatch of the whole file means that the network path or the origin has corrupted bytes, and that readers may
+    /// already have seen these bytes. After a mismatch, the file is fetched once more. It fails permanently after a
+    /// second mismatch.
     pub(super) async fn finalize(&mut self, id: FileId) {
-        // A streamed file is verified by its reader, and not here.
+        // A streamed file is passed to a decoder and never stored. Its consumer verifies it, so there is nothing to
+        // do here.
         let Some(file) = self.shared.model.file(id).filter(|file| !file.is_streamed()).cloned() else {
             return;
         };
@@ -96,7 +97,8 @@ impl<C: Connection + 'static> Worker<C> {
             return;
         }
 
-        // Reap finished tasks. Verifications run as tasks, so that this connection is free for other readers.
+        // A verification that must wait for a digest runs as a separate task, so that this connection is free for
+        // other work. First remove the tasks that have finished.
         while self.verifications.try_join_next().is_some() {}
         if let Some(archive) = self.source.archive_of(file.object()) {
             self.verifications.spawn_local(archives::finalize(Arc::clone(&self.shared), file, archive));
@@ -112,7 +114,8 @@ async fn finalize_later(shared: Arc<FetchContext>, id: FileId) {
     shared.queue.retry_finalize(id);
 }
 
-/// Releases the readers of a full file, and finalizes the file once its digest is calculated.
+/// Waits until the digest of a full file is calculated, and then finalizes the file. Readers that wait for the file's
+/// completion are released at once, without waiting for the digest.
 async fn finalize_when_hashed(shared: Arc<FetchContext>, file: Arc<File>) {
     loop {
         let (waiter, hashed) = oneshot::channel();

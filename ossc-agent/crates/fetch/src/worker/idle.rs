@@ -1,9 +1,9 @@
 //! Idle connections to the store, which the workers of one thread share in a cluster.
 //!
 //! Peers are other nodes that load the same model. In a cluster, most workers fetch from peers, and the workers take
-//! turns at reading from the store. If each worker kept its own connection to the store, a node with three concurrent
-//! reads would hold dozens of connections. The node would use up NAT entries that other nodes need, and would begin
-//! each block with TCP's slow start.
+//! turns at reading from the store. If each worker kept its own connection to the store, a node with only three
+//! concurrent reads would hold dozens of connections. These connections would use up NAT entries that other nodes
+//! need. Each of them would also be idle for so long that every block would begin with TCP's slow start.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -44,8 +44,11 @@ impl<C: Connection + 'static> Worker<C> {
 
     /// Offers this worker's open connection to the other workers of the thread, if there are peers.
     ///
-    /// A spare worker keeps its connection, so that it can serve a blocked reader at once. If connections are scarce
-    /// (the network or the store accepts only a few), the requests of all threads take turns, with or without peers.
+    /// A spare worker, which is reserved for blocked readers, keeps its connection so that it can serve a reader at
+    /// once.
+    ///
+    /// If connections are scarce (the network or the store accepts only a few), the connection is released for the
+    /// requests of all threads instead. That happens with or without peers.
     pub(super) fn share_connection(&mut self) {
         let was_released = self.source.release_if_scarce(self.shared.peers.is_some());
         if was_released {
@@ -66,7 +69,8 @@ impl<C: Connection + 'static> Worker<C> {
 
 /// Closes the connections that became idle at `idle_since` or earlier, when their timeouts expire.
 async fn close_expired<C>(idle: SharedConnections<C>, idle_since: Instant) {
-    // There are two passes. `kept` is the number of the newest connections that a pass leaves open.
+    // The first pass closes the expired connections except the newest idle connection. The second pass, after the
+    // longer timeout, closes that connection too. `kept` is the number of connections that a pass leaves open.
     for (timeout, kept) in [(SURPLUS_TIMEOUT, 1), (IDLE_TIMEOUT, 0)] {
         sleep_until(idle_since + timeout).await;
 
@@ -80,7 +84,7 @@ async fn close_expired<C>(idle: SharedConnections<C>, idle_since: Instant) {
     }
 }
 
-/// Waits until an idle connection is released, because connections have become scarce. Cancel safe.
+/// Polls until connections have become scarce and `source` has therefore released its idle connection. Cancel safe.
 pub(super) async fn released(source: &mut impl Connection, has_peers: bool) {
     loop {
         sleep(POLL_INTERVAL).await;

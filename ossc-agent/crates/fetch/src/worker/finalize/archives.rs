@@ -1,8 +1,8 @@
 //! Verifies files that have no checksum except the digest of their tar archive.
 //!
 //! A file is *full* when all its blocks have arrived, and *complete* once it has also been finalized. A full file
-//! stays incomplete until the other files of its archive are full too. The task of the last file then hashes the
-//! whole archive.
+//! stays incomplete until the other files of its archive, its *members*, are full too. Each full member has a task.
+//! The task of the member that became full last hashes the whole archive.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,8 +16,10 @@ use ossc_origin::Archive;
 /// How often the task of a full file checks whether the archive's other files can still be fetched.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Finalizes a full file. If another file of its archive is filtered out or cannot be fetched, the archive's digest
-/// cannot be calculated. The file then becomes complete without verification.
+/// Finalizes a full file that is a member of `archive`.
+///
+/// The archive's digest cannot be calculated if another member is excluded from the load or cannot be fetched. The
+/// file then becomes complete without verification.
 pub(super) async fn finalize(shared: Arc<FetchContext>, file: Arc<File>, archive: Arc<Archive>) {
     let Some(members) = find_members(&shared, &file, &archive) else {
         try_finalize(&shared, &file).await;
@@ -29,6 +31,7 @@ pub(super) async fn finalize(shared: Arc<FetchContext>, file: Arc<File>, archive
         waiting.insert(file.id());
         members.iter().all(|member| waiting.contains(&member.id()) || member.is_complete())
     });
+    // Release the readers that wait for this file's completion. They need not wait for the archive's digest.
     shared.notify_completion(file.id());
     if !is_last {
         return wait_for_others(&shared, &file, &members).await;
@@ -89,7 +92,8 @@ async fn wait_for_others(shared: &Arc<FetchContext>, file: &Arc<File>, members: 
             has_failed || (has_unavailable_block() && !member.ready().is_full())
         };
         if members.iter().any(is_lost) {
-            // Removing the file also ends the loop. If the file is already gone, another task finalizes it.
+            // Removing the file from `in_archives` also ends the loop. If the file is no longer in that set, another
+            // task is finalizing it.
             let was_waiting = checksums.in_archives.with(|waiting| waiting.remove(&file.id()));
             if was_waiting {
                 try_finalize(shared, file).await;

@@ -1,9 +1,9 @@
 //! Decides whether a file whose MD5 differs from its ETag is wrong.
 //!
 //! S3 does not promise that an ETag of 32 digits is an MD5. Suppose that a file arrives twice with the same bytes,
-//! and its MD5 still differs from the ETag. Then either the network path or the store's disk corrupts the file each
-//! time, or the store's ETags are not MD5s. The other files of the source tell the two cases apart. If the MD5 of any
-//! of them matches its ETag, the ETags are MD5s, and the file is corrupt.
+//! and its MD5 still differs from the ETag. There are two explanations: the network path or the store's disk corrupts
+//! the file each time, or the store's ETags are not MD5s. The model's other files from the same store show which is
+//! true. If the MD5 of any other file matches its ETag, the ETags are MD5s, and the first file is corrupt.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,8 +13,8 @@ use crate::progress::FileState;
 use ossc_base::Certainty;
 use ossc_modeldir::File;
 
-/// Number of other files that are sampled, the smallest first. If all of them mismatch as well, the ETags are not
-/// MD5s.
+/// Number of other files that are checked as a sample, the smallest first. If their MD5s all differ from their ETags
+/// too, the ETags are taken not to be MD5s.
 const SAMPLE_FILES: usize = 3;
 /// How often the sampled files are checked while they load.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -27,7 +27,8 @@ fn files_with_similar_etag<'a>(
     shared.model.files().iter().filter(|other| other.object().has_etag_like(file.object()))
 }
 
-/// Whether a file with the same kind of ETag is waiting in [`decide`]. If so, `file` is not worth a second fetch yet.
+/// Whether a file with the same kind of ETag as `file` is waiting in [`decide`]. If so, `file` should wait for that
+/// answer too, instead of being fetched a second time.
 pub(super) fn is_undecided(shared: &FetchContext, file: &File) -> bool {
     shared.checksums.undecided.with(|undecided| {
         undecided
@@ -54,7 +55,8 @@ pub(super) async fn decide(shared: &FetchContext, file: &File) -> bool {
             others.iter().filter(|other| can_serve_as_sample(shared, other, &states)).take(SAMPLE_FILES);
         let loading: Vec<_> = sample.filter(|other| !shared.checksums.has_mismatched(other.id())).collect();
 
-        // Check this after sampling, because a file that just matched is not in the sample.
+        // Check for a match only after taking the sample. A file that matches becomes complete and leaves the sample.
+        // In the opposite order, such a match could be missed, and the sample would seem to contain only mismatches.
         if others.iter().any(|other| other.has_matched_md5()) {
             break true;
         }
@@ -76,7 +78,8 @@ pub(super) async fn decide(shared: &FetchContext, file: &File) -> bool {
     is_md5
 }
 
-/// Whether a file is being loaded, and has an expected MD5 or may still receive one.
+/// Whether a file can show if ETags are MD5s. It must still be loading, and have an expected MD5 or be able to
+/// receive one.
 fn can_serve_as_sample(shared: &FetchContext, file: &File, states: &[FileState]) -> bool {
     let may_have_md5 = match file.md5() {
         Some(md5) => md5.certainty() != Certainty::Guessed || !shared.checksums.has_mismatched(file.id()),
@@ -108,7 +111,7 @@ fn ignore_all(shared: &FetchContext, file: &File) {
     }
 }
 
-/// Ignores the MD5 of a file whose part size was guessed.
+/// Stops comparing the MD5 of a file from a multipart upload whose part size was guessed, and logs a warning.
 pub(super) fn ignore_guess(file: &File) {
     file.ignore_md5();
     tracing::warn!(

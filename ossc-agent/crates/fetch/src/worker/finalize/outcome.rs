@@ -21,6 +21,7 @@ pub(super) async fn try_finalize(shared: &Arc<FetchContext>, file: &Arc<File>) -
     let id = file.id();
     let full_file = Arc::clone(file);
 
+    // The outer `Result` reports whether the blocking task ran to its end, and the inner one is that of `finalize`.
     match spawn_blocking(move || full_file.finalize()).await {
         Ok(Ok(outcome @ (FinalizeOutcome::Verified | FinalizeOutcome::Unverified))) => {
             tracing::debug!(
@@ -31,8 +32,8 @@ pub(super) async fn try_finalize(shared: &Arc<FetchContext>, file: &Arc<File>) -
             );
             shared.send_event(Event::Complete(id));
             shared.notify_completion(id);
-            // A virus scanner may delay the write of the ready file. A separate task therefore writes it, while
-            // readers and this worker continue.
+            // A virus scanner may delay the write of the ready file. A separate task therefore writes the ready file,
+            // so that neither the readers nor this worker wait for it.
             tokio::task::spawn_local(write_ready_file(Arc::clone(shared), Arc::clone(file)));
         }
         Ok(Ok(FinalizeOutcome::Unhashed)) => return false,
@@ -55,9 +56,9 @@ pub(super) fn fail_to_finalize(shared: &FetchContext, file: &File, source: BoxEr
 /// again. Here that happens when the expected checksum was discarded.
 async fn on_mismatch(shared: &Arc<FetchContext>, file: &Arc<File>, expected: Digest, found: Digest) -> bool {
     let id = file.id();
-    // The checksum of a multipart upload depends on the sizes of its parts. If these sizes were only inferred, mark
-    // the file so that the store is asked for the real sizes, and compare again. `doubt` sets that mark, and returns
-    // true only the first time.
+    // The checksum of a multipart upload depends on the sizes of its parts. If these sizes were only inferred, they
+    // may be wrong. `doubt` marks the file, so that the next finalization asks the store for the real sizes and
+    // compares again. It returns true only the first time, so this happens once.
     if expected.certainty() == Certainty::Inferred && shared.checksums.doubt(file) {
         shared.queue.retry_finalize(id);
         return true;
@@ -80,18 +81,20 @@ async fn on_mismatch(shared: &Arc<FetchContext>, file: &Arc<File>, expected: Dig
     let is_first = earlier.is_none();
     let is_repeated = earlier.as_ref() == Some(&found);
 
-    // If two downloads give the same bytes, the expected checksum may be wrong and not the file. There are two such
-    // cases. In the first, the store does not report the sizes of the parts, so they were guessed. In the second, the
-    // ETag was taken for an MD5, and other files must show whether it is an MD5. While another file already waits for
-    // that answer, this file waits too, even after its first mismatch.
+    // If two downloads give the same bytes, the expected checksum may be wrong, and not the file. There are two such
+    // cases:
+    //
+    // - The store does not report the sizes of the parts of a multipart upload, so they were guessed.
+    // - The ETag was taken for an MD5, but may be something else. Other files of the store must show which is true.
+    //   If another file is already waiting for that answer, this file waits too, even after only one download.
     if expected.certainty() == Certainty::Guessed {
         if is_repeated {
             md5_etags::ignore_guess(file);
             return false;
         }
     } else if found.algorithm() == Algorithm::Md5
-        // Azure reports the MD5 in a separate property, so the MD5 is certain there. The length excludes Azure, whose
-        // ETags are short. An ETag that holds an MD5 has 32 digits plus its quotes.
+        // Azure reports the MD5 in a separate property, so its MD5 is never in doubt. The length check excludes
+        // Azure, whose ETags are short. An ETag that holds an MD5 has 32 digits plus its quotes.
         && file.object().etag.as_str().len() > 32
         && (is_repeated || (is_first && md5_etags::is_undecided(shared, file)))
     {
@@ -124,8 +127,8 @@ pub(super) fn refetch_or_fail(
     let key = file.object().key.clone();
     let failure = FetchError::new(Cause::Checksum { key, expected: expected.clone(), found: found.clone() });
 
-    // After the second mismatch, mark the file as failed. The wrong bytes are discarded in either case, but the queue
-    // hands out no blocks of a failed file, so `refetch` then causes no download.
+    // After the second mismatch, mark the file as failed. The wrong bytes are discarded after either mismatch.
+    // `refetch` is harmless for a failed file, because the queue hands out no blocks of such a file.
     let has_failed = !is_first && shared.queue.fail_file(id, &failure);
     file.invalidate();
     refetch(shared, file);
@@ -163,9 +166,9 @@ async fn write_ready_file(shared: Arc<FetchContext>, file: Arc<File>) {
     shared.unrecorded.with(|files| files.push(file));
     let Ok(_permit) = shared.ready_file_permit.acquire().await else { return };
 
-    // Write the ready files of all waiting files as a batch. A separate blocking task for each file would be too
-    // slow: this thread is busy with downloads, and small objects would complete faster than it could run such tasks
-    // one by one.
+    // Write the ready files of all waiting files in one blocking task. A separate task for each file would be too
+    // slow: this thread is busy with downloads, and small objects would complete faster than the thread could start
+    // such tasks one by one.
     let files = shared.unrecorded.with(std::mem::take);
     if !files.is_empty() {
         let record_all = move || {
