@@ -12,16 +12,19 @@ use std::time::{Duration, Instant};
 
 use ossc_base::lock;
 
-/// Initial limit on the number of reads. If there are more threads, their number is used instead. The limit never
-/// exceeds the caller's maximum. High latency never reduces the limit below its initial value.
+/// Initial limit on the number of concurrent reads. If the caller has more threads than this, the limit starts at one
+/// read for each thread. The limit never exceeds the caller's maximum, and high latency never reduces it below its
+/// initial value.
 const INITIAL_LIMIT: u32 = 8;
-/// How long the throughput is measured. The period covers several reads of each thread.
+/// Length of one measurement of the throughput, which is called a *period*. A period covers several reads of each
+/// thread.
 const PERIOD: Duration = Duration::from_millis(300);
 /// After this time without a gain, the controller tries a few more reads.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum gain in throughput, in percent, for which additional reads are kept.
 const MIN_GAIN_PERCENT: u64 = 10;
-/// A latency of more than this many times the shortest latency means that requests are queued.
+/// If the latency exceeds the shortest latency by more than this factor, reads are assumed to wait in the disk's
+/// queue.
 const QUEUEING_FACTOR: u32 = 4;
 
 /// Limit for the number of active reads.
@@ -66,7 +69,7 @@ impl ConcurrencyLimit {
         Self { state: Mutex::new(state), initial, max }
     }
 
-    /// Number of active threads.
+    /// Number of concurrent reads that are allowed. Each active thread does one read at a time.
     pub fn limit(&self) -> u32 {
         lock(&self.state).limit
     }
@@ -81,7 +84,8 @@ impl ConcurrencyLimit {
     pub fn on_bytes(&self, bytes: u64, latency: Duration, now: Instant) {
         let state = &mut *lock(&self.state);
 
-        // The time before the first response says nothing about the throughput.
+        // The first finished request only starts the first period, because the time before it says nothing about the
+        // throughput.
         let Some(began) = state.began else {
             state.began = Some(now);
             return;
@@ -121,8 +125,9 @@ impl ConcurrencyLimit {
             let was_raised = limit > state.best_limit || state.best_throughput == 0;
             state.set_best(throughput);
 
-            // Double only if the gain came from more reads. A gain without more reads means that the disk or its load
-            // has changed, and is left to the next probe. `next_probe_at` is `None` only during the initial growth.
+            // Double the limit only during the initial growth, in which `next_probe_at` is still `None`, and only if
+            // the gain came from more reads. A gain without more reads means that the disk or its other users have
+            // changed. The next probe then tries more reads.
             let should_double = was_raised && state.next_probe_at.is_none();
             return if should_double { (limit * 2).min(self.max) } else { limit };
         }
@@ -133,6 +138,7 @@ impl ConcurrencyLimit {
             return state.best_limit;
         }
 
+        // If reads only wait in the disk's queue, lower the limit by an eighth.
         let is_queueing = state.min_latency.is_some_and(|min| latency > min * QUEUEING_FACTOR);
         if is_queueing {
             state.best_limit = limit;
@@ -140,6 +146,7 @@ impl ConcurrencyLimit {
             return (limit * 7 / 8).max(min_limit);
         }
 
+        // If a probe is due, raise the limit by a quarter.
         if state.next_probe_at.is_none_or(|at| at <= now) {
             state.next_probe_at = Some(now + PROBE_INTERVAL);
             // Compare the probe with the current throughput, and not with the best throughput of the past.

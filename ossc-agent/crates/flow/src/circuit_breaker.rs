@@ -15,16 +15,16 @@ pub struct CircuitBreaker {
     failures: u32,
     /// End of the current pause.
     open_until: Option<Instant>,
-    /// Whether the target answers, but far too slowly. A mere reply then does not close the breaker. Only a complete
-    /// request does.
+    /// Whether the target answers, but far too slowly. The start of a response is then not enough to close the
+    /// breaker, which closes only when a request completes.
     is_slow: bool,
 }
 
 impl CircuitBreaker {
     /// Creates a closed breaker.
     ///
-    /// `cooldown` determines the time without requests after each consecutive failure. `max_failures` is the number
-    /// of consecutive failures after which the target counts as down.
+    /// `cooldown` determines how long requests pause after a failure. The pause grows with each consecutive failure.
+    /// `max_failures` is the number of consecutive failures after which the target counts as down.
     #[must_use]
     pub const fn new(cooldown: Backoff, max_failures: u32) -> Self {
         Self { cooldown, max_failures, failures: 0, open_until: None, is_slow: false }
@@ -45,7 +45,7 @@ impl CircuitBreaker {
         self.is_slow = true;
     }
 
-    /// Records a reply, which closes the breaker unless the target is slow.
+    /// Records that a response has begun to arrive. That closes the breaker, unless the target is slow.
     pub fn on_reply(&mut self) {
         if !self.is_slow {
             self.on_success();

@@ -1,19 +1,21 @@
 //! Chooses the number of connections to a store, and the duration of their requests.
 //!
-//! The controller measures latency and the speed of response bodies separately, and computes the throughput from the
-//! two. It therefore need not wait for requests to finish, and a measurement takes only 100 ms.
+//! The controller measures the latency and the speed of response bodies separately, and computes the throughput from
+//! these two values. It therefore need not wait for requests to finish, and a measurement takes only 100 ms.
 //!
-//! The controller adds connections for as long as the throughput grows with them. When the throughput stops growing,
-//! the link is full. The controller then keeps a few more connections than it takes to fill the link. These
-//! connections use the link while others wait for a response.
+//! The *limit* is the number of connections that the controller allows. The controller raises the limit for as long
+//! as the throughput grows with it. When the throughput stops growing, the link is *full*. The controller then keeps
+//! a few more connections than it takes to fill the link, so that the link stays busy while some connections wait for
+//! a response.
 //!
 //! Later, the controller *probes*: it tries more connections and fewer connections in turn, in order to follow a
 //! network path that changes. When the store throttles requests, the controller reduces the number of connections.
 //!
-//! On a *far* path, where a round trip takes milliseconds, `congestion` detects a full link or a lossy path sooner
-//! than the probes do. The advice of `congestion` takes precedence over the probes. That module measures in *rounds*
-//! of a few round trips. On a full link it *sheds* connections, which means that it lowers the limit. A shed
-//! connection may be *preempted*, which means that it aborts its request at once.
+//! A store is *distant* if it answers each request late, and *near* otherwise. A network path is *far* if a TCP round
+//! trip takes milliseconds. On a far path, the module `congestion` detects a full link or a lossy path sooner than
+//! the probes do, and its advice takes precedence over the probes. That module measures in *rounds* of a few round
+//! trips. On a full link it *sheds* connections, which means that it lowers the limit. A shed connection may be
+//! *preempted*, which means that it aborts its request at once.
 //!
 //! The controller does no I/O and reads no clock. The crate `fetch` reports the requests, and its test module
 //! `simulation` runs the controller over many paths.
@@ -39,15 +41,15 @@ const INITIAL_LIMIT: u32 = 8;
 /// Number of connections after a late first response, which suggests a distant store. Growing to this number step by
 /// step would cost four latencies for each step.
 const DISTANT_LIMIT: u32 = 32;
-/// Number of bytes that should be requested at once from a distant store. With small objects, `DISTANT_LIMIT`
-/// connections request fewer bytes than this. A late first response then raises the limit further, up to four times
-/// `DISTANT_LIMIT`.
+/// Number of bytes that should be in flight at once from a distant store. A request covers at most one object, so
+/// with small objects `DISTANT_LIMIT` connections request fewer bytes than this. A late first response then raises
+/// the limit further, up to four times `DISTANT_LIMIT`.
 const DISTANT_BYTES: u64 = 32 << 20;
 
 /// Duration of a measurement that may add connections.
 const WINDOW: Duration = Duration::from_millis(100);
-/// Shortest duration of a measurement that ends the growth. Such a measurement also lasts at least four latencies, so
-/// that TCP's slow start is over.
+/// Shortest duration of a measurement whose result may stop the controller from adding connections. Such a
+/// measurement also lasts at least four latencies, so that TCP's slow start is over.
 const LONG_WINDOW: Duration = Duration::from_millis(300);
 /// Shortest time between two probes, and from throttling to the next probe.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
@@ -56,15 +58,15 @@ const PROBE_INTERVAL_LATENCIES: u32 = 100;
 
 /// Latency at which one step of growth triples the connections. Chosen in the simulation.
 ///
-/// Each step loses up to four latencies, so steps are larger on paths with a higher latency. At five times this
-/// latency, one step may go from `DISTANT_LIMIT` to nearly 1000 connections.
+/// Each step of growth costs up to four latencies, so a path with a higher latency takes fewer and larger steps (see
+/// `growth_factor`). At five times this latency, one step may go from `DISTANT_LIMIT` to nearly 1000 connections.
 const STEP_LATENCY: Duration = Duration::from_millis(35);
-/// Limit for a large step of growth. The step adds no more connections than it would take to finish the load in this
+/// Bounds a large step of growth. The step adds no more connections than it would take to finish the load in this
 /// time.
 const STEP_LOAD_TIME: Duration = Duration::from_secs(30);
-/// Time that the load must still last for a probe with fewer connections to be tried.
+/// Shortest remaining duration of the load for which a probe with fewer connections is tried.
 const MIN_LOAD_TIME_TO_SHRINK: Duration = Duration::from_secs(60);
-/// How long a probe has an effect, as a number of requests of one connection.
+/// Duration of a probe's effects, measured in consecutive requests of one connection.
 const PROBE_REQUESTS: f64 = 4.0;
 /// Share of the ideal gain that new connections must bring for the growth to continue. For example, twice as many
 /// connections would ideally add 100 % to the throughput, and must add 60 %.
@@ -74,15 +76,15 @@ const MIN_GAIN: f64 = 1.1;
 /// Safety margin on a full link: if n connections fill the link, n times this factor are kept. This is also the
 /// factor by which a later probe raises the limit.
 const HEADROOM: f64 = 1.75;
-/// Factor that replaces `HEADROOM` if fewer connections may be enough to fill the link. It is also the factor of each
-/// step of growth after throttling.
+/// Factor that replaces `HEADROOM` if the measurements leave open whether even fewer connections would fill the link.
+/// After the store has throttled requests, it is also the factor of each step of growth.
 const SMALL_STEP: f64 = 1.25;
 /// Speed of a connection below which more connections are never tried, in bytes per second. It is less than the
 /// lowest limit that Alibaba Cloud OSS lets a user set for a request (`x-oss-traffic-limit`, 100 KiB/s).
 const MIN_SPEED: f64 = 65_536.0;
 
-/// Number of bytes of bodies that must have arrived before their speed counts. The time that a tiny body takes
-/// depends on this machine, and not on the path.
+/// Number of bytes of response bodies that must have arrived before their speed is used. The time that a tiny body
+/// takes depends on this machine, and not on the path.
 const MIN_SAMPLE_BYTES: f64 = 65_536.0;
 /// Number of seconds that bodies must have taken for their speed to count even with fewer than `MIN_SAMPLE_BYTES`.
 const MIN_SAMPLE_SECONDS: f64 = 0.5;
@@ -94,7 +96,8 @@ const RECENT_DECAY: f64 = 0.95;
 /// At 100 Gbit/s and 32 MiB per request, some 400 requests are sent per second. That is far below the limit of OSS,
 /// which is 10 000 for an account (2 000 for sequential keys).
 const MIN_REQUEST_TIME: Duration = Duration::from_millis(100);
-/// Default duration of a request. Longer requests would blur the order in which blocks arrive.
+/// Default duration of a request. With longer requests, the blocks would arrive less closely in the order in which
+/// they are needed.
 const REQUEST_TIME: RequestTime = RequestTime { latencies: 6, max: Duration::from_secs(2) };
 /// Duration of a request on a lossy path. Requests are longer there, because a connection is also idle while the last
 /// segments of a response are retransmitted.
@@ -116,7 +119,8 @@ const OVERLOAD_PREEMPTION_RATIO: u32 = 4;
 /// If more than one in this many of the allowed connections cannot connect, a NAT or firewall is assumed to limit the
 /// connections. Packet loss affects far fewer attempts to connect.
 const UNANSWERED_RATIO: u32 = 8;
-/// Time from hitting the limit of a NAT or firewall to the next probe, which will hit that limit again.
+/// How long the limit stays low after a NAT or firewall has stopped accepting connections. The next probe will run
+/// into the same obstacle, so it is delayed by this time.
 const CONNECTION_LIMIT_HOLD: Duration = Duration::from_secs(10);
 
 /// How long the body of a request should take.
@@ -394,11 +398,14 @@ impl ConnectionController {
     }
 
     /// Records `bytes` that arrived since `began`. `time` is how long the response bodies took to deliver these
-    /// bytes. `busy` is the number of open connections that have a request.
+    /// bytes.
+    /// See also [`Self::speed`]. `busy` is the number of open connections that have a request.
     pub fn on_bytes(&mut self, bytes: u64, time: Duration, began: Instant, busy: u32, now: Instant) {
         self.recent_bytes = self.recent_bytes * RECENT_DECAY + bytes as f64;
         self.recent_seconds = self.recent_seconds * RECENT_DECAY + time.as_secs_f64();
 
+        // Choose how long the measurement must last. No measurement runs until the next probe is due. The short
+        // `WINDOW` is enough while connections are being added.
         let duration = match self.phase {
             Phase::Steady { until: Some(until), .. } if now < until => return,
             Phase::Steady { next: Probe::First, .. } | Phase::Growing { is_confirming: false, .. } => WINDOW,
@@ -423,7 +430,8 @@ impl ConnectionController {
     pub fn on_tcp_sample(&mut self, sample: TcpSample, busy: u32, now: Instant) {
         let advice = self.congestion.record(sample, busy, self.limit, now);
 
-        // While the higher limit for a distant store is postponed, follow the advice only if the link is saturated.
+        // While the higher limit for a distant store is postponed, ignore the advice unless the link is clearly
+        // saturated. Apply the postponed limit as soon as the link is known to have room.
         if let Some(limit) = self.deferred_limit
             && !self.congestion.is_saturated()
         {
@@ -446,8 +454,8 @@ impl ConnectionController {
 
     /// Raises the limit as `congestion` advises, unless the load is about to finish or may not grow.
     fn raise_on_advice(&mut self, limit: u32, busy: u32, now: Instant) {
-        // The requests in flight are half done on average. Their other halves count too, because idle connections may
-        // take them over.
+        // Besides the bytes that are not requested yet, count half of the bytes of the requests in flight. These
+        // requests are half done on average, and idle connections may take over their other halves.
         let bytes_left = self.remaining as f64 + self.request_bytes * f64::from(busy) / 2.0;
         if self.congestion.is_ending(bytes_left) {
             return;
@@ -488,12 +496,12 @@ impl ConnectionController {
         self.limit < self.max && self.no_growth_until.is_none_or(|until| now >= until)
     }
 
-    /// Records that some connection attempts timed out without an answer. `count` is their number. `is_repeated`
-    /// means that one of these attempts was retried.
+    /// Records that `count` connection attempts timed out without an answer. `is_repeated` means that one of these
+    /// attempts was retried.
     ///
-    /// Such timeouts indicate a NAT or firewall that accepts no more connections than the `busy` connections. The new
-    /// limit is a little lower than `busy`, which leaves some connections for readers of the model and for other
-    /// requests.
+    /// Such timeouts indicate a NAT or firewall that accepts no more than the `busy` connections that are open now.
+    /// The new limit is a little lower than `busy`, which leaves some connections for readers of the model and for
+    /// other requests.
     pub fn on_unanswered_dials(&mut self, count: u32, is_repeated: bool, busy: u32, now: Instant) {
         let is_limited = (count > 0 && is_repeated) || count > self.limit / UNANSWERED_RATIO;
         // Do not reduce the limit again during the pause. After a reduction, the shed connections keep their places
@@ -573,6 +581,8 @@ impl ConnectionController {
     ) {
         let limit = self.limit;
         let gain = sample.gain_over(base, self.request_bytes, self.latency());
+        // For example, if twice as many connections bring 1.7 times the throughput, `added_share` is 1.0 and `gain`
+        // is 1.7. The growth is then nearly linear, because 0.7 exceeds `LINEAR_GAIN` times 1.0.
         let added_share = sample.connections / base.connections - 1.0;
         let is_nearly_linear = gain - 1.0 >= LINEAR_GAIN * added_share;
         let is_scaling = (gain >= MIN_GAIN || limit == self.max) && is_nearly_linear;
@@ -582,8 +592,8 @@ impl ConnectionController {
             self.grow(sample, self.growth_factor(sample), HEADROOM, now);
         } else if is_confirming {
             self.is_link_full = true;
-            // At their earlier speed, `base.connections * gain` connections would fill the link. Without a gain, the
-            // 0 leaves the choice to `fallback`.
+            // At their earlier speed, `base.connections * gain` connections would fill the link. If there was no
+            // gain, `kept` is 0, so that the `max` below selects `fallback`.
             let kept = if gain >= MIN_GAIN { count(base.connections * gain * HEADROOM) } else { 0 };
             self.settle(kept.max(fallback).min(limit), Probe::Fewer, now);
         } else {
@@ -597,6 +607,8 @@ impl ConnectionController {
         let gain = base.gain_over(sample, self.request_bytes, self.latency());
         let lost_throughput = gain >= MIN_GAIN;
 
+        // If the throughput fell, return to as many connections as would restore it, plus a safety margin. Otherwise
+        // stay close to the lower number.
         let factor = if lost_throughput { gain * HEADROOM } else { SMALL_STEP };
         let kept = count(sample.connections * factor).min(before);
 
@@ -605,7 +617,7 @@ impl ConnectionController {
     }
 
     /// Whether enough of the load is left for a probe. A probe with fewer connections needs a longer load, because it
-    /// loses some latencies and cannot make the load faster.
+    /// costs the time of several latencies and cannot make the load faster.
     fn is_worth_probing(&self, probe: Probe, sample: Sample) -> bool {
         let min_load_time = match probe {
             Probe::Fewer => MIN_LOAD_TIME_TO_SHRINK,

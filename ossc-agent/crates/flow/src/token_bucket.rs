@@ -21,7 +21,8 @@ impl TokenBucket {
         Self { capacity, full_at }
     }
 
-    /// Reserves `time`, and returns how long the caller must wait until earlier requests have used their time.
+    /// Takes `time` from the bucket, even if the bucket holds less. Returns how long the caller must wait for its
+    /// turn, which comes when the bucket has refilled the time that earlier callers overdrew.
     pub fn reserve(&mut self, time: Duration, now: Instant) -> Duration {
         let full_at = self.full_at.max(now);
         self.full_at = full_at + time;

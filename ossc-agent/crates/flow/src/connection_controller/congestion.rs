@@ -3,7 +3,10 @@
 //! The detector adds up TCP's signals over *rounds* of a few round trips. A *queue* is a queue of packets on the
 //! network path, which shows as a delay. A queue is *standing* if it delays most bytes of a round. Loss is measured
 //! as the share of bytes that arrive out of order. To *shed* connections is to lower the limit on their number. BBR
-//! is one of the congestion controls that a sender may use.
+//! is one of the congestion control algorithms that a sender may use.
+//!
+//! A *baseline* is a measurement from before connections were added. The added connections are *on trial* until their
+//! throughput has been compared with the baseline. The link *has room* if it could carry more bytes.
 //!
 //! The signals of each round give one of three results:
 //!
@@ -13,9 +16,10 @@
 //! - **Loss limits each connection**: there is loss, but no queue. The advice is to add connections.
 //! - **The store limits each connection**: there is neither. There is no advice, and the controller's probes decide.
 //!
-//! The signals can mislead. Pauses of a sender, jitter and other traffic look like a queue, and a traffic policer
-//! looks like loss. Each change is therefore checked against the throughput. Shed connections are added again if the
-//! throughput falls, and added connections remain only if it rises.
+//! The signals can mislead. Pauses of a sender, jitter and other traffic look like a queue. A traffic policer, which
+//! drops the packets above a fixed rate, looks like a lossy path. The detector therefore checks each change against
+//! the throughput. It adds shed connections again if the throughput falls, and keeps added connections only if the
+//! throughput rises.
 
 use std::time::{Duration, Instant};
 
@@ -31,8 +35,8 @@ const MIN_ROUND: Duration = Duration::from_millis(150);
 /// Number of rounds over which the median is taken. The median hides the pause that BBR makes for one or two rounds
 /// every 10 s (`bbr_min_rtt_win_sec`).
 const MEDIAN_ROUNDS: usize = 5;
-/// Length of the start of a load, in rounds. During the start, the losses of TCP's slow start can make a queue appear
-/// and disappear. If that happens, the detector advises the controller to wait.
+/// Number of rounds that count as the start of a load. During these rounds, the losses of TCP's slow start can make a
+/// queue appear and disappear. If that happens, the detector advises the controller to wait.
 const START_ROUNDS: u32 = 10;
 /// Number of rounds for which the controller defers its higher limit for a distant store. The initial connections
 /// need this long to fill a slow link, so only then does an empty queue show that the link has room.
@@ -42,14 +46,15 @@ const DEFERRED_ROUNDS: u32 = 2;
 const DEFERRED_ROUNDS_WITH_QUEUE: u32 = 3;
 /// Number of connections below which a few random losses can look like a round of heavy loss.
 const FEW_CONNECTIONS: u32 = 16;
-/// Number of rounds of heavy loss that neither a slow start nor a pause of the senders can explain.
+/// Number of consecutive rounds of heavy loss that prove an overload. Neither a slow start nor a pause of the senders
+/// causes heavy loss for that long.
 const OVERLOAD_ROUNDS: usize = 3;
 /// Number of round trips that a new connection on a full link needs to receive its first blocks.
 const SLOW_START_RTTS: u32 = 20;
 /// How long the result of a check against the throughput stays valid, in rounds.
 const HOLD_ROUNDS: u32 = 40;
-/// Share of the allowed connections that must have a request. With fewer busy connections, a round does not measure
-/// the throughput of the current limit.
+/// Share of the allowed connections that must have a request for a round to count as busy. With fewer busy
+/// connections, a round does not measure the throughput of the current limit.
 const BUSY: f64 = 0.8;
 
 /// Share of the bytes that must be delayed for a queue to count as standing.
@@ -67,8 +72,9 @@ const LONG_QUEUE: Duration = Duration::from_millis(50);
 const LOSS: f64 = 0.04;
 /// Loss limits the speed of a connection if at least this share of the bytes arrives out of order.
 ///
-/// At a loss rate of p, Reno's window is 1.22/√p segments (Mathis et al., 1997). Each loss puts about one window out
-/// of order, so the share is p × 1.22/√p. A share of 8 % thus corresponds to p = 0.4 %.
+/// At a packet loss rate of p, the congestion window of TCP Reno is 1.22/√p segments (Mathis et al., 1997). After
+/// each loss, about one window of segments arrives out of order, so the share is p × 1.22/√p. A share of 8 % thus
+/// corresponds to p = 0.4 %.
 const STEADY_LOSS: f64 = 0.08;
 /// If at least this share of the bytes arrives out of order, most responses lose a segment in their last round trips.
 /// Such a response has a *slow tail*, because it must wait for the retransmission.
@@ -81,8 +87,8 @@ const HEAVY_LOSS: f64 = 0.6;
 const MAX_KEPT: f64 = 0.8;
 /// Largest share of the connections that remains after a round with a queue and heavy loss.
 const MAX_KEPT_UNDER_OVERLOAD: f64 = 0.5;
-/// Bytes in flight per connection that shedding aims not to exceed. For example, 5 MB on the wire keep at least five
-/// connections.
+/// Most bytes that one connection should have in flight. Shedding keeps enough connections to stay below this value.
+/// For example, if the link needs 5 MB in flight, at least five connections are kept.
 ///
 /// When one connection pauses, the others must send more to keep the link full. Their send buffers limit how much
 /// more. By default, Linux allows a sender about 2.5 MB (`tcp_wmem`, 4 MiB including overhead). While the sender
@@ -94,8 +100,8 @@ const BYTES_IN_FLIGHT: f64 = 1e6;
 const MAX_FOR_BYTES_IN_FLIGHT: u32 = 12;
 /// Safety margin for shedding. If n connections are known to fill the link, n times this factor are kept.
 const HEADROOM: f64 = 1.1;
-/// Smallest ratio of the link's throughput to a baseline's throughput that shows that the baseline did not fill the
-/// link.
+/// Factor by which the link's throughput must exceed a baseline's throughput. Only then is it certain that the
+/// baseline was measured on a link that had room.
 const MIN_ROOM: f64 = 1.12;
 
 /// Smallest ratio of the throughputs of two consecutive rounds that shows that connections are still in slow start.
@@ -133,8 +139,8 @@ struct Baseline {
     rate: f64,
     /// Bytes per second of one connection.
     connection_rate: f64,
-    /// Whether hardly any segment was lost. In that case the store limited each connection, so no connection can take
-    /// over the share of another.
+    /// Whether hardly any segment was lost. In that case the store limited the speed of each connection, so the
+    /// remaining connections cannot speed up when others are shed.
     is_store_limited: bool,
     /// Number of the round at which the baseline expires.
     until: u32,
@@ -158,7 +164,8 @@ pub(super) struct CongestionDetector {
     round: Option<Round>,
     /// The most recent rounds, oldest first.
     history: Vec<Signals>,
-    /// Number of all rounds so far. It is the clock for the fields that name a round.
+    /// Number of all rounds so far. `ignores_queue_until`, `no_growth_until` and `Baseline::until` are compared with
+    /// it.
     rounds: u32,
     streak: LimitStreak,
     /// The best throughput so far, in bytes per second. It serves as the estimate of the link's capacity.
@@ -219,17 +226,17 @@ impl CongestionDetector {
         last.queued < EMPTY_QUEUE || is_harmless
     }
 
-    /// Whether the load would end before a new connection reaches its speed, so that the load would wait for that
-    /// connection. The estimate compares the `remaining` bytes with the current throughput. The result is always
-    /// false if the link was never full.
+    /// Whether the `remaining` bytes would arrive, at the current throughput, before a new connection has finished
+    /// its slow start. Adding a connection would then only delay the end of the load. The result is always false if
+    /// the link was never full.
     pub(super) fn is_ending(&self, remaining: f64) -> bool {
         let slow_start = self.rtt().unwrap_or_default() * SLOW_START_RTTS;
         let bytes_during_slow_start = self.last_rate().unwrap_or(0.0) * slow_start.as_secs_f64();
         self.was_full && remaining < bytes_during_slow_start
     }
 
-    /// Whether the link has room for more connections at the start of a load. That is the case if the path is near,
-    /// or once the first rounds, in which a slow link would have been saturated, are over.
+    /// Whether the link has room for more connections at the start of a load. On a near path, that is always assumed.
+    /// On a far path, the first rounds must be over, because a slow link would become saturated during these rounds.
     pub(super) fn has_room_at_start(&self) -> bool {
         if self.rtt().is_none() {
             return true;
@@ -245,7 +252,8 @@ impl CongestionDetector {
     }
 
     /// Whether the last round had a queue that jitter cannot explain. There are three such cases: the queue is long
-    /// (see `LONG_QUEUE`), it comes with heavy loss, or it has overflowed so that the receive windows are limited.
+    /// (see `LONG_QUEUE`), it comes with heavy loss, or it has overflowed earlier and `window` therefore limits the
+    /// receive windows.
     pub(super) fn is_saturated(&self) -> bool {
         // Only the presence of a limit matters here, and not its size, so any number of connections will do.
         let is_window_limited = self.window.per_connection(1).is_some();
@@ -292,6 +300,8 @@ impl CongestionDetector {
         let round = self.round.get_or_insert_with(|| Round::new(now));
         round.add(sample, busy);
         let Some(signals) = round.signals(duration, now) else {
+            // The round is not over yet. Stop the controller's own measurement while the path is unsettled: added
+            // connections are on trial, slow start is not over, or the link may be filling up.
             let is_unsettled = self.is_on_trial || self.steady_rounds().is_none() || self.may_be_filling();
             return if is_unsettled { Some(Advice::Wait) } else { None };
         };
@@ -359,9 +369,9 @@ impl CongestionDetector {
 
     /// Decides whether the link is full and whether the path is lossy, after `signals` was added to the history.
     fn classify_path(&mut self, signals: Signals) {
-        // `grow` starts to ignore queues when the throughput is low despite a queue, because it blames other traffic.
-        // A pause of BBR looks the same, however. Heavy loss at the best throughput shows that the load's own
-        // connections cause the queue, so stop ignoring queues.
+        // If the throughput is low despite a queue, `grow` blames other traffic and starts to ignore queues. That
+        // conclusion may be wrong, because a pause of BBR looks the same. Heavy loss at the best throughput shows
+        // that the load's own connections cause the queue, so stop ignoring queues.
         if self.has_heavy_loss(OVERLOAD_ROUNDS) && signals.rate >= self.capacity * TARGET_UTILIZATION {
             self.ignores_queue_until = 0;
         }
@@ -407,6 +417,7 @@ impl CongestionDetector {
     fn steady_rounds(&self) -> Option<&[Signals]> {
         let first_busy_round = self.history.len().saturating_sub(self.streak.busy_rounds);
         let rounds = self.history.get(first_busy_round..)?;
+        // The pattern requires at least three rounds, and names the last two.
         let [.., _, before, last] = rounds else { return None };
 
         let is_slow_start_over = last.rate < before.rate * SLOW_START_GAIN;
@@ -433,6 +444,8 @@ impl CongestionDetector {
         let is_utilized = recent_rate >= self.capacity * MIN_UTILIZATION;
 
         let is_queue_empty = self.history.iter().all(|round| round.queued < EMPTY_QUEUE);
+        // A low throughput counts only if it is reliable: it was measured in steady rounds, or while the link was
+        // full.
         let is_underused = !is_utilized && (steady_rate.is_some() || self.is_full);
         if is_queue_empty || is_underused {
             self.window.lift(self.is_full);
@@ -543,7 +556,8 @@ impl CongestionDetector {
         // still finishing their requests.
         let needed = count(last.connections * kept_share).max(floor).max(for_buffers);
 
-        // If the baseline shows that all connections are needed, a queue without loss is no reason to give advice.
+        // If the baseline shows that all connections are needed (`floor` is at least `limit`), shed only if packets
+        // are also lost.
         if floor < limit || has_loss { Some(Advice::Shed(needed.min(limit))) } else { None }
     }
 
@@ -553,6 +567,8 @@ impl CongestionDetector {
 
         let is_current = self.rounds < baseline.until;
         let left_room = link_rate >= baseline.rate * MIN_ROOM;
+        // The baseline applies only if it was measured while the link had room. Under overload it must also be
+        // limited by the store, because only then are the connections unable to speed up.
         if is_current && left_room && (baseline.is_store_limited || !is_overloaded) {
             count(link_rate / baseline.connection_rate * HEADROOM)
         } else {

@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 /// A store is near if any response arrives faster than this. A store on the same machine or switch answers within a
 /// millisecond.
 pub(super) const NEAR: Duration = Duration::from_millis(5);
-/// A store is distant if no response arrives faster than this. At this latency or more, each request is made to last
-/// longer than a request to a near store.
+/// A store is distant if no response arrives faster than this. From about this latency on, the controller asks for
+/// longer requests than it does for a near store.
 const DISTANT: Duration = Duration::from_millis(20);
-/// A store is presumed distant if the first response or the listing takes longer than this. The value covers three
-/// latencies of a store in the same data center, one each for TCP, TLS and the request.
+/// A store is presumed distant if the first response, or the listing of the model's files, takes longer than this.
+/// The value covers three round trips to a store in the same data center: one each for TCP, TLS and the request.
 pub(super) const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_millis(25);
-/// Number of responses on open connections that it takes to tell whether the store is distant, or to measure the
-/// latency within a [`Window`].
+/// Number of responses that are needed to tell whether the store is distant, or to measure the latency within a
+/// [`Window`]. Only responses on connections that were already open count.
 const MIN_RESPONSES: u32 = 8;
 /// Number of round trips that the first request of a connection takes: TCP, TLS 1.3 and the request itself.
 const FIRST_ROUND_TRIPS: u32 = 3;
@@ -33,8 +33,8 @@ pub(super) struct Latency {
 }
 
 impl Latency {
-    /// Records a response, and returns the latency that is counted for it. The counted latency is capped, because a
-    /// rare slow response says nothing about the path.
+    /// Records a response, and returns the latency that enters the average. That latency is capped at about four
+    /// times the average, because a rare slow response says nothing about the path.
     pub(super) fn record(&mut self, latency: Duration, is_new_connection: bool) -> Duration {
         self.min = Some(self.min.map_or(latency, |min| min.min(latency)));
         if is_new_connection {
@@ -46,7 +46,8 @@ impl Latency {
         let counted = latency.min(average.saturating_mul(4).saturating_add(NEAR));
 
         self.responses = self.responses.saturating_add(1);
-        // This is a plain average of the first responses, and a moving average after `MIN_RESPONSES`.
+        // The new latency has the weight 1/`weight`. The result is the plain average of the first `MIN_RESPONSES`
+        // responses, and a moving average from then on.
         let weight = self.responses.min(MIN_RESPONSES);
         self.average = Some(average - average / weight + counted / weight);
         counted
@@ -72,7 +73,8 @@ impl Latency {
     /// Whether the store is known to be distant.
     ///
     /// The result is false until enough responses have arrived. It is also false if the shortest latency is less than
-    /// a quarter of the average. Latencies scatter that widely when they are long only because this machine is busy.
+    /// a quarter of the average. Such a wide spread suggests that the latencies are long because this machine is
+    /// busy, and not because of the distance.
     pub(super) fn is_distant(&self) -> bool {
         self.responses >= MIN_RESPONSES && self.min.is_some_and(|min| min >= DISTANT.max(self.average() / 4))
     }
@@ -108,7 +110,8 @@ impl Window {
         }
     }
 
-    /// The result, if the window has lasted for `duration` and all `connections` have contributed to it.
+    /// Returns the result of the measurement, once the window has lasted for `duration` and contains enough data for
+    /// this number of `connections` (see `MIN_BYTES`).
     pub(super) fn sample(&self, duration: Duration, connections: u32, now: Instant) -> Option<Sample> {
         let has_enough_data =
             self.bytes >= u64::from(connections) * MIN_BYTES || self.responses >= connections;

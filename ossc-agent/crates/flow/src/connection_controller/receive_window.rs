@@ -1,16 +1,19 @@
 //! Limits the receive windows while the senders overflow a deep queue.
 //!
-//! A queue of packets is *deep* if its delay is between `MIN_QUEUE` and `MAX_QUEUE` round trips.
+//! A network link has a queue for the packets that it cannot send yet. That queue is *deep* if its delay is between
+//! `MIN_QUEUE` and `MAX_QUEUE` round trips. A *round* is a measurement over a few round trips.
 //!
-//! The congestion control BBR does not slow down for packet loss. Each pause between two requests of one connection
-//! makes the other connections overestimate their share of the link. Even four connections therefore keep the queue
-//! in front of the link full. The receiver's window bounds their bytes in flight, as in rLEDBAT (RFC 9840).
+//! The congestion control algorithm BBR does not slow down for packet loss. Whenever one connection pauses between
+//! two requests, the other connections speed up and then overestimate their share of the link. Even four connections
+//! therefore keep the queue full. A sender may have no more bytes in flight than the receiver's window allows, so a
+//! smaller window slows it down, as in rLEDBAT (RFC 9840).
 
 use super::measurement::count;
 use super::round::Signals;
 
-/// Bytes in flight that all connections may have together, as a multiple of the bandwidth-delay product. The surplus
-/// fills the link while one connection waits for a response.
+/// Bytes in flight that all connections may have together, as a multiple of the bandwidth-delay product. That product
+/// is just enough to fill the link. The additional bytes keep the link full while one connection waits for a
+/// response.
 const GAIN: f64 = 1.5;
 /// Shortest queue for which the windows are limited, in round trips. The surplus that `GAIN` allows must fit into the
 /// queue.
@@ -50,7 +53,7 @@ impl ReceiveWindow {
     /// Removes the limit, because the load does not fill the link.
     ///
     /// If there is a queue nevertheless (`has_queue`), other traffic causes the queue. No limit is set for a while in
-    /// that case, because a limit would only give way to that traffic.
+    /// that case, because a limit would only leave more of the link to that traffic.
     pub(super) fn lift(&mut self, has_queue: bool) {
         let was_limited = self.total.take().is_some();
         if was_limited && has_queue {

@@ -1,6 +1,8 @@
-//! Adds up the TCP samples of all connections over a round of some round trips.
+//! Adds up the TCP samples of all connections over one round.
 //!
-//! `congestion` acts on the result. A *queue* is a queue of packets on the network path, which shows as a delay.
+//! A *round* is a period of a few round trips, and a *TCP sample* is a reading of the kernel's statistics for one
+//! connection. `congestion` acts on the result. A *queue* is a queue of packets on the network path, which shows as a
+//! delay.
 
 use std::time::{Duration, Instant};
 
@@ -28,9 +30,9 @@ pub(super) struct Signals {
     pub(super) rate: f64,
     /// Seconds of a round trip without a queue.
     pub(super) rtt: f64,
-    /// Seconds spent in the queue.
+    /// Average delay that the queue added, in seconds.
     pub(super) queue: f64,
-    /// Share of the bytes that waited in a queue.
+    /// Share of the bytes, from 0 to 1, that were delayed long enough to count as queued (see `MIN_QUEUE`).
     pub(super) queued: f64,
     /// Share of the bytes that arrived out of order.
     pub(super) out_of_order: f64,
