@@ -6,15 +6,17 @@ use std::net::{IpAddr, Ipv4Addr};
 /// Default port of http.
 const HTTP_PORT: u16 = 80;
 const HTTPS_PORT: u16 = 443;
-/// The address of Alibaba Cloud's metadata service.
+/// The IPv4 address of Alibaba Cloud's metadata service.
 ///
-/// This address and `METADATA_V6` lie outside the link-local ranges, so [`is_local`] must test for them separately.
+/// Other clouds use a link-local address for that service. This address and `METADATA_V6` lie outside the link-local
+/// ranges, so [`is_local`] must test for them separately.
 const METADATA_V4: Ipv4Addr = Ipv4Addr::new(100, 100, 100, 200);
 /// The first two segments of the IPv6 network of AWS's metadata service.
 const METADATA_V6: [u16; 2] = [0xfd00, 0x0ec2];
 const NO_ADDRESS: &str = "expected [http://|https://]host[:port] without a path";
 
-/// Parses `[scheme://]host[:port][/]`. Returns whether to use TLS, the host in lower case, and the port.
+/// Parses `[scheme://]host[:port][/]`. Returns whether to use TLS, the host in lower case, and the port. An address
+/// without a scheme uses TLS.
 pub fn parse(text: &str) -> Result<(bool, String, u16), &'static str> {
     let trimmed = text.trim();
     let (tls, rest) = match trimmed.split_once("://") {
@@ -30,6 +32,7 @@ pub fn parse(text: &str) -> Result<(bool, String, u16), &'static str> {
     }
 
     let (host, port) = split_port(rest)?;
+    // A fully qualified name may end with a dot.
     let host = host.strip_suffix('.').unwrap_or(host);
     let valid = host.parse::<IpAddr>().is_ok() || is_host_name(host);
     if !valid {
@@ -45,7 +48,7 @@ pub(crate) fn default_port(tls: bool) -> u16 {
     if tls { HTTPS_PORT } else { HTTP_PORT }
 }
 
-/// Whether the address is local to this machine: a program that runs here, or the cloud's metadata service.
+/// Whether the address leads to a program on this machine, or to the cloud's metadata service for this machine.
 pub(crate) fn is_local(ip: IpAddr) -> bool {
     match ip.to_canonical() {
         IpAddr::V4(ip) => ip.is_loopback() || ip.is_link_local() || ip.is_unspecified() || ip == METADATA_V4,
@@ -80,8 +83,8 @@ fn split_port(text: &str) -> Result<(&str, Option<u16>), &'static str> {
 
 /// Whether the text is a valid host name.
 ///
-/// A name consists of letters, digits, `-`, `_` and `.`, and none of its labels is empty. This is the rule of RFC 1123,
-/// except that `_` is allowed because private networks use it.
+/// A name consists of labels that are separated by dots. Each label consists of one or more letters, digits, `-` and
+/// `_`. This is the rule of RFC 1123, except that `_` is allowed because private networks use it.
 pub fn is_host_name(text: &str) -> bool {
     let valid_label = |label: &str| {
         !label.is_empty() && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')

@@ -1,6 +1,6 @@
 //! Sends small HTTPS requests to an API that is not an object store.
 //!
-//! The CSI driver calls the Kubernetes API server with this client. It uses no proxy, and retries no request.
+//! The CSI driver calls the Kubernetes API server with this client. The client uses no proxy, and retries no request.
 
 use std::io;
 use std::path::Path;
@@ -26,8 +26,9 @@ pub struct ApiClient {
 }
 
 impl ApiClient {
-    /// Creates a client for `HOST:PORT`, without sending anything. The server's certificate must be signed by an
-    /// authority in `ca_file`.
+    /// Creates a client for `HOST:PORT`, without sending anything.
+    ///
+    /// The client trusts the certificate authorities in `ca_file`, in addition to those of the system.
     pub fn new(address: &str, ca_file: &Path) -> io::Result<Self> {
         let server = Authority::parse(address)
             .map_err(|reason| io::Error::other(format!("server '{address}' cannot be used: {reason}")))?;
@@ -57,7 +58,7 @@ impl ApiClient {
 
 /// Returns the server of an endpoint as `SCHEME://HOST[:PORT]`, or `None` if the text is not an address.
 ///
-/// `Client::servers` in the crate `origin` uses the same form.
+/// `Client::servers` in the crate `origin` returns servers in the same form, so that the two results can be compared.
 #[must_use]
 pub fn origin_of(endpoint: &str) -> Option<String> {
     let (address, _path) = uri::split_address(endpoint.trim());

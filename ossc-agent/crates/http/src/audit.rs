@@ -18,13 +18,13 @@ use ossc_base::{ByteRange, Priority, error_chain, ignore_poison, lock};
 use ossc_sys::log_file::LogFile;
 use ossc_sys::privileges;
 
-/// Maximum number of lines that wait to be written. The fastest downloads need a few seconds to produce this many
-/// lines, which take a few MiB of memory.
+/// Maximum number of lines that wait to be written. Even the fastest downloads need a few seconds to fill the queue.
+/// A full queue takes a few MiB of memory.
 const QUEUE_CAPACITY: usize = 8192;
 /// Maximum number of lines in one write to the file.
 const BATCH_RECORDS: usize = 128;
 
-/// One request and its outcome. Never contains a header or a query of a request.
+/// One request and its outcome. A record never contains the request's headers or its query string.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct AuditRecord {
     /// Start of the request: RFC 3339, UTC, milliseconds.
@@ -56,7 +56,7 @@ pub(crate) struct AuditRecord {
     pub bytes: u64,
     /// Time from the start to the last byte or the error.
     pub(super) duration_ms: f64,
-    /// Priority of the range.
+    /// The priority with which the range was requested, such as the priority of a blocked reader's demand.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) lane: Option<&'static str>,
     /// Number of the attempt, starting at 1.
@@ -110,7 +110,7 @@ impl AuditRecord {
 struct SerializedRecord<'a> {
     #[serde(flatten)]
     line: &'a AuditRecord,
-    /// Lines before this one that were dropped, because the queue was full or the write failed.
+    /// Number of lines that were dropped before this line, because the queue was full or a write failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     lost: Option<u64>,
 }
@@ -129,6 +129,7 @@ struct Queue {
 #[derive(Debug, Default)]
 struct State {
     lines: VecDeque<AuditRecord>,
+    /// Number of dropped lines that the file does not report yet.
     dropped: u64,
     /// Whether the writer thread has taken lines from the queue that are not in the file yet.
     is_writing: bool,
@@ -168,6 +169,7 @@ impl AuditLog {
         }
 
         state.lines.push_back(line);
+        // A writer thread that is busy checks the queue when it has finished, and needs no notification.
         if !state.is_writing {
             self.0.changed.notify_all();
         }
@@ -201,7 +203,8 @@ impl AuditLog {
 
     /// Starts the record of a request that asks the node `peer` for a range of an object.
     ///
-    /// `attempt` counts the requests for this range. `is_urgent` means that a reader is waiting for the range.
+    /// `attempt` is the number of this request among the requests for the range, from 1. `is_urgent` means that a
+    /// process is blocked until the range arrives.
     #[must_use]
     pub fn start_peer_request(
         &self,
@@ -255,6 +258,7 @@ fn append_lines(file: &LogFile, lines: &[AuditRecord], mut lost: u64) -> u64 {
         match file.append(&to_json_lines(batch, lost)) {
             Ok(()) => lost = 0,
             Err(error) => {
+                // Do not repeat the error while lines are being lost.
                 if lost == 0 {
                     tracing::error!(
                         event = "audit_write_failed",

@@ -1,6 +1,7 @@
 //! The address of a server, and the HTTP proxy through which it is reached.
 //!
-//! Requests take their `Host` header and their target from this address.
+//! A request derives its `Host` header from this address. The address also determines the request's *target*, which
+//! is the path or URL in its first line.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -48,6 +49,7 @@ impl Authority {
         format!("{}:{}", self.bracketed(), self.port)
     }
 
+    /// The host, in brackets if it is an IPv6 address.
     fn bracketed(&self) -> Cow<'_, str> {
         if self.host.contains(':') { format!("[{}]", self.host).into() } else { self.host.as_str().into() }
     }
@@ -60,8 +62,8 @@ impl Authority {
         }
     }
 
-    /// Returns the proxy if it forwards plain HTTP requests. Returns `None` if there is no proxy, or if the proxy only
-    /// tunnels a TLS connection.
+    /// Returns the proxy if requests are sent to it as plain HTTP, so that it forwards them. Returns `None` if there
+    /// is no proxy, or if the server uses TLS, in which case the proxy only provides a tunnel.
     pub fn forward_proxy(&self) -> Option<&Proxy> {
         if self.tls { None } else { self.proxy.as_deref() }
     }

@@ -14,10 +14,13 @@ use ossc_sys::file::AlignedBuffer;
 
 /// Size of a large buffer, in bytes: the largest piece that a caller can receive.
 pub(crate) const LARGE_BYTES: usize = 2 << 20;
-/// Size of a small buffer, in bytes. Small and large buffers are pooled separately, because a buffer keeps as much
-/// memory as the largest piece that it ever held.
+/// Size of a small buffer, in bytes.
+///
+/// Small and large buffers are pooled separately. A large buffer keeps all the memory that it has ever used, even
+/// while it holds only a small piece.
 pub(crate) const SMALL_BYTES: usize = 256 << 10;
-/// Maximum numbers of small and of large idle buffers that a thread keeps. Additional buffers are freed.
+/// Maximum numbers of idle buffers that a thread keeps: first the small buffers, then the large buffers. Additional
+/// buffers are freed.
 const MAX_IDLE_BUFFERS: [usize; 2] = [8, 2];
 
 thread_local! {

@@ -8,16 +8,17 @@ use tokio::io::AsyncReadExt as _;
 
 use crate::dial::Stream;
 
-/// Buffer space, in bytes, for the line that states the size of a chunk. Body bytes that arrive together with this line
-/// need an extra copy.
+/// Buffer space, in bytes, for the line that states the size of a chunk. It is small, because body bytes that are
+/// read together with this line must be copied once more.
 const LINE_ROOM: usize = 4 << 10;
 
-/// The position of a connection in a chunked body.
+/// Decodes one chunked body, and remembers how far it has been received.
 #[derive(Debug, Default)]
 pub struct ChunkedDecoder {
     /// Bytes of the current chunk that were not received yet.
     remaining: u64,
-    /// Whether a chunk was started. If so, a line break precedes the size of the next chunk.
+    /// Whether the size of the first chunk has been received. If so, the size of the next chunk is preceded by the
+    /// line break that ends the previous chunk.
     is_started: bool,
 }
 
@@ -45,7 +46,8 @@ impl ChunkedDecoder {
             return Err(invalid("the body is longer than the range"));
         }
 
-        // Trailers are rare. They count as an error here, so that the connection is not reused after them.
+        // The body must now end with an empty line. Trailers, which are headers after the body, are rare. They count
+        // as an error here, so that the connection is not reused with unread bytes.
         while stream.received.len() < 2 {
             receive_more(stream).await?;
         }
@@ -57,8 +59,8 @@ impl ChunkedDecoder {
     async fn next_size(&mut self, stream: &mut Stream) -> io::Result<u64> {
         let line_break: &[u8] = if self.is_started { b"\r\n" } else { b"" };
         loop {
-            // The received bytes must begin with the line break that ends the previous chunk. They may also be only
-            // the beginning of that line break, in which case more bytes are received below.
+            // The received bytes must begin with the line break that ends the previous chunk. So far, only the
+            // beginning of that line break may have arrived, in which case more bytes are received below.
             let line = stream.received.strip_prefix(line_break);
             if line.is_none() && !line_break.starts_with(&stream.received) {
                 return Err(invalid("a chunk is longer than its size"));

@@ -1,6 +1,7 @@
 //! Sends the trace spans of a model load to an OpenTelemetry collector.
 //!
-//! The exporter calls the client on a thread that does nothing but send batches of spans, so the client may block.
+//! OpenTelemetry's exporter sends its batches of spans through the HTTP client in this file. It calls the client on a
+//! thread that does nothing else, so the client may block.
 
 use std::io;
 use std::sync::Mutex;
@@ -20,7 +21,8 @@ use super::uri;
 use ossc_base::lock;
 use ossc_telemetry::spans::{TIMEOUT, TraceExporter};
 
-/// The limits of each request. The body limit is small, because even a response that reports rejected spans is short.
+/// The limits of each request. The limit for the response body is small, because even a response that reports
+/// rejected spans is short.
 const LIMITS: Limits = Limits { timeout: TIMEOUT, max_body_bytes: 64 << 10 };
 
 /// Sends batches of spans, each over its own connection.
@@ -48,6 +50,7 @@ impl CollectorClient {
         let (head, body) = request.into_parts();
         let url = head.uri.to_string();
         let (server, target) = uri::split_address(&url);
+        // Leave out the exporter's `User-Agent`, because `exchange` adds the agent's own.
         let headers: Vec<_> = head
             .headers
             .iter()
@@ -72,6 +75,7 @@ impl CollectorClient {
         Ok(Response::builder().status(response.status).body(response.body.to_vec().into())?)
     }
 
+    /// Logs a warning if this batch failed and the previous batch did not.
     fn log_outcome(&self, outcome: &Result<Response<Bytes>, HttpError>) {
         let failure = match outcome {
             Ok(reply) if reply.status().is_success() => None,

@@ -8,9 +8,12 @@
 //! Several threads, each with its own runtime, share one dialer. Failures are plain I/O errors, to which the callers
 //! add the name of the object that they wanted.
 //!
-//! Terms in this file: A *source* is the local network interface or address through which a connection leaves this
-//! machine. A *hub* is a model registry such as Hugging Face, which redirects downloads to other servers. Connections
-//! are *scarce* if a recent connection attempt got no answer, as happens behind a NAT that is full.
+//! This file uses three terms:
+//!
+//! - A *source* is the local network interface or address through which a connection leaves this machine.
+//! - A *hub* is a model registry such as Hugging Face, which redirects downloads to other servers.
+//! - Connections are *scarce* if a recent connection attempt got no answer, as happens behind a NAT whose table of
+//!   connections is full.
 
 mod pool;
 mod resolver;
@@ -52,15 +55,14 @@ pub struct Dialer {
     resolver: Resolver,
     /// Chooses among the addresses of a server.
     pub addresses: HappyEyeballs,
-    /// Idle connections. They were opened in advance, or their control request has ended.
+    /// Idle connections. Each was either opened in advance, or returned after its request had ended.
     pub(crate) pool: ConnectionPool,
     /// Measurements of the TCP handshakes, which describe the network path to the servers.
     pub stats: DialStats,
     /// The configured local network interfaces. [`Dialer::next_source`] returns them in turn.
     sources: Vec<Nic>,
     next_source: AtomicUsize,
-    /// The proxies that environment variables specify. They apply to every server for which no setting specifies a
-    /// proxy.
+    /// The proxies from environment variables. They are used for every server that has no proxy in the settings.
     pub proxies: ProxyVariables,
     /// Records each request. The observer is part of the dialer because all code that sends requests owns a dialer.
     pub observer: Arc<RequestObserver>,
@@ -91,7 +93,7 @@ impl Dialer {
         }
     }
 
-    /// Returns a connection to the pool. No response may be outstanding on it.
+    /// Returns a connection to the pool. The caller must have read all responses on the connection to their end.
     pub fn keep(&self, to: &Authority, source: Option<&Nic>, mut stream: Stream) {
         // The code that received the last body may have limited the receive window. It may also have raised the low
         // watermark, which is the number of bytes that must arrive before the socket counts as readable. Reset both,
@@ -119,7 +121,8 @@ impl Dialer {
             return Ok(stream);
         }
 
-        // A request is waiting for this connection, and it has not tried any address yet.
+        // Passing `Some` tells `dial` that a request is waiting for this connection. The list is empty, because the
+        // request has not tried any address yet.
         let tried = Mutex::default();
         self.dial(to, hub, source, Some(&tried)).await
     }
@@ -135,8 +138,8 @@ impl Dialer {
     /// `tried` is `Some` if a request is waiting for the connection. It lists the addresses that this request has
     /// already used. This function skips those addresses, and appends the address that it connects to.
     ///
-    /// A waiting request also accepts a connection from the pool: if another request returns a connection while the TCP
-    /// handshake is still pending, this function returns that connection.
+    /// If a request is waiting, this function may also return a connection from the pool. That happens if another
+    /// request puts its connection into the pool while the TCP handshake is still pending.
     pub(crate) async fn dial(
         &self,
         to: &Authority,
@@ -168,15 +171,16 @@ impl Dialer {
                 connected = self.stats.track(self.addresses.connect(&candidates, source, CONNECT_TIMEOUT)) => connected,
             };
 
+            // The cached addresses may be outdated, so let the next dial resolve the name again.
             if connected.is_err() {
                 self.resolver.forget(to.next_hop());
             }
             let (stream, remote) = connected.map_err(|error| with_context(&context, &error))?;
             lock(tried).push(remote.address());
 
-            // `watch` records whether the address responds, and its closure decides which results count as a
-            // response. A completed handshake never counts, because a load balancer may complete the handshake for a
-            // server that does not respond.
+            // `watch` records whether the address responds, and its second argument decides which results count as a
+            // response. A completed handshake never counts, because a load balancer may complete the handshake on
+            // behalf of a server that does not respond.
             let never_a_response = |_: &_| false;
             // The future is boxed, because the state of a handshake would otherwise enlarge the future of every
             // request.
@@ -222,8 +226,8 @@ impl Dialer {
 
     /// Waits until the pool contains a connection that can replace a dial to `candidates`.
     ///
-    /// Normally the dial gets a head start of [`stats::OVERDUE`]. If connections are scarce, the pool is checked at
-    /// once.
+    /// Normally this function first sleeps for [`stats::OVERDUE`], so that the dial can finish. If connections are
+    /// scarce, it checks the pool at once.
     async fn wait_for_pooled(
         &self,
         to: &Authority,
@@ -240,7 +244,8 @@ impl Dialer {
                 return true;
             }
 
-            // Any other address of the server will do, unless it is local or this request has already tried it.
+            // The pooled connection goes to an address that is not a candidate. Accept it, unless the address belongs
+            // to this machine or this request has already tried it.
             !address::is_local(pooled.ip()) && !lock(tried).contains(&pooled)
         };
         self.pool.next(to, source, is_allowed).await

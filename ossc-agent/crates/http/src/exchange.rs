@@ -57,11 +57,12 @@ pub struct Request<'a> {
     pub method: Method,
     /// The server.
     pub authority: &'a Authority,
-    /// The model hub or container registry that redirected to this server, if any. See [`Dialer::connect`].
+    /// The model hub or container registry that redirected the request to this server, if any. It decides whether the
+    /// server may be on this machine (see [`Dialer::connect`]).
     pub hub: Option<&'a Authority>,
     /// Request target: path and query, encoded.
     pub target: &'a str,
-    /// Headers beyond `Host`, `User-Agent` and `Accept-Encoding`.
+    /// Headers to send in addition to `Host`, `User-Agent` and `Accept-Encoding`.
     pub headers: &'a [(&'a str, &'a str)],
     /// The request body, which is empty for most requests.
     pub body: Bytes,
@@ -119,6 +120,8 @@ pub async fn send(dialer: &Dialer, request: Request<'_>, limits: Limits) -> io::
         has_head: AtomicBool::new(false),
     };
 
+    // Race the first attempt against the hedges. Only safe methods, such as GET and HEAD, may be sent twice. A hedge
+    // has its own record for the audit log, which it returns beside its response.
     let work = async {
         tokio::select! {
             biased;
@@ -129,8 +132,9 @@ pub async fn send(dialer: &Dialer, request: Request<'_>, limits: Limits) -> io::
         }
     };
 
-    // Box this large future. A request for object data may await several small requests, for example for credentials.
-    // Without the box, the future of that request would contain each of these futures.
+    // Box `work`, because it is a large future. A request for object data may await several small requests, for
+    // example for credentials. Without the box, the future of that data request would grow by the size of `work` for
+    // each of them.
     match with_timeout(limits.timeout, Box::pin(work)).await {
         Ok((Received { head, body, address: winner }, observed_hedge)) => {
             // An address that was tried after the winning address had less time to respond. Its silence proves
@@ -170,7 +174,7 @@ struct Exchange<'a> {
     max_body_bytes: usize,
     /// The addresses that the attempts connected to, in order.
     tried: Mutex<Vec<SocketAddr>>,
-    /// Whether the head of a response has arrived.
+    /// Whether any attempt has received the head (status line and headers) of a response.
     has_head: AtomicBool,
 }
 
@@ -182,6 +186,7 @@ struct Received {
 }
 
 impl Exchange<'_> {
+    /// Sends the request on an idle connection if there is one, and otherwise on a new connection.
     async fn first_attempt(&self, observed: &mut ObservedRequest) -> io::Result<Received> {
         let to = self.request.authority;
         if let Some(idle) = self.dialer.pool.take(to, self.source) {
@@ -197,16 +202,17 @@ impl Exchange<'_> {
         self.send(stream, observed).await
     }
 
-    /// Sends the request to another address after `delay`, and to further addresses later. The future completes only if
-    /// a response arrives, because only the first attempt reports errors.
+    /// Sends the request to another address after `delay`, and to further addresses later. The future completes only
+    /// if a response arrives. A failed hedge is not reported to the caller, who receives only the error of the first
+    /// attempt.
     fn hedge(
         &self,
         delay: Duration,
     ) -> Pin<Box<dyn Future<Output = (Received, ObservedRequest)> + Send + '_>> {
         Box::pin(async move {
             tokio::time::sleep(delay).await;
-            // Do not hedge before the first attempt has connected, because the dialer itself skips addresses that
-            // accept no connection. Do not hedge after a response head has arrived either.
+            // Keep waiting in two cases. If the first attempt has not connected yet, the dialer itself moves on to
+            // other addresses. If a response head has arrived, the server is responding.
             while lock(&self.tried).is_empty() || self.has_head.load(Ordering::Relaxed) {
                 tokio::time::sleep(delay).await;
             }
@@ -274,10 +280,10 @@ fn build_request(request: &Request<'_>) -> io::Result<HttpRequest<Full<Bytes>>> 
     builder.body(Full::new(request.body.clone())).map_err(io::Error::other)
 }
 
-/// Sends `request` over `io`. Returns the response, and the connection if it can be reused.
+/// Sends `request` over `io`. Returns the response's head and body, and also the connection if it can be reused.
 ///
-/// The error `ConnectionAborted` means that the connection closed without a response. This function records in `remote`
-/// whether the server responded, and sets `has_head` when the response head arrives.
+/// The error `ConnectionAborted` means that the connection closed without a response. This function records in
+/// `remote` whether the server responded, and sets `has_head` when the response head arrives.
 pub async fn round_trip<Io: AsyncRead + AsyncWrite + Unpin>(
     io: Io,
     remote: Option<&Remote>,
@@ -302,8 +308,8 @@ pub async fn round_trip<Io: AsyncRead + AsyncWrite + Unpin>(
             io::Result::Ok((head, Zeroizing::new(Vec::from(body))))
         });
 
-        // The exchange makes progress only while the connection is polled. If the connection fails, the exchange
-        // reports the error, so the connection's own result is ignored.
+        // hyper moves the bytes of `exchange` only while `connection` is polled, so poll both. If the connection
+        // fails, `exchange` reports the error, so the connection's own result is ignored.
         tokio::select! {
             biased;
             result = &mut exchange => result?,

@@ -1,8 +1,9 @@
 //! Buffers the received bytes of a body, and lends them out piece by piece.
 //!
-//! A connection takes a buffer from the thread's pool (`buffer_pool`) only when bytes are ready in the kernel. It
-//! returns the buffer when the consumer asks for the next piece. This type receives the bodies from object stores
-//! (`body` in the crate `origin`), and the blocks that other nodes send.
+//! A *piece* is a slice of the buffer that the consumer borrows. A connection takes a buffer from the thread's pool
+//! (`buffer_pool`) only when bytes are ready in the kernel. Once all bytes are lent, the buffer returns to the pool
+//! when the consumer asks for the next piece. This type receives the bodies from object stores (`body` in the crate
+//! `origin`), and the blocks that other nodes send.
 
 use std::future::poll_fn;
 use std::io;
@@ -43,6 +44,7 @@ impl PieceBuffer {
     /// The result is lower if the buffer would fill up or the body would end first. `remaining` is the number of bytes
     /// of the body that were not received yet.
     pub fn missing(&mut self, max: usize, remaining: u64) -> usize {
+        // If all bytes were lent, return the buffer to the pool.
         if self.start == self.end {
             self.buffer = None;
             self.start = 0;
@@ -62,15 +64,16 @@ impl PieceBuffer {
     /// # Errors
     /// If the connection fails.
     pub async fn receive(&mut self, stream: &mut Stream, wanted: usize) -> io::Result<usize> {
-        // The bytes that arrived with the head may end anywhere. End the next read at a page boundary, so that the
-        // kernel copies the rest to an aligned address.
+        // The first bytes of the body arrived with the response's headers, so `end` may lie inside a page. End the
+        // next read at a page boundary, so that the kernel copies all later bytes to aligned addresses. With TLS, the
+        // kernel does not copy into this buffer, so alignment does not matter.
         let to_page_end = self.end.next_multiple_of(ALIGNMENT) - self.end;
         let is_aligned = to_page_end == 0 || !stream.is_plain();
         let wanted = if is_aligned { wanted } else { wanted.min(to_page_end) };
 
         loop {
             // Poll the read once instead of awaiting it. Awaiting it would hold the buffer while no bytes are
-            // available, whereas an empty buffer should return to the pool for that time.
+            // available. This way, an empty buffer can return to the pool during the wait below.
             let polled = {
                 let mut receive = pin!(stream.receive(self.room(wanted)));
                 poll_fn(|cx| Poll::Ready(receive.as_mut().poll(cx))).await
@@ -88,7 +91,7 @@ impl PieceBuffer {
         }
     }
 
-    /// Like [`Self::receive`], for a body that arrives in chunks.
+    /// Like [`Self::receive`], for a body with `Transfer-Encoding: chunked`.
     pub async fn receive_chunked(
         &mut self,
         stream: &mut Stream,
@@ -100,7 +103,8 @@ impl PieceBuffer {
         Ok(count)
     }
 
-    /// Appends bytes that were unpacked elsewhere. There must be no more bytes than [`Self::missing`] returned.
+    /// Appends bytes that did not come directly from the socket, such as decompressed bytes. There must be no more
+    /// bytes than [`Self::missing`] returned.
     pub fn push(&mut self, bytes: &[u8]) {
         self.room(bytes.len()).copy_from_slice(bytes);
         self.end += bytes.len();

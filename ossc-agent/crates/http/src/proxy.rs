@@ -2,8 +2,8 @@
 //!
 //! For an http endpoint, each request goes to the proxy with the whole URL in its first line (RFC 9112 section
 //! 3.2.2). The module `authority` builds that line. For an https endpoint, this module opens a tunnel (CONNECT, RFC
-//! 9110 section 9.3.6), which carries a TLS connection to the object store. In both cases, the `Host` header and the
-//! signature are the same as without a proxy.
+//! 9110 section 9.3.6), which carries a TLS connection to the object store. In both cases, the request's `Host`
+//! header and signature are the same as without a proxy.
 //!
 //! The module `dial` opens the tunnels. The module `proxy_variables` chooses a proxy from the environment variables.
 
@@ -27,7 +27,7 @@ use super::secret::Secret;
 /// `User-Agent` of every request; identifies the agent in the bucket's access log.
 pub const AGENT: &str = concat!("ossc-agent/", env!("CARGO_PKG_VERSION"));
 
-/// An HTTP proxy. Displayed without user and password.
+/// An HTTP proxy. Its `Display` and `Debug` output omit the user name and the password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Proxy {
     /// Name or address.
@@ -48,8 +48,10 @@ struct TunnelRefused {
 }
 
 impl Proxy {
-    /// Parses `[http://][user:password@]host:port[/]`. Reserved characters in user and password are percent-encoded.
-    /// The error never quotes the text, which may contain a password.
+    /// Parses `[http://][user:password@]host:port[/]`.
+    ///
+    /// Reserved characters in the user name and the password must be percent-encoded. An error message never quotes
+    /// `text`, because `text` may contain a password.
     pub fn parse(text: &Secret) -> Result<Self, &'static str> {
         let text = text.expose().trim();
         let rest = match text.split_once("://") {
@@ -89,8 +91,8 @@ impl Proxy {
             hyper::upgrade::on(response).await.map_err(io::Error::other)
         });
 
-        // The exchange makes progress only while the connection is polled. If the connection fails, the exchange
-        // reports the error, so the connection's own result is ignored.
+        // hyper moves the bytes of `exchange` only while `connection` is polled, so poll both. If the connection
+        // fails, `exchange` reports the error, so the connection's own result is ignored.
         let upgraded = tokio::select! {
             biased;
             result = &mut exchange => result,
@@ -101,7 +103,8 @@ impl Proxy {
             .downcast::<TokioIo<TcpStream>>()
             .map_err(|_| io::Error::other("the tunnel is not the TCP connection that was opened for it"))?;
         if !parts.read_buf.is_empty() {
-            // In TLS the client sends first, so these bytes cannot come from the server.
+            // hyper has read bytes that follow the proxy's response. In TLS the client sends first, so these bytes
+            // cannot come from the server.
             return Err(io::Error::other("the proxy sent data into the tunnel before the TLS handshake"));
         }
         Ok(parts.io.into_inner())
@@ -153,7 +156,7 @@ pub fn is_permanent(error: &io::Error) -> bool {
     refused.is_some_and(|refused| refused.status < 500 && !matches!(refused.status, 408 | 429))
 }
 
-/// Basic authentication (RFC 7617).
+/// Builds the header value for basic authentication (RFC 7617) from a percent-encoded `name:password`.
 fn basic_auth(user: &str) -> Result<Secret, &'static str> {
     let (name, password) = user.split_once(':').unwrap_or((user, ""));
     let decode = |text: &str| Zeroizing::new(percent_decode_str(text).collect::<Vec<u8>>());

@@ -1,8 +1,8 @@
-//! Proxies in `HTTPS_PROXY`, `HTTP_PROXY` and `ALL_PROXY`, and the exceptions in `NO_PROXY`.
+//! Chooses a server's proxy from `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY`.
 //!
-//! The rules are the same as in Python's urllib, which the `aws` command and the clients of the model hubs use. As in
-//! curl, `NO_PROXY` may also list networks such as `10.0.0.0/8`. Requests to this machine and to the cloud's metadata
-//! service never use a proxy.
+//! The rules are those of Python's urllib, because the `aws` command and the clients of the model hubs use that
+//! library. As in curl, `NO_PROXY` may also list networks such as `10.0.0.0/8`. Requests to this machine and to the
+//! cloud's metadata service never use a proxy.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -50,6 +50,8 @@ fn is_exception(entry: &str, server: &Authority) -> bool {
         return true;
     }
 
+    // `example.com`, `.example.com` and `*.example.com` all match that domain and its subdomains. An entry may
+    // include a port, so the server is compared both with and without its port.
     let domain = entry.trim_start_matches(['*', '.']);
     let is_in_domain =
         |name: &String| name.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'));

@@ -28,7 +28,7 @@ pub enum Operation {
     Head,
     /// A page of the listing.
     List,
-    /// Access keys, from the metadata service or STS.
+    /// A request for access keys, to the cloud's metadata service or to its Security Token Service (STS).
     Credentials,
     /// A connectivity check by `ossc-agent doctor`, or a request to a server that is not an object store.
     Probe,
@@ -51,7 +51,7 @@ impl Operation {
 pub struct RequestInfo<'a> {
     /// Its purpose.
     pub operation: Operation,
-    /// Key, prefix, or path without its query.
+    /// The key of the object, the prefix of a listing, or the path of another request without its query string.
     pub key: &'a str,
     /// The requested bytes. `None` unless the request reads an object.
     pub range: Option<ByteRange>,
@@ -62,7 +62,8 @@ pub struct RequestInfo<'a> {
 }
 
 impl<'a> RequestInfo<'a> {
-    /// A request for a listing, metadata or credentials.
+    /// Describes a control request, which asks for a listing, metadata or credentials, and not for the bytes of an
+    /// object.
     pub fn control(operation: Operation, key: &'a str, attempt: u32) -> Self {
         Self { operation, key, range: None, priority: None, attempt }
     }
@@ -131,7 +132,7 @@ pub struct ObservedRequest {
     status: Option<u16>,
     /// The `Code` in the store's error response.
     code: Option<String>,
-    /// The counter for received bytes of objects. `None` if the response does not contain object data.
+    /// The metric that counts the received bytes of objects. `None` if the response does not contain object data.
     received_bytes: Option<Counter>,
 }
 
@@ -189,7 +190,7 @@ impl ObservedRequest {
         error
     }
 
-    /// Ends the request with an error that the store did not report.
+    /// Ends the request with an error that carries no error code of the store, such as a failure of the connection.
     pub fn record_error(&mut self, error: &dyn std::error::Error) {
         self.finish();
         if let Some(record) = &mut self.record {
@@ -197,7 +198,8 @@ impl ObservedRequest {
         }
     }
 
-    /// Ends the request. Later calls have no effect.
+    /// Records the request's duration. Later calls have no effect. The request is reported when this value is
+    /// dropped.
     pub fn finish(&mut self) {
         self.duration.get_or_insert_with(|| self.started_at.elapsed());
     }

@@ -1,7 +1,7 @@
 //! Byte stream over TCP or TLS, which carries bulk data in HTTP/1.1 messages.
 //!
-//! The connections to object stores (`dial`) and the connections between nodes (`ossc-peer`) are such streams. Each
-//! user of a stream brings its own parser for message heads.
+//! The connections to object stores (`dial`) and the connections between nodes (`ossc-peer`) are such streams. The
+//! *head* of a message is its first line and its headers. Each user of a stream supplies its own parser for heads.
 
 use std::error::Error;
 use std::future::poll_fn;
@@ -54,8 +54,9 @@ impl MaybeTlsStream {
         .await
     }
 
-    /// Receives into `received` until `parse` finds a head at its start, and removes that head. The start of the body
-    /// may remain. Returns `None` if the connection closed before the first byte.
+    /// Reads bytes into `received` until `parse` finds a complete head at the start of that buffer, and removes the
+    /// head from it. The first bytes of the body may remain in `received`. Returns `None` if the connection closed
+    /// before the first byte.
     ///
     /// This function reserves `room` bytes in `received`. The buffer grows further only if the head is longer.
     /// `parse` returns the head and its length in bytes, or `None` if the head is incomplete. It must limit the

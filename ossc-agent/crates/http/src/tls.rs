@@ -25,7 +25,8 @@ const ALPN_HTTP_1_1: &[u8] = b"http/1.1";
 
 /// Largest CA file that is read, in bytes. The system's own bundle is smaller than 1 MiB.
 const MAX_FILE_BYTES: u64 = 16 << 20;
-/// First bytes of a certificate in DER: a sequence whose length has two bytes (X.690 8.1.3).
+/// First bytes of a certificate in the binary format DER: the tag of a sequence, and the mark of a two-byte length
+/// (X.690 8.1.3).
 const DER_SEQUENCE: [u8; 2] = [0x30, 0x82];
 
 /// Why TLS cannot be used.
@@ -81,10 +82,10 @@ pub fn client_config(ca_file: Option<&Path>) -> Result<Arc<ClientConfig>, TlsErr
 }
 
 /// Adds all certificates of a PEM or DER file to `roots`, and returns them. A file without a certificate is an error,
-/// because the user expects the file to add a certificate.
+/// because the user named the file in order to trust a certificate.
 fn add_ca_file(roots: &mut RootCertStore, path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
     let bytes = small_file::read(path, MAX_FILE_BYTES)?;
-    // Windows also saves certificates as plain DER.
+    // Accept binary DER besides PEM, because Windows also saves certificates in that format.
     let certificates: Vec<_> = if bytes.starts_with(&DER_SEQUENCE) {
         vec![CertificateDer::from(bytes.to_vec())]
     } else {
@@ -104,11 +105,13 @@ fn add_ca_file(roots: &mut RootCertStore, path: &Path) -> io::Result<Vec<Certifi
 
 /// Verifies certificates as rustls does, but also accepts a trusted root as the server's own certificate.
 ///
-/// OpenSSL accepts this too, and `openssl req -x509` creates such certificates.
+/// Such a self-signed certificate is what `openssl req -x509` creates, and OpenSSL accepts it as a server's
+/// certificate too.
 #[derive(Debug)]
 struct Verifier {
     /// The standard verifier of rustls, which checks certificate chains.
     chains: Arc<WebPkiServerVerifier>,
+    /// The trusted root certificates, as they were read.
     trusted: Vec<CertificateDer<'static>>,
 }
 
@@ -122,9 +125,9 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         match self.chains.verify_server_cert(end_entity, intermediates, name, ocsp, now) {
-            // The server presented a trusted root as its own certificate. webpki reports this error only after it has
-            // checked the validity period (`check_issuer_independent_properties`), so only the name remains to be
-            // checked.
+            // The server presented a trusted root as its own certificate. webpki, the library behind the standard
+            // verifier, rejects that with `CaUsedAsEndEntity`. It reports this error only after it has checked the
+            // validity period (`check_issuer_independent_properties`), so only the name remains to be checked.
             Err(rustls::Error::InvalidCertificate(CertificateError::Other(cause)))
                 if format!("{cause:?}").contains("CaUsedAsEndEntity")
                     && self.trusted.iter().any(|root| **root == **end_entity) =>

@@ -4,8 +4,11 @@
 //! only moves the bytes. It receives many TLS records with one system call into a buffer from the thread's pool, where
 //! rustls decrypts them.
 //!
-//! A waiting connection holds no such buffer. It keeps only the beginning of an incomplete record, and the plaintext
-//! that did not fit into the caller's buffer.
+//! A connection that waits for bytes holds no buffer from the pool. It keeps only the beginning of an incomplete
+//! record, and the plaintext that did not fit into the caller's buffer.
+//!
+//! The code uses the *unbuffered* API of rustls. Each call of that API returns a *state*, which tells the caller what
+//! to do next, for example to take decrypted bytes or to send a handshake message.
 
 use std::os::fd::AsRawFd as _;
 use std::pin::Pin;
@@ -42,6 +45,7 @@ const MAX_RECORD: usize = 5 + (16 << 10) + 2048;
 const MAX_PENDING: usize = 64 << 10;
 /// Maximum number of bytes to encrypt at once.
 const MAX_ENCRYPTED: usize = 64 << 10;
+// One pooled buffer must hold both the pending bytes and the newly received bytes.
 const _: () = assert!(MAX_PENDING + MAX_RECEIVED <= SMALL_BYTES);
 
 /// An open TLS connection.
@@ -50,7 +54,7 @@ pub struct TlsStream {
     records: Records,
 }
 
-/// State of the protocol, and the bytes between the socket and the user of the connection.
+/// The TLS session, and the bytes that are buffered between the socket and the user of the connection.
 struct Records {
     session: Session,
     /// Start of a record or message that has not arrived completely.
@@ -87,7 +91,7 @@ enum Progress {
 
 /// The result of handling one state of rustls.
 struct Step {
-    /// Length of the records that rustls is done with, in bytes.
+    /// Number of input bytes that rustls has consumed, and that must not be passed to it again.
     discard: usize,
     outcome: io::Result<Progress>,
 }
@@ -126,7 +130,7 @@ impl TlsStream {
         };
         let mut stream = Self { socket, records };
 
-        // Processing no input lets a client queue its first handshake message.
+        // Call rustls once with empty input. On a client, this call queues the first handshake message.
         let mut outcome = stream.records.process(&mut [], &mut ReadBuf::new(&mut []), None).map(|_| ());
         loop {
             // Flush before checking the outcome: after an error, this sends the alert that explains it.
@@ -147,13 +151,14 @@ impl TlsStream {
         }
     }
 
-    /// The certificate chain that the other end presented and proved to own, its own certificate first.
+    /// The certificate chain that the other end presented. The first certificate is that of the other end itself,
+    /// which has proved that it holds the key.
     #[must_use]
     pub fn peer_certificates(&self) -> &[CertificateDer<'static>] {
         self.records.session.common().peer_certificates().unwrap_or_default()
     }
 
-    /// Moves the stream to the runtime of this thread.
+    /// Registers the socket with the Tokio runtime of the current thread, so that this thread can use the stream.
     pub(crate) fn reattach(self) -> io::Result<Self> {
         Ok(Self { socket: TcpStream::from_std(self.socket.into_std()?)?, records: self.records })
     }
@@ -197,8 +202,9 @@ impl Records {
 
         let mut buffer = PooledBuffer::acquire(SMALL_BYTES);
         loop {
-            // Receive at a page boundary, because the kernel copies faster to an aligned address. The pending bytes go
-            // directly in front of that boundary.
+            // The buffer holds the pending bytes from `start` to `free_start`, and receives new bytes from
+            // `free_start` to `end`. `free_start` is a page boundary, because the kernel copies faster to an aligned
+            // address.
             let free_start = self.pending.len().next_multiple_of(ALIGNMENT);
             let start = free_start - self.pending.len();
             // Ask for slightly more than the caller has room for, because records are longer than their plaintext.
@@ -213,6 +219,8 @@ impl Records {
                     let reason = "the other end closed the connection without sending a TLS close_notify";
                     return Err(io::Error::new(io::ErrorKind::UnexpectedEof, reason));
                 }
+                // If some bytes were already decrypted into `room`, return them. The next call reports the end of the
+                // stream or the empty socket.
                 Ok(0) | Err(Errno::EAGAIN) if !room.filled().is_empty() => return Ok(()),
                 received => received?,
             };
@@ -343,6 +351,7 @@ fn step<Data>(
                 None => return Ok(Progress::Blocked),
             },
             ConnectionState::PeerClosed => *is_closed = true,
+            // All other states, such as a handshake that waits for the other end, allow no progress now.
             _ => return Ok(Progress::Blocked),
         }
         Ok(Progress::Continue)
@@ -351,7 +360,7 @@ fn step<Data>(
     Step { discard: status.discard, outcome: handle() }
 }
 
-/// Lets `write` append at most `room` bytes to `outgoing`. `write` returns the number of bytes that it wrote.
+/// Lets `write` append at most `max_bytes` bytes to `outgoing`. `write` returns the number of bytes that it wrote.
 fn append(
     outgoing: &mut BytesMut,
     room: usize,
@@ -388,6 +397,7 @@ impl Session {
 impl AsyncRead for TlsStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let Self { socket, records } = self.get_mut();
+        // Do not wait for the socket if decrypted bytes are left over, or if the other end has closed the session.
         if !records.plaintext.is_empty() || records.is_closed {
             return Poll::Ready(records.receive(socket, buf));
         }

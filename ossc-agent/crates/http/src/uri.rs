@@ -1,8 +1,8 @@
-//! Percent-encoding by the rules of OSS, for URLs and signatures alike.
+//! Percent-encoding by the rules of Alibaba Cloud OSS, for URLs and signatures alike.
 //!
 //! The text is encoded as UTF-8. The unreserved characters `A-Za-z0-9-._~` stay as they are, and so does `/` in a
-//! path (Go SDK v2 `escapePath`, Python SDK v2 `quote`). Requests, signers and the decoding of listings use this
-//! module.
+//! path (as in `escapePath` of the Go SDK v2 and `quote` of the Python SDK v2). This module is used to build and sign
+//! requests, and to decode the keys in listings.
 
 use std::borrow::Cow;
 
@@ -13,17 +13,17 @@ const QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_'
 /// Characters that are encoded in a path.
 const PATH: &AsciiSet = &QUERY.remove(b'/');
 
-/// A key or a `/bucket/key` path, encoded.
+/// Encodes an object's key, or a path of the form `/bucket/key`.
 pub fn path(raw: &str) -> String {
     utf8_percent_encode(raw, PATH).to_string()
 }
 
-/// A single query key or value, encoded.
+/// Encodes a single key or value of a query string.
 pub fn component(raw: &str) -> String {
     utf8_percent_encode(raw, QUERY).to_string()
 }
 
-/// Builds a query string, both for sending and for the V4 canonical request that OSS signs.
+/// Builds a query string. The same string is sent in the request and used for the V4 signature of OSS.
 ///
 /// The pairs are sorted by encoded key, written as `k=v`, and joined with `&`. A key with an empty value is written
 /// as `k` alone.
@@ -31,8 +31,8 @@ pub fn query(pairs: &[(&str, &str)]) -> String {
     query_with_empty_values(pairs, "")
 }
 
-/// Like [`query`], but appends `empty` to a key without a value. For example, the signature of S3 needs `k=`, so
-/// `empty` is `=` there.
+/// Like [`query`], but appends the text `empty` to each key whose value is empty. For example, S3's signature needs
+/// `k=` for such a key, so its signer passes `=`.
 pub fn query_with_empty_values(pairs: &[(&str, &str)], empty: &str) -> String {
     let mut encoded: Vec<(String, String)> =
         pairs.iter().map(|(key, value)| (component(key), component(value))).collect();
@@ -53,7 +53,8 @@ pub fn split_address(url: &str) -> (&str, &str) {
     url.split_at(path_start)
 }
 
-/// Splits a URL into `[scheme://]host[:port]` and the target of a request. An empty path is `/` (RFC 9112, 3.2.1).
+/// Splits a URL into `[scheme://]host[:port]` and the request target, which is the path with the query. An empty path
+/// becomes `/` (RFC 9112, 3.2.1).
 pub fn split_target(url: &str) -> (&str, String) {
     let (before_query, query) = url.split_at(url.find('?').unwrap_or(url.len()));
     let (address, path) = split_address(before_query);

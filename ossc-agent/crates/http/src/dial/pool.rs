@@ -1,8 +1,9 @@
 //! Pool of idle connections, which saves later requests the round trips of connecting.
 //!
-//! The dialer fills the pool while the model's files are being listed. Control requests (listings, metadata,
-//! credentials) return their connections to the pool. A connection for object data stays with its worker, unless
-//! connections are scarce, as they are behind a NAT that is full.
+//! The dialer opens connections in advance and puts them into the pool while the model's files are being listed.
+//! Control requests (listings, metadata, credentials) return their connections to the pool. A task that fetches
+//! object data keeps its connection instead, unless connections are *scarce*. They are scarce if attempts to connect
+//! get no answer, as happens behind a NAT whose table is full.
 //!
 //! If a request's attempt to connect gets no answer, the request takes the next connection that enters the pool (late
 //! binding).
@@ -24,15 +25,15 @@ use ossc_sys::socket::Remote;
 const MAX_IDLE_TIME: Duration = Duration::from_secs(15);
 /// Time after which an idle connection is closed, unless it is among the newest `KEPT` connections.
 ///
-/// A download takes the connections that it needs when it starts. The remaining connections would only occupy slots in
-/// a NAT.
+/// A download takes all the connections that it needs when it starts. Connections that are still in the pool a few
+/// seconds later would only occupy slots in a NAT.
 const SURPLUS_IDLE_TIME: Duration = Duration::from_secs(4);
 /// Number of the newest connections that stay in the pool until `MAX_IDLE_TIME`.
 const KEPT: usize = 2;
 /// Time after which an idle connection is closed while connections are scarce.
 ///
-/// This is long enough for the next request of a running download. It is short because other nodes are waiting for the
-/// connection's slot in the NAT.
+/// The time is long enough for the next request of a running download to take the connection. It is no longer than
+/// that, because other nodes are waiting for the connection's slot in the NAT.
 const SCARCE_IDLE_TIME: Duration = Duration::from_millis(200);
 
 /// Idle connections, with the newest last. Their number needs no limit: it cannot exceed the number of connections that
@@ -82,8 +83,8 @@ impl ConnectionPool {
                 let Some(pool) = pool.upgrade() else { return };
 
                 let mut pool = lock(&pool);
-                // `now` is when this task's connection entered the pool. That connection and all older connections
-                // have expired. If some of them are kept, the second sweep closes them.
+                // This task's connection and all older connections have expired. If the first sweep keeps some of
+                // them, the second sweep closes them.
                 let expired = pool.iter().take_while(|idle| idle.since <= now).count();
                 let to_close = expired.min(pool.len().saturating_sub(sweep.kept));
                 pool.drain(..to_close);
@@ -124,6 +125,8 @@ impl ConnectionPool {
         }
     }
 
+    /// Takes the newest usable connection for which `fits` returns true. Closes the unusable ones that it comes
+    /// across.
     fn take_if(&self, fits: impl Fn(&IdleConnection) -> bool) -> Option<Stream> {
         loop {
             let IdleConnection { mut stream, since, .. } = {
@@ -132,7 +135,8 @@ impl ConnectionPool {
                 pool.remove(index)
             };
 
-            // An idle connection that is still open has nothing to read, so the read would block.
+            // Try to read one byte. An idle connection that is still open has nothing to read, so the result is
+            // `WouldBlock`.
             let is_open = try_receive(&mut stream.io, &mut [0])
                 .is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
             let is_fresh = since.elapsed() < MAX_IDLE_TIME;

@@ -1,10 +1,12 @@
 //! Resolves host names, with one look-up for many connections.
 //!
-//! Each call of getaddrinfo(3) occupies a thread. In a Kubernetes pod (`ndots:5`), it also sends about ten DNS queries.
-//! The call does not report the time to live of its answer, so the resolver caches an answer only briefly.
+//! Each call of getaddrinfo(3) occupies a thread. In a Kubernetes pod, it also sends about ten DNS queries, because
+//! the pod's resolver tries its search domains first (`ndots:5`). The answer is therefore cached. The call does not
+//! report how long its answer stays valid, so the answer is cached only briefly.
 //!
-//! Object stores spread their clients over many servers by changing the answer. During a burst of connections, the
-//! resolver therefore repeats the look-up for as long as it returns new addresses.
+//! Object stores spread their clients over many servers by returning different addresses in each answer. While many
+//! connections are opened at once, the resolver therefore repeats the look-up for as long as it returns new
+//! addresses.
 
 use std::collections::HashMap;
 use std::io;
@@ -19,8 +21,8 @@ use ossc_base::lock;
 /// How long an answer is cached. This is the shortest time to live that a cacheable DNS record can have (RFC 1035,
 /// 3.2.1).
 const MAX_AGE: Duration = Duration::from_secs(1);
-/// How many connections may use each address of an answer before the look-up is repeated. If the answer contained no
-/// new address, repeating the look-up is unlikely to find more, so the limit does not apply.
+/// How many connections may use each address of an answer before the look-up is repeated. The limit does not apply to
+/// an answer that contained no new address, because another look-up is then unlikely to find more.
 const CONNECTIONS_PER_ADDRESS: usize = 32;
 
 /// The latest answer for each host. Several threads, each with its own runtime, share one resolver.
@@ -65,7 +67,7 @@ impl Resolver {
 
         let is_usable = |answer: &Answer| match answer.addresses {
             Ok(_) => answer.at + MAX_AGE > asked_at && answer.uses_left > 0,
-            // A failure applies only to the connections that waited for that look-up.
+            // A failed look-up is not cached. Its error goes only to the callers that were waiting while it ran.
             Err(_) => answer.at > asked_at,
         };
         let answer = match &mut *latest {

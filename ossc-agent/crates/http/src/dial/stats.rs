@@ -1,7 +1,8 @@
-//! Measures how long dials, that is TCP handshakes, take.
+//! Measures how long TCP handshakes take.
 //!
-//! The quickest handshake shows the round-trip time. Many overdue handshakes indicate a NAT that limits the number of
-//! connections.
+//! A *dial* is one attempt to open a TCP connection. The quickest dial shows the round-trip time. Many overdue dials
+//! indicate a NAT that limits the number of connections. After a dial has gone unanswered, connections count as
+//! *scarce* for a while.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -12,8 +13,8 @@ use tokio::time::Instant;
 
 use ossc_base::lock;
 
-/// Time after which a dial counts as overdue. It is longer than a round trip, and shorter than the first timeout of the
-/// request that waits for the dial.
+/// Time after which a dial counts as overdue. It is longer than a round trip. It is shorter than the first timeout of
+/// the request that waits for the dial, so that the dial already counts as overdue at that timeout.
 pub(super) const OVERDUE: Duration = Duration::from_millis(500);
 /// Time after which a dial counts as unanswered. TCP retransmits a lost SYN after 1 s (RFC 6298, 2.1), so the answer to
 /// the second SYN should have arrived by then.
@@ -62,8 +63,8 @@ impl DialStats {
         lock(&self.0.scarce_until).is_some_and(|until| Instant::now() < until)
     }
 
-    /// Whether the listing of the model's files was late. In that case, connections for many small objects were opened
-    /// in advance.
+    /// Whether the store was slow to answer the listing of the model's files. In that case, additional connections
+    /// were opened in advance, in case the model has many small objects.
     #[must_use]
     pub fn was_listing_late(&self) -> bool {
         self.0.was_listing_late.load(Ordering::Relaxed)
@@ -81,8 +82,10 @@ impl DialStats {
         (micros < u32::MAX).then(|| Duration::from_micros(micros.into()))
     }
 
-    /// Runs a dial, and records its duration if it is quick. Otherwise the dial counts as overdue until it ends or is
-    /// dropped.
+    /// Awaits a dial and records how long it takes.
+    ///
+    /// A dial that ends within `OVERDUE` updates the minimum round trip. A slower dial counts as overdue until it
+    /// ends or is dropped. After `UNANSWERED`, connections count as scarce.
     pub(super) async fn track<T>(&self, dial: impl Future<Output = T>) -> T {
         let mut dial = pin!(dial);
         let began = Instant::now();

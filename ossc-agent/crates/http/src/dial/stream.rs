@@ -1,7 +1,8 @@
 //! An open connection that sends requests and receives responses with few wake-ups.
 //!
-//! The dialer creates the connections to an object store, and the crate `peer` creates the connections between nodes. A
-//! large body is received in pieces, so that the task wakes up once per piece instead of once per packet.
+//! The dialer creates the connections to an object store, and the crate `peer` creates the connections between nodes.
+//! The *head* of a response is its status line and headers. A large body is received in *pieces* of many packets, so
+//! that the task wakes up once per piece instead of once per packet.
 
 use std::error::Error;
 use std::io;
@@ -19,9 +20,10 @@ use crate::stream::MaybeTlsStream;
 use ossc_base::TcpSample;
 use ossc_sys::socket::{Remote, TcpSampler};
 
-/// Smallest low watermark that is worth the system call to set it, in bytes. The low watermark (SO_RCVLOWAT) is the
-/// number of bytes that must arrive before the socket counts as readable. If the watermark would be lower, the first
-/// byte ends the wait.
+/// Smallest low watermark that is worth the system call to set it, in bytes.
+///
+/// The low watermark (`SO_RCVLOWAT`) is the number of bytes that must arrive before the socket counts as readable.
+/// Instead of a watermark below this value, a wait uses a watermark of one byte.
 const MIN_LOW_WATERMARK: usize = 128 << 10;
 
 /// Maximum time to wait for a whole piece. After this time, the caller receives the bytes that are available.
@@ -31,9 +33,9 @@ const PIECE_TIMEOUT: Duration = Duration::from_millis(50);
 pub struct Stream {
     /// The connection itself.
     pub io: MaybeTlsStream,
-    /// The server address that the dialer chose. This value also records whether the address responds to requests.
+    /// The server address that the dialer chose, with the record of whether that address responds to requests.
     pub(crate) remote: Option<Remote>,
-    /// Bytes that arrived together with the last response head, but belong to the data after that head.
+    /// Bytes that were read from the socket together with the last response head, and that follow that head.
     pub received: BytesMut,
     /// Lower bound for the number of bytes in the kernel's receive buffer. It is the number that the kernel last
     /// reported, minus the bytes that were received since.
@@ -65,7 +67,10 @@ impl Stream {
         self.received.is_empty() && self.io.is_silent().await
     }
 
-    /// Sends a request, and receives the head of its response as [`MaybeTlsStream::receive_head`] does.
+    /// Sends a request, and receives the head of its response.
+    ///
+    /// The two slices of `request` are sent one after the other. `room` and `parse` are passed to
+    /// [`MaybeTlsStream::receive_head`].
     ///
     /// # Errors
     /// Those of [`MaybeTlsStream::receive_head`].
@@ -93,9 +98,9 @@ impl Stream {
 
     /// Waits until enough bytes have arrived, so that the task wakes up once per piece instead of once per packet.
     ///
-    /// Enough means `bytes`, or half of the known capacity of the kernel's receive buffer if that is less. Waiting for
-    /// more would stall a sender whose window is still small. After a short timeout, the wait ends with any number of
-    /// bytes.
+    /// The wait ends when `bytes` have arrived, or half of the known capacity of the kernel's receive buffer if that
+    /// is less. Waiting for more would stall a sender whose window is still small. After a short timeout, the wait
+    /// ends however many bytes have arrived.
     ///
     /// # Errors
     /// Those of the socket.
@@ -120,7 +125,8 @@ impl Stream {
         self.max_unread_bytes = self.unread_bytes.max(self.max_unread_bytes);
         let mut low_watermark = bytes.min(self.max_unread_bytes / 2);
         if low_watermark < MIN_LOW_WATERMARK {
-            // Any byte ends the wait, so that `max_unread_bytes` can grow.
+            // The buffer is not known to be large enough yet, or only few bytes are wanted. Let any byte end the
+            // wait, so that bytes keep flowing and `max_unread_bytes` can grow.
             low_watermark = 1;
         }
 
@@ -203,7 +209,8 @@ impl Stream {
         mut receive: impl FnMut(&mut MaybeTlsStream) -> io::Result<usize>,
     ) -> io::Result<usize> {
         loop {
-            // Call recv(2) before waiting, because tokio's readiness ignores bytes that arrived before its last event.
+            // Call recv(2) before waiting. Tokio may consider the socket not ready although it holds bytes that
+            // arrived before tokio's last event.
             match receive(&mut self.io) {
                 Ok(count) => {
                     // With TLS, an unknown number of bytes has left the kernel's buffer, which may be more than
@@ -232,9 +239,9 @@ pub(super) fn try_receive(io: &mut MaybeTlsStream, room: &mut [u8]) -> io::Resul
 
 /// Waits until `bytes` can be received, the kernel's buffer is full, or the connection has ended.
 async fn wait_low_watermark(socket: &TcpStream, bytes: usize) -> io::Result<()> {
-    // Clear the readiness that tokio remembers from the last event. tokio does so when the closure of `try_io`
-    // returns `WouldBlock`, so that error is expected. No event is lost, because setting the watermark afterwards
-    // makes the kernel check its buffer again.
+    // Tokio remembers that the socket was readable at its last event, and would end the wait at once. It forgets that
+    // when the closure of `try_io` returns `WouldBlock`, so pass a closure that returns only this error. No event is
+    // lost, because setting the watermark afterwards makes the kernel check its buffer again.
     let clear_readiness = || Err::<(), _>(io::ErrorKind::WouldBlock.into());
     socket.try_io(Interest::READABLE, clear_readiness).unwrap_or_default();
 
