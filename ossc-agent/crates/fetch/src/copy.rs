@@ -222,11 +222,11 @@ impl Fetcher {
     /// # Errors
     /// If the kernel refuses to create a thread.
     pub fn fill_from(&self, copy: &ModelFiles) -> Result<(), StartError> {
-        let copies = Arc::new(ModelCopy::new(&self.shared, copy));
+        let model_copy = Arc::new(ModelCopy::new(&self.shared, copy));
         for number in 0..THREADS {
-            let copies = Arc::clone(&copies);
+            let model_copy = Arc::clone(&model_copy);
             let fill = move || {
-                if let Err(error) = copies.fill() {
+                if let Err(error) = model_copy.fill() {
                     tracing::warn!(
                         event = "copied_block_failed",
                         %error,
@@ -239,8 +239,8 @@ impl Fetcher {
             self.threads.join_on_drain(thread.map_err(|source| StartError { number, source })?);
         }
 
-        let copies = Arc::downgrade(&copies);
-        privileges::spawn("ossc-copy-share", privileges::NONE, move || share_claimed_blocks(&copies))
+        let model_copy = Arc::downgrade(&model_copy);
+        privileges::spawn("ossc-copy-share", privileges::NONE, move || share_claimed_blocks(&model_copy))
             .map_err(|source| StartError { number: THREADS, source })?;
         Ok(())
     }

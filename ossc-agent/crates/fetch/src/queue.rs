@@ -149,7 +149,7 @@ impl Queue {
     ) {
         // The closure returns the callback and its result if the request can be answered at once, so that the
         // callback runs outside the lock. It returns `None` if it has registered the callback as a waiter.
-        let immediate = self.state.with(|state| {
+        let immediate_reply = self.state.with(|state| {
             if let Some(failure) = state.scheduler.failure(file) {
                 return Some((done, Err(failure.clone())));
             }
@@ -178,7 +178,7 @@ impl Queue {
             None
         });
 
-        match immediate {
+        match immediate_reply {
             Some((done, result)) => done(result),
             None => {
                 self.wake();

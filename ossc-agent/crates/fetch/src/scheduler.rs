@@ -45,7 +45,7 @@ use ossc_peer::Peers;
 
 /// Maximum number of demanded blocks that are offered to `BlockPicker::claim`. If the picker can fetch none of these
 /// blocks now, it is assumed that it cannot fetch a later block either.
-const MAX_CLAIMED: usize = 64;
+const MAX_OFFERED_DEMANDS: usize = 64;
 /// Maximum number of requests that the spillover scans in a queue. It is also the maximum number of blocks per
 /// request that are offered to a `BlockPicker`.
 const MAX_SCANNED: usize = 512;
@@ -373,7 +373,8 @@ impl BlockScheduler {
             now.is_none_or(|now| !self.is_backing_off(request.file, now, Priority::Demand))
         });
 
-        let mut blocks = requests.flat_map(|request| missing_of(&self.files, request)).take(MAX_CLAIMED);
+        let mut blocks =
+            requests.flat_map(|request| missing_of(&self.files, request)).take(MAX_OFFERED_DEMANDS);
         picker.claim(&mut blocks)
     }
 
@@ -714,11 +715,11 @@ fn claim_next(
     priority: Priority,
     max_blocks: impl Fn(&FileBlocks, u32) -> u32,
 ) -> Option<Extent> {
-    let mut at = 0;
-    while let Some(request) = queue.get_mut(at) {
+    let mut index_in_queue = 0;
+    while let Some(request) = queue.get_mut(index_in_queue) {
         if let Some(file) = files.get_mut(request.file.index()) {
             if file.is_backing_off(now, priority) {
-                at += 1;
+                index_in_queue += 1;
                 continue;
             }
 
@@ -731,7 +732,7 @@ fn claim_next(
         }
 
         // The request has no missing block left, or its file is unknown.
-        queue.remove(at);
+        queue.remove(index_in_queue);
     }
     None
 }

@@ -250,9 +250,9 @@ impl PendingWait<'_> {
 
         let served = completed.saturating_sub(self.completed_before);
         self.own_stalls += 1;
-        let is_later_served = self.stats.latest_completed.load(Ordering::Relaxed) > self.begun_before;
+        let was_later_wait_served = self.stats.latest_completed.load(Ordering::Relaxed) > self.begun_before;
         let is_overtaken =
-            served > self.in_flight_before || (is_later_served && self.own_stalls >= MAX_GLOBAL_STALLS);
+            served > self.in_flight_before || (was_later_wait_served && self.own_stalls >= MAX_GLOBAL_STALLS);
 
         let is_alone = in_flight == 1;
         // The request is the last of the load: all earlier waits were served, and nothing else receives bytes.

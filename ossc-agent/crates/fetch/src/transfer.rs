@@ -524,20 +524,20 @@ impl<'a> Transfer<'a> {
 
         let mut crc64 = self.crc64;
         // Number of bytes of this chunk that are already included in `crc64`.
-        let mut checked = 0;
+        let mut checksummed = 0;
         loop {
-            let until = max.min(checked + CHECKSUM_BYTES);
-            self.acquire_bandwidth(until - checked, sender).await;
+            let until = max.min(checksummed + CHECKSUM_BYTES);
+            self.acquire_bandwidth(until - checksummed, sender).await;
             self.wait(body, async |body| body.fill(until).await, sender).await?;
-            self.count_bytes(sender, until - checked);
+            self.count_bytes(sender, until - checksummed);
 
             // Add each `CHECKSUM_BYTES` of the chunk to the checksum while they are in the CPU cache. The last bytes
             // of the chunk are added after the loop.
-            match body.received().get(checked..until) {
+            match body.received().get(checksummed..until) {
                 Some(bytes) if until < max => crc64.update(bytes),
                 _ => break,
             }
-            checked = until;
+            checksummed = until;
         }
 
         let Some(bytes) = body.next(max).await? else { return Err(self.short_body()) };
@@ -546,7 +546,7 @@ impl<'a> Transfer<'a> {
         }
 
         // Update the checksum before the write, which evicts these bytes from the CPU cache.
-        crc64.update(bytes.get(checked..).unwrap_or_default());
+        crc64.update(bytes.get(checksummed..).unwrap_or_default());
         self.verify_peer_bytes(sender, bytes, bytes.len(), crc64.value())?;
 
         let end = self.position + bytes.len() as u64;

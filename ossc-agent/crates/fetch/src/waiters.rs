@@ -113,8 +113,8 @@ impl Waiters {
     }
 
     /// Whether a waiter for this block was added after `start_time`.
-    pub(super) fn has_newer(&self, file: FileId, block: BlockIndex, than: Instant) -> bool {
-        let is_newer = |waiter: &Waiter| waiter.since > than && waiter.blocks.contains(&block.0);
+    pub(super) fn has_newer(&self, file: FileId, block: BlockIndex, start_time: Instant) -> bool {
+        let is_newer = |waiter: &Waiter| waiter.since > start_time && waiter.blocks.contains(&block.0);
         self.by_file.get(file.index()).is_some_and(|waiters| waiters.iter().any(is_newer))
     }
 

@@ -54,7 +54,7 @@ pub(super) async fn readers(shared: Arc<FetchContext>, reader_timeout: Duration)
         let is_failing = failing_since.is_some_and(|since| now - since >= REPORT_AFTER);
         if is_failing != was_failing {
             was_failing = is_failing;
-            report(&shared, is_failing, reader_timeout);
+            report_failing_or_recovered(&shared, is_failing, reader_timeout);
         }
 
         let Some(deadline) = now.checked_sub(reader_timeout) else { continue };
@@ -81,7 +81,7 @@ pub(super) async fn readers(shared: Arc<FetchContext>, reader_timeout: Duration)
     }
 }
 
-fn report(shared: &FetchContext, is_failing: bool, reader_timeout: Duration) {
+fn report_failing_or_recovered(shared: &FetchContext, is_failing: bool, reader_timeout: Duration) {
     let readers = shared.queue.waiting_readers();
     if is_failing {
         tracing::warn!(

@@ -413,7 +413,7 @@ impl<C: Connection + 'static> Worker<C> {
     async fn read_origin(&mut self, transfer: &mut Transfer<'_>, priority: Priority, is_stream: &Cell<bool>) {
         let shared = transfer.shared;
         let mut retry = Retry::new(shared.retry_policy);
-        let mut moves = 0;
+        let mut nic_changes = 0;
         let mut had_no_ranges = false;
 
         for tries in 1.. {
@@ -427,7 +427,7 @@ impl<C: Connection + 'static> Worker<C> {
                 RequestError::Preempted => return self.connect(self.nic),
                 RequestError::Write(_) => return transfer.fail(error),
                 RequestError::Moved { nic } => {
-                    moves += 1;
+                    nic_changes += 1;
                     self.move_request(transfer, nic);
                 }
                 // The guard counts the stall. After too many stalls in a row it is false, and the last arm handles
@@ -455,7 +455,7 @@ impl<C: Connection + 'static> Worker<C> {
                         // The request has failed before, and has now failed on a new connection too. The store may be
                         // refusing connections, so tell the controller. Tries that only moved the request to another
                         // NIC do not count as failures.
-                        RetryAction::TryAgain if tries > moves + 1 && self.is_new_connection => {
+                        RetryAction::TryAgain if tries > nic_changes + 1 && self.is_new_connection => {
                             shared.connections.with(|path| path.on_refused(Instant::now()));
                         }
                         RetryAction::SlowDown => shared.on_throttled(),

@@ -170,21 +170,21 @@ async fn supervise<C: Connection + 'static>(
 
     // Each thread runs the connections `thread`, `thread + threads`, and so on. The active connections are always
     // those with the lowest numbers, so even a few of them are spread over all threads.
-    let mut next = thread;
-    let mut limit = 0;
+    let mut next_connection = thread;
+    let mut known_limit = 0;
     loop {
         tokio::select! {
             biased;
             () = shared.reached(ShutdownPhase::Halted) => return,
             // `with_spare` is the number of connections that need a task, which includes the spare connections.
-            (active, with_spare) = shared.connections.next_limit(limit), if !is_reserved_thread => {
-                limit = active;
+            (active, with_spare) = shared.connections.next_limit(known_limit), if !is_reserved_thread => {
+                known_limit = active;
                 if thread == 0 {
                     shared.set_active_connections(active);
                 }
-                while next < (with_spare + shared.peer_slots).min(reserved.start) {
-                    tasks.spawn_local(worker(next));
-                    next += threads;
+                while next_connection < (with_spare + shared.peer_slots).min(reserved.start) {
+                    tasks.spawn_local(worker(next_connection));
+                    next_connection += threads;
                 }
             }
             // Until the shutdown, a thread without tasks keeps running, because the limit may grow.

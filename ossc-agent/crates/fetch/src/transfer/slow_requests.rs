@@ -40,7 +40,7 @@ const SHED_PART_TIME: Duration = Duration::from_secs(2);
 const SHED_PART_RTTS: u32 = 20;
 /// Shortest remaining duration of the load, in round trips, for which the load's initial connections may be
 /// preempted. A preemption costs about one round trip, which a shorter load would not make up for.
-const MIN_LOAD_LEFT: u32 = 50;
+const MIN_LOAD_RTTS_LEFT: u32 = 50;
 /// Time after which the kernel has retransmitted a lost SYN, and its answer should have arrived. The first
 /// retransmission happens after 1 s (RFC 6298, 2.1).
 const SYN_RETRIED: Duration = Duration::from_secs(2);
@@ -215,7 +215,7 @@ impl Transfer<'_> {
     fn part_bytes_if_shed(&self, number: u32, rate: f64, path: &PathSnapshot) -> Option<u64> {
         let shared = self.shared;
         let is_long_load =
-            || shared.queue.missing_bytes() >= bytes_in(rate, path.rtt.saturating_mul(MIN_LOAD_LEFT));
+            || shared.queue.missing_bytes() >= bytes_in(rate, path.rtt.saturating_mul(MIN_LOAD_RTTS_LEFT));
         // `take_preemption` uses up one of the few preemptions that each round allows, so it must come last.
         let is_shed = shared.connections.role(number) != Role::Active
             && (shared.connections.is_surplus(number) || is_long_load())
@@ -226,8 +226,8 @@ impl Transfer<'_> {
 
         // The request for a part is never preempted. The part must therefore be small enough to end soon by itself if
         // its connection is shed too.
-        let share = rate / f64::from(path.limit);
+        let rate_per_connection = rate / f64::from(path.limit);
         let time = SHED_PART_TIME.max(path.rtt.saturating_mul(SHED_PART_RTTS));
-        Some(bytes_in(share, time).max(path.part_bytes).min(self.layout.block_size().bytes()))
+        Some(bytes_in(rate_per_connection, time).max(path.part_bytes).min(self.layout.block_size().bytes()))
     }
 }

@@ -95,13 +95,13 @@ fn can_serve_as_sample(shared: &FetchContext, file: &File, states: &[FileState])
 fn ignore_all(shared: &FetchContext, file: &File) {
     // `ignore_md5` returns true only for its first call on a file. Concurrent callers visit the files in the same
     // order, so only one caller gets true for the first file. That caller logs the warning.
-    let mut should_warn = None;
+    let mut is_first_caller = None;
     for other in files_with_similar_etag(shared, file) {
         let is_first_call = other.ignore_md5();
-        should_warn.get_or_insert(is_first_call);
+        is_first_caller.get_or_insert(is_first_call);
     }
 
-    if should_warn == Some(true) {
+    if is_first_caller == Some(true) {
         tracing::warn!(
             event = "etag_is_no_md5",
             object = file.object().key,

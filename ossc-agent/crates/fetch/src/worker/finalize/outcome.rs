@@ -78,8 +78,8 @@ async fn on_mismatch(shared: &Arc<FetchContext>, file: &Arc<File>, expected: Dig
     }
 
     let earlier = shared.checksums.record_mismatch(id, &found);
-    let is_first = earlier.is_none();
-    let is_repeated = earlier.as_ref() == Some(&found);
+    let is_first_mismatch = earlier.is_none();
+    let is_same_as_before = earlier.as_ref() == Some(&found);
 
     // If two downloads give the same bytes, the expected checksum may be wrong, and not the file. There are two such
     // cases:
@@ -88,7 +88,7 @@ async fn on_mismatch(shared: &Arc<FetchContext>, file: &Arc<File>, expected: Dig
     // - The ETag was taken for an MD5, but may be something else. Other files of the store must show which is true.
     //   If another file is already waiting for that answer, this file waits too, even after only one download.
     if expected.certainty() == Certainty::Guessed {
-        if is_repeated {
+        if is_same_as_before {
             md5_etags::ignore_guess(file);
             return false;
         }
@@ -96,14 +96,14 @@ async fn on_mismatch(shared: &Arc<FetchContext>, file: &Arc<File>, expected: Dig
         // Azure reports the MD5 in a separate property, so its MD5 is never in doubt. The length check excludes
         // Azure, whose ETags are short. An ETag that holds an MD5 has 32 digits plus its quotes.
         && file.object().etag.as_str().len() > 32
-        && (is_repeated || (is_first && md5_etags::is_undecided(shared, file)))
+        && (is_same_as_before || (is_first_mismatch && md5_etags::is_undecided(shared, file)))
     {
         let shared = Arc::clone(shared);
         let file = Arc::clone(file);
         tokio::task::spawn_local(async move {
             let is_etag_md5 = md5_etags::decide(&shared, &file).await;
             if is_etag_md5 {
-                refetch_or_fail(&shared, &file, expected, found, is_first);
+                refetch_or_fail(&shared, &file, expected, found, is_first_mismatch);
             } else {
                 shared.queue.retry_finalize(id);
             }
@@ -111,7 +111,7 @@ async fn on_mismatch(shared: &Arc<FetchContext>, file: &Arc<File>, expected: Dig
         return true;
     }
 
-    refetch_or_fail(shared, file, expected, found, is_first);
+    refetch_or_fail(shared, file, expected, found, is_first_mismatch);
     true
 }
 
