@@ -502,8 +502,8 @@ impl ConnectionController {
     /// Such timeouts indicate a NAT or firewall that accepts no more than the `busy` connections that are open now.
     /// The new limit is a little lower than `busy`, which leaves some connections for readers of the model and for
     /// other requests.
-    pub fn on_unanswered_dials(&mut self, count: u32, is_repeated: bool, busy: u32, now: Instant) {
-        let is_limited = (count > 0 && is_repeated) || count > self.limit / UNANSWERED_RATIO;
+    pub fn on_unanswered_dials(&mut self, unanswered: u32, is_repeated: bool, busy: u32, now: Instant) {
+        let is_limited = (unanswered > 0 && is_repeated) || unanswered > self.limit / UNANSWERED_RATIO;
         // Do not reduce the limit again during the pause. After a reduction, the shed connections keep their places
         // in the NAT or firewall until their requests end.
         let is_paused = self.no_growth_until.is_some_and(|until| now < until);

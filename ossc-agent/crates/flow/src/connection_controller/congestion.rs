@@ -55,7 +55,7 @@ const SLOW_START_RTTS: u32 = 20;
 const HOLD_ROUNDS: u32 = 40;
 /// Share of the allowed connections that must have a request for a round to count as busy. With fewer busy
 /// connections, a round does not measure the throughput of the current limit.
-const BUSY: f64 = 0.8;
+const MIN_BUSY_SHARE: f64 = 0.8;
 
 /// Share of the bytes that must be delayed for a queue to count as standing.
 const STANDING_QUEUE: f64 = 0.8;
@@ -336,7 +336,7 @@ impl CongestionDetector {
         self.history.drain(..outdated_rounds);
         self.history.push(signals);
 
-        let is_busy = signals.connections >= BUSY * f64::from(limit);
+        let is_busy = signals.connections >= MIN_BUSY_SHARE * f64::from(limit);
         let busy_rounds = if !is_busy {
             0
         } else if self.streak.limit == limit {
@@ -548,13 +548,13 @@ impl CongestionDetector {
 
         let link_rate = self.capacity.max(last.rate);
         let floor = self.floor_from_baseline(link_rate, is_overloaded);
-        let for_buffers = count(link_rate * last.rtt / BYTES_IN_FLIGHT).min(MAX_FOR_BYTES_IN_FLIGHT);
+        let min_for_send_buffers = count(link_rate * last.rtt / BYTES_IN_FLIGHT).min(MAX_FOR_BYTES_IN_FLIGHT);
 
         let max_kept = if is_overloaded { MAX_KEPT_UNDER_OVERLOAD } else { MAX_KEPT };
         let kept_share = (last.rtt / (last.rtt + last.queue)).min(max_kept);
         // The share applies to the busy connections and not to the limit, because the connections above the limit are
         // still finishing their requests.
-        let needed = count(last.connections * kept_share).max(floor).max(for_buffers);
+        let needed = count(last.connections * kept_share).max(floor).max(min_for_send_buffers);
 
         // If the baseline shows that all connections are needed (`floor` is at least `limit`), shed only if packets
         // are also lost.
