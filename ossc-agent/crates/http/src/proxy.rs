@@ -59,14 +59,14 @@ impl Proxy {
             Some((scheme, rest)) if scheme.eq_ignore_ascii_case("http") => rest,
             Some(_) => return Err("the scheme of a proxy must be http"),
         };
-        let (user, rest) = match rest.rsplit_once('@') {
-            Some((user, rest)) => (Some(user), rest),
+        let (user_info, rest) = match rest.rsplit_once('@') {
+            Some((user_info, rest)) => (Some(user_info), rest),
             None => (None, rest),
         };
 
         let (_, host, port) = address::parse(&format!("http://{rest}"))
             .map_err(|_| "expected http://[user:password@]host:port")?;
-        let authorization = user.map(basic_auth).transpose()?;
+        let authorization = user_info.map(basic_auth).transpose()?;
         Ok(Self { host, port, authorization })
     }
 

@@ -211,7 +211,7 @@ impl Records {
             // The extra 1/512 is 32 bytes for each full record of 16 KiB.
             let wanted = room.remaining() + room.remaining() / 512;
             let end = free_start + wanted.clamp(MIN_RECEIVED, MAX_RECEIVED);
-            let (head, free) =
+            let (pending_area, free) =
                 buffer.get_mut(start..end).unwrap_or_default().split_at_mut(self.pending.len());
 
             let received = match recv(socket.as_raw_fd(), free, MsgFlags::MSG_DONTWAIT) {
@@ -225,7 +225,7 @@ impl Records {
                 received => received?,
             };
 
-            head.copy_from_slice(&self.pending);
+            pending_area.copy_from_slice(&self.pending);
             let records = buffer.get_mut(start..free_start + received).unwrap_or_default();
             let used = match self.process(records, room, None) {
                 Ok(used) => used,
@@ -363,11 +363,11 @@ fn step<Data>(
 /// Lets `write` append at most `max_bytes` bytes to `outgoing`. `write` returns the number of bytes that it wrote.
 fn append(
     outgoing: &mut BytesMut,
-    room: usize,
+    max_bytes: usize,
     write: impl FnOnce(&mut [u8]) -> io::Result<usize>,
 ) -> io::Result<()> {
     let start = outgoing.len();
-    outgoing.resize(start + room, 0);
+    outgoing.resize(start + max_bytes, 0);
 
     let written = write(outgoing.get_mut(start..).unwrap_or_default());
     let written_bytes = *written.as_ref().unwrap_or(&0);

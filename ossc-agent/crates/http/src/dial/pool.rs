@@ -66,8 +66,8 @@ impl ConnectionPool {
     pub(super) fn put(&self, to: &Authority, source: Option<&Nic>, stream: Stream, is_scarce: bool) {
         let mut idle = lock(&self.idle);
         // Read the clock under the lock, so that the connections stay sorted by time.
-        let now = Instant::now();
-        idle.push(IdleConnection { to: to.clone(), source: source.cloned(), stream, since: now });
+        let added_at = Instant::now();
+        idle.push(IdleConnection { to: to.clone(), source: source.cloned(), stream, since: added_at });
         drop(idle);
         self.added.notify_waiters();
 
@@ -79,13 +79,13 @@ impl ConnectionPool {
         };
         tokio::spawn(async move {
             for sweep in [first_sweep, Sweep { after: MAX_IDLE_TIME, kept: 0 }] {
-                tokio::time::sleep_until(now + sweep.after).await;
+                tokio::time::sleep_until(added_at + sweep.after).await;
                 let Some(pool) = pool.upgrade() else { return };
 
                 let mut pool = lock(&pool);
                 // This task's connection and all older connections have expired. If the first sweep keeps some of
                 // them, the second sweep closes them.
-                let expired = pool.iter().take_while(|idle| idle.since <= now).count();
+                let expired = pool.iter().take_while(|idle| idle.since <= added_at).count();
                 let to_close = expired.min(pool.len().saturating_sub(sweep.kept));
                 pool.drain(..to_close);
                 if to_close == expired {

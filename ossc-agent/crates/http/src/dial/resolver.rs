@@ -27,11 +27,11 @@ const CONNECTIONS_PER_ADDRESS: usize = 32;
 
 /// The latest answer for each host. Several threads, each with its own runtime, share one resolver.
 #[derive(Debug, Default)]
-pub(super) struct Resolver(Mutex<HashMap<(String, u16), Arc<Latest>>>);
+pub(super) struct Resolver(Mutex<HashMap<(String, u16), Arc<LatestAnswer>>>);
 
 /// The latest answer for one host. The mutex is locked during a look-up, so that other connections wait for that
 /// look-up instead of starting their own.
-type Latest = tokio::sync::Mutex<Option<Answer>>;
+type LatestAnswer = tokio::sync::Mutex<Option<Answer>>;
 
 #[derive(Debug)]
 struct Answer {
@@ -89,7 +89,7 @@ impl Resolver {
         answer.addresses.clone().map_err(|error| io::Error::new(error.kind(), error))
     }
 
-    fn latest(&self, (name, port): (&str, u16)) -> Arc<Latest> {
+    fn latest(&self, (name, port): (&str, u16)) -> Arc<LatestAnswer> {
         let mut hosts = lock(&self.0);
         let host = (name.to_owned(), port);
 
