@@ -1,8 +1,9 @@
 //! Client that fetches one block from peers, as decided by [`PeerScheduler`].
 //!
-//! A worker of the crate `fetch` drives the client. The worker writes the bytes, and verifies their checksum before
-//! the block becomes ready. The *origin* is the store that the model comes from. A *reader* is a process that is
-//! blocked until its bytes of a model file arrive.
+//! A worker thread of the crate `fetch` calls the client. The worker writes the received bytes into the file, and
+//! verifies their checksum before it marks the block as ready to be read. The *origin* is the store that the model
+//! comes from. A *reader* is a process that is blocked until its bytes of a model file arrive. The *head* of a reply is
+//! its status line and headers, and the *body* carries the block.
 //!
 //! [`PeerScheduler`]: super::scheduler::PeerScheduler
 
@@ -27,24 +28,26 @@ use ossc_http::{PeerRequest, Sink};
 /// How often to check whether to ask a second peer. A peer that holds the block answers within a few milliseconds.
 const HEDGE_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Lowest acceptable rate of one transfer, in bytes per second. If all of a node's concurrent transfers from peers
-/// ran at this rate, they would add up to only 2 Mbit/s.
+/// Lowest acceptable rate of one transfer, in bytes per second. The value is deliberately very low: even if a node ran
+/// as many transfers from peers as it may, at this rate they would add up to only 2 Mbit/s.
 const MIN_RATE: u64 = 16 << 10;
 
-/// Interval at which a running transfer is checked, to see whether a better source should replace it. A transfer that
-/// ends before the first check is never abandoned for that reason.
+/// Interval between checks of whether a running transfer should be abandoned for a better source. The first check comes
+/// after one interval, so a shorter transfer is never abandoned for a better source.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Fetch of one block from peers.
 pub struct BlockFetch {
     inner: Arc<PeerContext>,
     lookup: BlockLookup,
-    /// Where the current body comes from.
+    /// The peer that is sending the block at the moment, if any.
     sender: Option<BodySender>,
     /// Number of requests for the block so far.
     request_count: u32,
-    /// Keeps the block registered as in flight, so dropping the lease ends the fetch. It is `None` once the caller
-    /// has taken the lease over, to read the block from the origin.
+    /// The guard that keeps the block registered as being fetched. Dropping the guard ends that registration.
+    ///
+    /// The guard exists from the start, even while peers are asked. If the block must be read from the origin, the
+    /// guard is handed to the caller, and this field becomes `None`.
     origin_lease: Option<OriginLease>,
 }
 
@@ -59,11 +62,12 @@ struct BodySender {
 pub enum FetchSource {
     /// A peer sends the block.
     Body(Box<BlockBody>),
-    /// The block is to be read from the origin. Peers may wait for that read until the lease is dropped.
+    /// The caller must read the block from the origin. Until the caller drops the lease, this node may let peers that
+    /// ask for the block wait for that read.
     Origin(OriginLease),
 }
 
-/// A guard that keeps blocks registered as in flight to this node, until the guard is dropped.
+/// A guard that keeps blocks registered as being fetched by this node, until the guard is dropped.
 pub struct OriginLease {
     inner: Arc<PeerContext>,
     file: FileId,
@@ -82,16 +86,18 @@ pub struct BlockBody {
 
 /// Enforces a minimum transfer rate for a body.
 ///
-/// Without this check, a peer that trickles bytes would block a reader forever. The check is a timeout for the whole
-/// block, and that timeout is derived from the durations of earlier blocks. Reads from the origin use another method:
-/// `ossc-origin` checks their rate again and again, over periods of waiting for data.
+/// Without this check, a peer that trickles bytes would block a reader forever. The check works as a timeout for the
+/// whole block. The timeout is derived from how long earlier blocks took.
+///
+/// Reads from the origin do not use this check. For those reads, `ossc-origin` repeatedly measures the rate during the
+/// time that it spends waiting for data.
 struct MinRateCheck {
     inner: Arc<PeerContext>,
     sender: NodeIndex,
     began: Instant,
     /// Bytes that were passed on to the caller.
     consumed: u64,
-    /// Bytes of this body that were already added to `arrived`.
+    /// How many bytes of this body were already added to `arrived`, so that no byte is added twice.
     counted: AtomicU64,
     /// Total bytes received from the sender, over all transfers. The detection of slow senders reads this counter.
     arrived: Arc<AtomicU64>,
@@ -104,6 +110,8 @@ impl MinRateCheck {
     /// `buffered` is the number of bytes that were received but not yet passed on.
     fn count(&self, buffered: usize) -> u64 {
         let bytes = self.consumed + buffered as u64;
+        // Add only the bytes that are new since the last call. `fetch_max` stores the new total, and returns the old
+        // total.
         let already_counted = self.counted.fetch_max(bytes, Ordering::Relaxed);
         self.arrived.fetch_add(bytes.saturating_sub(already_counted), Ordering::Relaxed);
         bytes
@@ -116,8 +124,8 @@ impl MinRateCheck {
 
         let (max_time, is_measured) = self.max_transfer_time;
         let is_below_min_rate = bytes < MIN_RATE * took.as_secs();
-        // Before any block has been measured, `max_time` is only a guess, so a transfer must also be very slow to
-        // fail.
+        // Before any block has been measured, `max_time` is only a guess. In that case, exceeding `max_time` is an
+        // error only if the transfer is also slower than `MIN_RATE`.
         let is_overdue = took > max_time && (is_measured || is_below_min_rate);
         if is_overdue || (took > RECHECK_INTERVAL && self.is_sender_avoided()) {
             return Some(BodyError::TooSlow { bytes, seconds: took.as_secs() });
@@ -125,6 +133,7 @@ impl MinRateCheck {
         None
     }
 
+    /// Whether the scheduler currently avoids the sender, because it has found that the sender is slow.
     fn is_sender_avoided(&self) -> bool {
         self.inner.scheduler().nodes[self.sender].is_avoided(Instant::now())
     }
@@ -154,7 +163,7 @@ pub enum BodyError {
         /// Duration of the transfer.
         seconds: u64,
     },
-    /// The block does not match the manifest.
+    /// The block does not match the manifest, which is a signed list of the hashes of all blocks.
     #[error(
         "a block from a peer is forged or corrupt: its BLAKE3 hash is {found}, not {expected} as in the manifest"
     )]
@@ -169,13 +178,17 @@ pub enum BodyError {
 /// One request for a block.
 #[derive(Clone, Copy)]
 struct BlockAttempt {
+    /// The file and the index of the block.
     at: BlockId,
+    /// The peer to ask.
     node: NodeIndex,
+    /// Whether the peer is asked as the block's owner, which reads the block from the origin, or as a holder, which
+    /// already has the block.
     role: Role,
     hop: u8,
     /// Whether a reader waits for the block.
     urgent: bool,
-    /// Number of the request, from 1.
+    /// Position of this request among the requests for the block, starting at 1. It is written to the audit log.
     number: u32,
 }
 
@@ -230,7 +243,8 @@ impl Peers {
         self.inner.scheduler().in_flight.prioritize(file, blocks);
     }
 
-    /// Starts the fetch of a block that was claimed or picked.
+    /// Starts the fetch of a block that [`Self::claim_first`] or [`Self::pick_block`] returned. `urgent` means that a
+    /// reader waits for the block.
     #[must_use]
     pub fn fetch(&self, file: FileId, block: BlockIndex, urgent: bool) -> BlockFetch {
         let lookup = BlockLookup::new((file, block), urgent, Instant::now());
@@ -251,7 +265,8 @@ impl Peers {
         let now = Instant::now();
         for block in blocks.clone().map(BlockIndex) {
             scheduler.on_read_without_peers((file, block), now);
-            // All blocks arrive through one request, so only the first block counts as a read.
+            // All blocks arrive through one request. So only the first block counts towards the limit on concurrent
+            // origin reads, and the other blocks are recorded as continuations of that read.
             if block.0 == blocks.start {
                 scheduler.start_origin_read((file, block), now);
             } else {
@@ -263,8 +278,8 @@ impl Peers {
 }
 
 impl BlockFetch {
-    /// Returns the next body to try, or the lease to read the origin. After a body, [`Self::received`] must be called
-    /// before this method is called again.
+    /// Returns where the block comes from next: a peer's reply, or the origin. If a reply was returned, the caller must
+    /// report its result with [`Self::received`] before it calls this method again.
     pub async fn next(&mut self) -> FetchSource {
         loop {
             let step = self.inner.scheduler().next_step(&mut self.lookup, Instant::now());
@@ -342,7 +357,7 @@ impl BlockFetch {
         }
     }
 
-    /// Counts and returns a second request for the block of `first`.
+    /// Builds the second request for the block of `first`, addressed to `node`, and increments the request count.
     fn hedged_attempt(&mut self, first: BlockAttempt, node: NodeIndex) -> BlockAttempt {
         self.request_count += 1;
         BlockAttempt { node, role: Role::Holder, hop: 0, urgent: true, number: self.request_count, ..first }
@@ -355,13 +370,14 @@ impl BlockFetch {
         }
     }
 
-    /// Whether the peers have taken so long that the block is now read from the origin instead.
+    /// Whether the peers have taken too long to deliver the block. If they have, this call also switches the block to
+    /// the origin in the scheduler.
     fn is_overdue(&self) -> bool {
         self.inner.scheduler().fall_back_if_overdue(&self.lookup, Instant::now())
     }
 
-    /// Waits until the current body should be abandoned in favour of the origin. If this method returns, the caller
-    /// must not call [`Self::received`] for that body.
+    /// Waits until the current body has taken so long that the block should be read from the origin instead. This
+    /// method then records the request as cancelled, so the caller must not call [`Self::received`] for that body.
     pub async fn overdue(&mut self) {
         loop {
             tokio::time::sleep(MEASURE_INTERVAL).await;
@@ -417,7 +433,7 @@ impl BlockFetch {
             }
             Err(outcome) => {
                 // Read the small body to its end, so that the connection can be reused. An error can be ignored,
-                // because it only costs the connection.
+                // because its only effect is that the connection is not reused.
                 body.whole().await.ok();
                 if let Some(audited) = &mut audited {
                     audited.finish(None);
@@ -437,7 +453,7 @@ impl BlockFetch {
             && address.is_some_and(|address| self.inner.pool.is_alive(address, BUSY_TIMEOUT))
     }
 
-    /// Records the result of a body.
+    /// Records whether the block in `body` arrived intact, or why it did not.
     pub fn received(&mut self, mut body: Box<BlockBody>, result: Result<(), &BodyError>) {
         if let Some(audited) = &mut body.audited {
             audited.finish(result.err().map(|error| error as &dyn std::error::Error));
@@ -453,6 +469,7 @@ impl BlockFetch {
 
         if outcome == RequestOutcome::Got {
             let sender = self.inner.scheduler().name(node).clone();
+            // Remember where the block came from, so that a peer can be blamed if the file later fails its checksum.
             let fetched_by = fetched_by.unwrap_or_else(|| sender.clone());
             lock(&self.inner.provenance).insert(self.lookup.at(), BlockProvenance { fetched_by, sender });
         }
@@ -462,6 +479,8 @@ impl BlockFetch {
     /// Returns the block's checksum if the reply carries the block, and otherwise the outcome of the request.
     fn classify_response(&self, reply: &ResponseHead) -> Result<u64, RequestOutcome> {
         let length = self.inner.scheduler().files.len(self.lookup.at());
+        // 307 names another node to ask, 404 means that the peer lacks the block, 425 that the block has not reached
+        // the peer yet, and 503 that the peer is busy.
         match (reply.status, reply.crc64) {
             (200, Some(crc64)) if reply.length == length => Ok(crc64),
             (307, _) => Err(reply.holder.clone().map_or(RequestOutcome::NotHere, RequestOutcome::Redirected)),
@@ -472,6 +491,7 @@ impl BlockFetch {
         }
     }
 
+    /// Passes the outcome of a request to the scheduler, and logs it if the scheduler now bans (quarantines) the peer.
     fn report_outcome(&mut self, node: NodeIndex, outcome: &RequestOutcome) {
         let mut scheduler = self.inner.scheduler();
         let is_quarantined = scheduler.outcome(&mut self.lookup, node, outcome, Instant::now());
@@ -487,7 +507,8 @@ impl BlockFetch {
 
 impl Drop for BlockFetch {
     fn drop(&mut self) {
-        // If the load ends in the middle of a body, the request must still count as finished.
+        // If the load ends in the middle of a body, the scheduler must still count the request as finished. The outcome
+        // `NotYet` does that without blaming the peer.
         if let Some(sender) = self.sender.take() {
             self.report_outcome(sender.node, &RequestOutcome::NotYet);
         }
@@ -495,15 +516,16 @@ impl Drop for BlockFetch {
 }
 
 impl OriginLease {
-    /// Whether the read is only a trial that measures the origin. If the read fails, the block is left to the peers,
-    /// which hold it.
+    /// Whether this read is only a trial, which measures the speed of the origin. Peers already have the block. So if a
+    /// trial read fails, the block is fetched from them.
     #[must_use]
     pub fn is_trial(&self) -> bool {
         let fallback = &self.inner.scheduler().fallback;
         fallback.contains((self.file, BlockIndex(self.blocks.start))) && !fallback.is_active()
     }
 
-    /// Waits until the read has lasted a while, and a peer holds the next block that the read would fetch.
+    /// Waits until this origin read should be abandoned, so that the next missing block comes from a peer instead. The
+    /// scheduler decides that, and is asked once per `RECHECK_INTERVAL`.
     pub async fn overtaken(&self) {
         loop {
             tokio::time::sleep(RECHECK_INTERVAL).await;
@@ -551,8 +573,8 @@ impl BlockBody {
     /// If the connection breaks, or nothing or far too little arrives for a while. The error is final.
     pub async fn fill(&mut self, max: usize) -> Result<(), BodyError> {
         let check = &self.min_rate_check;
-        // If the callback ends the wait, `fill` reports a plain timeout. So ask the check again, for the precise
-        // error.
+        // The callback returns false to end the wait when the transfer is too slow. The body then reports only a
+        // generic timeout. So after an error, run the rate check again to obtain the more precise error.
         let filled = self.body.fill(max, |buffered| check.too_slow_error(buffered).is_none()).await;
         filled
             .map_err(|error| check.too_slow_error(self.body.received().len()).unwrap_or_else(|| error.into()))
@@ -564,8 +586,8 @@ impl BlockBody {
         self.body.received()
     }
 
-    /// Whether [`Self::receive_into`] is possible. It is possible if the bytes are not encrypted and need not be
-    /// hashed.
+    /// Whether [`Self::receive_into`] may be used. That requires a connection without encryption, and a block that need
+    /// not be hashed for comparison with a manifest.
     #[must_use]
     pub fn is_plain(&self) -> bool {
         self.expected_hash.is_none() && self.body.is_plain()
@@ -583,7 +605,8 @@ impl BlockBody {
             .map_err(|error| self.min_rate_check.too_slow_error(0).unwrap_or_else(|| error.into()))?;
         self.record_consumed(count);
 
-        // No bytes are buffered here, hence the 0. A call that delivered all `max` bytes never fails as too slow.
+        // The argument 0 is the number of buffered bytes, because this method bypasses the buffer. A call that
+        // delivered all `max` bytes never fails as too slow.
         match self.min_rate_check.too_slow_error(0) {
             Some(error) if count < max => Err(error),
             _ => Ok(count),
@@ -604,6 +627,7 @@ impl BlockBody {
     /// Records bytes that were passed on.
     fn record_consumed(&mut self, count: usize) {
         self.min_rate_check.consumed += count as u64;
+        // Called only to update the sender's byte counter. No buffered bytes are added, hence the 0.
         self.min_rate_check.count(0);
         if let Some(audited) = &mut self.audited {
             audited.on_bytes(count as u64);

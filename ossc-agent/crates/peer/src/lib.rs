@@ -1,12 +1,15 @@
 //! Peer-to-peer exchange of blocks between nodes that load the same model.
 //!
-//! The *origin* is the store that the model comes from. Together, the nodes read each block from the origin about
-//! once. The node that is responsible for that read is the block's *owner*. A *reader* is a process that is blocked
-//! until its bytes of a model file arrive. A *seeder* is a process that only serves a complete model, whereas a
-//! *seed* is a configured address at which a node looks for its first peers.
+//! The *origin* is the store that the model comes from. Together, the nodes read each block from the origin about once.
+//! The node that is responsible for that read is the block's *owner*. The *agent* is the process that loads the model
+//! on a node. A *reader* is a process that is blocked until its bytes of a model file arrive.
 //!
-//! The crate `fetch` asks this crate which block to fetch next. It then receives either the block from a peer, or
-//! permission to read the block from the origin. The agent starts and stops the exchange.
+//! Two terms sound alike, but are unrelated. A *seeder* is a process that serves a complete model, and fetches nothing.
+//! A *seed* is a configured address at which a node looks for its first peers. That search at startup is called
+//! *discovery*.
+//!
+//! The crate `fetch` asks this crate which block to fetch next. For that block, `fetch` then receives either the bytes
+//! from a peer, or permission to read the block from the origin. The agent starts and stops the exchange.
 //!
 //! `scheduler`, `piece_picker`, `block_lookup` and `request_policy` make all decisions, and do no I/O. The I/O is
 //! done by the connections (`connection_pool`), the server (`server`), cluster membership (`membership`) and
@@ -101,17 +104,17 @@ const LAST_BLOCKS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long a seeder waits for its port. The process that loaded the model may still be listening on that port.
 const PORT_WAIT: Duration = Duration::from_secs(1);
-/// A seeder uploads at its link's speed divided by this number. The rest of the link is left to the program that uses
-/// the model.
+/// By default, a seeder's upload rate is limited to the speed of its network link divided by this number. The rest of
+/// the bandwidth is left to the program that uses the model.
 const SEEDER_LINK_DIVISOR: u64 = 2;
 const BYTES_PER_MEGABIT: u64 = 125_000;
 
-/// How this node currently chooses the blocks that it fetches ahead of its readers.
+/// How this node currently chooses the next blocks to fetch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PeerMode {
     /// Blocks are chosen as if there were no peers.
     NoPeers,
-    /// No blocks are chosen, because the first polls of the seeds have not returned yet.
+    /// No blocks are chosen yet, because this node still waits for the seeds to answer its first requests.
     Starting,
     /// Only blocks that readers wait for are chosen, until a peer is known or discovery ends.
     Discovering,
@@ -127,8 +130,8 @@ pub struct Peers {
     runtime: Arc<Mutex<PeerRuntime>>,
 }
 
-/// The runtime, or `None` after shutdown. The shutdown does not join the runtime's threads, because the agent's event
-/// loop must not block.
+/// The Tokio runtime on which the exchange runs, or `None` after shutdown. The shutdown does not wait for the runtime's
+/// threads to exit, because the agent's event loop must not block.
 struct PeerRuntime(Option<Runtime>);
 
 impl std::fmt::Debug for Peers {
@@ -140,8 +143,9 @@ impl std::fmt::Debug for Peers {
 impl Peers {
     /// Starts the server and peer discovery. Called by the agent after it has created the model's files.
     ///
-    /// `buckets` are the sources' buckets, which are part of the object ids. `peer_slots` limits the number of blocks
-    /// requested from peers at a time. Each request to a peer is logged to `audit`.
+    /// `buckets` holds the bucket name of each source of the model. The bucket is part of the id by which peers
+    /// identify a file. `peer_slots` limits the number of blocks requested from peers at a time. Each request to a peer
+    /// is logged to `audit`.
     ///
     /// # Errors
     /// If the address cannot be listened on, or a key, certificate or manifest cannot be used.
@@ -156,8 +160,8 @@ impl Peers {
         Self::serve(config, listener, buckets, Store::from_model(model), peer_slots, audit)
     }
 
-    /// Serves complete files, and fetches nothing. Unless a rate is configured, uploads use at most half the speed of
-    /// the physical links.
+    /// Starts a seeder, which serves complete files and fetches nothing. Unless a rate is configured, uploads use at
+    /// most half the speed of the physical network links.
     ///
     /// # Errors
     /// As [`Self::start`].
@@ -165,12 +169,14 @@ impl Peers {
         let listeners = listener::open(config, PORT_WAIT)?;
         let link_mbits =
             interfaces::interface_of(listeners.address.ip()).and_then(|name| interfaces::speed(&name));
+        // The speed of the listening interface is assumed for each of the node's network interfaces (NICs).
         let nic_count = listeners.nic_addresses.len().max(1) as u64;
         let default_rate =
             link_mbits.map(|mbits| nic_count * u64::from(mbits) * BYTES_PER_MEGABIT / SEEDER_LINK_DIVISOR);
         let config =
             Config { serve_rate: config.serve_rate.or(default_rate), manifest: None, ..config.clone() };
 
+        // A seeder requests nothing from peers, so it needs neither slots for requests nor a log of them.
         let peer_slots = 0;
         let audit = None;
         Self::serve(&config, listeners, buckets, Store::from_complete_files(files), peer_slots, audit)
@@ -255,6 +261,7 @@ impl Peers {
         });
         runtime.spawn(Arc::clone(&inner).measure_origin());
 
+        // Gossip tells other nodes this node's address, so a wildcard address such as 0.0.0.0 cannot be used.
         if config.gossip && address.ip().is_unspecified() {
             return Err(Error::UnspecifiedAddress(address));
         }
@@ -276,7 +283,8 @@ impl Peers {
         Ok(Self { inner, runtime: Arc::new(Mutex::new(runtime)) })
     }
 
-    /// Connects the exchange to the fetcher. Called once, after the fetcher starts.
+    /// Connects the exchange to the fetcher, which downloads blocks for this node. Called once, after the fetcher
+    /// starts.
     pub fn set_block_provider(&self, provider: Arc<dyn BlockProvider>) {
         *lock(&self.inner.block_provider) = Some(provider);
     }
@@ -302,10 +310,11 @@ impl Peers {
         }
     }
 
-    /// Claims the first of the `wanted` blocks that can be fetched immediately. The caller passes the blocks that
-    /// readers are waiting for.
+    /// Claims the first of the `wanted` blocks that can be fetched immediately. To claim a block is to register it as
+    /// being fetched by this node. The caller passes the blocks that readers are waiting for.
     ///
-    /// Returns `None` if no slot is free for any of the blocks, which then stay queued.
+    /// Returns `None` if the limits on concurrent requests allow none of the blocks. The blocks then stay in the
+    /// caller's queue.
     pub fn claim_first(&self, wanted: &mut dyn Iterator<Item = BlockId>) -> Option<BlockId> {
         let mut scheduler = self.inner.scheduler();
         let now = Instant::now();
@@ -329,8 +338,8 @@ impl Peers {
         self.inner.scheduler().pick_block(wanted, Instant::now())
     }
 
-    /// This node's share of the cluster-wide rate limit for the origin. Called by `fetch` for each chunk if such a
-    /// limit is set.
+    /// Returns this node's fraction of the cluster-wide rate limit for the origin. If such a limit is set, `fetch`
+    /// calls this method for each chunk of bytes that it receives.
     #[must_use]
     pub fn origin_share(&self) -> f64 {
         self.inner.scheduler().origin_share()
@@ -346,7 +355,8 @@ impl Peers {
     #[must_use]
     pub fn owner_count(&self) -> u64 {
         let scheduler = self.inner.scheduler();
-        // A node that has fallen back to the origin also reads blocks that other nodes own.
+        // If the peers are too slow, this node falls back to the origin, and then also reads blocks that other nodes
+        // own. The blocks are then not divided at all, so the count is 1.
         let reads_blocks_of_others = scheduler.fallback.is_reading();
         if reads_blocks_of_others { 1 } else { scheduler.ownership.owner_count() }
     }
@@ -390,7 +400,8 @@ impl Peers {
         stats
     }
 
-    /// Number of peers that share blocks now, and number of quarantined peers.
+    /// Returns the number of peers that currently share blocks, and the number of peers that are quarantined (banned)
+    /// for sending corrupt blocks.
     #[must_use]
     pub fn peer_counts(&self) -> (u64, u64) {
         self.inner.scheduler().nodes.counts()
@@ -414,15 +425,16 @@ impl Peers {
         PeerReport { stats: self.stats(), why_nothing: self.inner.why_nothing_was_shared() }
     }
 
-    /// Gives up the ownership of all blocks. The node still serves its peers. Called by the agent before it stops.
+    /// Stops reading blocks from the origin on behalf of other nodes. The node still serves the blocks that it has.
+    /// Called by the agent before it stops.
     pub fn drain(&self) {
         self.inner.scheduler().drain();
     }
 
     /// Keeps serving the peers for up to `LAST_BLOCKS_TIMEOUT`, or until they have all blocks.
     ///
-    /// If this node stopped at once, the other nodes would have to read this node's last blocks from the origin
-    /// again.
+    /// Some blocks have only just arrived from the origin, and no peer has them yet. If this node stopped at once, the
+    /// other nodes would have to read those blocks from the origin again.
     pub async fn serve_last_blocks(&self) {
         let deadline = Instant::now() + LAST_BLOCKS_TIMEOUT;
         while Instant::now() < deadline && self.inner.scheduler().nodes.has_incomplete_peer(Instant::now()) {
@@ -451,8 +463,8 @@ impl PeerRuntime {
         let runtime = Builder::new_multi_thread()
             .worker_threads(processors::threads(MAX_THREADS) as usize)
             .thread_name("ossc-peer")
-            // The threads keep the Linux capability to read files of other users, because they reload changed keys
-            // and certificates. All other files are open already.
+            // The threads keep the Linux capability to read files of other users, because they reload keys and
+            // certificates when those files change. All other files that the threads use are already open.
             .on_thread_start(|| privileges::retain_capabilities(privileges::FETCH))
             .enable_all()
             .build()
@@ -492,7 +504,7 @@ fn shared_objects(buckets: &[String], store: &Store) -> Vec<(ObjectId, Layout)> 
     store.files().map(|(_, file)| identify(file)).collect()
 }
 
-/// Reads the manifest, and returns the block hashes of each file.
+/// Reads the manifest, which is a signed list of the hashes of all blocks, and returns the block hashes of each file.
 fn expected_hashes(
     files: &ManifestFiles,
     bucket: &str,

@@ -1,11 +1,16 @@
 //! Polls the members of the cluster for their blocks, and detects dead members.
 //!
-//! A node learns of members in four ways: from the settings, from gossip, from the polls that other members send to
-//! it, and from each member's first answer. The addresses in the settings are called *seeds*.
+//! A *member* is a node of the cluster, identified by its address. A *poll* is a request that asks a member which
+//! blocks it has. This node learns of members in four ways: from the addresses in the settings, which are called
+//! *seeds*; from gossip, in which nodes pass on the addresses that they know; from the polls that other nodes send to
+//! this node; and from the list of members in each member's first answer. *Discovery* is the phase at startup in which
+//! this node waits to learn of the members.
 //!
-//! A member is dropped only when polls of it fail, and not when gossip says so, because gossip lags on a saturated
-//! link. New members are polled at once. Each round polls all members of a small cluster, and a rotating subset of a
-//! large cluster.
+//! A member is dropped only when this node's own polls to it fail. Gossip that reports the member as dead is not
+//! enough, because gossip lags on a saturated link.
+//!
+//! New members are polled at once. After that, each round of polls covers all members of a small cluster, but only a
+//! rotating subset of a large cluster.
 
 pub(super) mod gossip;
 
@@ -32,25 +37,27 @@ const GONE_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_FAILURES: u32 = 3;
 /// How long to wait at startup for the seeds' first answers.
 pub(super) const DISCOVERY_TIMEOUT: Duration = Duration::from_millis(750);
-/// How long to wait at startup while a member has not answered its first polls. That happens with busy CPUs or a
-/// saturated link.
+/// Longest wait at startup, which applies while some member may still answer its first polls. Answers are that late if
+/// CPUs are busy or a link is saturated.
 const BUSY_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Poll interval during discovery, and while this node is about to stop. It is short because nodes that start
 /// together are only a few milliseconds apart.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Minimum wait at startup if members are found by gossip, so that nodes that start at the same time find each other.
 ///
-/// The wait is skipped if the seeds are this node and at least one other node. Such a list usually names all nodes.
+/// The wait is skipped if the seeds include both this node and at least one other node. Such a list of seeds usually
+/// names all nodes, so gossip would find no more.
 const MIN_GOSSIP_DISCOVERY: Duration = Duration::from_millis(500);
-/// If a poll stays unanswered for this long, the member gets no more block requests, because they would stall too.
-/// This does not apply while other data arrives from the member.
+/// If a poll stays unanswered for this long, this node stops sending block requests to the member, because those
+/// requests would stall too. The requests continue as long as other data arrives from the member.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a member may take to answer a poll with the list of its blocks.
 const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of seeds whose alternate ports are polled.
 ///
-/// A node listens on an alternate port if the usual port is taken (see `listener`). Finding one node of the job is
-/// enough, because that node names the others.
+/// A node listens on an alternate port if the usual port is taken (see `listener`), for example by a node of another
+/// job. Polling a few seeds in this way is enough, because the first node of this job that answers names the other
+/// nodes.
 const MAX_SEEDS_WITH_ALTERNATES: usize = 2;
 
 /// The state of the polls of one member.
@@ -61,7 +68,7 @@ struct MemberState {
     /// When the last answer arrived. It is reset when the member counts as gone.
     heard: Option<Instant>,
     name: Option<super::Name>,
-    /// Whether the address turned out to be that of this process.
+    /// Whether the member turned out to be this process itself.
     is_me: bool,
     /// Whether a poll is in flight.
     is_polling: bool,
@@ -70,8 +77,8 @@ struct MemberState {
     /// Whether the member is polled even if it does not answer. That applies to a seed, and to a node that is alive
     /// according to gossip.
     is_expected: bool,
-    /// Whether the node itself advertises this address. A seed's address, in contrast, may be valid only on this
-    /// machine.
+    /// Whether the member itself, or one of its peers, gave this address as the member's address. Only such addresses
+    /// are passed on to peers. A seed's address comes from the local settings, and may be valid only on this machine.
     is_advertised: bool,
     /// Whether the last poll reached the host, but no node of this job listens on the port.
     is_vacant: bool,
@@ -104,10 +111,13 @@ pub(super) async fn run(
             Some(Ok((member, result))) = membership.polls.join_next() => {
                 membership.on_poll_result(member, result);
             }
-            // In a test, the load starts on all nodes at the same moment.
+            // A test can set a common start time, so that the load starts on all nodes at the same moment. Wake up at
+            // that time, so that the check below can end discovery.
             () = tokio::time::sleep(time_until(test_start)), if !time_until(test_start).is_zero() => {}
         }
 
+        // `discovered` is a flag that is set once. Setting it lets the fetcher choose blocks freely, so wake the
+        // fetcher.
         if membership.inner.discovered.get().is_none() && membership.is_discovery_over() {
             membership.inner.discovered.get_or_init(|| ());
             membership.inner.wake();
@@ -123,17 +133,18 @@ struct Membership {
     gossip: Option<ChitchatHandle>,
     gossip_address: Option<SocketAddr>,
     seeds: Vec<String>,
-    /// The result of the latest lookup of `seeds`.
+    /// The addresses to which `seeds` resolved in the latest DNS lookup.
     seed_addresses: BTreeSet<SocketAddr>,
     alternate_ports: Vec<u16>,
     began: Instant,
     next_lookup: Instant,
-    /// The earliest time for the next gossip message to a seed that gossip does not know.
+    /// The earliest time for the next greeting. A greeting is a gossip message to a seed that the gossip library has
+    /// not heard of yet.
     next_greeting: Instant,
     inner: Arc<PeerContext>,
 }
 
-/// The addresses that one round considers.
+/// The addresses that one round of polls considers.
 struct Round {
     /// The seeds. If no node of this job listens on a seed's port, that seed's alternate ports are listed too.
     listed: BTreeSet<SocketAddr>,
@@ -200,14 +211,15 @@ impl Membership {
         for (_, gone) in self.states.extract_if(|member, _| !round.members.contains(member)) {
             gone.on_gone(&self.inner);
         }
+        // Forget the name conflicts with addresses that are no longer polled.
         lock(&self.inner.name_conflicts)
             .retain(|member| self.states.get(member).is_some_and(MemberState::is_polled));
     }
 
     /// A round that consists of the seeds and their alternate ports.
     fn seed_round(&self) -> Round {
-        // If this node is the only seed, also poll its alternate ports. Nodes of this job that started earlier on
-        // this host may have found the usual port taken.
+        // If this node is the only seed, also poll the alternate ports of this host. Nodes of this job that started
+        // earlier on this host may have found the usual port taken, and would then listen on those ports.
         let earlier_nodes =
             if self.seed_addresses.len() == 1 { self.alternates(|state| state.is_me) } else { Vec::new() };
         let alternates = self.alternates(|state| state.is_vacant);
@@ -219,7 +231,8 @@ impl Membership {
         Round { listed, expected, members }
     }
 
-    /// The alternate addresses of the first few seeds whose state matches.
+    /// Selects the first few seeds whose state satisfies `matches`, and returns their hosts combined with each
+    /// alternate port.
     fn alternates(&self, matches: fn(&MemberState) -> bool) -> Vec<SocketAddr> {
         self.seed_addresses
             .iter()
@@ -275,6 +288,7 @@ impl Membership {
         let callers = std::mem::take(&mut *lock(&self.inner.callers));
         for caller in callers {
             let state = self.states.entry(caller).or_default();
+            // A member that had failed is evidently back, so forget its failures.
             if state.has_failed() {
                 *state = MemberState::default();
             }
@@ -285,7 +299,8 @@ impl Membership {
         *lock(&self.inner.members) = advertised.map(|(member, _)| *member).collect();
     }
 
-    /// Sends one round of polls. Wakes the fetcher the first time that every member's poll has a result.
+    /// Sends one round of polls. When every member has either answered or failed a poll for the first time, this method
+    /// also wakes the fetcher, which waits for those results before it chooses blocks.
     fn poll_round(&mut self) {
         let own_address = if self.gossip.is_some() { self.gossip_address } else { None };
         poll_members(&self.inner, &mut self.states, &mut self.polls, own_address);
@@ -301,6 +316,8 @@ impl Membership {
         }
     }
 
+    /// Whether to poll at the short interval. That is the case early in the discovery of a small cluster, and while
+    /// this node is draining, which means that it has given up its share of the reads from the store.
     fn needs_fast_polls(&self) -> bool {
         let is_starting = self.inner.discovered.get().is_none()
             && self.began.elapsed() < DISCOVERY_TIMEOUT
@@ -331,7 +348,7 @@ impl Membership {
 
         let may_still_answer =
             |state: &MemberState| state.heard.is_none() && !state.is_vacant && !state.has_failed();
-        // A node that has polled this node, but that is not a member yet.
+        // Whether an address that has polled this node has yet to be added to the members.
         let is_unknown =
             |member: &SocketAddr| !self.states.contains_key(member) && Some(*member) != self.gossip_address;
         let expects_answers =
@@ -348,17 +365,19 @@ impl Membership {
 
         let has_heard_whole_cluster = all_heard && knows_all;
         let is_settled = !expects_answers && (has_heard_whole_cluster || waited >= DISCOVERY_TIMEOUT);
+        // A complete peer has all blocks, so the load can start without waiting for more members.
         is_settled || waited >= BUSY_DISCOVERY_TIMEOUT || self.inner.scheduler().nodes.has_complete_peer()
     }
 }
 
 /// Whether a poll reached the host, but no node of this job listens on the port.
 pub(super) fn is_vacant(error: &std::io::Error) -> bool {
-    // Only these errors mean that the host was not reached.
+    // Only the errors listed here mean that the host was not reached. Any other error, such as a refused connection,
+    // counts as coming from the host.
     !matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable)
 }
 
-/// The host of a seed with each of these ports.
+/// Returns the seed's IP address combined with each of `ports`.
 pub(super) fn at_ports(seed: SocketAddr, ports: &[u16]) -> impl Iterator<Item = SocketAddr> {
     ports.iter().map(move |port| SocketAddr::new(seed.ip(), *port))
 }
@@ -369,7 +388,7 @@ fn time_until(start: Option<SystemTime>) -> Duration {
 }
 
 impl MemberState {
-    /// Whether the member is gone, or never answered.
+    /// Whether the member has failed several polls in a row, and either counts as gone or has never answered.
     fn has_failed(&self) -> bool {
         self.heard.is_none() && self.failures >= MAX_FAILURES
     }
@@ -391,7 +410,7 @@ impl MemberState {
     }
 }
 
-/// The answer of a member, and the head of its reply.
+/// A member's answer to a poll: which blocks the member has, and the status and headers of its reply.
 type Answer = (PeerAnnouncement, protocol::ResponseHead);
 type PollResult = (SocketAddr, std::io::Result<Answer>);
 
@@ -403,6 +422,7 @@ fn poll_members(
     polls: &mut JoinSet<PollResult>,
     own_address: Option<SocketAddr>,
 ) {
+    // Before new polls are sent, report the members whose last poll is overdue and from which no other data arrives.
     let is_silent = |(member, state): &(&SocketAddr, &MemberState)| {
         state.is_polling
             && state.asked.is_some_and(|asked| asked.elapsed() > UNRESPONSIVE_TIMEOUT)
@@ -414,7 +434,8 @@ fn poll_members(
 
     let mut due: Vec<_> =
         states.iter_mut().filter(|(_, state)| state.is_polled() && !state.is_polling).collect();
-    // Each node polls in its own random order, so that the nodes do not all know the same peers.
+    // Shuffle before the stable sort, so that ties are broken differently on each node. Otherwise all nodes would poll
+    // the same members first, and would all know the same peers.
     fastrand::shuffle(&mut due);
     due.sort_by_key(|(_, state)| state.asked);
     let new_members = due.iter().filter(|(_, state)| state.asked.is_none()).count();

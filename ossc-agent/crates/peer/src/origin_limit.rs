@@ -1,4 +1,4 @@
-//! Limits the reads from the origin that a whole cluster has in flight.
+//! Limits how many reads from the origin all nodes of a cluster run at once.
 //!
 //! The *origin* is the store that the model comes from. This module does no I/O, and is part of [`PeerScheduler`].
 //!
@@ -6,14 +6,16 @@
 //! throughput of its own node. If the nodes share a network path, each new connection raises that node's throughput
 //! at the expense of the other nodes, so all nodes would keep opening more connections.
 //!
-//! To prevent that, each node announces its number of reads and its throughput. The nodes work out how many reads it
-//! took to reach their total throughput, and together allow only a few reads more. If each node has its own path, the
-//! total throughput grows with the number of reads. The limit then grows faster than the controllers add reads, and
-//! does not restrict them.
+//! To prevent that, each node announces its *load*: its number of concurrent reads, and its throughput. From these
+//! reports, the nodes compute how many reads were needed to reach the cluster's total throughput. They then set a
+//! common limit somewhat above that number.
 //!
-//! The limit rises in *trials*. A trial allows more reads for a short time, and is taken back unless the throughput
-//! grows. A trial follows each gain in throughput. A *probe* is a trial that starts without a gain, to find out
-//! whether the path has changed.
+//! The limit does no harm if each node has its own network path. The total throughput then grows with the number of
+//! reads, so the limit rises faster than the controllers add reads.
+//!
+//! The limit rises in *trials*. A trial allows more reads for a short time. Unless the throughput grows during the
+//! trial, the limit then falls again. Each *gain*, which is a clear rise in throughput, starts a new trial. A *probe*
+//! is a trial that starts without a gain, to find out whether the network path has become faster.
 //!
 //! Any node may change the limit, and announces the new limit with a higher serial number. All nodes adopt the latest
 //! limit, so they probe and back off together.
@@ -37,18 +39,18 @@ pub const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
 const MIN_GAIN: f64 = 1.2;
 /// A gain in throughput by at least this factor counts at once. A smaller gain counts only if it lasts.
 ///
-/// The reason is that the nodes measure at different times. When some nodes take throughput from others, the sum of
-/// their reports is briefly too high.
+/// The reason is that the nodes measure at different times. Suppose that one node takes throughput from another. Until
+/// the second node has reported its loss, the sum of the reports is too high, and looks like a small gain.
 const SURE_GAIN: f64 = 1.6;
 /// How the limit grows with the throughput.
 const STEP: Step = Step { trial: 2.5, headroom: 1.75 };
-/// How the limit grows once the origin throttled a node.
+/// How the limit grows after the origin has throttled any node, that is, has told the node to send fewer requests.
 const SMALL_STEP: Step = Step { trial: 1.5, headroom: 1.1 };
 /// Share of the reads that remains after the origin has throttled a node. The connection controller uses the same
 /// share.
 const BACKOFF: f64 = 0.75;
-/// Minimum time between two reductions of the limit because of throttling. It lets all nodes learn of the first
-/// reduction, and lets their requests finish.
+/// Minimum time between two reductions of the limit because of throttling. In this time, all nodes learn of the first
+/// reduction, and the requests that began before that reduction finish.
 const BACKOFF_INTERVAL: Duration = Duration::from_secs(1);
 /// Time that a trial needs to open new connections and measure them.
 const TRIAL_TIME: Duration = Duration::from_millis(1500);
@@ -56,7 +58,7 @@ const TRIAL_TIME: Duration = Duration::from_millis(1500);
 const TRIALS_PER_PROBE: u32 = 3;
 /// The nodes count as being at the limit while their reads in flight are 75 % to 150 % of the allowed reads.
 ///
-/// More than 150 % means that some reads began under an earlier, higher limit.
+/// More than 150 % means that some reads began under an earlier, higher limit. A probe starts only within this range.
 const AT_LIMIT: Range<f64> = 0.75..1.5;
 /// Number of reads that each node is always allowed, so that one block arrives while the next block is requested.
 /// After throttling, each node is guaranteed only one read.
@@ -89,7 +91,8 @@ pub struct ClusterLimit {
     pub serial: u64,
     /// Maximum number of concurrent reads of all nodes together.
     pub reads: u32,
-    /// Value to which `reads` returns unless the throughput grows.
+    /// The value to which `reads` returns at the end of a trial that gained nothing. During a trial, `reads` is higher
+    /// than this value.
     pub fallback: u32,
     /// The load against which gains are measured. The limit rises when the throughput clearly exceeds `base.rate`.
     /// `base.reads` is the number of reads that were needed for that throughput.
@@ -116,7 +119,8 @@ pub(super) struct OriginLimit {
     backed_off: Option<Instant>,
     /// Highest throughput since the limit took effect.
     peak_rate: f64,
-    /// When the throughput rose above the limit's base. It is `None` unless the throughput is still above the base.
+    /// When the throughput began to exceed the limit's base rate by the factor [`MIN_GAIN`]. It is reset to `None` as
+    /// soon as the throughput falls below that threshold.
     gaining_since: Option<Instant>,
     /// Number of peers that share the limit.
     peer_count: u32,
@@ -190,7 +194,8 @@ impl OriginLimit {
         Some(self.own.limit.map_or(wanted, |limit| limit.reads))
     }
 
-    /// Maximum number of reads of this node, whose controller allows `wanted`.
+    /// Returns the maximum number of concurrent reads of this node. It is the node's share of the cluster's limit, but
+    /// never more than `wanted`, the number that the node's controller allows.
     pub(super) fn own_reads(&self, wanted: u32) -> u32 {
         let Some(reads) = self.cluster_reads(wanted) else { return wanted };
         let min_reads = self.own.limit.map_or(MIN_READS, ClusterLimit::min_reads);
@@ -202,6 +207,8 @@ impl OriginLimit {
     /// arrives.
     pub(super) fn read_time(&self, bytes: u64) -> Option<Duration> {
         let total = self.total();
+        // One read runs at `total.rate / total.reads`. A rate of zero gives infinity or NaN, which the conversion
+        // rejects.
         Duration::try_from_secs_f64(bytes as f64 * total.reads / total.rate).ok()
     }
 
@@ -217,11 +224,13 @@ impl OriginLimit {
         let step = if limit.was_throttled { SMALL_STEP } else { STEP };
         let age = now.saturating_duration_since(self.changed);
         let trial_time = self.trial_time();
-        // Until then, the reports may still describe the load under the previous limit.
+        // Track the peak only once the limit is one `trial_time` old. Before that, the reports may still describe the
+        // load under the previous limit.
         if age >= trial_time {
             self.peak_rate = self.peak_rate.max(total.rate);
         }
 
+        // Shortly after a reduction because of throttling, no rise in throughput counts as a gain.
         let is_backing_off = self.backed_off.is_some_and(|at| now < at + trial_time);
         let gain = total.rate / limit.base.rate;
         if gain >= MIN_GAIN && !is_backing_off {
@@ -243,8 +252,8 @@ impl OriginLimit {
             // If the throughput grew by the factor `gain`, at most `gain` times the earlier reads were useful. Any
             // further reads only slowed the others down, and do not count.
             //
-            // Before the first gain the base is zero, so that the product is 0 * infinity, which is NaN. `min`
-            // ignores a NaN, and all reads count.
+            // Before the first gain, `base.reads` and `base.rate` are zero. `gain` is then infinite, and the product
+            // below is 0 * infinity, which is NaN. `min` ignores a NaN, so all current reads count as needed.
             let max_useful_reads = limit.base.reads * gain;
             let needed = total.reads.min(max_useful_reads);
             let reads = round_up(needed * step.trial).max(limit.reads);
@@ -255,8 +264,9 @@ impl OriginLimit {
             // The trial gained nothing.
             self.change(ClusterLimit { reads: limit.fallback, ..limit }, now);
         } else if age >= trial_time * TRIALS_PER_PROBE && AT_LIMIT.contains(&(total.reads / allowed)) {
-            // Probe again, because the path may have changed. A probe raises the limit by the step's headroom, but by
-            // no less than the smallest trial does.
+            // The limit has been stable for a while, and the nodes use it fully. Start a probe, because the path may
+            // have become faster. A probe multiplies the limit by the step's `headroom`, but by at least 1.5, the trial
+            // factor of `SMALL_STEP`.
             let probe_factor = step.headroom.max(SMALL_STEP.trial);
             let reads = round_up(allowed * probe_factor);
             let base = OriginLoad { reads: total.reads, rate: self.peak_rate };
@@ -273,12 +283,13 @@ impl OriginLimit {
         let limit = self.limit_or(wanted);
         let total = self.total();
         // Estimate how many reads were in flight. Some nodes may not have measured their reads yet, so the reported
-        // total may be too low. A trial multiplies the reads by `STEP.trial`, so assume at least the limit divided by
-        // that factor. Assume at most the limit.
+        // total may be too low. A trial raises the limit to at most `STEP.trial` times the reads that were running. So
+        // the estimate is at least the limit divided by that factor, and at most the limit itself.
         let max_reads = f64::from(limit.reads);
         let reads_before_trial = max_reads / STEP.trial;
         let used = total.reads.max(reads_before_trial).min(max_reads);
-        // The result is rounded down. `round_up` then only converts it, and keeps at least one read.
+        // `floor` rounds down. The call to `round_up` then only converts the number to an integer, and makes it at
+        // least 1.
         let reads = round_up((used * BACKOFF).floor());
         let base = OriginLoad { reads: used, rate: total.rate.max(limit.base.rate) };
 
@@ -311,19 +322,23 @@ impl OriginLimit {
     fn trial_time(&self) -> Duration {
         // A node polls only some of its peers in each round, so it needs this many rounds to hear from all peers.
         let rounds = self.peer_count.div_ceil(u32::try_from(MAX_POLLS_PER_ROUND).unwrap_or(u32::MAX));
-        // The meter's window must cover `MIN_BYTES` for each read, so slow reads make a measurement take longer.
+        // A measurement ends only when each read has received `MIN_BYTES` (see `OriginMeter`). So if reads are slow, a
+        // trial must last longer.
         let measurement_time = self.read_time(MIN_BYTES).unwrap_or_default().min(MAX_WINDOW);
         TRIAL_TIME + POLL_INTERVAL * (rounds + 1) + measurement_time
     }
 
+    /// Makes `limit` the cluster's new limit, by giving it the next serial number.
     fn change(&mut self, limit: ClusterLimit, now: Instant) {
         self.adopt(ClusterLimit { serial: limit.serial.saturating_add(1), ..limit }, now);
     }
 
+    /// Starts using `limit`, which comes from this node or from a peer, and resets the measurements of the previous
+    /// limit.
     fn adopt(&mut self, limit: ClusterLimit, now: Instant) {
-        // Find out whether this limit is a cut because of throttling. A lower limit is such a cut, unless the limit
-        // only returns to its fallback value at the end of a trial. If this node knew no limit before, it cannot
-        // compare, and assumes a cut.
+        // Find out whether the new limit is a reduction because of throttling. A limit falls for only two reasons:
+        // throttling, or the end of a trial, when the limit returns to its `fallback` value. If this node knew no limit
+        // before, it has nothing to compare with, and assumes a reduction.
         let is_cut = match self.own.limit {
             Some(previous) => limit.reads < previous.reads && limit.reads != previous.fallback,
             None => true,
@@ -425,6 +440,8 @@ impl OriginMeter {
         if bytes > 0 {
             self.0.push_front(Point { at: now, bytes, reads });
         }
+        // Drop the points that are too old, but keep the first point beyond `MAX_WINDOW`, so that a window can have its
+        // full length.
         if let Some(oldest) = self.0.iter().position(|point| now >= point.at + MAX_WINDOW) {
             self.0.truncate(oldest + 1);
         }

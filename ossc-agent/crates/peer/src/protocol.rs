@@ -1,8 +1,11 @@
 //! Message format of the peer protocol: HTTP/1.1 heads and `have` replies.
 //!
-//! A *head* is the first line and the headers of a request or reply. A `have` reply lists the blocks that a node has.
-//! This module checks the form and size of all input. It refuses malformed input with a reason instead of guessing
-//! what was meant. It does no I/O.
+//! A *head* is the first line and the headers of a request or reply. A `have` reply is the answer to `GET /v1/have`,
+//! and lists the blocks that a node has. An *object* is one file of the model in the store. *Gossip* is the protocol by
+//! which nodes tell each other about further nodes.
+//!
+//! This module checks the form and size of all input. If input is malformed, the module returns an error that says why,
+//! and does not guess what was meant. The module does no I/O.
 
 use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
@@ -15,19 +18,22 @@ use super::origin_limit::OriginReport;
 use super::request::{BlockRequest, HOLD_TIMEOUT, MAX_HOPS, Role};
 use ossc_base::BlockIndex;
 
-/// Maximum size of a head, in bytes. The agent's own heads take less than 600 bytes, apart from lists of addresses.
+/// Maximum size of a head, in bytes. The heads that this program sends take less than 600 bytes, not counting lists of
+/// addresses.
 const MAX_HEAD: usize = 8 << 10;
-/// Maximum number of headers. The agent's own heads have a dozen.
+/// Maximum number of headers in a head. The heads that this program sends have about a dozen.
 const MAX_HEADERS: usize = 32;
-/// Maximum number of a peer's NICs that are used. Machines with eight GPUs have up to 32.
+/// Maximum number of a peer's network interfaces (NICs) that this node connects to. Machines with eight GPUs have up to
+/// 32 NICs.
 const MAX_NICS: usize = 32;
 /// Maximum number of cluster members that a reply names. This many addresses fit into a head, even with IPv6. A
 /// partial list is enough, because each member names further members.
 pub(super) const MAX_MEMBERS: usize = 100;
-/// Maximum size of a body that is kept in memory. It is enough for the bitmaps of 100 million blocks, or for a gossip
-/// message.
+/// Maximum size of a body that is read into memory as a whole, in bytes. It is enough for a gossip message, or for a
+/// `have` reply that describes 100 million blocks with one bit each.
 pub(super) const MAX_BODY: u64 = 16 << 20;
-/// Longest time for which a peer may ask this node to wait for a block before it answers.
+/// Upper limit on the wait that a block request may ask for. A peer can ask this node to delay its answer until the
+/// block has arrived here.
 pub(super) const MAX_WAIT: Duration = Duration::from_secs(10);
 
 /// Resource that a peer asks for.
@@ -35,13 +41,13 @@ pub(super) const MAX_WAIT: Duration = Duration::from_secs(10);
 pub(super) enum RequestKind {
     /// A block, and how long this node may wait for the block before it answers.
     Block(BlockRequest, Duration),
-    /// The blocks that this node has. A sender that takes part in gossip gives its address.
+    /// The list of blocks that this node has. If the sender takes part in gossip, the value is the sender's address.
     Have(Option<SocketAddr>),
     /// The checksums of an object's blocks.
     Digests(ObjectId),
-    /// The learned read orders.
+    /// The orders in which programs were seen to read the model's files, which let a node prefetch in the same order.
     Order,
-    /// A gossip message of this length, and the address to which the answer is sent.
+    /// A gossip message. The values are the length of the body in bytes, and the address to which the answer is sent.
     Gossip(u64, SocketAddr),
 }
 
@@ -79,20 +85,21 @@ pub(super) struct ResponseHead {
     pub(super) node: Option<Name>,
     /// A random number that identifies the sender's process.
     pub(super) instance: Option<u64>,
-    /// The peer's network speed, which determines its share of the reads from the store.
+    /// The peer's weight, which stands for its network speed. A node with a higher weight reads a larger share of the
+    /// blocks from the store.
     pub(super) weight: Option<f64>,
     /// Time since the peer's load began.
     pub(super) age: Option<Duration>,
     /// Whether the peer only serves blocks, and no longer reads blocks from the store for other nodes.
     pub(super) draining: bool,
-    /// Whether the peer avoids this node as a slow sender.
+    /// Whether the peer has found that this node sends slowly, and therefore avoids asking it for blocks.
     pub(super) avoided: bool,
     pub(super) zone: Option<Name>,
     /// What the peer reads from the store, and the cluster's limit on such reads.
     pub(super) origin: Option<OriginReport>,
-    /// Addresses at which the peer sends blocks, all with the same port.
+    /// The IP addresses of the network interfaces on which the peer serves blocks. The port is the same on all of them.
     pub(super) nics: Vec<IpAddr>,
-    /// Other members of the cluster. The peer sends them to a node that it does not know yet.
+    /// Other members of the cluster. The peer sends this list only if it does not know the requesting node yet.
     pub(super) members: Vec<SocketAddr>,
     /// Why the peer refuses this node. Sent with status 403.
     pub(super) refused: Option<String>,
@@ -120,7 +127,7 @@ pub(super) fn block_line(object: ObjectId, block: BlockIndex) -> String {
 /// Names and values of headers.
 pub(super) type Headers = Vec<(&'static str, String)>;
 
-/// A header that lists these words, or `None` if there are none.
+/// Builds a header whose value is `words`, separated by spaces. Returns `None` if `words` is empty.
 pub(super) fn list_header(name: &'static str, words: &[impl Display]) -> Option<(&'static str, String)> {
     if words.is_empty() {
         return None;
@@ -139,8 +146,11 @@ pub(super) fn request_headers(cluster: &Name, from: &Name) -> Headers {
     ]
 }
 
-/// Returns the fields that a signature covers. They are `start`, which is the request line or the status, then
-/// `content-length` and the `x-ossc-` headers. The header that carries the signature itself is left out.
+/// Returns the fields that a signature covers.
+///
+/// The first field is `start`, which is the request line of a request, or the status code of a reply. It is followed by
+/// the header `content-length` and the `x-ossc-` headers, each as `name=value`. The header `x-ossc-proof` is left out,
+/// because it carries the signature itself.
 pub(super) fn signed_fields<N: AsRef<str>, V: Display>(start: &str, headers: &[(N, V)]) -> Vec<String> {
     let is_covered =
         |name: &str| name == "content-length" || (name.starts_with("x-ossc-") && name != "x-ossc-proof");
@@ -165,7 +175,8 @@ fn head(first_line: &str, headers: &[(&str, String)]) -> String {
     format!("{first_line}\r\n{headers}\r\n")
 }
 
-/// The additional headers of a block request.
+/// Returns the headers that a block request has in addition to [`request_headers`]. `urgent` means that a process is
+/// blocked until the block arrives. The priority is then `read`, and otherwise `ahead`, for reading ahead.
 pub(super) fn block_headers(role: Role, hop: u8, urgent: bool) -> Headers {
     let role = match role {
         Role::Owner => "owner",
@@ -204,6 +215,7 @@ pub(super) fn parse_request(bytes: &[u8]) -> Result<Option<(RequestHead, usize)>
         return Err(malformed("transfer-encoding is not supported"));
     }
 
+    // Parses a required header whose value is the name of a cluster or node.
     let name = |header| {
         fields.parse::<Name>(header)?.ok_or_else(|| malformed(format!("header {header} is missing")))
     };
@@ -326,7 +338,7 @@ pub(super) fn parse_response(bytes: &[u8]) -> Result<Option<(ResponseHead, usize
     Ok(Some((head, length)))
 }
 
-/// Names of the headers in lower case, and their values.
+/// The headers of one head, as pairs of the name in lower case and the value.
 struct Fields<'a>(Vec<(String, &'a str)>);
 
 impl<'a> Fields<'a> {
@@ -339,7 +351,8 @@ impl<'a> Fields<'a> {
         headers.iter().map(field).collect::<Result<_, _>>().map(Self)
     }
 
-    /// Value of a header. A repeated header is an error, because two parsers might use different values.
+    /// Returns the value of a header. A repeated header is an error, because it is ambiguous: one parser might use the
+    /// first value, and another parser the last.
     fn text(&self, name: &str) -> Result<Option<&'a str>, Malformed> {
         let mut found = self.0.iter().filter(|(header, _)| header == name).map(|(_, value)| *value);
         let first = found.next();
@@ -351,7 +364,8 @@ impl<'a> Fields<'a> {
         value.transpose().map_err(|_| malformed(format!("header {name} is invalid")))
     }
 
-    /// The first `max` valid words of a header. Invalid words are skipped, so that later versions can add new kinds.
+    /// Splits a header's value at spaces, and returns the first `max` words that parse as `T`. Other words are skipped,
+    /// so that later releases can add new kinds of entries to the list.
     fn list<T: FromStr>(&self, name: &str, max: usize) -> Result<Vec<T>, Malformed> {
         let words = self.text(name)?.unwrap_or_default().split(' ');
         Ok(words.filter_map(|word| word.parse().ok()).take(max).collect())
@@ -383,7 +397,10 @@ fn parse_hex64(text: &str) -> Option<u64> {
     u64::from_str_radix(text, 16).ok()
 }
 
-/// Body of a `have` reply: id, number of blocks and bitmap of each object. All numbers are little-endian.
+/// Builds the body of a `have` reply.
+///
+/// For each object, the body contains the object's id, its number of blocks, and a bitmap in which a set bit means that
+/// the node has the block. The bitmap consists of 64-bit words. All numbers are little-endian.
 pub(super) fn encode_announcement<'a>(haves: impl Iterator<Item = (ObjectId, u32, &'a [u64])>) -> Vec<u8> {
     let mut body = Vec::new();
     for (object, blocks, words) in haves {
@@ -394,8 +411,8 @@ pub(super) fn encode_announcement<'a>(haves: impl Iterator<Item = (ObjectId, u32
         }
     }
 
-    // End the list with an entry of zero blocks. It has 20 bytes: 16 for the id and 4 for the count. The marker is
-    // needed because earlier releases send a second list after the first.
+    // End the list with an entry whose block count is zero. That entry has 20 bytes: 16 for the id and 4 for the count.
+    // The end of the body cannot serve as the end of the list, because earlier releases append a second list.
     body.extend([0; 20]);
     body
 }
@@ -411,6 +428,7 @@ pub(super) fn parse_announcement(reply: &ResponseHead, body: &[u8]) -> Result<Pe
         let (object, after) = rest.split_first_chunk::<16>().ok_or_else(truncated)?;
         let (blocks, after) = after.split_first_chunk::<4>().ok_or_else(truncated)?;
         let blocks = u32::from_le_bytes(*blocks);
+        // An entry without blocks ends the list. Any bytes after that entry are ignored.
         if blocks == 0 {
             break;
         }
@@ -434,7 +452,7 @@ pub(super) fn parse_announcement(reply: &ResponseHead, body: &[u8]) -> Result<Pe
     })
 }
 
-/// Number of words in a bitmap of this many blocks.
+/// Number of 64-bit words in a bitmap with one bit for each of `blocks` blocks.
 pub(super) fn words_for(blocks: u32) -> usize {
     blocks.div_ceil(64) as usize
 }

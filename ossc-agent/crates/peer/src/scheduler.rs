@@ -1,10 +1,12 @@
 //! Scheduler of the peer exchange, which decides where each block comes from.
 //!
 //! The *origin* is the store that the model comes from. A block's *owner* is the node that is responsible for reading
-//! it from the origin, and a *holder* is any node that has the block. A block's *ranks* are its owner, followed by
-//! the backup nodes that step in for the owner. A *reader* is a process that is blocked until its bytes arrive. To
-//! *hedge* is to read only the few bytes that a reader waits for from the origin, while their whole block is also
-//! being fetched.
+//! it from the origin, and a *holder* is any node that has the block. A block's *ranks* are a short list of nodes:
+//! first the owner, and then the backup nodes that step in for the owner. A node's *weight* stands for its network
+//! speed.
+//!
+//! A *reader* is a process that is blocked until its bytes arrive. To *hedge* is to make a small extra request to the
+//! origin for just those bytes, while the whole block that contains them is also being fetched.
 //!
 //! The scheduler combines the parts of a node's state: `PeerTable` (the nodes), `SharedFiles` (who holds which
 //! block), `Ownership` (who reads which block from the origin) and `InFlight` (what this node is fetching).
@@ -13,7 +15,7 @@
 //!
 //! Each of these rules comes from simulations of 50 and 500 nodes:
 //! - Read the node's own share of the blocks first, and get everything else from peers.
-//! - Look ahead from the most advanced node of the cluster, not from this node's own position.
+//! - Choose the blocks to prefetch relative to the node that has progressed furthest, not relative to this node.
 //! - Take a block from any node that has it.
 //! - Wait only for a node that is reading the origin at that moment, so that two nodes never wait for each other.
 //! - Never let failures lead to every node reading the whole model.
@@ -39,14 +41,14 @@ use ossc_base::Layout;
 /// Number of extra origin reads that a node may run for waiting readers, on top of its share of the cluster's limit.
 /// The share may be small, and a reader should not have to wait for another read to end.
 const READS_FOR_READERS: u32 = 2;
-/// Divisor of the load's size that gives the budget for hedging. All nodes together hedge at most 1/25 of the load.
+/// Divisor that limits hedging: all nodes together hedge at most 1/25 of the total size of the model's files.
 const HEDGE_RATIO: u64 = 25;
 /// Number of bytes that each node may hedge, even if the model is small.
 const MIN_HEDGED_BYTES: u64 = 1 << 20;
-/// Period after startup in which a node abandons its first origin reads if other nodes turn out to own the blocks.
+/// Period after startup in which a node abandons its first origin reads if other nodes turn out to own those blocks.
 ///
-/// Nodes that start without knowing each other all read the same blocks. After this time, too much of these blocks
-/// has already arrived to abandon them.
+/// Nodes that start without knowing each other all begin with the same blocks, so these reads are duplicates. After
+/// this period, the reads have progressed so far that abandoning them is no longer worthwhile.
 const EARLY_READ_TIME: Duration = Duration::from_secs(5);
 
 /// Scheduler state of this node. Other modules of the exchange read and update its parts directly.
@@ -69,11 +71,12 @@ pub struct PeerScheduler {
     origin_meter: OriginMeter,
     pub(super) stragglers: StragglerDetector,
     pub(super) slow_senders: SlowSenderDetector,
-    /// Blocks whose origin read is not abandoned in favour of a peer, because the peers already had their chance.
+    /// Blocks whose origin read must run to its end, even if a peer has the block. Either peers have already failed to
+    /// deliver the block, or an origin read of the block was already abandoned once.
     not_to_overtake: HashSet<BlockId>,
     /// Blocks in flight that this node requested at startup, before it knew any peer.
     early_reads: HashSet<BlockId>,
-    /// Bytes requested from the origin for readers, in addition to the whole blocks.
+    /// Total bytes that this node has hedged so far.
     hedged_bytes: u64,
     pub(super) stats: PeerStats,
 }
@@ -119,16 +122,17 @@ impl PeerScheduler {
 
     // Nodes.
 
-    /// This node's share of the cluster-wide rate limit for the origin. The limit is divided by weight among the live
-    /// nodes that still lack blocks, including nodes that load other models.
+    /// Returns this node's fraction of the cluster-wide rate limit for the origin. The limit is divided among the live
+    /// nodes that still lack blocks, in proportion to their weights. Nodes that load other models count too.
     #[must_use]
     pub fn origin_share(&self) -> f64 {
         self.nodes.origin_share(|node| self.stragglers.is_straggler(node))
     }
 
-    /// Updates a peer from its announcement. Returns `None` if the announcement is from this node itself, or if the
-    /// table is full.
+    /// Updates a peer's state from its announcement, which is the peer's answer to a poll. Returns the peer's index.
+    /// Returns `None` if the announcement is from this node itself, or if the table of peers is full.
     pub fn on_announcement(&mut self, announcement: PeerAnnouncement, now: Instant) -> Option<NodeIndex> {
+        // The announcement may change who owns which block, so make `refresh` compute the owners again.
         self.ownership.expire();
         let load = announcement.origin.map(|report| report.load);
         let is_avoided = announcement.avoids_receiver;
@@ -139,7 +143,8 @@ impl PeerScheduler {
         let relative_weight = self.nodes[node].weight / self.nodes[NodeIndex::ME].weight;
         self.stragglers.on_report(node, load, relative_weight, now);
 
-        // The peer avoids this node as a slow sender. If most peers do, this node *drains*: it stops owning blocks.
+        // `is_avoided` means that the peer avoids this node, because this node sends slowly. If most peers avoid this
+        // node, it *drains*: it stops owning blocks.
         if is_avoided {
             self.nodes.check_origin_rate(self.slow_senders.peak_rate() / MIN_SPEEDUP, FALLBACK_TIMEOUT, now);
         }
@@ -168,8 +173,8 @@ impl PeerScheduler {
         }
     }
 
-    /// Pauses block requests to a peer whose answer to a poll is late. The peer keeps owning its blocks for a while,
-    /// because its CPUs may only be busy.
+    /// Pauses block requests to a peer whose answer to a poll is late. The peer remains the owner of its blocks for
+    /// `BUSY_TIMEOUT`, because it may be alive and merely short of CPU time.
     pub(super) fn on_poll_timeout(&mut self, name: &Name, now: Instant) {
         if let Some(node) = self.find(name)
             && !self.nodes[node].is_silent
@@ -196,7 +201,7 @@ impl PeerScheduler {
         self.nodes[node].queue = queue;
     }
 
-    /// Whether there are peers that share blocks.
+    /// Whether this node currently has any peer with which it can exchange blocks.
     pub fn is_sharing(&mut self, now: Instant) -> bool {
         self.refresh(now);
         self.nodes.is_sharing()
@@ -216,7 +221,8 @@ impl PeerScheduler {
 
     // Reads from the origin.
 
-    /// Sets the number of reads that the connection controller of this node allows.
+    /// Sets how many concurrent origin reads this node's connection controller allows. That controller is part of the
+    /// crate `fetch`, and adapts the number of reads to the network.
     pub fn set_origin_slots(&mut self, slots: u32) {
         self.settings.origin_slots = slots;
     }
@@ -242,7 +248,11 @@ impl PeerScheduler {
         self.origin_limit.on_load(load, self.settings.origin_slots, now);
     }
 
-    /// Compares the peers with the origin. `bytes` is the total received from the origin.
+    /// Measures how fast the peers and the origin deliver. The result decides whether to read from the origin in
+    /// addition to the peers, and which peers to avoid as slow.
+    ///
+    /// `bytes` is the total received from the origin. `missing_bytes` is how much of the model this node still lacks.
+    /// `run_delay` measures how long the receiving threads have waited for a CPU.
     pub(super) fn measure_senders(
         &mut self,
         bytes: u64,
@@ -251,10 +261,12 @@ impl PeerScheduler {
         now: Instant,
     ) {
         let sources = self.inflows(bytes);
+        // Entry 0 of `sources` is the origin, so `skip(1)` leaves the peers.
         let peer_bytes = sources.iter().skip(1).map(|source| source.bytes).sum();
         let loading_nodes = self.nodes.loading_count();
-        // A late node started after its peers had loaded the model. Either no other node is loading, or a peer is
-        // complete while this node has received fewer bytes than it still lacks. Entry 0 of `sources` is the origin.
+        // A node is late if it started after its peers had loaded the model. There are two signs of that. The first is
+        // that no other node is loading. The second is that a peer has all blocks, while this node has received fewer
+        // bytes than it still lacks.
         let is_late =
             loading_nodes == 1 || (self.nodes.has_complete_peer() && bytes + peer_bytes < missing_bytes);
 
@@ -276,12 +288,15 @@ impl PeerScheduler {
         self.avoid_slow_senders(&sources, now);
     }
 
-    /// What this node receives from each source, by node index. This node's own entry stands for the origin.
+    /// Returns the bytes received from each source, and the number of open requests to it. The list is ordered by node
+    /// index. Index 0 belongs to this node itself, and that entry stands for the origin.
     fn inflows(&self, origin_bytes: u64) -> Vec<Inflow> {
         let origin = Inflow { bytes: origin_bytes, requests: self.in_flight.origin_count().into() };
         let peers = self.nodes.peers().map(|node| Inflow { bytes: node.arrived.load(Relaxed), requests: 0 });
         let mut sources: Vec<_> = std::iter::once(origin).chain(peers).collect();
 
+        // Count a request only if the peer has the block. A peer that is still waiting for the block cannot send it,
+        // however fast its link is.
         for (at, node) in self.in_flight.asked_peers() {
             if let Some(source) = sources.get_mut(node.get())
                 && self.files.holders(at).any(|holder| holder == node)
@@ -292,15 +307,15 @@ impl PeerScheduler {
         sources
     }
 
-    /// Avoids peers that send too slowly. Another node then reads their blocks from the origin for all nodes that are
-    /// loading.
+    /// Stops asking peers that send too slowly, for `AVOID_TIME`. The blocks that such a peer owns are then read from
+    /// the origin by a backup node, which passes them on to the other nodes.
     fn avoid_slow_senders(&mut self, sources: &[Inflow], now: Instant) {
         let origin_rate = self.origin_report().load.rate;
         match self.slow_senders.measure(sources, origin_rate, self.ownership.owner_count(), now) {
             Some(Verdict::Slow(nodes)) => {
-                // A block has `RANKS` nodes that may read it from the origin, and one of these nodes must stay
-                // usable. So always avoid fewer nodes than that. Besides, many slow senders indicate a slow network
-                // rather than faulty peers.
+                // Only `RANKS` nodes may read a given block from the origin, and at least one of them must stay usable.
+                // So the number of avoided nodes must stay below `RANKS`. Besides, many slow senders indicate a slow
+                // network rather than faulty peers.
                 let already_avoided = self.nodes.peers().filter(|node| node.is_avoided(now)).count();
                 if nodes.len() + already_avoided >= RANKS {
                     return;
@@ -334,12 +349,17 @@ impl PeerScheduler {
 
     /// Whether to abandon the origin read of a block. That is the case if a peer has received the block in the
     /// meantime, or has turned out to own it.
+    ///
+    /// This method also records a decision to abandon, so that the same block is not abandoned again.
     pub(super) fn is_overtaken(&mut self, at: BlockId, now: Instant) -> bool {
         let is_held_by_peer = self.nodes.is_sharing() && self.holders(at, now).next().is_some();
+        // The fallback reads from the origin on purpose although peers have the blocks. So for its reads, the fallback
+        // decides whether they continue.
         if self.fallback.is_reading() || self.fallback.contains(at) {
             return is_held_by_peer && !self.fallback.keeps_reads(now);
         }
 
+        // A duplicate is a read that began before any peer was known, of a block for which another node is responsible.
         let is_duplicate = self.is_early(now)
             && self.early_reads.contains(&at)
             && self.is_sharing(now)
@@ -365,12 +385,12 @@ impl PeerScheduler {
         self.origin_limit.report()
     }
 
-    /// Whether `bytes` of a block may be read from the origin for a waiting reader, in addition to the whole block.
-    /// If so, the bytes are charged to the budget. A block that a peer holds is not hedged, because the peer sends it
-    /// sooner.
+    /// Decides whether this node may hedge `bytes` of a block, and if so charges the bytes to the budget for hedging. A
+    /// block that a peer holds is not hedged, because the peer delivers the block sooner than the origin would.
     pub(super) fn try_hedge(&mut self, at: BlockId, bytes: u64, now: Instant) -> bool {
         self.refresh(now);
 
+        // This node's part of the cluster's budget, which is divided equally among the nodes that own blocks.
         let budget = self.files.total_bytes() / HEDGE_RATIO / self.ownership.owner_count();
         let fits_budget = self.hedged_bytes + bytes <= budget.max(MIN_HEDGED_BYTES);
         let is_part_of_block = bytes < self.files.len(at);
@@ -384,8 +404,8 @@ impl PeerScheduler {
 
     // Nodes that can send a block.
 
-    /// Recomputes the owners of blocks if they may have changed, and passes their reports about the origin to the
-    /// cluster's limit.
+    /// Recomputes the owners of blocks, if the owners may have changed. In that case, this method also passes each
+    /// owner's report on its origin reads to `origin_limit`.
     pub(super) fn refresh(&mut self, now: Instant) {
         if self.ownership.refresh(&self.nodes, now) {
             let reports = self.ownership.owners().filter_map(|node| self.nodes[node].origin_report());
@@ -406,15 +426,15 @@ impl PeerScheduler {
         usable().find(|node| !self.stragglers.is_straggler(*node)).or_else(|| usable().next())
     }
 
-    /// Usable peers that have the block.
+    /// Returns the usable peers that have the block. Returns no peers if a test has turned `any_holder` off.
     pub(super) fn holders(&self, at: BlockId, now: Instant) -> impl Iterator<Item = NodeIndex> + '_ {
         self.files
             .holders(at)
             .filter(move |node| self.settings.any_holder && self.nodes.is_usable(*node, now))
     }
 
-    /// Whether this node must read the block from the origin because of its rank: no peer holds the block, and all
-    /// nodes with a better rank are unusable or stragglers.
+    /// Whether this node is responsible for reading the block from the origin. That is the case if no peer holds the
+    /// block, this node is among the block's ranks, and all nodes before it in the ranks are unusable or stragglers.
     pub(super) fn is_assigned_to_me(&mut self, at: BlockId, now: Instant) -> bool {
         let ranks = self.ranks(at);
         ranks.contains(&Some(NodeIndex::ME))
@@ -422,8 +442,8 @@ impl PeerScheduler {
             && self.holders(at, now).next().is_none()
     }
 
-    /// Picks two usable holders at random, and returns the holder with the lower load. Excluded nodes are not
-    /// considered.
+    /// Draws two usable holders at random, and returns the less busy of the two. The same holder may be drawn twice.
+    /// Nodes for which `is_excluded` returns true are not drawn.
     pub(super) fn pick_holder(
         &mut self,
         at: BlockId,
@@ -437,7 +457,7 @@ impl PeerScheduler {
 
     // Requests and blocks in flight.
 
-    /// Number of blocks in flight to this node, from the origin and from peers.
+    /// Returns two counts of blocks that this node is fetching: first from the origin, and then from peers.
     #[must_use]
     pub fn fetches(&self) -> (u32, u32) {
         (self.in_flight.origin_count(), self.in_flight.peer_count())
@@ -453,7 +473,7 @@ impl PeerScheduler {
         self.in_flight.start(at, BlockSource::Origin, now);
     }
 
-    /// Removes a block that is ready or was given up.
+    /// Ends the fetch of a block, whether the block has arrived or the fetch was given up.
     pub fn finish_fetch(&mut self, at: BlockId, now: Instant) {
         self.fallback.remove(at);
         self.early_reads.remove(&at);

@@ -1,10 +1,12 @@
 //! Collects the state of a running load into a [`Snapshot`].
 //!
-//! A load is the work of getting one model into its directory. The collector reads the load's counters and copies of
-//! its state, and changes nothing. The status server requests the snapshots, and triggers a sample of the speeds once
-//! per second.
+//! A load is the work of getting one model into its directory. The collector reads the load's counters, and takes
+//! copies of the load's state. It never changes the load. The status server requests the snapshots. Once per second,
+//! the server also makes the collector record a sample of the bytes received, from which the speeds are computed.
 //!
-//! The gate is the agent's fanotify listener, which blocks ("holds") readers until their bytes have arrived.
+//! The agent is the process that runs the load. Its gate is the fanotify listener, which blocks ("holds") readers until
+//! their bytes have arrived. The store is the server that the model comes from, and peers are other nodes that exchange
+//! blocks of the model with this node.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -31,8 +33,9 @@ use ossc_telemetry::metrics;
 
 /// Maximum number of refused files (files that cannot be fetched) in the status.
 ///
-/// A program that waits for the load compares the number of refused files with the number of missing files. With a
-/// truncated list, that program would count too few refused files, so the limit is high.
+/// A program that waits for the load compares the number of refused files with the number of missing files, to find out
+/// whether any file can still arrive. With a truncated list, that program would count too few refused files, so the
+/// limit is high.
 const MAX_REFUSED_FILES: usize = 1000;
 /// Interval between two samples of the speeds.
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -43,8 +46,8 @@ const MAX_SAMPLES: usize = 300;
 const SPEED_SAMPLES: usize = 5;
 /// Maximum number of other nodes in the status.
 const MAX_NODES: usize = 256;
-/// Maximum length of two lists in the status: the waiting readers, and the files that other programs have changed. The
-/// total number of waiting readers is always reported.
+/// Maximum length of each of two lists in the status: the list of waiting readers, and the list of files that other
+/// programs have changed. The status counts all waiting readers, even if it lists only some.
 const MAX_LISTED: usize = 64;
 /// Maximum number of files in the status. A list of a million entries, once per second, would be useless.
 const MAX_FILES: usize = 4096;
@@ -58,7 +61,7 @@ pub struct LoadInfo {
     pub source: String,
     /// The directory of the model's files.
     pub model_dir: String,
-    /// Time without use after which complete files are evicted.
+    /// How long a complete file may stay unused before it is evicted, that is, removed from memory.
     pub expire: Option<Duration>,
     /// Maximum memory that the files may use, in bytes.
     pub budget: Option<u64>,
@@ -77,14 +80,15 @@ pub struct LoadComponents {
     pub prefetch_hits: metrics::PrefetchMetrics,
     /// Evictions of complete files.
     pub evictions: metrics::EvictionMetrics,
-    /// Last positions of readers.
+    /// The file and byte range that each reader accessed last.
     pub positions: Arc<PositionTracker>,
     /// Sharing with other nodes, if it is enabled.
     pub peers: Option<Peers>,
 }
 
 impl LoadComponents {
-    /// Creates the parts of a load without readers or peers.
+    /// Creates the components of a load that has no peers. The readers' positions and the counters of prefetch hits and
+    /// evictions start empty.
     #[must_use]
     pub fn new(model: &Arc<ModelFiles>, fetcher: &Fetcher, requests: &metrics::RequestMetrics) -> Self {
         Self {
@@ -111,7 +115,7 @@ pub struct StatusCollector {
     /// When the agent started, by the monotonic clock.
     started: Instant,
     samples: Mutex<VecDeque<ThroughputSample>>,
-    /// Empty until the load needs a gate.
+    /// Facts about the gate. The cell is empty until the agent has started a gate.
     gate: OnceLock<GateInfo>,
     /// Counters of the blocked readers. A reader is blocked either by the gate, or by the library that `ossc-agent
     /// run` preloads into a program.
@@ -120,7 +124,7 @@ pub struct StatusCollector {
     warming: OnceLock<ossc_warm::ProgressHandle>,
     /// Files that cannot be fetched. The load cannot complete while there are such files.
     refused: Mutex<Vec<RefusedFile>>,
-    /// Set if the disk slows the load down.
+    /// The disk's speed and the estimated times, if the disk is what limits the speed of the load.
     disk: Mutex<Option<DiskBottleneck>>,
 }
 
@@ -135,16 +139,16 @@ pub(super) enum Detail {
 
 #[derive(Debug)]
 struct GateInfo {
-    /// How readers are held.
+    /// The name of the method by which the gate blocks readers, such as `pre-content`.
     mode: String,
-    /// State of the kernel lock. That lock consists of eBPF programs, which make reads of incomplete files fail when no
-    /// process is left to block the readers.
+    /// State of the kernel lock. The kernel lock is a set of eBPF programs that act as a safety net. If no process is
+    /// left to block the readers, these programs make reads of incomplete files fail.
     lock: LockState,
 }
 
 /// The bytes received from one source so far.
 struct SourceTotal {
-    /// The value of [`SourceStats::source`].
+    /// The kind of source: `oss` for the store, `peer` or `copy`. It becomes [`SourceStats::source`].
     source: &'static str,
     nic: Option<String>,
     bytes: u64,
@@ -170,6 +174,7 @@ fn priority_counts(stats: PriorityStats) -> PriorityCounts {
 #[derive(Debug)]
 struct ThroughputSample {
     at: Instant,
+    /// Total bytes from each source, in the order in which `StatusCollector::received` lists the sources.
     received: Vec<u64>,
 }
 
@@ -213,7 +218,7 @@ impl StatusCollector {
         self.set_readers(gate_metrics);
     }
 
-    /// Sets the counters of the readers that wait.
+    /// Adds the counters of blocked readers to the status. Only the first call has an effect.
     pub fn set_readers(&self, gate_metrics: ossc_gate::GateMetrics) {
         self.readers.get_or_init(|| gate_metrics);
     }
@@ -222,8 +227,8 @@ impl StatusCollector {
         self.load_info.kind
     }
 
-    /// Whether the load is still unpacking the layers of a container image. Its files are then the layers, and not yet
-    /// the model's files.
+    /// Whether the load is still unpacking the layers of a container image. During that phase, the files in the status
+    /// are the image's layers, and not yet the model's files.
     pub(super) fn is_unpacking(&self) -> bool {
         self.components.model.is_streamed()
     }
@@ -233,18 +238,18 @@ impl StatusCollector {
         self.warming.get_or_init(|| progress);
     }
 
-    /// Replaces the list of files that cannot be fetched.
+    /// Replaces the list of files that cannot be fetched. Each item is a file's name and the reason for the failure.
     pub fn set_refused_files(&self, files: impl Iterator<Item = (String, String)>) {
         let files = files.take(MAX_REFUSED_FILES).map(|(name, why)| RefusedFile { name, why }).collect();
         *lock(&self.refused) = files;
     }
 
-    /// Sets the disk that limits the speed of the load, or clears it.
+    /// Records that the disk limits the speed of the load. `None` means that the disk is not the limit.
     pub fn set_disk_bottleneck(&self, disk: Option<DiskBottleneck>) {
         *lock(&self.disk) = disk;
     }
 
-    /// Metrics of the gate.
+    /// Returns the counters of blocked readers. They are all zero if [`Self::set_readers`] has not been called.
     pub(super) fn gate_metrics(&self) -> ossc_gate::GateMetrics {
         self.readers.get().cloned().unwrap_or_default()
     }
@@ -270,8 +275,8 @@ impl StatusCollector {
         samples.push_back(ThroughputSample { at: Instant::now(), received });
     }
 
-    /// Returns the bytes received from each source. The NICs come first, then the peers (other nodes), and then the
-    /// model's copy on a disk, once that copy is in use.
+    /// Returns the bytes received from each source, in this order: the store, with one entry for each network interface
+    /// (NIC); all peers together; and a copy of the model on a disk, if any bytes were taken from such a copy.
     fn received(&self) -> Vec<SourceTotal> {
         let nics = self.components.requests.received_by_nic();
         let mut totals: Vec<_> = nics
@@ -311,6 +316,7 @@ impl StatusCollector {
         let requests = self.components.requests.totals();
         let readers = self.readers();
         let (refused, disk) = self.problems();
+        // Foreign files are files in the model's directory that do not belong to the model.
         let foreign_files = if is_full && !unpacking { model.foreign_files() } else { Vec::new() };
 
         Snapshot {
@@ -364,7 +370,8 @@ impl StatusCollector {
         }
     }
 
-    /// Returns the refused files and the disk bottleneck, which are read at the same moment.
+    /// Returns the refused files and the disk bottleneck. Both locks are held together, so the two values are from the
+    /// same moment.
     fn problems(&self) -> (Vec<RefusedFile>, Option<DiskBottleneck>) {
         let refused = lock(&self.refused);
         (refused.clone(), *lock(&self.disk))
@@ -381,6 +388,8 @@ impl StatusCollector {
         }
     }
 
+    /// Returns whether the kernel lock is attached. Returns `None` if there is no gate, or no result of attaching the
+    /// lock.
     fn kernel_lock(&self) -> Option<KernelLock> {
         let outcome = self.gate.get()?.lock.get()?;
         Some(KernelLock { attached: outcome.is_ok(), error: outcome.err() })
@@ -403,7 +412,8 @@ impl StatusCollector {
 
     fn sources(&self, network: &ConnectionStats) -> Vec<SourceStats> {
         let samples = lock(&self.samples);
-        // The speeds are averaged from this sample until now.
+        // The speeds are averaged from this earlier sample until now. It is `SPEED_SAMPLES` from the end of the
+        // history, or the oldest sample if the history is shorter.
         let baseline = samples.get(samples.len().saturating_sub(SPEED_SAMPLES));
         let now = Instant::now();
 
@@ -428,6 +438,7 @@ impl StatusCollector {
         let source_count = samples.back().map_or(0, |last| last.received.len());
 
         let speeds_of_source = |index: usize| {
+            // Each pair of consecutive samples gives one speed.
             let pairs = samples.iter().zip(samples.iter().skip(1));
             pairs
                 .map(|(before, after)| before.speed_until(after.at, index, after.received_from(index)))
@@ -453,6 +464,7 @@ impl StatusCollector {
             held: counts.held,
             held_total: counts.held_total,
             denied_total: counts.denied_total,
+            // The list is sorted by waiting time, so its first reader has waited longest.
             longest_hold_seconds: waiting.first().map_or(0.0, |reader| seconds_since(reader.since)),
             waiting: waiting
                 .into_iter()
@@ -484,6 +496,7 @@ impl StatusCollector {
 
         let file_status = |(file, state): (&Arc<File>, FileState)| {
             let layout = file.layout();
+            // One letter for each block of the file.
             let mut blocks: Vec<u8> = fetcher.block_states(file.id()).into_iter().map(block_symbol).collect();
             for reader in waiting.iter().filter(|reader| reader.file == file.id()) {
                 mark_awaited(&mut blocks, layout.blocks_of(reader.range));
@@ -566,7 +579,7 @@ fn block_symbol(state: BlockState) -> u8 {
     }
 }
 
-/// Changes the letter of each missing block in `awaited` to show that a held reader waits for it.
+/// Marks the missing blocks that a reader waits for. Within `awaited`, each `-` (missing) becomes `h` (held).
 fn mark_awaited(letters: &mut [u8], awaited: Range<u32>) {
     let Some(letters) = letters.get_mut(awaited.start as usize..awaited.end as usize) else { return };
     for letter in letters {
@@ -580,6 +593,7 @@ fn mark_awaited(letters: &mut [u8], awaited: Range<u32>) {
 fn ready_bytes(layout: Layout, blocks: &[u8]) -> u64 {
     let ready_states = [BlockState::AtStart, BlockState::Origin, BlockState::Peer, BlockState::Copy];
     let ready_letters = ready_states.map(block_symbol);
+    // Number the letters from 0, and keep the blocks whose letter means "downloaded".
     let ready = (0..).map(BlockIndex).zip(blocks).filter(|(_, letter)| ready_letters.contains(letter));
     ready.map(|(block, _)| layout.range_of(block).len()).sum()
 }

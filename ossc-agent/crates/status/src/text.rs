@@ -1,4 +1,7 @@
 //! Formats the status as text, and fits it into the window of a terminal.
+//!
+//! The status describes a load, which is the download of one model into its directory. A reader is a process that reads
+//! the model's files. The gate is the fanotify listener that blocks readers until their bytes have arrived.
 
 use std::fmt::{self, Write as _};
 use std::time::Duration;
@@ -13,13 +16,13 @@ use ossc_base::text::printable;
 const MAX_FILES: usize = 20;
 /// Maximum number of waiting readers shown.
 const MAX_READERS: usize = 8;
-/// Maximum number of refused files shown.
+/// Maximum number of refused files (files that cannot be fetched) that are shown.
 const MAX_REFUSED: usize = 10;
 /// Width of a progress bar in characters.
 const BAR_WIDTH: usize = 24;
 
 /// Formats the status as text. If `lists_all_files` is set, the text lists every file. Otherwise it lists only
-/// incomplete files, and only as many as fit on a screen.
+/// incomplete files, and at most `MAX_FILES` of them.
 #[must_use]
 pub fn text(snapshot: &Snapshot, lists_all_files: bool) -> String {
     format_status(snapshot, lists_all_files, max_files(lists_all_files))
@@ -94,6 +97,7 @@ fn write_progress(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
 /// Describes the process that loads the model.
 fn write_process(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
     let Snapshot { agent, bytes, .. } = snapshot;
+    // `gate` becomes the method by which the gate blocks readers, or the reason why no gate is needed.
     let gate = match &snapshot.gate {
         Some(gate) => gate,
         None if snapshot.unpacking => "none, because no file is visible yet",
@@ -110,6 +114,7 @@ fn write_process(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
     writeln!(out, "{} were ready when it started", format_size(bytes.at_start))
 }
 
+/// Writes the progress of reading complete files from the disk into the page cache.
 fn write_warming(out: &mut String, stats: &WarmupStats) -> fmt::Result {
     let read = format_size(stats.read_bytes);
     let left = format_size(stats.left_bytes);
@@ -120,6 +125,8 @@ fn write_warming(out: &mut String, stats: &WarmupStats) -> fmt::Result {
 
 /// Lists the problems that affect readers, and the files in the directory that do not belong to the model.
 fn write_problems(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
+    // The keeper is the process that keeps readers blocked while the agent restarts. The kernel lock is a set of eBPF
+    // programs that make reads of incomplete files fail if both processes are gone.
     if let Some(error) = snapshot.kernel_lock.as_ref().and_then(|lock| lock.error.as_ref()) {
         writeln!(out, "no kernel lock, so readers get zeros if agent and keeper are both killed: {error}")?;
     }
@@ -149,7 +156,8 @@ fn write_problems(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
     if let Some(disk) = &snapshot.disk {
         let speed = format_size(disk.bytes_per_second);
         let left = disk.left_seconds;
-        // How many seconds the whole load would take in memory.
+        // An estimate of how many seconds the whole load would take if the files were kept in memory instead of on the
+        // disk.
         let memory = disk.in_memory_seconds;
         writeln!(
             out,
@@ -209,6 +217,8 @@ fn write_peers(out: &mut String, peers: &PeerSharing) -> fmt::Result {
         writeln!(out, "THE NODE AT {addresses} HAS THE NAME OF THIS ONE: give each its own --peers-node")?;
     }
 
+    // Each block has an owner, which is the node that reads the block from the store for all nodes. A peer is in
+    // quarantine if it has sent corrupt blocks, and no more blocks are taken from it.
     writeln!(
         out,
         "{members} peers, {quarantined} in quarantine; read from the store as owner {}, in place of owners {}, for other \
@@ -257,8 +267,9 @@ fn write_evictions(out: &mut String, stats: &EvictionStats) -> fmt::Result {
 fn write_readers(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
     let readers = &snapshot.readers;
     if readers.held == 0 {
-        // Only an agent can say that no reader waits. An unprivileged download does not count the programs that wait
-        // for the file locks in huggingface_hub's cache.
+        // Print this line only for an agent, because only an agent counts all waiting readers. During an unprivileged
+        // download, programs may wait for the file locks in huggingface_hub's cache, and those programs are not
+        // counted.
         if snapshot.agent.kind == LoaderKind::Agent {
             writeln!(out, "\nno reader waits")?;
         }
@@ -297,7 +308,7 @@ fn write_files(
 
     let shown = files.len().min(max_files);
     let longest_name = files.iter().take(shown).map(|file| file.name.chars().count()).max().unwrap_or(0);
-    // The column is at least as wide as its heading.
+    // The column is at least as wide as its heading, `FILE`, which has 4 characters.
     let width = longest_name.max(4);
 
     writeln!(out, "\n{:<width$}  {:>10}  READY", "FILE", "SIZE")?;
@@ -305,6 +316,7 @@ fn write_files(
         write_file(out, file, width)?;
     }
 
+    // Take the total from the counters, because `snapshot.files` may itself be truncated.
     let total = if lists_all_files {
         snapshot.files_total
     } else {
@@ -319,8 +331,10 @@ fn write_files(
 
 /// Writes one row of the table of files. `width` is the width of the name column.
 fn write_file(out: &mut String, file: &FileStatus, width: usize) -> fmt::Result {
+    // The number of characters of the bar that stand for the downloaded part of the file. `max(1)` avoids a division by
+    // zero for an empty file.
     let filled = usize::try_from(file.ready * BAR_WIDTH as u64 / file.size.max(1)).unwrap_or(0);
-    // `filled` is the number of characters that stand for the downloaded part of the file.
+    // The bar shows the downloaded part as `#`, and the rest as dots.
     let bar: String = (0..BAR_WIDTH).map(|at| if at < filled { '#' } else { '.' }).collect();
     let state = match file.state {
         LoadState::Complete => " complete",
@@ -353,7 +367,7 @@ fn percent(part: u64, total: u64) -> String {
     format!("{percent} %")
 }
 
-/// Formats a duration in its two largest units, down to seconds.
+/// Formats a duration as hours and minutes, as minutes and seconds, or as seconds alone, depending on its length.
 fn format_duration(seconds: f64) -> String {
     let seconds = Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX).as_secs();
     match (seconds / 3600, seconds / 60 % 60, seconds % 60) {
@@ -386,8 +400,8 @@ pub fn text_for_window(snapshot: &Snapshot, lists_all_files: bool, size: WindowS
     let excess = text.lines().count().saturating_sub(rows);
     if excess > 0 {
         let listed = listed_files(snapshot, lists_all_files).count().min(file_limit);
-        // Each file takes one line, so list `excess` fewer files. Drop one more file, to make room for the line that
-        // counts the hidden files.
+        // Each file takes one line, so list `excess` fewer files. Omit one further file, to make room for the line "and
+        // N more".
         text = format_status(snapshot, lists_all_files, listed.saturating_sub(excess + 1));
     }
 
