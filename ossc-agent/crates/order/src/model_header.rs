@@ -1,8 +1,8 @@
 //! Finds the length of a model file's metadata header from its first bytes.
 //!
-//! The header is everything that a loader reads before the first tensor. The parser supports GGUF (detected by its
-//! magic number) and safetensors (detected by the file name and the first bytes). It never panics on invalid input, and
-//! the length of the input bounds its running time.
+//! The header is everything that an inference engine reads before the first tensor. The parser supports GGUF (detected
+//! by its magic number) and safetensors (detected by the file name and the first bytes). The parser never panics on
+//! invalid input. Its running time is limited by the length of the input, whatever counts the header claims.
 //!
 //! Formats: <https://github.com/ggml-org/ggml/blob/master/docs/gguf.md>,
 //! <https://github.com/huggingface/safetensors#format>.
@@ -12,7 +12,8 @@ use std::collections::HashMap;
 /// Why the length of the header cannot be determined from the first bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HeaderError {
-    /// The header is longer than the given bytes; call again with at least this many.
+    /// The header is longer than the given bytes. The caller should call again with at least this many bytes from the
+    /// start of the file.
     NeedMore(u64),
     /// The format is unknown, or the header is invalid.
     Unknown,
@@ -21,17 +22,18 @@ pub enum HeaderError {
 // The file name extensions of the supported formats.
 const SAFETENSORS: &str = ".safetensors";
 const GGUF: &str = ".gguf";
-/// Longest accepted header, in bytes. Real headers stay below 20 MB. Without this limit, an invalid length could make
-/// the agent fetch a whole file early, as if it were a header.
+/// Longest accepted header, in bytes. Real headers stay below 20 MB. Headers are downloaded before other data. So
+/// without this limit, an invalid length could move a whole file to the front of the downloads.
 const MAX_HEADER: u64 = 256 << 20;
 /// Longest accepted JSON in a safetensors header, in bytes. The safetensors library has the same limit
 /// (`MAX_HEADER_SIZE`).
 const MAX_SAFETENSORS: u64 = 100_000_000;
-/// Default of `general.alignment` (gguf.md).
+/// The alignment of tensor data in bytes, if a GGUF file does not set the key `general.alignment` (gguf.md).
 const GGUF_ALIGNMENT: u64 = 32;
 /// Deepest accepted nesting of GGUF arrays. llama.cpp does not read nested arrays at all.
 const MAX_DEPTH: u32 = 4;
-/// Largest accepted `n_dimensions` of a tensor. `GGML_MAX_DIMS` is 4, but the format allows more.
+/// Largest accepted number of dimensions of a GGUF tensor. ggml itself supports 4 (`GGML_MAX_DIMS`), but the format
+/// allows more.
 const MAX_DIMENSIONS: u32 = 16;
 
 /// Whether the file name ends with the extension of a supported format.
@@ -55,9 +57,9 @@ pub(super) fn header_len(name: &str, prefix: &[u8]) -> Result<u64, HeaderError> 
 pub fn min_file_len(name: &str, prefix: &[u8]) -> Result<u64, HeaderError> {
     let (header, tensors) = header_and_tensors(name, prefix)?;
 
-    // Find the minimum for a file without tensors. Such a safetensors file consists of its header. For GGUF, `header`
-    // includes the padding before the first tensor. A file without tensors may lack that padding, so its minimum is
-    // 0.
+    // If the file has no tensors, the minimum depends on the format. A safetensors file then consists of just its
+    // header. For GGUF, the length `header` includes the padding before the first tensor. A file without tensors may
+    // lack that padding, so it can be shorter than `header`, and 0 is used as its minimum.
     let len_without_tensors = if name.ends_with(SAFETENSORS) { header } else { 0 };
     Ok(tensors.iter().map(|tensor| tensor.end).max().unwrap_or(len_without_tensors))
 }
@@ -100,7 +102,8 @@ fn safetensors_tensors(prefix: &[u8]) -> Result<Vec<Tensor>, HeaderError> {
         data_offsets: Option<(u64, u64)>,
     }
 
-    // The file starts with the length of the JSON and the JSON itself, which is the same layout as a GGUF string.
+    // The file starts with the length of the JSON, followed by the JSON itself. A GGUF string has the same layout, so
+    // `string` can read it.
     let json = Cursor::new(prefix).string()?;
     let entries: HashMap<String, Entry> = serde_json::from_slice(json).map_err(|_| HeaderError::Unknown)?;
 
@@ -116,6 +119,8 @@ fn safetensors_tensors(prefix: &[u8]) -> Result<Vec<Tensor>, HeaderError> {
 /// Returns the length of the header, and leaves the cursor after the last byte that was parsed.
 fn parse(name: &str, cursor: &mut Cursor<'_>) -> Result<u64, HeaderError> {
     let has_gguf_magic = cursor.bytes.starts_with(b"GGUF");
+    // With fewer than 4 bytes, the magic number cannot be checked. The file name then decides, and the GGUF parser asks
+    // for more bytes.
     let is_too_short_for_magic = cursor.bytes.len() < 4;
     let parsed = if name.ends_with(SAFETENSORS) {
         safetensors(cursor)
@@ -169,8 +174,9 @@ impl<'a> Cursor<'a> {
         self.take(len)
     }
 
-    /// Checks that the rest of the input has room for `items` items of `min_len` bytes each. If it does not, the
-    /// error asks for the bytes of all items at once, so that the caller need not retry for each item.
+    /// Checks that the rest of the input has room for `items` items of at least `min_len` bytes each. The position does
+    /// not change. If the input is too short, the error asks for the bytes of all items at once, so that the caller
+    /// need not retry for each item.
     fn require(&self, items: u64, min_len: u64) -> Result<(), HeaderError> {
         let end = items.checked_mul(min_len).and_then(|len| len.checked_add(self.at));
         let end = end.ok_or(HeaderError::Unknown)?;
@@ -179,7 +185,8 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// Parses the length of the JSON (8 bytes) and the first byte of the JSON.
+/// Returns the length of a safetensors header: 8 bytes that hold the length of the JSON, plus the JSON. Of the JSON,
+/// only the first byte is checked.
 fn safetensors(cursor: &mut Cursor<'_>) -> Result<u64, HeaderError> {
     let json_len = cursor.u64()?;
     let first_json_byte = cursor.take(1)?;
@@ -203,13 +210,15 @@ fn gguf(cursor: &mut Cursor<'_>) -> Result<u64, HeaderError> {
     let pair_count = cursor.u64()?;
     let alignment = parse_gguf_metadata(cursor, pair_count)?;
 
-    // A tensor info takes at least an empty name (8 bytes), a dimension count (4), a type (4) and an offset (8).
+    // The header describes each tensor in a record, which gguf.md calls a tensor info. The shortest record has an empty
+    // name (8 bytes), a dimension count (4), a type (4) and an offset (8).
     cursor.require(tensor_count, 8 + 4 + 4 + 8)?;
     for _ in 0..tensor_count {
         let tensor = gguf_tensor(cursor)?;
         cursor.tensors.push(tensor);
     }
 
+    // The tensor data begins at the next multiple of the alignment.
     cursor.at.checked_next_multiple_of(alignment).ok_or(HeaderError::Unknown)
 }
 
@@ -232,7 +241,7 @@ fn parse_gguf_metadata(cursor: &mut Cursor<'_>, pair_count: u64) -> Result<u64, 
     Ok(alignment)
 }
 
-/// Parses one tensor info. Its offsets count from the end of the header.
+/// Parses the record that describes one tensor. The returned offsets count from the end of the header.
 fn gguf_tensor(cursor: &mut Cursor<'_>) -> Result<Tensor, HeaderError> {
     let name = String::from_utf8_lossy(cursor.string()?).into_owned();
 
@@ -246,6 +255,7 @@ fn gguf_tensor(cursor: &mut Cursor<'_>) -> Result<Tensor, HeaderError> {
     }
 
     let kind = cursor.u32()?;
+    // The length of a tensor of unknown type cannot be computed, and is taken as 0.
     let len = match tensor_block(kind) {
         Some((block_elements, block_bytes)) => (elements / block_elements).saturating_mul(block_bytes),
         None => 0,
@@ -259,8 +269,8 @@ fn gguf_tensor(cursor: &mut Cursor<'_>) -> Result<Tensor, HeaderError> {
 ///
 /// A tensor is stored as a sequence of such blocks. The values are `GGML_QUANT_SIZES` in gguf-py's constants.py.
 ///
-/// Higher type numbers are left out, because forks of llama.cpp assign other meanings to them. Q8_1 is left out too,
-/// because its size differs between versions, and model files do not contain it.
+/// Type numbers above 39 are left out, because forks of llama.cpp assign other meanings to them. Q8_1 is left out too,
+/// because its size differs between versions of llama.cpp, and model files do not contain it.
 fn tensor_block(kind: u32) -> Option<(u64, u64)> {
     Some(match kind {
         24 => (1, 1),          // I8
@@ -290,7 +300,7 @@ fn tensor_block(kind: u32) -> Option<(u64, u64)> {
     })
 }
 
-// The value types of gguf.md that the parser refers to by name.
+// The numbers of the metadata value types (gguf.md) that the parser treats specially.
 const UINT32: u32 = 4;
 const STRING: u32 = 8;
 const ARRAY: u32 = 9;
@@ -327,7 +337,8 @@ fn skip_value(cursor: &mut Cursor<'_>, kind: u32, depth: u32) -> Result<(), Head
                 return cursor.take(len).map(drop);
             }
 
-            // Each item takes at least 8 bytes: the length of a string, or the type and count of an array.
+            // The items are strings or arrays. Each item takes at least 8 bytes, because a string begins with its
+            // length, and an array begins with its type and count.
             cursor.require(count, 8)?;
             for _ in 0..count {
                 skip_value(cursor, item_kind, depth + 1)?;

@@ -5,12 +5,16 @@
 //! which step in for the owner. A *holder* is any node that has the block. Nodes list their blocks in
 //! *announcements*. The *fallback* (`origin_fallback`) reads blocks from the origin when the peers are too slow.
 //!
-//! A node asks a holder of the block, or else the owner. It follows at most two redirects, and then asks the owner's
-//! backups. A node that is not the owner reads the origin in two cases: it is a backup itself, or it has waited for
-//! long and its budget for such reads (`circuit_breaker`) is not used up.
+//! A node asks a holder of the block, or else the owner. The asked node may redirect it to another node. After at most
+//! two redirects, the node asks the owner's backups. The node asks each peer at most once in a *round*, and pauses
+//! between rounds.
 //!
-//! The owner reads the block from the origin. But a backup may have fetched the block since its last announcement, so
-//! the owner first asks each backup whose announcement is stale.
+//! A node that is not the owner reads the block from the origin in two cases. Either it is a backup itself, or it has
+//! waited for peers for a long time. In the second case, the bytes are charged to a budget (`circuit_breaker`), which
+//! must not be used up.
+//!
+//! If this node is the owner, it reads the block from the origin. But a backup may have fetched the block since that
+//! backup's last announcement. So the owner first asks each backup whose announcement is stale.
 
 use std::time::{Duration, Instant};
 
@@ -29,17 +33,18 @@ const MAX_PAUSE: Duration = Duration::from_millis(500);
 const PAUSE: Backoff = Backoff::new(Duration::from_millis(50), MAX_PAUSE);
 /// Number of busy peers after which a round ends. If all peers are busy, further requests only add to their load.
 const MAX_BUSY_PEERS: u32 = 2;
-/// An announcement that is older than this no longer proves that a node lacks a block.
+/// Age at which an announcement is stale. A stale announcement no longer proves that the node lacks a block.
 const AVAILABILITY_TTL: Duration = Duration::from_secs(1);
-/// How long to wait for a block from its owner, as a multiple of the time of one origin read. The owner may need to
-/// finish another read first.
+/// How long to wait for a block from its owner, as a multiple of the time of one origin read. The multiple is above 1,
+/// because the owner may have to finish another read before it starts this read.
 const OWNER_READS: u32 = 4;
 /// Upper bound for the read time from which timeouts are computed. The measured time can be much longer if the origin
 /// has stalled.
 const MAX_READ_TIME: Duration = Duration::from_secs(30);
-/// Minimum time that a peer gets to send a block before the fallback reads the block from the origin.
+/// Minimum time that a peer is given to send a block, before the fallback reads the block from the origin.
 ///
-/// The minimum does not apply while at least half of this node's allowed origin reads are unused.
+/// The minimum does not apply while this node runs at most half of the origin reads that it is allowed. The fallback
+/// then takes blocks sooner, to fill the unused capacity.
 const MIN_PEER_TIME: Duration = Duration::from_secs(1);
 
 /// State of the lookup of one block.
@@ -58,8 +63,8 @@ pub struct BlockLookup {
     hops: u8,
     /// Number of earlier rounds of requests.
     rounds: u32,
-    /// Whether a node that was asked in this round holds the block or is fetching it. A second read of the block
-    /// would then only burden the origin.
+    /// Whether a node that was asked in this round has indicated that the block exists in the cluster, or is being
+    /// fetched. Reading the block from the origin again would then be a waste.
     is_available_soon: bool,
     /// The delay that the last busy peer asked for.
     retry_after: Option<Duration>,
@@ -86,7 +91,8 @@ pub enum NextStep {
 }
 
 impl BlockLookup {
-    /// Starts the lookup of a block that was claimed or picked.
+    /// Starts the lookup of a block that this node has decided to fetch. `urgent` means that a process is blocked until
+    /// the block arrives.
     #[must_use]
     pub fn new(at: BlockId, urgent: bool, now: Instant) -> Self {
         Self {
@@ -129,7 +135,7 @@ impl BlockLookup {
         }
     }
 
-    /// Records the result of a request. `find` returns the index of a node.
+    /// Records the result of a request. `find` looks up a node by its name, for a redirect.
     fn on_outcome(&mut self, outcome: &RequestOutcome, find: impl FnOnce(&Name) -> Option<NodeIndex>) {
         match outcome {
             RequestOutcome::NotYet => self.is_available_soon = true,
@@ -152,7 +158,8 @@ impl BlockLookup {
 }
 
 impl PeerScheduler {
-    /// Records the result of a request. Returns true if this quarantines the peer.
+    /// Records the result of a request. Returns true if the result causes the peer to be quarantined (banned) for
+    /// sending corrupt blocks.
     pub fn outcome(
         &mut self,
         lookup: &mut BlockLookup,
@@ -168,7 +175,8 @@ impl PeerScheduler {
             self.files.set_available(at, node, false);
         }
 
-        // A peer that backs off from a throttling origin reads nothing. It must not count as a straggler then,
+        // A straggler is a peer that reads the origin so slowly that its backups take over its blocks. A peer also
+        // reads slowly while it backs off because the origin is throttling. It must not count as a straggler then,
         // because its backups would only add to the load on the origin.
         let is_backing_off = self.origin_limit.was_throttled_within(FALLBACK_TIMEOUT, now);
         let may_be_slow = *outcome == RequestOutcome::NotYet && !is_backing_off;
@@ -181,6 +189,7 @@ impl PeerScheduler {
             );
         }
 
+        // The answer may make the peer unusable, so the owners of the blocks must be computed again.
         self.ownership.expire();
         self.nodes[node].on_answer(outcome, bytes, now)
     }
@@ -191,6 +200,7 @@ impl PeerScheduler {
     /// read until [`Self::finish_fetch`] is called.
     pub fn next_step(&mut self, lookup: &mut BlockLookup, now: Instant) -> NextStep {
         let at = lookup.at;
+        // In each call of `read_origin`, the closure selects the statistic that records why the origin was read.
         if self.origin_only.contains(&at) {
             return self.read_origin(at, |bytes| &mut bytes.refetch, now);
         }
@@ -210,9 +220,11 @@ impl PeerScheduler {
         }
 
         lookup.hops = 0;
+        // `ranks` lists the block's owner, and then its backups.
         let ranks = self.ranks(at);
         let owner = self.owner(ranks, now);
         let holder = self.pick_holder(at, |node| lookup.tried.contains(&node), now);
+        // `taken_over` holds the blocks that peers have asked this node to read from the origin.
         if self.taken_over.contains(&at) || owner == Some(NodeIndex::ME) {
             return self.step_as_owner(lookup, holder, now);
         }
@@ -246,8 +258,8 @@ impl PeerScheduler {
         lookup.pause()
     }
 
-    /// Assigns a block to the fallback if the origin would have delivered the block by now. Returns whether the block
-    /// belongs to the fallback.
+    /// Assigns a block to the fallback, if the peers have taken longer than a read from the origin would have. Returns
+    /// whether the block is assigned to the fallback, by this call or by an earlier call.
     pub(super) fn fall_back_if_overdue(&mut self, lookup: &BlockLookup, now: Instant) -> bool {
         let at = lookup.at;
         let bytes = self.files.len(at);
@@ -277,9 +289,9 @@ impl PeerScheduler {
     ) -> NextStep {
         let ranks = self.ranks(lookup.at);
 
-        // A node may have fetched the block since its last announcement, so ask the backups whose announcements are
-        // stale. Right after the owners change, every announcement counts as stale, because peers do not yet know
-        // what the previous owners were reading.
+        // A backup may have fetched the block since its last announcement, so ask the backups whose announcements are
+        // stale. Right after the owners have changed, the previous owner may still be reading the block, and no
+        // announcement shows that yet. So every announcement counts as stale then.
         let is_stable = self.ownership.is_stable_for(AVAILABILITY_TTL * 2, now);
         let ttl = if is_stable { AVAILABILITY_TTL } else { Duration::ZERO };
         let may_hold = |node: &NodeIndex| {
@@ -344,8 +356,9 @@ impl PeerScheduler {
         now.saturating_duration_since(lookup.began) >= timeout
     }
 
-    /// Picks a second node to ask, if a reader waits and another node holds the block. From then on, the picked node
-    /// counts as asked.
+    /// Picks a second node to ask while the first request is still open (hedging). Returns a node only if a reader
+    /// waits for the block, and another node holds it. This method already records the request, so the caller must send
+    /// it.
     pub(super) fn hedge(&mut self, lookup: &mut BlockLookup, now: Instant) -> Option<NodeIndex> {
         if !self.is_urgent(lookup) {
             return None;

@@ -185,6 +185,7 @@ struct BlockAttempt {
     /// Whether the peer is asked as the block's owner, which reads the block from the origin, or as a holder, which
     /// already has the block.
     role: Role,
+    /// Number of redirects that led to this request.
     hop: u8,
     /// Whether a reader waits for the block.
     urgent: bool,
@@ -544,6 +545,8 @@ impl OriginLease {
 
 impl Drop for OriginLease {
     fn drop(&mut self) {
+        // If these blocks were read again because peers may have sent wrong bytes, ban the peers whose bytes differ
+        // from those of the origin.
         self.inner.quarantine_senders(self.file, self.blocks.clone());
 
         let mut scheduler = self.inner.scheduler();

@@ -1,8 +1,14 @@
-//! Connection pool for requests to other agents.
+//! Connection pool for requests to peers, the other nodes that load the same model.
 //!
-//! The pool keeps connections to each peer alive, and sends one request at a time on each connection. Bodies are
-//! received in the same way as bodies from the store (`ossc_http::PieceBuffer`). Timeouts are short, because a node
-//! on the same network answers at once, and another node can be asked if it does not.
+//! The pool keeps connections to each peer open, and sends one request at a time on each connection. The *head* of a
+//! reply is its status line and headers. Its body is received into an `ossc_http::PieceBuffer`, like a body from the
+//! store that the model comes from.
+//!
+//! A *path* is a pair of a local network interface and one address of a peer. A peer may be reachable over several
+//! paths, and a `PathLease` records that a request is using one of them.
+//!
+//! Timeouts are short for two reasons. A healthy node on the same network answers at once. And if a node does not
+//! answer, another node can be asked.
 
 use std::collections::HashMap;
 use std::io;
@@ -31,14 +37,16 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Connect timeout for a peer that sent data recently. It is longer because on a saturated link the first packet may
 /// be lost, and is retransmitted only after a second (RFC 6298 section 2.1).
 const ALIVE_CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
-/// How long a peer counts as alive after data has arrived from it. A peer is polled twelve times in this period.
+/// How long a peer counts as alive after data has arrived from it. In this period, this node asks the peer twelve times
+/// for its list of blocks, so a live peer does not stay silent that long.
 const ALIVE_WINDOW: Duration = Duration::from_secs(3);
 /// Timeout of a TLS handshake, which may queue behind other handshakes on a busy node.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the head of a reply. A request may allow the peer to delay its answer ([`OutgoingRequest::wait`]), and
 /// that delay is added to this timeout.
 ///
-/// Any data from the peer restarts the timeout, because on a full link a reply may queue behind many other replies.
+/// Any data from the peer restarts the timeout, even data on another connection. The reason is that on a saturated
+/// link, a reply may queue behind many other replies.
 const RESPONSE_HEAD_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Timeout for the next byte of a body. Any data from the peer restarts the timeout.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -97,7 +105,7 @@ impl ConnectionPool {
         }
     }
 
-    /// Sends a request. Returns the head of the reply, and its body, which is small.
+    /// Sends a request whose reply is small. Returns the head of the reply, and the whole body.
     pub(super) async fn exchange(
         self: &Arc<Self>,
         request: OutgoingRequest<'_>,
@@ -111,6 +119,8 @@ impl ConnectionPool {
         self: &Arc<Self>,
         request: OutgoingRequest<'_>,
     ) -> io::Result<(ResponseHead, ResponseBody)> {
+        // The paths on which connecting has failed, and the latest such error. The initial error is returned only if
+        // there is no path at all.
         let mut tried = Vec::new();
         let mut failure = io::ErrorKind::AddrNotAvailable.into();
 
@@ -133,21 +143,22 @@ impl ConnectionPool {
                 }
             };
 
-            // Sign each attempt separately, because the peer accepts a signature only once.
+            // Sign each attempt separately, because the peer accepts each signature only once, to prevent replays.
             let (head, signature) = self.head(&request);
             let timeout = request.wait + RESPONSE_HEAD_TIMEOUT;
             match connection.round_trip(&head, request.body, timeout).await {
                 Ok(reply) => {
                     let (reply, body) =
                         self.verify_response(lease, connection, reply, signature.as_deref())?;
-                    // Only the answer to a poll names the node, and it also lists the node's addresses.
+                    // Only the answer to a poll (a request for the peer's list of blocks) names the node. That answer
+                    // also lists the peer's addresses, so update the paths from it.
                     if reply.node.is_some() {
                         self.paths.set_addresses(request.to, reply.nics.clone());
                     }
                     return Ok((reply, body));
                 }
-                // A reused connection fails if the peer closed it while it was idle. That says nothing about the
-                // path, so retry with the next idle connection, or with a new connection.
+                // A reused connection fails if the peer closed it while it was idle. Such a failure says nothing about
+                // the path. So let the loop retry with the next idle connection, or with a new connection.
                 Err(error) if was_idle && error.kind() != io::ErrorKind::TimedOut => {}
                 Err(error) => {
                     lease.on_failure();
@@ -177,7 +188,8 @@ impl ConnectionPool {
         (protocol::request_head(request.line, &headers), Some(signature))
     }
 
-    /// Accepts a reply if its sender is authentic.
+    /// Checks that a reply comes from the expected peer, and prepares to receive its body. `signature` is the signature
+    /// of the request, which the signature of the reply must cover.
     fn verify_response(
         self: &Arc<Self>,
         lease: PathLease,
@@ -188,6 +200,7 @@ impl ConnectionPool {
         if reply.status == 403 {
             return Err(Refusal::from_header(reply.refused.as_deref()).into());
         }
+        // With TLS, the node name in the reply must match the peer's certificate.
         let claims_other_name =
             reply.node.as_ref().is_some_and(|node| !self.auth.is_node(&connection.stream.io, node));
         if claims_other_name {
@@ -220,8 +233,9 @@ impl ConnectionPool {
 
     async fn connect(&self, member: SocketAddr, lease: &PathLease) -> io::Result<PeerConnection> {
         let last_heard = Arc::clone(lock(&self.last_heard).entry(member).or_default());
-        // Use the longer timeout only for the address at which the member is polled. A firewall may drop the packets
-        // to the member's other addresses, and a longer wait would then be wasted.
+        // `member` is the peer's main address, at which this node polls it. Use the longer timeout only for that
+        // address. A firewall may drop the packets to the peer's other addresses, and a longer wait would then be
+        // wasted.
         let is_alive = lease.path.to == member && last_heard.is_within(ALIVE_WINDOW);
         let timeout = if is_alive { ALIVE_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
 
@@ -235,6 +249,8 @@ impl ConnectionPool {
         lock(&self.last_heard).get(&address).is_some_and(|last_heard| last_heard.is_within(time))
     }
 
+    /// Takes an idle connection for `path` out of the pool. Connections that are no longer usable are closed on the
+    /// way.
     async fn take_idle(&self, path: Path) -> Option<PeerConnection> {
         loop {
             let mut connection = lock(&self.idle).get_mut(&path)?.pop()?;
@@ -287,8 +303,8 @@ impl LastHeard {
         lock(&self.0).is_some_and(|last| last.elapsed() < time)
     }
 
-    /// Awaits the future, or fails with `TimedOut` if no data arrives from the peer for `idle_timeout`. The total wait
-    /// is limited, too.
+    /// Awaits the future, or fails with `TimedOut` if no data arrives from the peer for `idle_timeout`. Even if data
+    /// keeps arriving, the wait ends after `MAX_IDLE_TIMEOUT`, or after `idle_timeout` if that is longer.
     async fn with_idle_timeout<T>(
         &self,
         idle_timeout: Duration,
@@ -305,6 +321,8 @@ impl LastHeard {
                 return Err(io::ErrorKind::TimedOut.into());
             }
 
+            // If this deadline passes, data may have arrived on another connection in the meantime. So loop, and
+            // compute the deadline again.
             if let Ok(result) = timeout_at(deadline, &mut future).await {
                 return result;
             }
@@ -325,9 +343,11 @@ pub(super) struct ResponseBody {
 }
 
 impl ResponseBody {
-    /// Waits until [`Self::lend`] can return `max` bytes at once. May be cancelled and called again.
+    /// Receives data until `max` bytes are buffered, or the whole rest of the body if that is less. [`Self::lend`] then
+    /// returns those bytes. May be cancelled and called again.
     ///
-    /// `may_continue` is called with the number of bytes received so far. If it returns false, the wait times out.
+    /// After each read that delivers less than was needed, `may_continue` is called with the number of buffered bytes.
+    /// If it returns false, this method fails with `TimedOut`.
     pub(super) async fn fill(&mut self, max: usize, may_continue: impl Fn(usize) -> bool) -> io::Result<()> {
         loop {
             let wanted = self.pieces.missing(max, self.remaining);
@@ -351,7 +371,8 @@ impl ResponseBody {
         }
     }
 
-    /// Whether [`Self::receive_into`] is possible.
+    /// Whether [`Self::receive_into`] may be used. That method can move bytes from the socket without this process
+    /// seeing them, so it requires a connection without TLS.
     pub(super) fn is_plain(&self) -> bool {
         // If the body must be hashed, its bytes have to pass through this process.
         self.hash.is_none() && self.connection.as_ref().is_some_and(|connection| connection.stream.is_plain())
@@ -375,7 +396,9 @@ impl ResponseBody {
         Ok(count)
     }
 
-    /// Calls `receive` as soon as `wanted` bytes are available, or after a short wait with fewer.
+    /// Waits until the connection has `wanted` bytes to read, and then calls `receive`, which reads them. If the bytes
+    /// do not all arrive within a short time, `receive` is called with the bytes that are there. Returns the number of
+    /// bytes read.
     async fn receive(
         connection: &mut Option<PeerConnection>,
         wanted: usize,
@@ -392,14 +415,15 @@ impl ResponseBody {
         if count == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(count) }
     }
 
-    /// Hashes the last `count` bytes while they are in the CPU cache. Fails if the body is complete and its hash is
-    /// wrong.
+    /// Adds the `count` bytes that were just received to the body's hash, while they are still in the CPU cache. Fails
+    /// if the body is complete and its hash is wrong.
     fn add_to_hash(&mut self, count: usize) -> io::Result<()> {
         let Some((hash, expected)) = &mut self.hash else { return Ok(()) };
         let received = self.pieces.received();
         let new_start = received.len().saturating_sub(count);
         hash.update(received.get(new_start..).unwrap_or_default());
 
+        // Both sides are dereferenced to `str`, to compare the hexadecimal texts.
         if self.remaining == 0 && *hash.finalize().to_hex() != **expected {
             self.connection = None;
             self.pieces = PieceBuffer::default();
@@ -443,7 +467,8 @@ impl ResponseBody {
 
         let mut idle = lock(&self.pool.idle);
         let connections = idle.entry(self.lease.path).or_default();
-        // Keep only as many idle connections as this node has concurrent requests to one peer.
+        // Keep at most as many idle connections as this node may have concurrent requests to one peer. More would never
+        // be used.
         if connections.len() < crate::cluster_state::per_peer() as usize {
             connections.push(connection);
         }

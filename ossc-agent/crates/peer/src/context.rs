@@ -4,7 +4,8 @@
 //! of a block. The scheduler makes the decisions, and nothing here does network I/O.
 //!
 //! The *origin* is the store that the model comes from. A *seed* is a configured address at which this node looks for
-//! its first peers.
+//! its first peers. A *poll* asks another node for the list of its blocks. The *fetcher* is the part of this process
+//! that downloads blocks.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
@@ -41,13 +42,15 @@ pub(super) struct PeerContext {
     pub(super) name_conflicts: Mutex<BTreeSet<SocketAddr>>,
     /// Addresses of the nodes that polled this node, or that a peer named, since the last round of polls.
     pub(super) callers: Mutex<BTreeSet<SocketAddr>>,
-    /// The advertised addresses of the members in the last round of polls.
+    /// The addresses of the cluster's members that this node passes on to its peers, as of the last round of polls.
     pub(super) members: Mutex<BTreeSet<SocketAddr>>,
     /// Why the latest poll or DNS lookup of another node failed.
     pub(super) discovery_failure: Mutex<Option<String>>,
-    /// Addresses of the NICs on which this node sends blocks, if the settings name NICs.
+    /// Addresses of the network interfaces (NICs) on which this node sends blocks. The list is empty unless the
+    /// settings name NICs.
     pub(super) nic_addresses: Vec<IpAddr>,
     pub(super) cluster: Name,
+    /// This node's relative network speed. A node with a higher weight reads more blocks from the origin.
     pub(super) weight: f64,
     pub(super) started: Instant,
     pub(super) scheduler: Mutex<PeerScheduler>,
@@ -55,21 +58,26 @@ pub(super) struct PeerContext {
     pub(super) addresses: Mutex<HashMap<Name, SocketAddr>>,
     /// For each block that came from a peer, which node read it from the origin, and which node sent it.
     pub(super) provenance: Mutex<HashMap<BlockId, BlockProvenance>>,
-    /// For each file with a wrong checksum, the blocks that may be wrong. They are chosen only once for each file.
+    /// For each file whose checksum turned out wrong, the blocks from peers that may be the cause. The list for a file
+    /// is made only once.
     pub(super) suspects: Mutex<HashMap<FileId, Vec<SuspectBlock>>>,
-    /// Keyed hashes of blocks that were sent, if peers share a key.
+    /// Cache of the keyed hashes of blocks that this node has sent. It is used only if the nodes share a secret key.
     pub(super) hashes: Mutex<HashMap<BlockId, String>>,
-    /// Set once the first poll of each seed has a result. If a seed's port is not used by this job, the polls of its
-    /// alternate ports must have a result too.
+    /// A flag that is set once the first poll of each seed has succeeded or failed. If no node of this job listens on a
+    /// seed's usual port, the seed's alternate ports are polled too, and the flag also waits for those polls.
     pub(super) seeds_polled: OnceLock<()>,
-    /// Set once all members answered, or discovery timed out.
+    /// A flag that is set when the search for peers at startup (discovery) ends, because all members have answered or
+    /// the time is up.
     pub(super) discovered: OnceLock<()>,
     /// Bytes received from the origin.
     pub(super) origin_bytes: AtomicU64,
+    /// Measures how long the threads that receive blocks wait for a CPU.
     pub(super) run_delay: Mutex<RunDelay>,
     pub(super) test_hooks: TestHooks,
-    /// Hashes from the manifest, by file and block; None without a manifest.
+    /// The expected hash of each block, by file and block. The hashes come from the manifest, a signed file that the
+    /// user provides. It is `None` without a manifest.
     pub(super) expected_hashes: Option<Vec<Vec<blake3::Hash>>>,
+    /// The local files from which blocks are served. This is not the origin.
     pub(super) store: Store,
     pub(super) pool: Arc<ConnectionPool>,
     /// Audit log, with a line for each request to a peer.
@@ -97,7 +105,8 @@ impl PeerContext {
         lock(&self.scheduler)
     }
 
-    /// Measures what this node reads from the origin, until the runtime shuts down.
+    /// Passes this node's transfer counters to the scheduler every `MEASURE_INTERVAL`, until the runtime shuts down.
+    /// Wakes the fetcher whenever the scheduler then allows more reads from the origin.
     pub(super) async fn measure_origin(self: Arc<Self>) {
         let mut has_warned_of_fallback = false;
         loop {
@@ -117,8 +126,8 @@ impl PeerContext {
 
                 if scheduler.fallback.is_active() && !has_warned_of_fallback {
                     has_warned_of_fallback = true;
-                    // This is a warning because `ossc-agent run` hides lower levels, and traffic from the store may
-                    // cost money.
+                    // Traffic from the store may cost money, so the user should see this message. It is a warning,
+                    // because `ossc-agent run` hides lower log levels.
                     tracing::warn!(
                         event = "store_faster_than_peers",
                         "the store is faster than the peers, so this node also reads the store; \
@@ -126,6 +135,8 @@ impl PeerContext {
                     );
                 }
 
+                // More reads are possible if the limit has risen, or if the fallback (the use of the origin in addition
+                // to slow peers) may take another block.
                 scheduler.max_origin_reads() > previous_max_reads
                     || (is_loading && scheduler.fallback.has_budget())
             };
@@ -135,14 +146,16 @@ impl PeerContext {
         }
     }
 
-    /// Explains why a load read the origin but exchanged no block. Returns `None` if no other node was expected, or a
-    /// refusal was already logged.
+    /// Explains why a load read from the origin, but received next to nothing from peers.
+    ///
+    /// Returns `None` if there is nothing to explain: sharing worked, no other node was expected, or a peer refused
+    /// this node, which was already logged.
     pub(super) fn why_nothing_was_shared(&self) -> Option<String> {
         let scheduler = self.scheduler();
         let PeerStats { bytes, requests } = scheduler.stats;
-        // Sharing counts as working only if peers sent at least a block's worth of bytes, or as much as the origin
-        // did. Less is no evidence: a small file such as config.json arrives even over a network path that loses
-        // full-size packets.
+        // Sharing counts as working if peers sent at least as many bytes as the smallest block size, or at least as
+        // many bytes as the origin did. Fewer bytes prove nothing, because a small file such as config.json arrives
+        // even over a network path that loses full-size packets.
         let min_received = BlockSize::MIN_ALLOWED.bytes().min(self.origin_bytes.load(Ordering::Relaxed));
 
         if bytes.received >= min_received || self.refusals.was_refused() {
@@ -173,7 +186,8 @@ impl PeerContext {
         self.scheduler().decide(request, is_ready, self.upload_slots.queue(), Instant::now())
     }
 
-    /// Requests a block unless it is in flight, and waits until it is ready. Returns false if the fetch fails.
+    /// Asks the fetcher for a block, unless the block is already being fetched, and waits until it has arrived. Returns
+    /// false if the fetch fails.
     pub(super) async fn await_block(&self, file: FileId, block: BlockIndex) -> bool {
         let Some(provider) = lock(&self.block_provider).clone() else { return false };
 
@@ -189,7 +203,8 @@ impl PeerContext {
         receiver.await.unwrap_or(false)
     }
 
-    /// Runs [`Store::prepare`] on a blocking thread.
+    /// Makes a block ready to be sent, by running [`Store::prepare`] on a thread that may block. Only files that were
+    /// complete from the start need that step.
     pub(super) async fn prepare(self: &Arc<Self>, at: BlockId) -> std::io::Result<()> {
         let (file, _) = at;
         if !matches!(self.store.file(file), Some(StoredFile::Complete(_))) {
@@ -203,7 +218,8 @@ impl PeerContext {
     /// File and checksum of a ready block, and the node that read the block from the origin.
     pub(super) fn block(&self, file: FileId, block: BlockIndex) -> Option<(&StoredFile, u64, Name)> {
         let stored = self.store.file(file)?;
-        // The test hook flips the lowest bit of the checksum.
+        // If the test hook is set, flip the lowest bit, so that peers see a wrong checksum. Otherwise the XOR with 0
+        // changes nothing.
         let crc64 = stored.block_crc64(block)? ^ u64::from(self.test_hooks.corrupt_checksums);
         let fetched_by = match lock(&self.provenance).get(&(file, block)) {
             Some(provenance) => provenance.fetched_by.clone(),
@@ -255,6 +271,7 @@ impl PeerContext {
         let haves = objects
             .iter()
             .zip(&bitmaps)
+            // Leave out empty files, because an entry with zero blocks marks the end of the list.
             .filter(|((_, file), _)| file.layout().block_count() > 0)
             .map(|((object, file), words)| (*object, file.layout().block_count(), words.as_slice()));
         let body = protocol::encode_announcement(haves);
@@ -320,7 +337,8 @@ pub trait BlockProvider: Send + Sync {
     /// Fetches a block for a peer, after all blocks that local readers wait for. Calls `done` with whether the block is
     /// ready.
     fn fetch_block(&self, file: FileId, block: BlockIndex, done: Box<dyn FnOnce(bool) + Send>);
-    /// Wakes an idle connection after news from a peer, because there may be a block to fetch now.
+    /// Wakes an idle worker of the fetcher, because there may be a block to fetch now, for example after a peer has
+    /// announced new blocks.
     fn wake(&self);
 }
 
@@ -331,11 +349,12 @@ pub trait OrderExchange: Send + Sync {
     fn order(&self) -> Option<Vec<u8>>;
     /// Whether this node lacks a learned order.
     fn needs_order(&self) -> bool;
-    /// Adopts a peer's orders. Returns whether they are useful.
+    /// Adds the learned orders that a peer has sent. Returns whether this node can use them.
     fn add_order(&self, text: &[u8]) -> bool;
 }
 
-/// Block that may be wrong.
+/// A block from a peer, in a file whose checksum turned out wrong. It is read again from the origin, to find out
+/// whether the peer sent wrong bytes.
 #[derive(Debug)]
 pub(super) struct SuspectBlock {
     pub(super) block: BlockIndex,

@@ -1,8 +1,11 @@
 //! Decides whether a node also uses the store for blocks that peers could send.
 //!
-//! A node that waits for peers cannot see whether the peers are the bottleneck, or its own link or disk is. The node
-//! therefore runs a *trial*: it reads a small part of the model from the store while it also reads from the peers. It
-//! keeps using the store for as long as that raises the throughput and the store delivers more than the peers. Both
+//! A node that waits for peers cannot tell whether the bottleneck is the peers, or its own link or disk. The node
+//! therefore runs a *trial*: it reads a small part of the model from the store, while it also reads from the peers. It
+//! keeps using the store for as long as two conditions hold: the total throughput is higher than before, and the store
+//! delivers more than the peers.
+//!
+//! This use of the store is called the *fallback*. The node keeps reading from the peers meanwhile, because both
 //! sources together are never slower than the store alone.
 //!
 //! A *late* node is a node that starts after its peers have loaded the model. Names in the code call the store the
@@ -18,32 +21,35 @@ use std::time::{Duration, Instant};
 
 use super::cluster_state::BlockId;
 
-/// Duration of the shortest measurement. A late node loses this much time if its peers send nothing.
+/// Duration of the shortest measurement. If the peers of a late node send nothing, that node waits this long before it
+/// starts a trial.
 const SHORT_WINDOW: Duration = Duration::from_millis(300);
 /// Duration of a measurement that is long enough to show a slowdown of the peers, and not only a busy moment.
 const LONG_WINDOW: Duration = Duration::from_secs(2);
-/// Maximum duration of a trial. Connections to a distant store reach their speed within this time. No trial starts if
-/// the peers would complete the load sooner than this.
+/// Maximum duration of a trial. Within this time, even connections to a store with high latency reach their full speed.
+/// No trial starts if the peers alone would complete the load in less than this time.
 const TRIAL_TIME: Duration = Duration::from_secs(3);
 /// Time from a failed trial to the next trial. The next trial comes sooner if the peers slow down.
 const TRIAL_INTERVAL: Duration = Duration::from_secs(120);
 /// Replaces [`TRIAL_INTERVAL`] if the store sent nothing during the trial.
 const TRIAL_INTERVAL_AFTER_SILENCE: Duration = Duration::from_secs(15);
-/// Divisor of the missing bytes that gives the budget for trials. The trials of all loading nodes together read 1/40
-/// of the missing bytes.
+/// Divisor that limits how much a trial reads: the trials of all loading nodes together read 1/40 of the missing bytes.
 const TRIAL_RATIO: u64 = 40;
 /// Smallest ratio of two throughputs that counts as a gain. A ratio below this value is noise.
 const MIN_GAIN: f64 = 1.1;
-/// Share of the time that a node may wait for a CPU. From this share on, the node is its own bottleneck.
+/// Fraction of the time that the receiving threads may spend waiting for a CPU (their *run delay*). At or above this
+/// fraction, the node's own CPUs count as the bottleneck.
 const MAX_RUN_DELAY: f64 = 0.5;
 /// Largest amount that is added to [`MIN_GAIN`] on a node whose CPUs are busy.
 ///
 /// Waiting for a CPU makes the measurements noisy, so a busy node demands a larger gain. The added amount grows with
-/// the square of the wait: it is 2 at half of [`MAX_RUN_DELAY`], and 8 from `MAX_RUN_DELAY` on.
+/// the square of the run delay. It is 2 if the run delay is half of [`MAX_RUN_DELAY`], and 8 if the run delay is
+/// `MAX_RUN_DELAY` or more.
 const MAX_EXTRA_GAIN: f64 = 8.0;
 /// Peers count as slowed down when their throughput falls below this share of its earlier value.
 const SLOWDOWN: f64 = 0.75;
-/// Factor by which the time between two rechecks grows. A recheck measures the peers without the store.
+/// Factor by which `OriginFallback::recheck_threshold` grows with each recheck, so that rechecks become rare. A recheck
+/// pauses the reads from the store, to measure the peers alone.
 const RECHECK_BACKOFF: f64 = 8.0;
 /// A threshold that every throughput is below. With it, a trial starts however fast the peers are.
 const ANY_RATE: f64 = f64::INFINITY;
@@ -96,11 +102,12 @@ impl Rates {
         MIN_GAIN + MAX_EXTRA_GAIN * (self.run_delay / MAX_RUN_DELAY).min(1.0).powi(2)
     }
 
-    /// How many times as fast the store is as a load with the help of the peers.
+    /// Returns the store's rate, divided by the rate at which the node would load without the fallback. A result above
+    /// 1 means that the store is faster.
     ///
-    /// A load with the help of the peers is faster than `self.peers` while several nodes are loading, because this
-    /// node also reads its own share of the blocks from the store. With 4 loading nodes, the peers send 3/4 of the
-    /// blocks, so the load runs at `self.peers * 4 / 3`. The result is `self.origin` divided by that rate.
+    /// While several nodes are loading, the rate without the fallback is higher than `self.peers`, because this node
+    /// would also read its own share of the blocks from the store. With 4 loading nodes, the peers send 3/4 of the
+    /// blocks, so the load would run at `self.peers * 4 / 3`.
     fn origin_speedup(self, loading_nodes: u64) -> f64 {
         let other_nodes = loading_nodes.saturating_sub(1).max(1);
         let origin_to_peers = self.origin / self.peers;
@@ -113,14 +120,17 @@ impl Rates {
 enum Phase {
     /// The store was not tried recently.
     Untried,
-    /// The store may send `budget` more bytes. To pass the trial, it must raise the throughput by the factor `gain`.
+    /// A trial is running, in which the node may request `budget` more bytes from the store. The trial succeeds if the
+    /// throughput rises by the factor `gain`.
     Trial { began: Sample, baseline: f64, budget: u64, gain: f64 },
-    /// The store takes as many blocks as it can.
+    /// The trial succeeded, so the node reads from the store without a budget.
     Active { began: Sample, baseline: f64 },
-    /// The peers are measured without the store, and compared with the `rate` of both sources together. This is
-    /// necessary because on a full link, the store takes bandwidth away from the peers.
+    /// The node measures the peers without the store, and compares them with `rate`, the earlier throughput of both
+    /// sources together. That is necessary because on a saturated link, the store takes bandwidth away from the peers,
+    /// and so makes them look slower than they are.
     Recheck { at: Instant, rate: f64 },
-    /// The store did not help.
+    /// The store did not help. The next trial starts at `until`, or earlier if the throughput falls well below
+    /// `baseline`.
     Rejected { until: Instant, baseline: f64 },
 }
 
@@ -132,10 +142,11 @@ pub(super) struct OriginFallback {
     /// Blocks that are read from the store, although peers hold them.
     blocks: HashSet<BlockId>,
     block_bytes: u64,
-    /// Threshold for the next recheck, in seconds.
+    /// How many seconds the peers must have saved before the next recheck is due.
     ///
-    /// Every byte that the peers deliver shortens the load. A recheck slows the load down, so a routine recheck is
-    /// due only when the peers have shortened the load by more than this time.
+    /// While the fallback is active, the bytes that peers deliver shorten the load, compared with using only the store.
+    /// A recheck makes the load longer, because it pauses the store. So a routine recheck is due only once the peers
+    /// have saved more time than this threshold.
     recheck_threshold: f64,
 }
 
@@ -168,10 +179,12 @@ impl OriginFallback {
 
     /// Whether another block may be read from the store.
     pub(super) fn has_budget(&self) -> bool {
+        // `1..` matches a trial whose budget is not used up.
         matches!(self.phase, Phase::Active { .. } | Phase::Trial { budget: 1.., .. })
     }
 
-    /// Assigns a block of this length to the store, until [`Self::remove`].
+    /// Records that a block of `bytes` bytes is read from the store instead of from peers, until [`Self::remove`] is
+    /// called. During a trial, the bytes are charged to the trial's budget.
     pub(super) fn insert(&mut self, block: BlockId, bytes: u64) {
         if let Phase::Trial { budget, .. } = &mut self.phase {
             *budget = budget.saturating_sub(bytes);
@@ -195,9 +208,11 @@ impl OriginFallback {
     /// Records a sample. Must be called every [`super::origin_limit::MEASURE_INTERVAL`].
     pub(super) fn measure(&mut self, sample: Sample) {
         let restarts_measurement = match self.phase {
-            // The peers' speed shows only while this node waits for a block that a peer has.
+            // Measure only while this node waits for a block that a peer has. At other times, a low rate does not mean
+            // that the peers are slow.
             Phase::Untried | Phase::Rejected { .. } => !sample.waits_for_holder,
-            // The wait for the first response says nothing about the throughput.
+            // Start measuring when the store's first byte arrives. The wait for that byte says nothing about the
+            // throughput.
             Phase::Trial { began, .. } => sample.origin_bytes == began.origin_bytes,
             // A recheck measures the peers alone, so the fallback's reads from the store must end first.
             Phase::Recheck { .. } => !self.blocks.is_empty(),
@@ -231,25 +246,31 @@ impl OriginFallback {
         }
     }
 
+    /// Returns the phase that follows the current phase, or `None` if the phase stays the same. `now` is the latest
+    /// sample.
     fn next_phase(&self, now: Sample) -> Option<Phase> {
         match self.phase {
             Phase::Untried => match now.origin_peak {
+                // The node has read from the store before. Start a trial if the throughput is now well below the
+                // store's peak.
                 Some(peak) => self.trial_if_slower_than(peak * SLOWDOWN, LONG_WINDOW, now),
-                // Measure longer before a trial in a small load, because even one block is a large part of such a
-                // load.
+                // The node is late, so it does not know the store's speed, and always runs a trial. If few blocks are
+                // missing, even one block exceeds the budget of a trial. So measure the peers for longer first.
                 None if now.missing_bytes < TRIAL_RATIO * self.block_bytes => {
                     self.trial_if_slower_than(ANY_RATE, LONG_WINDOW, now)
                 }
                 None => self.trial_if_slower_than(ANY_RATE, SHORT_WINDOW, now),
             },
             Phase::Trial { began, baseline, budget, gain } => {
-                // A fast store uses up the budget before a window is complete, so the trial is then judged as a
-                // whole. That is done only if no other node is loading. With many nodes, each budget is just a few
-                // blocks, which prove nothing.
+                // A fast store can use up the budget before `SHORT_WINDOW` has passed. In that case, use the rates over
+                // the whole trial so far. That is done only if no other node is loading. With many nodes, each node's
+                // budget is just a few blocks, which is too little for a reliable measurement.
                 let whole_trial = match self.samples.back() {
                     Some(first) if budget == 0 && now.loading_nodes == 1 => Some(Rates::between(first, &now)),
                     _ => None,
                 };
+                // The trial succeeds if the total throughput has clearly risen, and the store is clearly faster than
+                // the peers.
                 if let Some(rates) = self.rates(SHORT_WINDOW).or(whole_trial)
                     && rates.total() > baseline * gain
                     && rates.origin_speedup(now.loading_nodes) > gain
@@ -274,10 +295,11 @@ impl OriginFallback {
             Phase::Active { began, baseline } => {
                 let recent = self.rates(2 * SHORT_WINDOW)?;
                 let rate = Rates::between(&began, &now).total();
-                // The square root is about 1.05: a lower bar than the 1.1 or more that the store passed in its trial.
+                // To stay active, the fallback must keep the throughput above 1.05 times the baseline (the square root
+                // of `MIN_GAIN`). That is deliberately less than the factor of 1.1 or more that the trial required.
                 let min_useful_rate = baseline * MIN_GAIN.sqrt();
                 let is_useless = recent.origin_speedup(now.loading_nodes) < 1.0 || rate < min_useful_rate;
-                // The time that the bytes from the peers take at the current throughput.
+                // The time that the peers have saved: how long their bytes would take at the current throughput.
                 let saved_seconds = now.peer_bytes.saturating_sub(began.peer_bytes) as f64 / rate;
 
                 if is_useless || saved_seconds > self.recheck_threshold {
@@ -310,6 +332,8 @@ impl OriginFallback {
         let budget = now.missing_bytes.div_ceil(TRIAL_RATIO * now.loading_nodes);
 
         let is_recheck = matches!(self.phase, Phase::Recheck { .. });
+        // A trial is worthwhile only if the load would outlast it, even at the throughput that the trial must reach.
+        // That test is skipped after a recheck.
         let lasts_long_enough =
             is_recheck || now.missing_bytes as f64 > baseline * gain * TRIAL_TIME.as_secs_f64();
         if baseline <= rate && lasts_long_enough {
@@ -319,16 +343,19 @@ impl OriginFallback {
         }
     }
 
-    /// The rates over all samples, if the samples cover `window`. Noisy samples must cover a longer time.
+    /// Returns the rates over all stored samples, or `None` if the samples cover less time than `window`. On a node
+    /// with busy CPUs, the measurements are noisy, so the samples must cover a multiple of `window`.
     fn baseline(&self, window: Duration) -> Option<Rates> {
         let rates = Rates::between(self.samples.back()?, self.samples.front()?);
-        // `min_gain` grows with the noise, so it also serves as the factor: 1 on an idle node, up to 9 on a busy node.
+        // `min_gain` grows with the noise, so its integer part is reused as that multiple: 1 on an idle node, and up to
+        // 9 on a busy node.
         let noise_factor = rates.min_gain().floor();
         let required_window = window.mul_f64(noise_factor).min(LONG_WINDOW);
         if self.rates(required_window).is_some() { Some(rates) } else { None }
     }
 
-    /// The rates of the latest samples that cover this time.
+    /// Returns the rates over the most recent period of at least `window`, or `None` if the samples do not reach back
+    /// that far.
     fn rates(&self, window: Duration) -> Option<Rates> {
         let last = self.samples.front()?;
         let first = self.samples.iter().find(|first| last.at >= first.at + window)?;

@@ -99,7 +99,8 @@ pub(super) struct ResponseHead {
     pub(super) origin: Option<OriginReport>,
     /// The IP addresses of the network interfaces on which the peer serves blocks. The port is the same on all of them.
     pub(super) nics: Vec<IpAddr>,
-    /// Other members of the cluster. The peer sends this list only if it does not know the requesting node yet.
+    /// Other members of the cluster. The peer sends this list only to a node that is unknown to it, or that has only
+    /// just started.
     pub(super) members: Vec<SocketAddr>,
     /// Why the peer refuses this node. Sent with status 403.
     pub(super) refused: Option<String>,

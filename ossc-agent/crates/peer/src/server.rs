@@ -1,8 +1,10 @@
-//! Server for requests from other agents.
+//! Server for requests from peers, the other nodes that load the same model.
 //!
-//! Each connection has a task, which answers one request after the other. Blocks go straight from the page cache of
-//! the model's files into the socket, without a second copy. `PeerScheduler::decide` determines the answers, and
-//! `upload_slots` limits the number and the speed of the uploads.
+//! Each connection has a task, which answers one request after the other. Without TLS, the kernel sends blocks straight
+//! from the page cache of the model's files, so this process does not copy them. `PeerScheduler::decide` determines the
+//! answers, and `upload_slots` limits the number and the speed of the uploads.
+//!
+//! If the nodes share a secret key, every request and reply is signed, and its head carries a keyed hash of its body.
 
 use std::io;
 use std::net::SocketAddr;
@@ -27,20 +29,21 @@ use ossc_base::{BlockIndex, ByteRange, FileId};
 use ossc_http::{MaybeTlsStream as Stream, with_timeout};
 use ossc_sys::file::AlignedBuffer;
 
-/// Time without a request after which a connection is closed. Peers keep their connections in use while they load.
+/// Time without a request after which a connection is closed. A peer that is still loading sends requests far more
+/// often.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Timeout for the rest of a request whose first byte has arrived, and for each chunk of a reply.
+/// Timeout for receiving the body of a request, and for sending each chunk of a reply.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Size of the chunks in which a block is sent, in bytes.
 const CHUNK_BYTES: usize = 256 << 10;
-/// The retry delay that a busy or refusing node asks for.
+/// How long this node tells a peer to wait before it asks again, if this node is busy or does not have the block yet.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// Delay after a failed accept, for example if the process is out of descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// Maximum number of connections from peers, which is then scaled to the number of CPUs. This value allows 4
-/// connections from each node of a cluster of 500 nodes.
+/// Maximum number of connections from peers, before scaling: the actual limit grows with the number of CPUs. This value
+/// allows 4 connections from each node of a cluster of 500 nodes.
 const MAX_CONNECTIONS: u32 = 2048;
 
 /// Accepts connections until the runtime shuts down.
@@ -60,6 +63,7 @@ pub(super) async fn serve(inner: Arc<PeerContext>, listener: TcpListener) {
                             "connection from a peer failed"
                         );
                     }
+                    // Naming `slot` here moves it into the task, so the slot stays taken until the connection ends.
                     drop(slot);
                 });
             }
@@ -106,6 +110,7 @@ async fn serve_connection(inner: &Arc<PeerContext>, stream: TcpStream, from: Soc
         match request.kind {
             RequestKind::Block(block_request, wait) => responder.block(block_request, wait).await?,
             RequestKind::Have(address) => {
+                // A peer that gives its address thereby becomes a member of the cluster for this node.
                 inner.add_members(address);
                 let (headers, body) = inner.availability_reply(&request.from);
                 responder.send_small(200, headers, &body).await?;
@@ -117,6 +122,7 @@ async fn serve_connection(inner: &Arc<PeerContext>, stream: TcpStream, from: Soc
                     with_timeout(PROGRESS_TIMEOUT, receive_body(responder.stream, &mut received, length))
                         .await?;
                 let key = inner.auth.key();
+                // Without a shared key, there is no hash to check.
                 let is_authentic = key.is_none_or(|key| request.body_hash == Some(key.hash_body(&message)));
                 let is_accepted = is_authentic && inner.on_gossip_message(sender, &message);
 
@@ -127,6 +133,8 @@ async fn serve_connection(inner: &Arc<PeerContext>, stream: TcpStream, from: Soc
     }
 }
 
+/// Sends an error reply without a body, and announces that the connection will be closed. `reason` holds additional
+/// headers.
 async fn refuse(stream: &mut Stream, status: u16, reason: &[(&'static str, String)]) -> io::Result<()> {
     let mut headers = vec![("content-length", "0".to_owned()), ("connection", "close".to_owned())];
     headers.extend_from_slice(reason);
@@ -137,20 +145,25 @@ async fn refuse(stream: &mut Stream, status: u16, reason: &[(&'static str, Strin
 struct Responder<'a> {
     inner: &'a Arc<PeerContext>,
     stream: &'a mut Stream,
-    /// Signature of the request, which the signature of the reply includes.
+    /// Signature of the request. The signature of the reply covers it, so that the reply is valid only for this
+    /// request.
     request_signature: Option<String>,
 }
 
 impl Responder<'_> {
+    /// Answers a request for a block. `wait` is how long the peer lets this node delay the answer, if the block has yet
+    /// to arrive here.
     async fn block(&mut self, request: BlockRequest, wait: Duration) -> io::Result<()> {
         let inner = self.inner;
         let deadline = Instant::now() + wait;
 
         let mut decision = inner.decide(&request);
         if let Decision::WaitForOrigin(file) | Decision::StartOrigin(file) = decision {
-            // Wait for the block, but at most until the peer's deadline. The block is fetched only after all blocks
-            // that processes on this node wait for.
+            // This node is fetching the block from the store, or now starts to. Wait for the block, but at most until
+            // the peer's deadline. Blocks that processes on this node wait for are fetched before this block.
             let ready = inner.await_block(file, request.block);
+            // `true` means that the block has arrived, and `false` that the fetch failed. The error means that the
+            // deadline has passed.
             decision = match tokio::time::timeout_at(deadline.into(), ready).await {
                 Ok(true) => inner.decide(&request),
                 Ok(false) => Decision::NotHere,
@@ -166,7 +179,7 @@ impl Responder<'_> {
             {
                 self.send_block(&request.from, file, request.block, permit).await
             }
-            // `Send` gets here if no upload permit was available.
+            // `Send` gets here if the upload queue was full, so that the arm above obtained no permit.
             Decision::Send(_) | Decision::Busy => self.send_small(503, vec![queue, retry], &[]).await,
             Decision::Redirect(holder) => {
                 self.send_small(307, vec![queue, ("x-ossc-holder", holder.to_string())], &[]).await
@@ -179,7 +192,8 @@ impl Responder<'_> {
         }
     }
 
-    /// Sends a block to the peer `to`, or status 404 if the block was invalidated while the upload waited for its slot.
+    /// Waits for a free upload slot, and then sends a block to the peer `to`. If the block is no longer available after
+    /// that wait, sends status 404 instead.
     async fn send_block(
         &mut self,
         to: &Name,
@@ -189,6 +203,8 @@ impl Responder<'_> {
     ) -> io::Result<()> {
         permit.wait_for_slot().await;
         let inner = self.inner;
+        // Make sure that the block's checksum is available. For a file that was already complete, that may read the
+        // disk.
         inner.prepare((id, block)).await?;
         let Some((file, crc64, fetched_by)) = inner.block(id, block) else {
             return self.send_small(404, vec![], &[]).await;
@@ -234,6 +250,7 @@ impl Responder<'_> {
         send_all(self.stream, &message).await
     }
 
+    /// Builds the head of a reply with a body of `length` bytes, and signs it if the nodes share a key.
     fn head(&self, status: u16, length: u64, mut headers: Headers) -> String {
         headers.insert(0, ("content-length", length.to_string()));
         if let (Some(key), Some(signature)) = (self.inner.auth.key(), &self.request_signature) {
@@ -263,6 +280,8 @@ async fn send_range(
                 with_timeout(PROGRESS_TIMEOUT, send_from_cache(stream, file, at, length)).await?
             }
             Stream::Tls(_) => {
+                // TLS must encrypt the bytes in this process, so they are read into a buffer. The buffer is allocated
+                // on first use.
                 if buffer.is_empty() {
                     buffer = AlignedBuffer::new(CHUNK_BYTES);
                 }
@@ -298,7 +317,8 @@ async fn send_all(stream: &mut Stream, message: &[u8]) -> io::Result<()> {
     .await
 }
 
-/// Receives a small body of a known length, which may begin in `received`.
+/// Receives a small body of `length` bytes. `received` holds the bytes that have already arrived after the head of the
+/// request, and the body begins with those bytes.
 pub(super) async fn receive_body(
     stream: &mut Stream,
     received: &mut BytesMut,

@@ -1,8 +1,11 @@
 //! Answers the HTTP requests to the status server of a model's download.
 //!
+//! The server listens on a Unix socket, and may also listen on a TCP port. The *agent* is the process that loads the
+//! model. To *evict* a file is to drop its data, which is then fetched again for the next reader.
+//!
 //! The TCP port accepts only queries, and no requests that change something. It also rejects a request whose `Host`
-//! header is not a name of this machine. Otherwise a web page could point its own DNS name at this server, and query
-//! it through the user's browser (DNS rebinding).
+//! header is not a name of this machine. That check prevents DNS rebinding: without it, a web page could point its own
+//! DNS name at this server, and query the server through the user's browser.
 
 use std::fs;
 use std::net::IpAddr;
@@ -29,7 +32,8 @@ use ossc_modeldir::{ControlSocket, EvictOutcome, File};
 
 /// The socket through which root queries and controls the agent.
 pub(super) const CONTROL_SOCKET: ControlSocket = ControlSocket::stream("status");
-/// Maximum size of a request body in bytes. A body contains a path, and no path is this long (PATH_MAX, limits.h).
+/// Maximum size of a request body in bytes. A body contains only a path. This limit is twice the longest possible path
+/// (PATH_MAX, limits.h).
 const MAX_BODY: usize = 8 << 10;
 /// The status page, which needs no other files.
 const PAGE: &str = include_str!("page/page.html");
@@ -56,10 +60,11 @@ pub struct ServerState {
     pub view: Arc<StatusCollector>,
     /// The channel that cancels the load.
     ///
-    /// It is `None` if the agent runs a user's program, because the load then ends when that program exits. It is
-    /// also `None` for a download without an agent, which the user cancels with a signal.
+    /// It is `None` if the agent runs a user's program, because the load then ends when that program exits. It is also
+    /// `None` if the load is a plain download without an agent, because the user cancels such a download with a signal.
     pub cancel: Option<UnboundedSender<()>>,
-    /// The channel that asks the agent to evict a file. `None` for an unprivileged download.
+    /// The channel that asks the agent to evict a file. It is `None` for a download without an agent, which cannot
+    /// evict files.
     pub evict: Option<UnboundedSender<EvictRequest>>,
     /// Host names that requests may use instead of an IP address.
     pub hosts: Vec<String>,
@@ -88,7 +93,7 @@ pub struct EvictResult {
 pub struct PrefetchResult {
     /// Files that were selected.
     pub files: u64,
-    /// Bytes of these files that are missing.
+    /// Total bytes of the selected files that are not downloaded yet.
     pub missing_bytes: u64,
 }
 
@@ -117,6 +122,7 @@ where
             Ok(text) => response(StatusCode::OK, prometheus::CONTENT_TYPE, text),
             Err(error) => text_response(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
         },
+        // The three routes that change something need a POST, from a client that may control the load.
         (route @ ("/cancel" | "/evict" | "/prefetch"), false)
             if listener == Listener::Socket && head.method == Method::POST =>
         {
@@ -127,6 +133,7 @@ where
             "Only a process that can write to the model directory may control its agent; hint: run the command on \
              the node or in the agent's container, with the agent's version of ossc-agent",
         ),
+        // The path exists, but does not accept this method on this listener.
         ("/" | "/status.json" | "/metrics" | "/cancel" | "/evict" | "/prefetch", _) => {
             method_not_allowed(listener)
         }
@@ -185,8 +192,8 @@ fn cancel(state: &ServerState) -> Response<String> {
 
 fn prefetch(state: &ServerState, path: &str, files: &[&Arc<File>]) -> Response<String> {
     let mut result = PrefetchResult::default();
-    // Each call moves its file to the front of the download queue, so iterate in reverse to keep the order of the
-    // files.
+    // Each call of `plan_first` moves its file to the front of the download queue, so the file that is passed last is
+    // fetched first. Iterate in reverse, so that the files are fetched in their original order.
     for file in files.iter().rev() {
         result.files += 1;
         result.missing_bytes += state.view.components().fetcher.plan_first(file.id());
@@ -235,7 +242,8 @@ async fn evict(state: &ServerState, path: &str, files: &[&Arc<File>]) -> Respons
 /// Asks the agent to evict one file. Returns the freed bytes, or why the file was kept.
 async fn evict_file(requests: &UnboundedSender<EvictRequest>, file: FileId) -> Result<u64, String> {
     let (reply, outcome) = oneshot::channel();
-    // If sending fails, `reply` is dropped, and the next line reports that.
+    // The result can be ignored. If sending fails, `reply` is dropped. Awaiting `outcome` then fails, and the next
+    // statement reports that.
     requests.send(EvictRequest { file, reply }).ok();
     let Ok(outcome) = outcome.await else { return Err("the load is ending".to_owned()) };
 
@@ -254,11 +262,13 @@ fn select_files<'a>(state: &'a ServerState, path: &str) -> Vec<&'a Arc<File>> {
 
 /// Whether a file of this name is at or below `path`. The empty path selects all files.
 fn is_at_or_below(name: &str, path: &str) -> bool {
+    // Remove `.` components, so that `./weights` selects the same files as `weights`.
     let path: PathBuf = Path::new(path).components().filter(|part| *part != Component::CurDir).collect();
     Path::new(name).starts_with(path)
 }
 
-/// Whether the request names this machine by an IP address, or by a name that no foreign DNS server controls.
+/// Whether the request's `Host` header is safe from DNS rebinding. It is safe if it is an IP address, `localhost`, or
+/// one of `own_names`, because no outside DNS server controls those.
 fn is_own_host(headers: &HeaderMap, own_names: &[String]) -> bool {
     // Require exactly one `Host` header.
     let mut hosts = headers.get_all(HOST).iter();
@@ -335,15 +345,17 @@ const RESOLVER: &str = "/etc/resolv.conf";
 
 /// The names of this machine, short and fully qualified.
 ///
-/// The names come only from this machine's own configuration. Any other name could belong to a web page, whose DNS
-/// server then points the name at the status server, so that the page can query the server through the user's browser
-/// (DNS rebinding).
+/// The names come only from this machine's own configuration. Any other name could belong to a web page. The page's DNS
+/// server could point that name at the status server, and the page could then query the server through the user's
+/// browser (DNS rebinding).
 #[must_use]
 pub fn own_host_names() -> Vec<String> {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
     host_names_from(&ossc_sys::procfs::host_name(), &read(HOSTS), &read(RESOLVER))
 }
 
+/// Derives this machine's names. `host` is its host name, `hosts` is the content of /etc/hosts, and `resolver` is the
+/// content of /etc/resolv.conf.
 fn host_names_from(host: &str, hosts: &str, resolver: &str) -> Vec<String> {
     if host.is_empty() {
         return Vec::new();
@@ -352,7 +364,8 @@ fn host_names_from(host: &str, hosts: &str, resolver: &str) -> Vec<String> {
     let short = host.split('.').next().unwrap_or(host);
     let mut names = vec![host.to_owned(), short.to_owned()];
 
-    // Add the other names on each line of the hosts file that lists this host.
+    // Add the other names on each line of the hosts file that lists this host. A line is an address followed by names,
+    // and `#` starts a comment.
     for line in hosts.lines() {
         let line = line.split('#').next().unwrap_or_default();
         let aliases: Vec<&str> = line.split_whitespace().skip(1).collect();
@@ -361,7 +374,7 @@ fn host_names_from(host: &str, hosts: &str, resolver: &str) -> Vec<String> {
         }
     }
 
-    // Add the short name within each search domain.
+    // For each DNS search domain, add the short name followed by that domain.
     for mut words in resolver.lines().map(str::split_whitespace) {
         if let Some("search" | "domain") = words.next() {
             names.extend(words.map(|domain| format!("{short}.{}", domain.trim_end_matches('.'))));

@@ -1,19 +1,25 @@
 //! Page cache warming: reads complete files from the disk ahead of their readers.
 //!
 //! A program that maps its model reads it through sequential page faults. These faults reach only a fraction of the
-//! throughput that the disk delivers with parallel reads. The agent knows the order in which the model is read (the
-//! plan), so it reads ahead of the program with parallel requests. It adapts the number of requests to the throughput
-//! of the disk, and starts with the data that a reader needs next. It uses only free memory, or memory that the reader
-//! itself would soon use for the same data.
+//! throughput that the disk delivers with parallel reads.
 //!
-//! Data that no reader needs soon can be read with a low I/O priority. If that data were read at normal priority, a
-//! starting program would wait behind it in the disk's queue, for each page of its own code and libraries. With the
-//! I/O scheduler `mq-deadline`, each such wait lasts up to half a second.
+//! The agent (the process that loads the model) knows the order in which the model will be read, which is called the
+//! plan. So this crate can read ahead of the program, with parallel requests. It adapts the number of requests to the
+//! throughput of the disk, and starts with the data that a reader needs next. A reader is a process that reads the
+//! model.
+//!
+//! The warming normally uses only free memory. The exception is data that a reader will need soon, because the reader
+//! would take that memory anyway.
+//!
+//! Data that no reader needs soon can be read with a low I/O priority. That helps a program that is just starting, and
+//! reads its own code and libraries page by page. At normal priority, each of those pages would wait in the disk's
+//! queue behind the model's data. With the I/O scheduler `mq-deadline`, each such wait lasts up to half a second.
 //!
 //! Files are read in *pieces* of a fixed size. Each worker thread reads one piece at a time.
 //!
-//! The module `agent` starts the warming if a model's files are already complete, and so does the command
-//! `ossc-agent warm`. The module [`start`] reads ahead the files of the program itself, such as its libraries.
+//! Two callers start the warming: the agent, if a model's files are already complete, and the command `ossc-agent
+//! warm`. The module [`start`] has a separate job. It reads ahead the files of the program itself, such as its
+//! libraries.
 
 mod budget;
 mod schedule;
@@ -35,12 +41,13 @@ use ossc_sys::io_priority::IoPriority;
 use ossc_sys::pages::PIECE_SIZE;
 use ossc_sys::{page_cache, privileges};
 
-/// Maximum number of parallel requests. They keep 128 MiB in flight, which saturates a fast NVMe drive.
+/// Maximum number of parallel reads, and so of worker threads. With one piece for each thread, 128 MiB are in flight,
+/// which saturates a fast NVMe drive.
 const MAX_REQUESTS: u32 = 64;
 /// How often an idle thread polls for work.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a thread polls for free memory. This interval is longer than `POLL_INTERVAL`, because memory may stay full
-/// permanently.
+/// permanently, and frequent polls would then waste CPU time.
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A file to read into the page cache.
@@ -98,6 +105,7 @@ impl ProgressHandle {
     #[must_use]
     pub fn progress(&self) -> WarmupProgress {
         let mut progress = *lock(&self.0.progress);
+        // The stored duration is set only when the last piece is done. Until then, use the time so far.
         if progress.left() > 0 {
             progress.elapsed = self.0.started.elapsed();
         }
@@ -114,6 +122,7 @@ pub struct Warmer {
 }
 
 struct SharedState {
+    /// The files to read. The schedule refers to them by their index in this list.
     sources: Vec<WarmupFile>,
     /// Bytes that the disk reads with one request.
     request_size: u64,
@@ -146,8 +155,9 @@ enum Task<'a> {
 }
 
 impl Warmer {
-    /// Starts to read these files: first the ranges of `plan` in their order, and then the rest sequentially. Data that
-    /// no reader needs soon is read with the priority `background`.
+    /// Starts to read the files in `sources` into the page cache. The ranges of `plan` are read first, in their order,
+    /// and then the rest of the files sequentially. Data that no reader needs soon is read with the priority
+    /// `background`.
     ///
     /// # Errors
     /// If no thread can be started.
@@ -180,6 +190,7 @@ impl Warmer {
         });
 
         let mut warmer = Self { state: Arc::clone(&state), threads: Vec::new() };
+        // Start one thread for each piece, but at most `MAX_REQUESTS` threads.
         let thread_count = u32::try_from(piece_count).unwrap_or(MAX_REQUESTS).min(MAX_REQUESTS);
         for number in 0..thread_count {
             let state = Arc::clone(&state);
@@ -267,7 +278,7 @@ impl SharedState {
         *is_stopping
     }
 
-    /// Updates the progress, and records the elapsed time after the last piece.
+    /// Applies `update` to the progress. If no bytes are left afterwards, also records how long the warming took.
     fn update_progress(&self, update: impl FnOnce(&mut WarmupProgress)) {
         let mut progress = lock(&self.progress);
         update(&mut progress);
@@ -282,6 +293,7 @@ impl SharedState {
         if progress.left() == 0 {
             return Task::Exit;
         }
+        // Only some of the workers may read at a time. The others pause, until the limit rises.
         if !self.limit.is_active(number) {
             return Task::Pause(if progress.lacks_memory { MEMORY_POLL_INTERVAL } else { POLL_INTERVAL });
         }
@@ -289,7 +301,8 @@ impl SharedState {
         let readers = (self.reader_positions)();
         let mut queue = lock(&self.queue);
         queue.schedule.set_readers(&readers);
-        // `preceding_pieces` is how many pieces the readers will read before this piece, or `None` without readers.
+        // `preceding_pieces` is the distance of this piece from the readers: how many pieces they will read before they
+        // reach it. It is `None` if there are no readers.
         let Some((piece, preceding_pieces)) = queue.schedule.peek() else { return Task::Exit };
         let source = &self.sources[piece.source];
         let range = ByteRange::at(piece.index * PIECE_SIZE, PIECE_SIZE).clip(source.size);
@@ -303,6 +316,8 @@ impl SharedState {
             return Task::Pause(Duration::ZERO);
         }
 
+        // The budget is also told the distance in bytes, because a piece that a reader will reach soon may be read even
+        // if no memory is free.
         let has_memory = queue.budget.reserve(PIECE_SIZE, preceding_pieces.map(|pieces| pieces * PIECE_SIZE));
         lock(&self.progress).lacks_memory = !has_memory;
         if !has_memory {
@@ -333,7 +348,8 @@ impl SharedState {
                     progress.failed += range.len();
                 });
 
-                // Readers of this range will get the same I/O error from the kernel. Warn only once.
+                // Readers of this range will get the same I/O error from the kernel, so the error is not lost. Warn
+                // only about the first failure, to keep the log short.
                 if is_first_failure {
                     tracing::warn!(
                         event = "disk_read_failed",

@@ -4,7 +4,9 @@
 //! and is part of [`crate::scheduler::PeerScheduler`].
 //!
 //! A node *owns* a block if it is responsible for reading the block from the origin (the store that the model comes
-//! from). A *draining* node still serves blocks, but owns none.
+//! from). A *draining* node still serves blocks, but owns none. This node *polls* each peer regularly, and the peer
+//! answers with an *announcement*, which lists its blocks. A node *avoids* a peer that sends too slowly: it does not
+//! ask that peer for blocks for a while.
 
 use std::collections::HashMap;
 use std::ops::{Index, IndexMut};
@@ -22,10 +24,11 @@ use ossc_flow::CircuitBreaker;
 
 /// Delay before a node that joins a running cluster may own blocks. It lets all nodes learn of the new node first.
 pub(super) const JOIN_DELAY: Duration = Duration::from_millis(1500);
-/// Maximum size of the table, far more than gossip can carry.
+/// Maximum number of nodes in the table. Real clusters stay far below it, because the gossip protocol by which nodes
+/// find each other does not scale that far.
 const MAX_NODES: u16 = 1 << 15;
-/// Number of corrupt blocks after which a peer is quarantined, which means that no more blocks are taken from it. A
-/// single corrupt block may be caused by a broken network.
+/// Number of corrupt blocks after which a peer is quarantined, which means that no more blocks are taken from it. The
+/// limit is above 1, because a single corrupt block may be the fault of the network.
 const MAX_CORRUPT_BLOCKS: u32 = 3;
 
 /// Announcement of a node: its properties and its blocks.
@@ -33,7 +36,7 @@ const MAX_CORRUPT_BLOCKS: u32 = 3;
 pub struct PeerAnnouncement {
     /// Name of the node.
     pub name: Name,
-    /// Network speed, as a weight.
+    /// The node's relative network speed. A node with a higher weight owns more blocks.
     pub weight: f64,
     /// Time since the start of its load.
     pub age: Duration,
@@ -43,9 +46,10 @@ pub struct PeerAnnouncement {
     pub avoids_receiver: bool,
     /// Length of its upload queue, in blocks.
     pub queue: u32,
-    /// The blocks that the node holds, as one bitmap for each object. The lowest bit stands for the first block.
+    /// The blocks that the node holds, as one bitmap for each object (file). The lowest bit of the first word stands
+    /// for the first block.
     pub haves: Vec<(ObjectId, Vec<u64>)>,
-    /// Zone of the node, if it has one.
+    /// The zone that the node's settings name, if any. Nodes share blocks only within a zone.
     pub zone: Option<Name>,
     /// What the node reads from the origin. Nodes that run earlier releases do not report this.
     pub origin: Option<OriginReport>,
@@ -61,10 +65,13 @@ pub(crate) struct PeerTable {
     keep_up_until: Option<Instant>,
 }
 
-/// A node as other nodes see it. This node's own record holds only the properties that it announces.
+/// What this node knows about one node of the cluster.
+///
+/// The table also has such a record for this node itself. In that record, only the properties that this node announces
+/// are meaningful.
 pub(crate) struct Node {
     pub(crate) name: Name,
-    /// Network speed.
+    /// Relative network speed. A node with a higher weight owns more blocks.
     pub(crate) weight: f64,
     /// Start of its load.
     pub(crate) started: Instant,
@@ -72,7 +79,8 @@ pub(crate) struct Node {
     pub(crate) is_draining: bool,
     is_quarantined: bool,
     corrupt_blocks: u32,
-    /// Pauses the requests to the node after failures. Requests are allowed while the breaker is closed.
+    /// A circuit breaker, which pauses the requests to the node after failures. As with an electrical breaker, "closed"
+    /// is the working state, in which requests are allowed.
     breaker: CircuitBreaker,
     /// When the node's last announcement arrived. It is `None` for this node.
     heard: Option<Instant>,
@@ -104,7 +112,7 @@ pub(crate) struct Node {
 impl Index<NodeIndex> for PeerTable {
     type Output = Node;
 
-    /// Cannot panic, because only the table creates indexes.
+    /// Indexing cannot panic, because only the table creates indexes, and it never removes a node.
     fn index(&self, NodeIndex(index): NodeIndex) -> &Node {
         &self.nodes[usize::from(index)]
     }
@@ -192,11 +200,14 @@ impl PeerTable {
         };
 
         let mut progress = files.replace_blocks(index, haves);
-        // Nodes of other zones neither send blocks nor own any.
+        // A peer in another zone is treated as if it had none of this node's files. It is then not asked for blocks,
+        // and does not count as an owner.
         progress.has_shared_files &= announcement.zone.as_ref() == zone;
 
         let node = &mut self[index];
-        // A much later start time means that the node has restarted. Small differences come from network delay.
+        // Normally keep the known start time, because network delay makes `started` vary slightly between
+        // announcements. Replace it if the node is new or has come back. Also replace it if `started` is much later,
+        // which means that the node has restarted.
         if !node.is_alive || node.started + JOIN_DELAY < started {
             node.started = started;
         }
@@ -230,10 +241,12 @@ impl PeerTable {
 
     /// Whether this node must not own blocks.
     ///
-    /// That is the case if this node is about to stop. It is also the case if most of the loading owners avoid this
-    /// node as a slow sender. Those owners do not take blocks from this node, so they would read its blocks from the
-    /// origin a second time. The second case applies only while those owners read the origin fast enough (see
-    /// [`Self::check_origin_rate`]).
+    /// That is the case if this node is about to stop.
+    ///
+    /// It is also the case if most peers that own blocks and are still loading avoid this node as a slow sender. Those
+    /// peers do not take blocks from this node. So any block that this node owned would be read from the origin twice:
+    /// by this node, and again by a peer. This second case applies only while those peers read the origin fast enough
+    /// to take over this node's blocks (see [`Self::check_origin_rate`]).
     pub(crate) fn is_draining(&self, now: Instant) -> bool {
         if self[NodeIndex::ME].is_draining {
             return true;
@@ -244,8 +257,8 @@ impl PeerTable {
         is_avoided_by_most && self.keep_up_until.is_some_and(|until| now < until)
     }
 
-    /// Checks whether the peers together read more than `min_rate` bytes per second from the origin. If so, they
-    /// count as keeping up for the next `time`.
+    /// Checks whether the peers together read more than `min_rate` bytes per second from the origin. If so, records
+    /// that for the next `time`, the peers count as fast enough to take over this node's blocks.
     pub(crate) fn check_origin_rate(&mut self, min_rate: f64, time: Duration, now: Instant) {
         let reports = self.loading_owners(now).filter_map(|node| node.origin);
         let total_rate: f64 = reports.map(|report| report.load.rate).sum();
@@ -304,7 +317,8 @@ impl PeerTable {
     /// This node's share of the total weight of all live nodes that still lack blocks.
     ///
     /// Nodes that load other models count too. A draining peer or a straggler (a very slow peer) leaves its blocks to
-    /// other nodes. Such a peer does not count while it receives nothing from the origin.
+    /// other nodes. So the weight of such a peer is left out of the total while the peer receives nothing from the
+    /// origin.
     pub(crate) fn origin_share(&self, is_straggler: impl Fn(NodeIndex) -> bool) -> f64 {
         let own_weight = self[NodeIndex::ME].weight;
         let is_idle = |index, node: &Node| {
@@ -323,7 +337,8 @@ impl PeerTable {
         if share > 0.0 { share } else { 1.0 }
     }
 
-    /// Position of the first block that the most advanced peer lacks.
+    /// Returns how far the most advanced peer has progressed: the position, in the order of loading, of the first block
+    /// that this peer lacks.
     pub(crate) fn frontier(&self) -> u64 {
         let peers = self.peers().filter(|node| node.is_sharing());
         peers.map(|node| node.progress.frontier).max().unwrap_or(0)
@@ -336,7 +351,8 @@ impl Node {
         self.is_alive && !self.is_quarantined && self.progress.has_shared_files
     }
 
-    /// Whether the node can send blocks, and some requests to it succeed.
+    /// Whether the node can send blocks, and its requests have not failed so often in a row that the circuit breaker
+    /// has reached its maximum.
     fn is_reliable(&self) -> bool {
         self.is_sharing() && !self.breaker.has_reached_max_failures()
     }
@@ -358,10 +374,11 @@ impl Node {
 
     /// Whether the node can own blocks.
     ///
-    /// A peer must be able to send blocks. That test would fail for this node's own record, which lists no blocks, so
-    /// this node is exempt.
+    /// A peer can own blocks only if it can send them. This node itself is exempt from that test. Its own record lists
+    /// no blocks, so it would always fail the test.
     pub(crate) fn is_eligible_owner(&self) -> bool {
-        // Only this node's own record is alive without having received an announcement.
+        // A record does not store its index. But this node's own record is the only one that is alive without having
+        // received an announcement.
         let is_me = self.heard.is_none() && self.is_alive;
         !self.is_draining && (is_me || self.is_reliable())
     }
@@ -392,7 +409,8 @@ impl Node {
         self.outstanding_requests = self.outstanding_requests.saturating_sub(1);
     }
 
-    /// Records the answer to a request for a block of this length. Returns true if this quarantines the node.
+    /// Records the answer to a request for a block of `bytes` bytes. Returns true if the answer causes the node to be
+    /// quarantined.
     pub(crate) fn on_answer(&mut self, outcome: &RequestOutcome, bytes: u64, now: Instant) -> bool {
         self.on_request_ended();
 
@@ -421,7 +439,7 @@ impl Node {
         self.outstanding_requests + self.queue
     }
 
-    /// Whether another request may be sent to the node, if `max` may be outstanding.
+    /// Whether another request may be sent to the node. `max` is the limit on unanswered requests to one node.
     pub(crate) fn has_free_slot(&self, max: u32) -> bool {
         self.outstanding_requests < max
     }

@@ -1,11 +1,13 @@
 //! Finds the modules and data files that Python reads, with inotify(7).
 //!
-//! A Python environment contains too many folders to walk them all on a cold disk. The watches therefore stay just
-//! one level ahead of the program. When the program uses a package, the watcher *enters* that package: it starts to
-//! watch the package's folder and its direct subfolders.
+//! An inotify watch covers only one folder, and a Python environment contains too many folders to list them all while
+//! they are not cached. So the watcher adds watches only one folder level below what the program has used so far. When
+//! the program uses a package, the watcher *enters* that package: it starts to watch the package's folder and its
+//! direct subfolders.
 //!
-//! Events do not identify a process, so reads of other programs in these folders are recorded too. Reads are recorded
-//! in units of 128 KiB, called *grains*.
+//! An event does not say which process caused it, so reads of other programs in these folders are recorded too. An
+//! event also does not say which bytes were read, so the start of the file is recorded. Reads are recorded in units of
+//! 128 KiB, called *grains*.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs;
@@ -23,22 +25,26 @@ use nix::sys::inotify::{AddWatchFlags as Mask, InitFlags, Inotify, InotifyEvent,
 use ossc_base::lock;
 use ossc_order::{StartRecord, StartStep};
 
-/// Number of threads that handle events. They spend most of their time listing new folders on a cold disk.
+/// Number of threads that handle events. They spend most of their time waiting for the disk, while they list new
+/// folders.
 const THREADS: usize = 4;
-/// How long events accumulate between two batches, so that the program does not wake a thread with each read.
+/// How long a thread sleeps after it has handled the queued events. New events accumulate meanwhile, so the program
+/// does not wake a thread with each read.
 const BATCH_TIME: Duration = Duration::from_millis(4);
 /// Maximum number of grains that are recorded for one file. The kernel's own readahead covers the rest of the file.
 const MAX_GRAINS: u32 = 8;
 /// Maximum number of bytes to read from a `RECORD` file, which lists the files of an installed Python distribution.
 /// PyTorch's `RECORD` has 1.5 MB.
 const MAX_LIST_BYTES: u64 = 4 << 20;
-/// Inotify is not used if the user may create fewer instances than this.
+/// Smallest limit on inotify instances at which the watcher uses inotify. With a lower limit, the instances are left to
+/// other programs.
 const MIN_INSTANCE_LIMIT: usize = 8;
 /// The folder in which Python caches the bytecode of a package.
 const BYTECODE: &str = "__pycache__";
 
 /// Watches the folders of Python packages, and reports reads of their files.
 pub(super) struct ImportWatcher {
+    /// Called for each grain that is recorded, with the file's path and the index of the grain.
     on_access: Box<dyn Fn(StartStep) + Send + Sync>,
     inotify: Option<Inotify>,
     max_watches: AtomicUsize,
@@ -60,12 +66,12 @@ pub(super) struct AccessEvent {
 }
 
 impl ImportWatcher {
-    /// Starts the threads that handle events until the process exits. If inotify is not available, no modules are
-    /// found, and only libraries are recorded.
+    /// Starts the threads that handle events until the process exits. If inotify is not available, the watcher reports
+    /// nothing. The caller then records only the libraries, which it finds by other means.
     pub(super) fn start(on_access: Box<dyn Fn(StartStep) + Send + Sync>) -> Arc<Self> {
-        // The limits on inotify are shared with the program, and with other programs that ossc starts. So use no
-        // instance if only a few are allowed, and take at most half of the watches. Linux 5.10 allows 8,192 watches,
-        // and the package transformers alone needs over 1,000.
+        // The user's limits on inotify also apply to the watched program, and to other programs that ossc starts. So
+        // create no inotify instance if only a few are allowed, and take at most half of the allowed watches. For
+        // scale: Linux 5.10 allows 8,192 watches, and the Python package `transformers` alone needs over 1,000.
         let inotify = if inotify_limit("instances") >= MIN_INSTANCE_LIMIT {
             Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK).ok()
         } else {
@@ -144,7 +150,8 @@ impl ImportWatcher {
 
     /// Records the first grains of a file as read.
     fn record_file(&self, path: &str) {
-        // The dynamic loader reads only the header of a library, so a size of 1 records only the library's first grain.
+        // The dynamic loader calls read(2) only for the header of a library, and maps the rest. So pretend that a
+        // library has 1 byte, which records only its first grain.
         let is_library = path.contains(".so");
         let size = if is_library { 1 } else { fs::metadata(path).map_or(0, |metadata| metadata.len()) };
 
@@ -156,8 +163,10 @@ impl ImportWatcher {
         }
     }
 
-    /// Watches the packages that belong to a file which a process has mapped. Does nothing unless the file is the
-    /// Python interpreter or an extension module.
+    /// Starts to watch Python packages, because the process `pid` has mapped the file `library`.
+    ///
+    /// If the file is an extension module (a module in native code), the packages that contain it are watched. If the
+    /// file is the Python interpreter, the folders on its module search path are watched. Other files are ignored.
     pub(super) fn enter_library(&self, pid: u32, library: &Path) {
         let is_extension = [".cpython-", ".abi3."].iter().any(|tag| library.to_string_lossy().contains(tag));
         if is_extension {
@@ -184,11 +193,14 @@ impl ImportWatcher {
     fn enter_search_path(&self, pid: u32, interpreter: &Path) -> Option<()> {
         let command_line = read_proc_file(pid, "cmdline")?;
         let environment = read_proc_file(pid, "environ")?;
+        // Returns the value of an environment variable, or an empty string. `prefix` is the variable's name followed by
+        // `=`.
         let variable =
             |prefix| environment.split('\0').find_map(|entry| entry.strip_prefix(prefix)).unwrap_or_default();
 
-        // In a virtual environment, the interpreter is started through a symlink. Only the first word of the command
-        // line reveals that symlink.
+        // In a virtual environment, the interpreter is started through a symlink, and the environment's packages are
+        // next to that symlink. `interpreter` is the symlink's target. So find the symlink from the first word of the
+        // command line.
         let program = command_line.split('\0').next()?;
         let working_dir = fs::read_link(format!("/proc/{pid}/cwd")).ok()?;
         let symlink =
@@ -238,15 +250,16 @@ impl ImportWatcher {
     /// Returns the files that a distribution's `RECORD` lists.
     ///
     /// `importlib.metadata` checks that each of these files exists (`Distribution.files`, since Python 3.12). That
-    /// check raises no inotify event, so the files would not be recorded. transformers triggers the check for the whole
-    /// environment.
+    /// check raises no inotify event, so the watcher cannot see it, and takes the files from the list instead. The
+    /// package `transformers` triggers the check for every distribution in the environment.
     pub(super) fn listed_files(&self, path: &Path) -> Option<Vec<PathBuf>> {
         // `path` is `ROOT/NAME.dist-info/RECORD`, and the paths in the list are relative to `ROOT`.
         let root = path.ancestors().nth(2)?;
         let (mut file, size) = ossc_sys::page_cache::open_stored(path)?;
         let mut list = vec![0; usize::try_from(size.min(MAX_LIST_BYTES)).ok()?];
 
-        // The read below raises an event, which must not be recorded as an access of the program.
+        // The read below raises an event, which must not be recorded as an access of the program. An event is raised
+        // only if the folder is watched, so add the watch first, and note the read only if that succeeds.
         let mut own_reads = lock(&self.own_reads);
         let is_watched = self.watch(path.parent()?.to_owned());
         if is_watched {
@@ -261,8 +274,9 @@ impl ImportWatcher {
 
     /// Watches a package's folder, and the bytecode folder of each subpackage.
     ///
-    /// The import of a subpackage begins by reading the bytecode of its `__init__`, so that folder shows the first
-    /// event. Adding the watches also brings the directories into the kernel's cache.
+    /// The import of a subpackage begins by reading the bytecode of its `__init__`. So a watch on the subpackage's
+    /// bytecode folder gives the earliest sign that the subpackage is used. As a side effect, adding the watches brings
+    /// the folders into the kernel's cache.
     ///
     /// Returns false if this call failed to watch or list the package. Each package is tried only once, and later
     /// calls return true.
@@ -279,6 +293,7 @@ impl ImportWatcher {
 
         let Ok(entries) = fs::read_dir(package) else { return false };
         for entry in entries.flatten() {
+            // A symlink may point to a folder, so skip only regular files.
             let may_be_folder = entry.file_type().is_ok_and(|kind| !kind.is_file());
             if !may_be_folder {
                 continue;
@@ -327,6 +342,7 @@ impl ImportWatcher {
 /// Returns the inotify limit on `instances` or `watches`. The user and the user namespace each have such a limit, and
 /// the lower value applies.
 fn inotify_limit(limit: &str) -> usize {
+    // For `watches`, this reads /proc/sys/fs/inotify/max_user_watches and /proc/sys/user/max_inotify_watches.
     let read = |name| ossc_sys::procfs::read_number(format!("/proc/sys/{name}_{limit}"));
     ["fs/inotify/max_user", "user/max_inotify"].into_iter().filter_map(read).min().unwrap_or(0)
 }
