@@ -1,6 +1,8 @@
 //! The recorded read orders of one model, and their file format.
 //!
-//! A run is the recording of one load: the ranges that programs read, in the order of first access.
+//! A *run* is the recording of one load of the model: the byte ranges that programs read, in the order of first access.
+//! Runs are grouped by *command*, which names the program that read the model, because different programs read in
+//! different orders. The agent uses the runs to plan the order of a later download.
 //!
 //! `plan_store` keeps such a file on disk, and `ossc-agent order export` writes the same format. The file contains one
 //! JSON object:
@@ -12,12 +14,12 @@
 //!                     "steps":[[file,first,count,ms],...]},...]}}
 //! ```
 //!
-//! Runs are listed newest first. A step is one range that was read. It consists of the file's index in `files`, the
-//! first grain of the range, the number of grains, and the time of the access. A grain is a fixed unit of 2 MiB. Blocks
-//! cannot serve as the unit, because their size may differ between loads.
+//! Runs are listed newest first. A *step* is one range that was read. It consists of the file's index in `files`, the
+//! first grain of the range, the number of grains, and the time of the access. A *grain* is a fixed unit of 2 MiB. The
+//! blocks in which a file is downloaded cannot serve as the unit, because their size may differ between loads.
 //!
 //! Parsing never panics. It allocates memory in proportion to the length of the text, and `plan_store` limits that
-//! length. If a file is rejected, the load continues without the file.
+//! length. If such a file is rejected, the model is loaded without a recorded order.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -31,8 +33,8 @@ use ossc_base::FileId;
 
 /// Name of the object that stores recorded read orders in the model's folder of the bucket.
 ///
-/// It contains the output of `ossc-agent order export`. An object whose name starts with this text never counts as a
-/// file of the model.
+/// The object contains the output of `ossc-agent order export`. Any object whose name starts with this name is left out
+/// of the model's files.
 pub const ORDER_OBJECT: &str = ".ossc-order.json";
 
 const FORMAT: &str = "ossc-order";
@@ -68,7 +70,7 @@ pub enum PlanFileError {
 pub struct RecordedRuns {
     /// The URL from which the model was last loaded. It is shown to users.
     pub source: String,
-    /// The key and the size in bytes of each object, in the byte order of the objects' names.
+    /// The key and the size in bytes of each object (file) of the model, sorted bytewise by name.
     pub files: Vec<(String, u64)>,
     /// The runs of each command, newest first.
     pub commands: BTreeMap<String, Vec<Run>>,
@@ -77,7 +79,7 @@ pub struct RecordedRuns {
 /// One recorded load.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
-    /// Hash of the ETags of the model.
+    /// The version of the model that was loaded, as a hash of the ETags of its objects.
     pub version: String,
     /// When the load began, in milliseconds since 1970. This time also identifies the run among the runs of its
     /// command.
@@ -95,8 +97,8 @@ impl Run {
 
     /// Cuts each step off at the end of its file, because the last grain of a file may be partial.
     ///
-    /// Rejects steps outside of the files. Also rejects a run whose steps add up to more than `model_size` bytes.
-    /// Such a run repeats ranges, and could make merging arbitrarily expensive.
+    /// Fails if a step lies outside of the files. Also fails if the steps add up to more than `model_size` bytes. Such
+    /// a run must repeat ranges, and could make it arbitrarily expensive to merge the runs into a plan.
     fn clip(&mut self, files: &[(String, u64)], model_size: u64) -> Result<(), PlanFileError> {
         if self.steps.len() > MAX_STEPS {
             return Err(PlanFileError::Invalid("a run has too many steps"));
@@ -137,9 +139,10 @@ impl RecordedRuns {
         self.files.iter().fold(0, |sum, (_, size)| sum.saturating_add(*size))
     }
 
-    /// Returns the runs from which to plan a load of this version, newest first.
+    /// Returns the runs from which to plan a load of the model's `version` for `command`, newest first.
     ///
-    /// Prefers runs of the same version, and falls back to runs of other versions, which had the same keys and sizes.
+    /// Returns only the runs of that version, if there are any. Otherwise returns the runs of other versions. Those
+    /// runs are still useful, because all versions in this file have the same keys and sizes.
     ///
     /// If `command` has no runs, returns the runs of the command that ran last. For example, a user first starts a
     /// program by hand, and later runs it as a service. The service has no runs of its own, but reads the model in
@@ -224,8 +227,9 @@ impl RecordedRuns {
 
     /// Adds runs that another node has shared, and returns whether any run was added.
     ///
-    /// `text` is the other node's file, and `now_ms` is the time since 1970. Only commands that this node does not know
-    /// are added. Only the newest run of each command is taken, so that the next run on this node outweighs it.
+    /// `text` is the other node's file, and `now_ms` is the current time in milliseconds since 1970. Only commands that
+    /// this node does not know are added. Only the newest run of each command is taken. A single shared run has little
+    /// weight when runs are merged, so the next run that this node records itself prevails.
     ///
     /// The other node may have loaded a copy of the model from another bucket or folder, or only a part of the model.
     /// So files are matched by their sizes and by their names relative to the model's folder.
@@ -267,8 +271,8 @@ struct PlanFile<'a> {
     runs: &'a RecordedRuns,
 }
 
-/// Maps the file ids of `shared` to the file ids of `model`. Each file of `model` matches at most once, so that a
-/// forged list cannot repeat a file.
+/// Maps the file ids of `shared` to the file ids of `model`. Each file of `model` is matched at most once, even if a
+/// malformed `shared` lists the same file several times.
 fn match_files(shared: &RecordedRuns, model: &Model) -> HashMap<FileId, FileId> {
     let mut unmatched: HashMap<_, _> = ids_by_name_and_size(&model.source, &model.files).collect();
 
@@ -281,7 +285,7 @@ fn match_files(shared: &RecordedRuns, model: &Model) -> HashMap<FileId, FileId> 
     local_ids
 }
 
-/// Name and size of each file, with its id.
+/// Returns each file's name relative to the model's folder and its size, paired with the file's id, which is its index.
 fn ids_by_name_and_size<'a>(
     source: &'a str,
     files: &'a [(String, u64)],
@@ -296,8 +300,8 @@ fn name_below<'a>(source: &str, key: &'a str) -> &'a str {
     key.strip_prefix(folder).unwrap_or(key)
 }
 
-/// Converts a run of another node to the file ids of this model. To limit the cost of merging, a step is dropped if it
-/// would make the run larger than `model_size` bytes.
+/// Converts a run of another node to the file ids of this model. Steps in files that this model lacks are dropped. A
+/// step is also dropped if it would make the run larger than `model_size` bytes, which limits the cost of merging.
 fn translate_run(run: &Run, local_ids: &HashMap<FileId, FileId>, model_size: u64, now_ms: u64) -> Run {
     let mut steps = Vec::new();
     let mut bytes_left = model_size;
@@ -310,6 +314,7 @@ fn translate_run(run: &Run, local_ids: &HashMap<FileId, FileId>, model_size: u64
         }
     }
 
+    // The other node's clock may be ahead. Cap the time, so that the run cannot count as newer than later local runs.
     Run { version: run.version.clone(), started_ms: run.started_ms.min(now_ms), steps }
 }
 

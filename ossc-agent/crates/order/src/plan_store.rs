@@ -1,11 +1,12 @@
 //! Stores the recorded read orders (runs) on disk, in one file per model.
 //!
-//! The file is `STATE_DIR/orders/<model id>.json`. The agent reads it when a load starts, and writes it when the load
-//! ends. The command `ossc-agent order` also writes it.
+//! A *run* records in which order programs read a model during one load. The runs of a model are kept in
+//! `STATE_DIR/orders/<model id>.json`. The agent (the process that loads the model) reads that file when a load starts,
+//! and writes it when the load ends. The command `ossc-agent order` also writes it.
 //!
-//! Files are replaced atomically. The store refuses a file that another user could have written, or that does not
-//! parse. The load then continues without a recorded order, and the next recording replaces the file. If two agents
-//! save at the same moment, one of the recordings may be lost.
+//! Files are replaced atomically. [`PlanStore`] refuses to use a file that another user could have written, or that
+//! does not parse. The load then continues without a recorded order, and the next recording replaces the file. There is
+//! no locking, so if two agents save at the same moment, one of the recordings may be lost.
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Read, Write};
@@ -24,7 +25,8 @@ use ossc_sys::file::{ignore_missing, replace};
 /// Name of the store's directory inside the state directory.
 const DIRECTORY: &str = "orders";
 const SUFFIX: &str = ".json";
-/// Maximum size of a file that is read. The limits of `plan_file` keep every valid file below it.
+/// Maximum size of a file that is read, in bytes. The limits in the module `plan_file` keep every valid file below this
+/// size.
 const MAX_BYTES: u64 = 64 << 20;
 
 /// Why recorded runs could not be read or saved. A load works without them.
@@ -40,7 +42,7 @@ pub enum Error {
         /// Cause.
         source: io::Error,
     },
-    /// Another user could have written the file, or the file belongs to a different model than its name says.
+    /// Another user could have written the file, or its content describes a different model than the id in its name.
     #[error(
         "cannot use the learned order {}: {problem}; \
          hint: remove the file, or make this user its owner with mode 0600",
@@ -62,7 +64,8 @@ pub enum Error {
     },
 }
 
-/// The directory of the plan files in a state directory.
+/// A directory with one JSON file for each model. The same type also serves as the directory of start records (see
+/// [`Self::for_start_records`]).
 #[derive(Debug, Clone)]
 pub struct PlanStore {
     directory: PathBuf,
@@ -78,7 +81,8 @@ impl PlanStore {
     /// Returns the store for start records, which list the files that this user's programs read while they start. The
     /// store is below `state_home`, the value of `XDG_STATE_HOME`.
     ///
-    /// Returns `None` if that path is in a directory of another user, for example after `sudo -E`.
+    /// Returns `None` if that path is in a directory of another user. That happens after `sudo -E`, which runs the
+    /// command as root but keeps the user's environment variables.
     #[must_use]
     pub fn for_start_records(state_home: &Path) -> Option<Self> {
         let directory = state_home.join("ossc/starts");
@@ -88,6 +92,7 @@ impl PlanStore {
             directory.ancestors().find_map(|path| Some((path, path.metadata().ok()?)))?;
         let is_owned_by_user = metadata.uid() == geteuid().as_raw();
         let is_owned_by_root = metadata.uid() == 0;
+        // A directory of root is accepted too if this user may write to it, as with /tmp.
         let is_usable =
             is_owned_by_user || (is_owned_by_root && eaccess(ancestor, AccessFlags::W_OK).is_ok());
 
@@ -127,6 +132,8 @@ impl PlanStore {
         self.replace(&recorded.id(), &recorded.encode())
     }
 
+    /// Atomically replaces the file of `id` with `text`. The text is written to a temporary file, which then takes the
+    /// place of the old file.
     fn replace(&self, id: &ModelId, text: &[u8]) -> Result<(), Error> {
         let path = self.path(id);
         let write = |temporary_path: &Path| {
@@ -177,7 +184,8 @@ impl PlanStore {
 fn read(path: &Path) -> Result<Option<Vec<u8>>, Error> {
     let failed = |source| Error::Io { what: "read", path: path.to_owned(), source };
 
-    // Do not follow a symlink, and do not wait for the writer of a FIFO.
+    // Do not follow a symlink. `O_NONBLOCK` is for the case that the path is a FIFO, whose open would otherwise block
+    // until it has a writer.
     let flags = OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK;
     let file = match OpenOptions::new().read(true).custom_flags(flags.bits()).open(path) {
         Ok(file) => file,

@@ -5,11 +5,13 @@
 //! that is blocked until its bytes arrive. The *fallback* (`origin_fallback`) also reads other blocks from the origin
 //! when the peers are too slow.
 //!
-//! Blocks that readers wait for are fetched in the order of the requests. Among all other blocks, the node's own
-//! blocks come first, in order. Two distances limit how far ahead a node works. The node reads its own blocks at most
-//! the *look-ahead* beyond the position of the most advanced peer. The blocks of other nodes come next, in order. The
-//! node requests them at most the *window* beyond its own first missing block. A *position* is a byte offset in the
-//! whole load.
+//! Blocks that readers wait for are fetched first, in the order in which the readers asked for them. Next come the
+//! node's own blocks, and then the blocks of other nodes.
+//!
+//! A *position* is a byte offset in the whole load, as if all files were concatenated. Two distances limit how far
+//! ahead a node works. The *look-ahead* applies to the node's own blocks, and is measured from the position of the most
+//! advanced node. The *window* applies to the blocks of other nodes, and is measured from this node's first missing
+//! block.
 //!
 //! The blocks of other nodes are taken in groups, and a group has one block for each node. Every node begins a group
 //! at a different block, so that the nodes do not all ask the same peer for the same block. With three nodes, the
@@ -20,56 +22,61 @@ use std::time::Instant;
 use super::cluster_state::{BlockId, BlockSource, NodeIndex};
 use super::scheduler::PeerScheduler;
 
-/// Maximum number of wanted blocks that are scanned for one choice, in addition to the blocks that other nodes are
-/// reading. This is twice the number of 2 MiB blocks in a window of 4 GiB.
+/// Maximum number of wanted blocks that are scanned for one choice. The number of blocks that the cluster is reading
+/// from the origin is added to it. This value is twice the number of 2 MiB blocks in a window of 4 GiB.
 const MAX_SCANNED_BLOCKS: u64 = 4096;
 
 /// How far this node reads its own blocks ahead of the most advanced peer, in bytes. Slow nodes read further ahead.
 const LOOK_AHEAD: u64 = 8 << 30;
 /// How far ahead of its own first missing block this node requests blocks from peers, in bytes.
 const WINDOW: u64 = 4 << 30;
-/// The look-ahead and the window are at most 1/32 of the load, because fetching blocks far ahead delays a sequential
-/// reader.
+/// Divisor that limits the look-ahead and the window to 1/32 of the load's size. Blocks far ahead take bandwidth from
+/// the blocks that a sequential reader needs next.
 const MAX_WINDOW_DIVISOR: u64 = 32;
 /// In a small load, [`MAX_WINDOW_DIVISOR`] never reduces the look-ahead and the window below this many blocks.
 const MIN_WINDOW_BLOCKS: u64 = 32;
 /// The look-ahead and the window cover at least this many blocks for each node.
 const MIN_BLOCKS_PER_NODE: u64 = 4;
-/// Smallest size of the look-ahead and the window, as a multiple of the bytes that all nodes read at a time.
+/// Smallest size of the look-ahead and the window, as a multiple of the bytes that all nodes together are reading from
+/// the origin at one time.
 ///
-/// The bytes are those of the reads from the origin. The margin is needed because earlier blocks are still on their
-/// way to the peers, and because the nodes own unequal parts of a window.
+/// A multiple of 1 would be too small, for two reasons. The distance must also cover earlier blocks that are still on
+/// their way from their owners to the peers. And the nodes own unequal parts of the blocks within any given distance.
 const IN_FLIGHT_MARGIN: u64 = 4;
-/// The look-ahead and the window start at 1/800 of the load.
+/// Divisor that gives the initial look-ahead and window: both start at 1/800 of the load's size, and then grow.
 ///
-/// All nodes start at once, and the blocks that they read together arrive together. With a larger distance, the first
-/// blocks would arrive late, although readers wait for them. With a smaller distance, a fast path to the origin would
-/// be idle. The look-ahead and the window always cover the reads that the nodes may have in flight.
+/// All nodes start at once, and the blocks that they fetch at the same time share the bandwidth, and finish together.
+/// With a larger initial distance, the first blocks would therefore arrive late, although readers wait for them. With a
+/// smaller distance, a fast connection to the origin would be idle.
+///
+/// In any case, the initial distance covers the reads that the nodes may have in flight.
 const INITIAL_WINDOW_DIVISOR: u64 = 800;
 /// Upper bound of the initial distance, in bytes.
 const MAX_INITIAL_WINDOW: u64 = 1 << 30;
 /// Lower bound of the initial distance, in blocks.
 const MIN_INITIAL_WINDOW_BLOCKS: u64 = 5;
-/// Largest cluster that starts with a wide look-ahead. A wide look-ahead covers a few blocks of each node, and at
-/// least twice the blocks in flight.
+/// Largest number of nodes with which the look-ahead starts wide, instead of at the small initial distance. A wide
+/// look-ahead covers [`MIN_BLOCKS_PER_NODE`] blocks for each node, and at least twice the bytes in flight.
 ///
-/// Without the wide start, a node that owns few blocks within the look-ahead would leave its path to the origin idle.
-/// In a larger cluster, that many blocks would delay the first blocks.
+/// Without the wide start, a node that owns few blocks within the look-ahead would leave its connection to the origin
+/// idle. In a larger cluster, the wide look-ahead would contain so many blocks that it would delay the first blocks.
 const MAX_NODES_FOR_WIDE_START: u64 = 16;
 /// Number of blocks by which the initial distance grows with each completed block.
 const WINDOW_GROWTH_PER_BLOCK: u64 = 2;
 
-/// Extra look-ahead of a slow node, as a multiple of the normal look-ahead for each step of `slowdown_factor`. With a
-/// factor of 1, the look-ahead is three times the normal look-ahead.
+/// Factor for the extra look-ahead of a slow node. The normal look-ahead is multiplied by `1 + SLOW_NODE_LOOK_AHEAD *
+/// slowdown_factor`. So a slowdown factor of 0 leaves it unchanged, and a slowdown factor of 1 triples it.
 ///
-/// A slow node must start early, because all other nodes wait for its own blocks, and these blocks share its link
-/// with the blocks that it receives from peers.
+/// A slow node must start its own blocks early, because all other nodes wait for them. Those blocks also have to share
+/// the node's slow link with the blocks that the node receives from peers.
 const SLOW_NODE_LOOK_AHEAD: u64 = 2;
 
-/// While the fallback reads the origin, a node allows one request to a peer for this many origin reads. On a
-/// saturated link, the origin needs most of the connections in order to show that it is faster.
+/// Number of origin reads for each request to a peer, while the fallback reads the origin. The requests to peers are
+/// limited like this because on a saturated link, the origin can show that it is faster only if it has most of the
+/// connections.
 const FALLBACK_READS_PER_REQUEST: u32 = 4;
-/// Requests to peers that the fallback always allows.
+/// Number of concurrent requests to peers that remain allowed while the fallback reads the origin, however low the
+/// ratio above would make it.
 const MIN_FALLBACK_REQUESTS: u32 = 2;
 
 /// The positions up to which this node fetches blocks.
@@ -97,7 +104,8 @@ const FROM_HOLDER: BlockSource = BlockSource::Peer { is_speculative: false };
 const SPECULATIVE: BlockSource = BlockSource::Peer { is_speculative: true };
 
 impl PeerScheduler {
-    /// Claims a block that a reader waits for. Returns false if no slot is free for the block's source.
+    /// Claims a block that a reader waits for, which means that the block is registered as being fetched. Returns false
+    /// if the block's source has no free slot, that is, if its limit on concurrent requests is reached.
     pub fn claim(&mut self, at: BlockId, now: Instant) -> bool {
         self.refresh(now);
 
@@ -133,10 +141,12 @@ impl PeerScheduler {
         now: Instant,
     ) -> Option<(BlockId, BlockSource)> {
         let owner_count = self.ownership.owner_count();
+        // The place within each group at which this node begins. It differs from node to node.
         let first_place = self.ownership.own_index() % owner_count;
         let has_origin_slot = self.in_flight.origin_count() < self.max_origin_reads();
         let mut looks_for_peer_block = self.has_free_peer_slot()
             && self.nodes.peers().any(|node| node.has_free_slot(self.settings.per_peer));
+        // A speculative request asks the owner for a block that no peer is known to have yet.
         let may_speculate = self.in_flight.speculative_count() < self.settings.max_speculative;
 
         let mut cached_limits = None;
@@ -149,11 +159,11 @@ impl PeerScheduler {
             }
 
             let position = self.files.position(at);
-            // The first block sets the position of the window.
+            // The limits are computed only once, from the first wanted block.
             let limits = *cached_limits.get_or_insert_with(|| self.limits(at));
             if position > limits.own.max(limits.peer) {
-                // Skip this block but keep scanning, because planned blocks come first in `wanted` and may lie
-                // anywhere in the model.
+                // Skip this block, but keep scanning. `wanted` is not sorted by position: it begins with the blocks
+                // that readers are predicted to need, which may lie anywhere in the model.
                 continue;
             }
 
@@ -177,9 +187,10 @@ impl PeerScheduler {
             // `turn` counts from the place at which this node begins a group, and wraps around at the group's end.
             let turn = (place_in_group + owner_count - first_place) % owner_count;
             match &best {
-                // Only a block of the same group could be better, so stop looking for blocks from peers.
+                // The scan has left the group of the best block. Only a block of that group could be better, so stop
+                // looking for blocks from peers.
                 Some(best) if group != best.group => looks_for_peer_block = false,
-                // This block's turn comes after the best block's turn.
+                // This node would request this block later than the best block, so the best block stays.
                 Some(best) if turn >= best.turn => {}
                 _ => {
                     if let Some(source) = self.free_peer_source(at, may_speculate, now) {
@@ -201,7 +212,8 @@ impl PeerScheduler {
         best.map(|best| (best.at, best.source))
     }
 
-    /// Assigns a block that a peer holds to the origin, if the fallback allows it and a read slot is free.
+    /// Decides to read a block from the origin although a peer has it, if the fallback allows that and another origin
+    /// read may start. Returns whether it did so.
     fn try_fall_back(&mut self, at: BlockId) -> bool {
         let is_allowed = self.may_fall_back(at) && self.in_flight.origin_count() < self.max_origin_reads();
         if is_allowed {
@@ -216,6 +228,7 @@ impl PeerScheduler {
 
     fn has_free_peer_slot(&self) -> bool {
         let mut slots = self.settings.peer_slots;
+        // If this is the only loading node, and the fallback is running, leave most connections to the origin.
         if self.fallback.is_reading() && self.nodes.loading_count() == 1 {
             let fallback_slots = self.max_origin_reads() / FALLBACK_READS_PER_REQUEST;
             slots = slots.min(fallback_slots.max(MIN_FALLBACK_REQUESTS));
@@ -252,8 +265,9 @@ impl PeerScheduler {
 
         let is_small_cluster = self.ownership.owner_count() <= MAX_NODES_FOR_WIDE_START;
         let wide_start = if is_small_cluster { bytes_for_all_nodes.max(2 * bytes_in_flight) } else { 0 };
-        // In both distances, each bound overrides the bounds before it. `min_distance` wins over `max_distance`, but
-        // early in the load a distance is still limited to what it has grown to.
+        // Read each chain of `min` and `max` from left to right. The constant is first capped at `max_distance`, and
+        // then raised to `min_distance`, which therefore wins if the two conflict. The last `min` keeps the distance
+        // small early in the load.
         let look_ahead = LOOK_AHEAD.min(max_distance).max(min_distance).min(grown_distance.max(wide_start));
         let look_ahead = look_ahead * (1 + SLOW_NODE_LOOK_AHEAD * self.ownership.slowdown_factor());
         let window = WINDOW.min(max_distance).max(min_distance).min(grown_distance);
@@ -261,14 +275,15 @@ impl PeerScheduler {
         Limits { own: self.nodes.frontier().max(position) + look_ahead, peer: position + window }
     }
 
-    /// Whether this node must read the block from the origin. That is the case if its rank makes it responsible, or
-    /// if the block was specifically assigned to it.
+    /// Whether this node must read the block from the origin. That is the case if a peer has asked this node to read
+    /// the block (`taken_over`), if the block must not come from peers (`origin_only`), or if this node currently acts
+    /// as the block's owner.
     fn should_read_origin(&mut self, at: BlockId, now: Instant) -> bool {
         self.taken_over.contains(&at) || self.origin_only.contains(&at) || self.is_assigned_to_me(at, now)
     }
 
-    /// The source of a block that peers may send. Returns `None` if none of these peers has a free slot for the
-    /// request.
+    /// Decides how to request a block from peers: from a peer that has the block, or else speculatively from its owner.
+    /// Returns `None` if no suitable peer can take another request now.
     fn free_peer_source(&mut self, at: BlockId, may_speculate: bool, now: Instant) -> Option<BlockSource> {
         let ranks = self.ranks(at);
         let is_free = |node: NodeIndex| self.nodes[node].has_free_slot(self.settings.per_peer);

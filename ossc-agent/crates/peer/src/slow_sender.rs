@@ -1,8 +1,11 @@
 //! Detects peers that send blocks far more slowly than the store would.
 //!
-//! The speed of one block proves nothing, because this node's own link or disk may be the bottleneck. The detector
-//! therefore makes two comparisons. It compares a sender with the other sources over the same period, and it compares
-//! the node's total throughput with its peak throughput from the store.
+//! The store is the server that the model comes from, which names in the code call the *origin*. A *source* is the
+//! store or a peer. A *sender* is a peer from which this node receives blocks.
+//!
+//! One slow block does not prove that its sender is slow, because this node's own link or disk may be the bottleneck.
+//! The detector therefore makes two comparisons. It compares a sender with the other sources over the same period. It
+//! also compares the node's total throughput with the highest throughput that the store alone has delivered.
 //!
 //! This module does no I/O. It is part of [`PeerScheduler`], which avoids a slow sender for a while.
 //!
@@ -15,12 +18,14 @@ use super::cluster_state::NodeIndex;
 use super::request::FALLBACK_TIMEOUT;
 use super::straggler::{MIN_SPEEDUP, RECOVERY_RATIO};
 
-/// How long a slow sender is avoided. The time is long because each new attempt with that sender may slow the load
-/// down for [`FALLBACK_TIMEOUT`], which is the duration of a measurement.
+/// How long a slow sender is avoided, which means that it is not asked for blocks. The time is long because trying the
+/// sender again is expensive. If the sender is still slow, it slows the load down for one whole measurement, which
+/// takes [`FALLBACK_TIMEOUT`].
 pub(super) const AVOID_TIME: Duration = Duration::from_secs(120);
 
-/// Longest time without any bytes that a measurement tolerates. A longer silence means that this node or a sender has
-/// stalled, and the timeouts of the requests handle a stalled sender.
+/// Longest time without any received bytes that a measurement tolerates. A longer silence means that this node or a
+/// sender has stalled. The detector does not judge that case, because the timeouts of the requests already handle a
+/// stalled sender.
 const MAX_SILENCE: Duration = Duration::from_secs(3);
 
 /// What a node receives from one source.
@@ -36,15 +41,16 @@ pub(super) struct Inflow {
 pub(super) enum Verdict {
     /// The node waited for these peers, and would be faster without them.
     Slow(BTreeSet<NodeIndex>),
-    /// The store is no faster than the slow senders were.
+    /// Reading from the store has turned out no faster than the slow senders were, so avoiding them does not help.
     StoreIsSlow,
 }
 
 /// A measurement in progress.
 struct Window {
     began: Instant,
-    /// One entry for each source. `bytes` is the source's total at the start of the window. `requests` is the sum of
-    /// the source's requests in flight over all samples so far.
+    /// One entry for each source, whose fields have a special meaning here. `bytes` is the source's total at the start
+    /// of the window. `requests` adds up the source's requests in flight at each sample so far, so it measures how much
+    /// this node has waited for the source.
     sources: Vec<Inflow>,
     /// The sources that this node has waited for during the whole window: each sample showed a request in flight.
     awaited: BTreeSet<NodeIndex>,
@@ -53,9 +59,9 @@ struct Window {
 #[derive(Default)]
 pub(super) struct SlowSenderDetector {
     window: Option<Window>,
-    /// The bytes received so far, and when that number last grew.
+    /// The total bytes received from all sources, and the time at which that total last grew.
     progress: Option<(u64, Instant)>,
-    /// Highest throughput from the store since the store last proved slow, in bytes per second.
+    /// Highest throughput from the store, in bytes per second. It is reset by the verdict [`Verdict::StoreIsSlow`].
     peak_rate: f64,
     /// Throughput while the node waited for the most recent slow senders, in bytes per second.
     slow_rate: Option<f64>,
@@ -66,16 +72,19 @@ impl SlowSenderDetector {
         self.peak_rate
     }
 
-    /// Discards the current measurement, because this node delayed its own transfers.
+    /// Discards the current measurement. Called if this node has delayed its own transfers, for which no peer should be
+    /// blamed.
     pub(super) fn restart(&mut self) {
         self.window = None;
     }
 
     /// Records a sample.
     ///
-    /// `sources` holds each node's total bytes and current requests. This node's own entry stands for the store.
-    /// `origin_rate` is the current throughput from the store in bytes per second. `owners` is the number of nodes
-    /// that read the store.
+    /// `sources` holds each node's total bytes and current requests, by node index. This node's own entry, at
+    /// `NodeIndex::ME`, stands for the store. `origin_rate` is the current throughput from the store in bytes per
+    /// second. `owners` is the number of nodes that read the store.
+    ///
+    /// Returns a verdict if this sample completes a measurement that shows a problem.
     pub(super) fn measure(
         &mut self,
         sources: &[Inflow],
@@ -93,11 +102,13 @@ impl SlowSenderDetector {
             self.progress = Some((total, now));
         }
 
-        // Drop the sources that cannot be judged. The store (`ME`) is judged against the rate of earlier slow
-        // senders, so it needs such a rate. A peer is judged only while bytes arrive from some source.
+        // Remove the sources that cannot be judged. The store (`ME`) is compared with the rate of earlier slow senders,
+        // so it can be judged only if that rate is known. A peer can be judged only while bytes arrive from some
+        // source.
         window.awaited.retain(|node| {
             if *node == NodeIndex::ME { self.slow_rate.is_some() } else { now < last_progress + MAX_SILENCE }
         });
+        // The window was taken out of `self` above. Returning without putting it back discards the measurement.
         if window.awaited.is_empty() {
             return None;
         }
@@ -128,6 +139,7 @@ impl SlowSenderDetector {
         let is_total_acceptable = rate * MIN_SPEEDUP >= self.peak_rate;
         if is_total_acceptable {
             senders.retain(|node| lags(*node, &received, owners));
+            // Remember the rate of only the slow senders, not of all sources.
             if !senders.is_empty() {
                 rate = sum(senders.iter().filter_map(|node| received.get(node.get()))).bytes as f64 / seconds;
             }
@@ -137,7 +149,8 @@ impl SlowSenderDetector {
             return Some(Verdict::Slow(senders));
         }
 
-        // The store replaced the slow senders, but the load is not clearly faster. The old peak is then out of date.
+        // The node has read from the store in place of the slow senders, but the load is not clearly faster. So the
+        // store no longer reaches its earlier peak, and the peak is replaced with the current rate.
         if reads_origin && self.slow_rate.is_some_and(|slow_rate| rate <= slow_rate * RECOVERY_RATIO) {
             self.slow_rate = None;
             self.peak_rate = rate;
@@ -162,6 +175,7 @@ impl Window {
         }
     }
 
+    /// Adds one sample to the window. A source without a request in flight no longer counts as awaited.
     fn add(&mut self, sources: &[Inflow]) {
         self.sources.resize(sources.len(), Inflow::default());
         for (sum, source) in self.sources.iter_mut().zip(sources) {
@@ -170,7 +184,8 @@ impl Window {
         self.awaited.retain(|node| sources.get(node.get()).is_some_and(|source| source.requests > 0));
     }
 
-    /// The bytes and the sum of the requests of each source within the window.
+    /// Returns, for each source, the bytes received since the window began, and the summed requests. `sources` holds
+    /// the current totals.
     fn received(&self, sources: &[Inflow]) -> Vec<Inflow> {
         let during_window = |(recorded, current): (&Inflow, &Inflow)| Inflow {
             bytes: current.bytes.saturating_sub(recorded.bytes),
@@ -182,8 +197,8 @@ impl Window {
 
 /// Whether a sender lags behind the other sources.
 ///
-/// Two conditions must hold. The sender delivers far less than one node's share of the blocks, and it serves each
-/// request far more slowly than another source does.
+/// Two conditions must both hold. First, the sender delivers far less than one node's fair share of the bytes. Second,
+/// it serves each request far more slowly than the store does, or than the other peers do.
 ///
 /// The second condition rules out that this node's own link or disk is the bottleneck. In that case, all requests
 /// would be about equally fast.
@@ -192,11 +207,13 @@ fn lags(node: NodeIndex, received: &[Inflow], owners: u64) -> bool {
     let others = (0..).map(NodeIndex).zip(received).skip(1).filter(|(other, _)| *other != node);
     let peers = sum(others.map(|(_, peer)| peer));
 
-    // Each owner should supply about the same number of bytes. Estimate that share in two ways, and take the lower
-    // estimate: from this node's own reads of the store, and from the mean of all owners except the sender.
+    // Each node that reads the store (an owner) should supply about the same number of bytes. Estimate that share in
+    // two ways, and take the lower estimate. The first estimate is what this node itself has read from the store. The
+    // second is the mean of all owners except the sender.
     let other_owners = owners.saturating_sub(1).max(1);
     let mean_of_others = (origin.bytes + peers.bytes) / other_owners;
     let share = origin.bytes.min(mean_of_others);
+    // Bytes for each request in flight, which compares sources that had different numbers of requests.
     let speed = |source: &Inflow| source.bytes as f64 / source.requests.max(1) as f64;
     let delivers_little = sender.bytes as f64 * MIN_SPEEDUP < share as f64;
     let has_slow_requests = speed(sender) * RECOVERY_RATIO < speed(origin).max(speed(&peers));

@@ -1,18 +1,19 @@
 //! The HTTP server that reports the status of a running model download (a load).
 //!
-//! The server listens on an abstract socket (`discovery`) and, if configured, on a TCP port that only answers queries.
+//! The *agent* is the process that runs the load. The server listens on an abstract Unix socket, which has a name but
+//! no file (see `discovery`). If configured, it also listens on a TCP port that only answers queries.
 //!
-//! The privileged agent also listens on a socket in its state directory. The existence of that socket tells other loads
-//! that all files are visible. The agent accepts changes only on that socket, and only from clients that may write to
-//! the directory.
+//! A privileged agent also listens on the *control socket*, which is in its state directory. The existence of that
+//! socket tells other loads of the same model that all files are visible in the model directory. The agent accepts
+//! requests that change something only on the control socket, and only from clients that may write to the directory.
 //!
-//! The socket in the state directory does not exist while the agent unpacks the layers of a container image. During
-//! that time, the agent's administrator (see `procfs::is_local_administrator`) may cancel the load through the
-//! abstract socket.
+//! The control socket does not exist while the agent unpacks the layers of a container image, because the model's files
+//! are not visible yet. During that time, the agent's administrator (see `procfs::is_local_administrator`) may cancel
+//! the load through the abstract socket.
 //!
-//! A separate thread without any privileges parses the requests, so that neither the load nor its readers depend on the
-//! server. The server limits the number of concurrent connections, and serves one request per connection within a
-//! timeout. It accepts headers and bodies of only a few KiB.
+//! The server runs on a separate thread, so that a busy server delays neither the load nor the processes that read the
+//! model. That thread has no privileges. The server limits the number of concurrent connections, and serves one request
+//! per connection within a timeout. It accepts headers and bodies of only a few KiB.
 
 use std::convert::Infallible;
 use std::io;
@@ -55,7 +56,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 pub struct Server {
     /// The model directory that contains the control socket; `None` if this load has no such socket.
     model_dir: Option<PathBuf>,
-    /// Dropped to stop the thread.
+    /// The sender of a channel on which nothing is ever sent. Dropping it tells the thread to stop.
     shutdown: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
@@ -63,8 +64,8 @@ pub struct Server {
 impl Server {
     /// Starts the server.
     ///
-    /// Call it with the model directory locked, once the files are visible or the unpacking of layers has begun. A
-    /// socket that cannot be created is only logged, because the load does not need it.
+    /// Call it with the model directory locked, once the files are visible or the unpacking of layers has begun. If a
+    /// socket cannot be created, the failure is only logged, because the load works without the socket.
     ///
     /// # Errors
     /// If a thread cannot be started.
@@ -77,9 +78,9 @@ impl Server {
         let socket_dir = (kind == SocketKind::Agent).then_some(model_dir);
         let sockets = open_sockets(kind, model_dir, socket_dir);
 
-        // If the thread cannot start, its closure is dropped here, together with this runtime. Tokio panics if a
-        // runtime is dropped inside another runtime, such as the caller's. `ManuallyDrop` leaks the runtime in that
-        // case.
+        // If the thread cannot start, its closure is dropped on the calling thread, together with this runtime. The
+        // caller is itself inside a runtime, and Tokio panics if one runtime is dropped inside another. `ManuallyDrop`
+        // avoids the panic, by leaking the runtime in that case.
         let runtime = ManuallyDrop::new(ossc_sys::wait::event_loop()?);
         let (shutdown, shutdown_requested) = oneshot::channel();
         let thread = privileges::spawn("ossc-status", privileges::NONE, move || {
@@ -129,8 +130,9 @@ impl Drop for Server {
     }
 }
 
-/// A function that returns what a client may do, or `None` if the client may do nothing. It is called only for clients
-/// that run as root or as this user.
+/// A function that takes a client's connection, and returns the client's rights: `Listener::Socket` to control the
+/// load, `Listener::QuerySocket` only to query it, or `None` for no access. It is called only for clients that run as
+/// root or as the same user as this process.
 type Authorize = Box<dyn Fn(BorrowedFd<'_>) -> Option<Listener> + Send>;
 
 /// A listening Unix socket, with its access rule.
@@ -171,8 +173,8 @@ fn control_socket(model_dir: &Path) -> io::Result<Socket> {
 
 /// Opens the abstract socket.
 ///
-/// Root in any container that shares the network namespace can connect to this socket, so being root proves too
-/// little. An agent therefore answers only its own administrator on this socket.
+/// Root in any container that shares the network namespace can connect to this socket. So a client that runs as root is
+/// not necessarily entitled to see this agent. An agent therefore answers only its own administrator on this socket.
 fn abstract_socket(kind: SocketKind, model_dir: &Path) -> io::Result<Socket> {
     let authorize = move |client: BorrowedFd<'_>| match kind {
         SocketKind::Download => Some(Listener::Socket),
@@ -190,11 +192,13 @@ fn is_administrator(client: BorrowedFd<'_>) -> bool {
     procfs::is_local_administrator(pid).unwrap_or(false)
 }
 
-/// Accepts connections on all listeners, and samples the throughput. Returns only if a listener cannot be set up.
+/// Accepts connections on all listeners, and records a sample of the download speed at each interval. Returns only if a
+/// listener cannot be set up.
 async fn serve(state: Arc<ServerState>, sockets: Vec<Socket>, port: Option<TcpListener>) -> io::Result<()> {
     for Socket { listener, authorize } in sockets {
         listener.set_nonblocking(true)?;
         let listener = tokio::net::UnixListener::from_std(listener)?;
+        // Dropping the handle does not stop the task.
         drop(tokio::spawn(accept_unix(Arc::clone(&state), listener, authorize)));
     }
 
@@ -212,16 +216,17 @@ async fn serve(state: Arc<ServerState>, sockets: Vec<Socket>, port: Option<TcpLi
     }
 }
 
-/// Accepts connections on a Unix socket, and serves those of authorized clients.
+/// Accepts connections on a Unix socket, and serves the clients that `authorize` admits.
 async fn accept_unix(state: Arc<ServerState>, socket: tokio::net::UnixListener, authorize: Authorize) {
-    // Clients that may only query have their own limit, so that a container cannot use up the administrator's
-    // connections.
+    // Clients that may only query have a separate limit on connections. Otherwise such clients, for example in a
+    // container, could use up all connections and lock out the administrator.
     let control_slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     let query_slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
 
     loop {
         let Some((stream, _)) = accepted_or_delay(socket.accept().await).await else { continue };
 
+        // `Ok(None)` means that the client runs as root or as this process's user.
         match ossc_modeldir::unauthorized_uid(stream.as_fd()) {
             Ok(None) => match authorize(stream.as_fd()) {
                 Some(Listener::Socket) => serve_connection(&state, Listener::Socket, stream, &control_slots),
@@ -229,8 +234,8 @@ async fn accept_unix(state: Arc<ServerState>, socket: tokio::net::UnixListener, 
                 None => {}
             },
             rejected => {
-                // Do not warn about other users on an abstract socket, because `ossc-agent status` tries the sockets of
-                // all loads.
+                // Do not warn about other users on an abstract socket. Such connections are normal, because `ossc-agent
+                // status` tries the sockets of all loads, including the loads of other users.
                 let is_abstract = socket.local_addr().is_ok_and(|address| address.as_pathname().is_none());
                 if !is_abstract {
                     tracing::warn!(

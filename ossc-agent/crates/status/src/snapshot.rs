@@ -1,16 +1,18 @@
 //! A snapshot of a running load, for people and programs.
 //!
 //! These terms are used below:
-//! - A *load* is the work of getting one model from its *store* (a bucket or a hub) into its directory.
+//! - A *load* is the work of getting one model from its *store* (a bucket, or a model hub such as Hugging Face) into
+//!   its directory. The *agent* is the process that runs the load.
 //! - A *reader* is a process that reads the model's files. It is *held* while it is blocked, waiting for bytes.
 //! - The *gate* is the agent's fanotify listener, which holds readers.
 //! - The *keeper* is the process that keeps readers held while the agent restarts.
 //! - Bytes are *ready* once they are downloaded. A *peer* is another node that shares its blocks.
 //!
-//! The terminal output, the JSON, the web page and the metrics are all derived from this one value, so that they cannot
-//! contradict each other. docs/reference/monitoring.md describes the JSON, which also contains old field names
-//! (`old_names`). [`VERSION`] is incremented when a field is removed or changes its meaning, but not when a field is
-//! added.
+//! The terminal output, the JSON, the web page and the metrics are all derived from one [`Snapshot`], so that they
+//! cannot contradict each other. docs/reference/monitoring.md describes the JSON. The module `old_names` adds the field
+//! names of earlier releases to the JSON.
+//!
+//! [`VERSION`] is incremented when a field is removed or changes its meaning, but not when a field is added.
 
 use serde::{Deserialize, Serialize};
 
@@ -36,8 +38,8 @@ pub struct Snapshot {
     /// bytes, blocks and files refer to the layers.
     #[serde(default)]
     pub unpacking: bool,
-    /// The mode in which the gate holds readers. `None` for an unprivileged download, and if every file was complete at
-    /// the start.
+    /// The method by which the gate holds readers, such as `pre-content`. It is `None` if there is no gate: in a
+    /// download without privileges, or if every file was complete at the start.
     pub gate: Option<String>,
     /// Whether the gate no longer receives events from the kernel; readers then wait until the agent is restarted.
     pub gate_broken: bool,
@@ -50,7 +52,8 @@ pub struct Snapshot {
     pub blocks: BlockProgress,
     /// Number of complete files.
     pub files_complete: u64,
-    /// Number of files that were complete and have since been evicted.
+    /// Number of files that were complete and have since been evicted, which means that their data was dropped to free
+    /// memory.
     #[serde(default)]
     pub files_evicted: u64,
     /// Number of files that existed already, and are being compared with the objects in the store.
@@ -59,8 +62,8 @@ pub struct Snapshot {
     /// Number of complete files that could not be verified, because the store provides no checksum.
     #[serde(default)]
     pub files_unverified: u64,
-    /// Number of files that exist only in memory. Only the programs that `ossc-agent run` started can read them,
-    /// because the model directory contains only placeholder links for them.
+    /// Number of files that exist only in memory. In place of each such file, the model directory contains just a link.
+    /// Only the programs that `ossc-agent run` started can read these files.
     #[serde(default)]
     pub files_in_memory: u64,
     /// Number of files in the model.
@@ -68,7 +71,7 @@ pub struct Snapshot {
     /// Files that other programs deleted, replaced or truncated while the agent runs. A long list is cut off.
     #[serde(default)]
     pub displaced: Vec<DisplacedFile>,
-    /// Files that the store refuses, or whose fetch failed permanently. A long list is cut off.
+    /// Files that the store refuses to deliver, or whose fetch failed permanently. A long list is cut off.
     #[serde(default)]
     pub refused: Vec<RefusedFile>,
     /// Set if the disk, rather than the network, limits the speed of the load.
@@ -84,7 +87,8 @@ pub struct Snapshot {
     pub warming: Option<WarmupStats>,
     /// Time until the load is complete, at the speed of the last few seconds; `None` if that speed is too low.
     pub eta_seconds: Option<f64>,
-    /// The sources of the bytes: each NIC, followed by the peers and the model's copy on a disk, if these are used.
+    /// The sources of the bytes. The store has one entry for each network interface (NIC). An entry for the peers and
+    /// an entry for a copy of the model on a disk follow, if those sources are used.
     pub sources: Vec<SourceStats>,
     /// Exchange of blocks with other nodes; `None` if it is disabled.
     pub peers: Option<PeerSharing>,
@@ -105,7 +109,8 @@ pub struct Snapshot {
     pub files: Vec<FileStatus>,
 }
 
-/// The state of the kernel lock: the eBPF programs that fail reads of incomplete files when nothing holds readers.
+/// The state of the kernel lock. The lock is a set of eBPF programs that make reads of incomplete files fail if no
+/// process is left to hold readers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KernelLock {
     /// Whether the lock is attached.
@@ -118,7 +123,7 @@ pub struct KernelLock {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LoaderKind {
-    /// The privileged agent, which makes all files visible at once.
+    /// The privileged agent, which shows all files in the directory from the start, before they are complete.
     #[default]
     Agent,
     /// The command `download`, or the unprivileged process that downloads for `run`. It makes each file visible once
@@ -167,7 +172,8 @@ pub struct DisplacedFile {
 
 /// A file that the store refuses, or that failed permanently.
 ///
-/// The agent retries a refused file periodically. It loads a failed file again only after a restart.
+/// The agent periodically retries a file that the store refuses. A file that failed permanently is loaded again only
+/// after the agent restarts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RefusedFile {
     /// Its name below the model directory.
@@ -244,7 +250,8 @@ pub struct BlockProgress {
 pub struct SourceStats {
     /// `oss` for any store, `peer` for other nodes, or `copy` for the model's copy on a disk.
     pub source: String,
-    /// The NIC as it was configured, or `routes` if no NIC is configured. `None` for peers and for the copy on a disk.
+    /// The NIC as it was configured. If no NIC is configured, the value is `routes`, because the routing table then
+    /// chooses the NIC. It is `None` for peers and for the copy on a disk.
     pub nic: Option<String>,
     /// Bytes of objects received in this run.
     pub received_bytes: u64,
@@ -252,7 +259,7 @@ pub struct SourceStats {
     pub bytes_per_second: f64,
     /// Active connections through the NIC.
     pub connections: Option<u32>,
-    /// False while the NIC is not used because requests through it failed.
+    /// Whether the NIC is in use. It is false while the NIC is paused because requests through it have failed.
     pub up: Option<bool>,
 }
 
@@ -278,7 +285,7 @@ pub struct PeerSharing {
 /// Connections to the store.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Connections {
-    /// Connections that may be active now.
+    /// Number of connections that the agent currently allows itself to use.
     pub active: u32,
     /// Upper limit of `active`.
     pub most: u32,
@@ -289,15 +296,15 @@ pub struct Connections {
 pub struct RequestStats {
     /// Completed requests.
     pub total: u64,
-    /// Requests that got no response, or a status of 400 or higher. An expected answer to a HEAD request does not
-    /// count.
+    /// Requests that got no response, or a status of 400 or higher. A client error in reply to a HEAD request, such as
+    /// 404, does not count, because it validly answers whether an object exists.
     pub failed: u64,
     /// Requests that the agent cancelled, usually because they stalled and the remainder was requested on another
     /// connection.
     pub given_up: u64,
     /// Requests that were retries.
     pub retries: u64,
-    /// Responses that asked for fewer requests.
+    /// Responses in which the store told the agent to slow down.
     pub throttled: u64,
     /// Blocks that failed after all retries. Such a block is tried again when a reader needs it.
     pub blocks_lost: u64,
@@ -306,7 +313,8 @@ pub struct RequestStats {
 /// Blocks of one priority.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PriorityCounts {
-    /// `demand` (a reader waits), `planned` (a reader will soon need the block), `background`.
+    /// The name of the priority: `demand` (a reader waits for the block), `planned` (a reader will soon need the
+    /// block), or `background` (all other blocks).
     pub priority: String,
     /// Missing blocks in the queue.
     pub queued_blocks: u64,
@@ -321,7 +329,7 @@ pub struct Readers {
     pub held: u64,
     /// Number of readers that were held so far, including the readers that are held now.
     pub held_total: u64,
-    /// Calls that returned an error instead of data.
+    /// Number of system calls of readers that were made to fail, instead of returning data.
     pub denied_total: u64,
     /// The longest wait so far among the readers that are held now, in seconds.
     pub longest_hold_seconds: f64,
@@ -407,7 +415,7 @@ pub struct FileStatus {
 }
 
 impl Snapshot {
-    /// Whether all files are complete, and at least one of them exists only in memory.
+    /// Whether the load is complete, and at least one of its files exists only in memory.
     #[must_use]
     pub fn is_whole_in_memory(&self) -> bool {
         self.state == LoadState::Complete && self.files_in_memory > 0

@@ -1,11 +1,12 @@
 //! Counters and histograms for `status` and Prometheus.
 //!
-//! The metrics cover requests to the store, the bytes received, how long readers are blocked, whether blocks were
-//! prefetched in time, and evictions of files from memory.
+//! The metrics cover requests to the store (the server that the model comes from), the bytes received, whether blocks
+//! were prefetched in time, and evictions of files from memory. A *reader* is a process that reads the model, and is
+//! blocked until its bytes have arrived. A *NIC* is a network interface.
 //!
-//! Each part of the agent updates the counters for its own work. Clones of a counter share its value, so the crate
-//! `status` keeps clones and reports them to users and to Prometheus. Numbers that a part of the agent tracks anyway
-//! (blocks, files, connections) are not counted here.
+//! Each part of the agent updates the counters for its own work. Clones of a counter share its value. So the crate
+//! `status` keeps clones, and reports their values to users and to Prometheus. Numbers that a part of the agent tracks
+//! anyway (blocks, files, connections) are not counted here.
 //!
 //! Counting bytes or readers uses only atomics. Counting a completed request takes one lock, to look up its labels.
 
@@ -23,14 +24,15 @@ pub use prometheus_client::metrics::histogram::Histogram;
 
 use ossc_base::{Nic, lock};
 
-/// The label for the network interface if no interface is configured.
+/// The value of the NIC label if no NIC is configured, in which case the routing table chooses the interface.
 pub const DEFAULT_ROUTE: &str = "routes";
-/// Maximum number of error codes that get their own label. A store uses a few dozen codes. The limit is needed
-/// because some other server may respond in place of the store, and send any number of different codes.
+/// Maximum number of different error codes that are used as label values. Each value creates a time series. A store
+/// uses only a few dozen codes, but another server, such as a proxy, may respond in its place and send any number of
+/// different codes.
 const MAX_CODE_LABELS: usize = 64;
-/// Maximum length in bytes of an error code with its own label.
+/// Maximum length in bytes of an error code that is used as a label value.
 const MAX_CODE_LEN: usize = 64;
-/// Label of all other error codes.
+/// The label value for each error code that exceeds one of these limits, or is not alphanumeric.
 const OTHER_CODE: &str = "other";
 
 /// Names and values of labels.
@@ -45,7 +47,7 @@ pub struct RequestMetrics {
     pub retries: Family<Labels<1>, Counter>,
     /// Durations of requests up to the last byte, by `operation`, in seconds.
     pub durations: Family<Labels<1>, Histogram, fn() -> Histogram>,
-    /// Time from the start of a ranged request to its response headers, in seconds.
+    /// Time from the start of a request for a byte range until its response headers arrive, in seconds.
     pub time_to_first_byte: Histogram,
     /// The name of each network interface, and the bytes of objects that were received through it.
     received: Vec<(String, Counter)>,
@@ -59,8 +61,8 @@ pub struct RequestMetrics {
 pub struct RequestTotals<N = u64> {
     /// Completed requests.
     pub completed: N,
-    /// Requests that got no response, or a status of 400 or higher. A client error is not counted if it is a valid
-    /// answer to a HEAD request, such as 404.
+    /// Requests that got no response, or a status of 400 or higher. A client error in reply to a HEAD request, such as
+    /// 404, is not counted, because it validly answers whether an object exists.
     pub failed: N,
     /// Requests that were cancelled, because their remaining bytes were requested on another connection or were no
     /// longer needed.
@@ -83,7 +85,7 @@ pub enum RequestOutcome<'a> {
     Reply {
         /// HTTP status.
         status: u16,
-        /// The `Code` of an error response.
+        /// The error code that the body of an error response gives in its field `Code`, such as `AccessDenied`.
         code: Option<&'a str>,
     },
     /// There was no response.
@@ -123,7 +125,8 @@ impl RequestMetrics {
         self.retries.get_or_create(&[("operation", operation.to_owned())]).inc();
     }
 
-    /// Counter of the bytes of objects that are received through a NIC.
+    /// Returns the counter of the bytes of objects that are received through a NIC, or through the default route if
+    /// `nic` is `None`. Returns `None` if the NIC is not among those passed to [`Self::new`].
     #[must_use]
     pub fn received_counter(&self, nic: Option<&Nic>) -> Option<Counter> {
         let name = nic.map_or_else(|| DEFAULT_ROUTE.to_owned(), Nic::to_string);
@@ -196,19 +199,20 @@ impl RequestMetrics {
 
 /// Whether a response with this HTTP status counts as a failed request.
 fn is_failure(operation: &str, status: u16) -> bool {
-    // A HEAD asks a question, such as whether a prefix is an object, and a client error is a valid answer.
+    // The operations `head` and `probe` ask a question, such as whether an object with a certain key exists. A client
+    // error (4xx) is a valid answer to such a question, unless it is 429, "Too Many Requests".
     let is_question = matches!(operation, "head" | "probe");
     let is_throttled = status == 429;
     let is_answer = is_question && status < 500 && !is_throttled;
     status >= 400 && !is_answer
 }
 
-/// Counts whether a block was ready when a reader first accessed it.
+/// Counts whether a block was already downloaded when a reader first accessed it.
 #[derive(Debug, Clone, Default)]
 pub struct PrefetchMetrics {
-    /// The block was ready.
+    /// Accesses that found the block downloaded.
     pub hits: Counter,
-    /// The reader had to wait.
+    /// Accesses for which the reader had to wait.
     pub misses: Counter,
 }
 
@@ -284,7 +288,7 @@ impl EvictionMetrics {
         self.memory.load(Ordering::Relaxed)
     }
 
-    /// Number of evictions, and of bytes that they freed.
+    /// Returns the number of evictions and the number of bytes that they freed, both summed over all causes.
     #[must_use]
     pub fn totals(&self) -> (u64, u64) {
         let sum = |family: &Family<Labels<1>, Counter>| {

@@ -1,8 +1,11 @@
 //! Exports the loading of a model as an OpenTelemetry trace.
 //!
 //! The root span covers the whole load. Its children are the steps of the load, the files, and a sample of the requests
-//! to the store. A dedicated thread sends the spans in batches to the operator's collector (OTLP, protobuf over HTTP).
-//! If the collector does not accept a batch, its spans are dropped and the load continues.
+//! to the store that the model comes from.
+//!
+//! A dedicated thread sends the spans in batches to the OpenTelemetry collector that the user has configured (OTLP,
+//! protobuf over HTTP). If the collector does not accept a batch, the spans of that batch are dropped, and the load
+//! continues.
 //!
 //! The module `agent` creates the trace. Each step is reported by the code that performs it, in `agent` or in the crate
 //! `http`. docs/reference/monitoring.md lists the spans.
@@ -25,8 +28,8 @@ use opentelemetry_sdk::trace::{Sampler, SdkTracer, SdkTracerProvider, Span};
 use ossc_base::lock;
 use ossc_sys::privileges;
 
-/// Sampling interval for successful requests: every 100th request is exported. Loading 664 GB takes about 80,000
-/// requests, which would be too many spans.
+/// Sampling interval for successful requests: every 100th request is exported. A span for each request would be too
+/// much, because loading a model of 664 GB takes about 80,000 requests.
 const SAMPLE_EVERY: u64 = 100;
 /// Timeout for sending one batch to the collector.
 pub const TIMEOUT: Duration = Duration::from_secs(5);
@@ -46,10 +49,11 @@ struct ExporterState {
     /// Context that makes a span a child of the load's span.
     parent: Context,
     started_at: SystemTime,
-    /// Whether the span "first byte" was recorded.
+    /// Whether the span "first byte" was recorded. That span lasts from the start of the load until the first byte of
+    /// any object arrives.
     has_first_byte: AtomicBool,
-    /// Number of requests that succeeded at the first attempt. Such a request is exported if this number is a
-    /// multiple of [`SAMPLE_EVERY`].
+    /// Number of requests so far that succeeded at the first attempt. It selects the sample: such a request is exported
+    /// if the count before it is a multiple of [`SAMPLE_EVERY`].
     requests: AtomicU64,
 }
 
@@ -60,7 +64,7 @@ pub struct RequestSpan<'a> {
     pub operation: &'static str,
     /// The key of the object, or the prefix of a listing.
     pub key: &'a str,
-    /// Duration of the request up to now.
+    /// How long the request took. The request is assumed to have ended just now.
     pub took: Duration,
     /// Number of the attempt, from 1.
     pub attempt: u32,
@@ -80,7 +84,7 @@ pub fn is_collector_uri(uri: &Uri) -> bool {
 }
 
 impl TraceExporter {
-    /// Starts the span of the load. `collector` must satisfy [`is_collector_uri`].
+    /// Starts the trace, with the root span of the load. `collector` must satisfy [`is_collector_uri`].
     ///
     /// # Errors
     /// If a thread cannot be started.
@@ -90,8 +94,8 @@ impl TraceExporter {
             _ => collector.to_string(),
         };
 
-        // The provider sends spans from its own thread, which inherits the privileges of the thread that creates it. So
-        // build the provider on a thread without privileges.
+        // The provider starts its own thread to send spans. That thread inherits the Linux capabilities of the thread
+        // that builds the provider, but needs none. So build the provider on a short-lived thread without privileges.
         let builder_thread =
             privileges::spawn("ossc-spans", privileges::NONE, || build_provider(endpoint, client))?;
         let Ok(provider) = builder_thread.join() else {
@@ -138,8 +142,8 @@ impl TraceExporter {
         self.start_span(name, SpanKind::Internal, began, attributes).end();
     }
 
-    /// Records a completed request. Of the requests that succeed at the first attempt, only a sample is exported. All
-    /// other requests are exported.
+    /// Records a completed request. A request that failed or is a retry is always exported. Of the requests that
+    /// succeed at the first attempt, only a sample is exported.
     pub fn record_request(&self, request: &RequestSpan<'_>) {
         let succeeded_at_first_attempt = request.error.is_none() && request.attempt == 1;
         if succeeded_at_first_attempt {
@@ -181,7 +185,8 @@ impl TraceExporter {
         }
     }
 
-    /// Ends the span of the load. `incomplete` is the number of files that are not complete.
+    /// Ends the span of the load. `files` and `bytes` become its attributes. `incomplete` is the number of files that
+    /// are not complete, and any such file marks the span as failed. Later calls do nothing.
     pub fn end_load(&self, files: usize, incomplete: usize, bytes: u64) {
         let Some(mut load) = lock(&self.0.load).take() else {
             return;
@@ -219,7 +224,7 @@ impl TraceExporter {
     }
 }
 
-/// Converts a number to an attribute value. It saturates, because OpenTelemetry's integers are `i64`.
+/// Converts a number to an attribute value. OpenTelemetry's integers are `i64`, so a larger number becomes `i64::MAX`.
 #[must_use]
 pub fn int_value(number: u64) -> Value {
     i64::try_from(number).unwrap_or(i64::MAX).into()

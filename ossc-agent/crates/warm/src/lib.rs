@@ -316,8 +316,8 @@ impl SharedState {
             return Task::Pause(Duration::ZERO);
         }
 
-        // The budget is also told the distance in bytes, because a piece that a reader will reach soon may be read even
-        // if no memory is free.
+        // The budget is also told the distance in bytes, because all data between the readers and this piece must fit
+        // into memory too.
         let has_memory = queue.budget.reserve(PIECE_SIZE, preceding_pieces.map(|pieces| pieces * PIECE_SIZE));
         lock(&self.progress).lacks_memory = !has_memory;
         if !has_memory {

@@ -1,8 +1,11 @@
 //! Predicts the next accesses of one reader, and how far ahead to fetch.
 //!
-//! A stream describes one reader. It follows the plan (the expected order of all blocks), reads a file sequentially, or
-//! advances by a constant stride. Its window is the ranges that the reader is predicted to need next. The size of the
-//! window is the readahead distance. [`super::Readahead`] calls this module, which does no I/O.
+//! A *reader* is a process that reads the model. A *stream* is a hypothesis about how one reader reads: it follows the
+//! plan (the expected order of all blocks), reads a file sequentially, or advances by a constant stride.
+//!
+//! The stream's *window* consists of the ranges that the reader is predicted to need next. The size of the window is
+//! the readahead *distance*. The window is passed to the *fetcher*, which downloads those ranges early.
+//! [`super::Readahead`] calls this module, which does no I/O.
 
 use std::ops::Range;
 
@@ -10,18 +13,20 @@ use super::super::Plan;
 use super::super::merge::{self, Block};
 use ossc_base::{ByteRange, FileId, Layout};
 
-/// Number of correct predictions after which a stream is confirmed, and its window is fetched. The first read only
-/// creates the stream, so the third read confirms it.
+/// Number of correct predictions after which a stream is confirmed. Only the window of a confirmed stream is fetched.
+/// The first read creates the stream, and the next two reads must be predicted, so the third read confirms it.
 const MIN_HITS: u32 = 2;
-/// Initial readahead distance in bytes. A wrong prediction causes this many bytes to be fetched too early.
+/// Initial readahead distance in bytes. It is also the cost of a wrong prediction, which fetches this many bytes before
+/// they are needed.
 const MIN_DISTANCE: u64 = 32 << 20;
-/// Maximum readahead distance in bytes. A link of 100 Gbit/s transfers this much in 40 ms, and the requests of blocked
-/// readers take precedence anyway.
+/// Maximum readahead distance in bytes. Even a link of 100 Gbit/s needs 40 ms to transfer this much. A window of this
+/// size does not delay blocked readers, because their requests take precedence over it.
 const MAX_DISTANCE: u64 = 512 << 20;
-/// Maximum size in bytes of one range in a window, so that the windows of several readers can be interleaved.
+/// Maximum size in bytes of one range in a window. The windows of several readers are interleaved range by range, and
+/// small ranges give each reader a fair turn.
 const CHUNK: u64 = 16 << 20;
-/// Largest distance, in positions of the plan, between the expected block and an access that still counts as
-/// predicted. The threads of a loader overtake each other by this much.
+/// How many positions in the plan an access may be away from the expected block, and still count as predicted. The
+/// tolerance is needed because a program that reads with several threads accesses the blocks slightly out of order.
 const MAX_REORDERING: usize = 8;
 
 /// Access pattern of a stream, with the predicted next access.
@@ -70,7 +75,8 @@ pub(super) struct ReadStream {
     hits: u32,
     /// Readahead distance in bytes.
     distance: u64,
-    /// Number of bytes at the start of the window that were already downloaded when the reader last accessed a block.
+    /// Number of bytes at the start of the window that were already downloaded, as of the reader's previous access. If
+    /// this number shrinks, the reader is faster than the download.
     ready_ahead: u64,
     /// Bytes read since the window was last passed to the fetcher.
     consumed: u64,
@@ -135,6 +141,8 @@ impl ReadStream {
             }
         };
 
+        // Flatten the ranges into single blocks, join adjacent blocks into byte ranges, and cut those ranges into
+        // chunks.
         let blocks =
             block_ranges.into_iter().flat_map(|(file, blocks)| blocks.map(move |block| (file, block)));
         merge::coalesce(layouts, blocks).into_iter().flat_map(|(file, range)| chunks(file, range)).collect()
@@ -143,7 +151,9 @@ impl ReadStream {
     /// Adapts the distance after the reader accessed `bytes`, and returns whether to pass the window to the fetcher.
     ///
     /// The window must be passed on when the stream becomes confirmed, when the distance grows, and when the reader has
-    /// consumed a quarter of the distance.
+    /// consumed a quarter of the distance since the window was last passed on.
+    ///
+    /// `had_to_wait` is whether this access blocked the reader. `is_ready` tells whether a range is already downloaded.
     pub(super) fn adapt(
         &mut self,
         had_to_wait: bool,
@@ -162,7 +172,8 @@ impl ReadStream {
         self.ready_ahead = ready_ahead;
         self.consumed = self.consumed.saturating_add(bytes);
 
-        // Double the distance if the reader had to wait, or is catching up with the fetched data.
+        // Double the distance if the reader had to wait, or is catching up with the fetched data. A newly confirmed
+        // stream is exempt, because nothing has been fetched for it yet.
         let is_newly_confirmed = self.hits == MIN_HITS;
         let is_too_short = had_to_wait || is_catching_up;
         let should_grow = !is_newly_confirmed && is_too_short && self.distance < MAX_DISTANCE;
@@ -212,13 +223,14 @@ fn chunks(file: FileId, range: ByteRange) -> impl Iterator<Item = (FileId, ByteR
         .map(move |nth| (file, ByteRange::at(range.start() + nth * CHUNK, CHUNK).clip(range.end())))
 }
 
-/// An access to blocks that were not accessed before.
+/// An access of a reader that includes blocks which were not accessed before.
 #[derive(Debug, Clone)]
 pub(super) struct FirstTouch {
     pub(super) file: FileId,
     /// The range that the reader accessed.
     pub(super) range: ByteRange,
-    /// The blocks of that range, from the first to the last block that was not accessed before.
+    /// The blocks of that range, trimmed at both ends so that the first and the last block are new. Blocks between them
+    /// may have been accessed before.
     pub(super) blocks: Range<u32>,
     /// The lowest and the highest position of these blocks in the plan.
     pub(super) plan_positions: Option<(usize, usize)>,

@@ -1,10 +1,12 @@
-//! Reads ahead what a program read at its last start, and records its current start.
+//! Prefetches the files that a program read during its previous startup, and records this startup.
 //!
-//! A record is a list of steps. A step is one piece of 128 KiB (a *grain*) of a file.
+//! The files are the program's own, such as its libraries and Python modules, and are read from the disk into the page
+//! cache. A *record* lists what the program read during one startup, as a sequence of steps. A *step* is one piece of
+//! 128 KiB (a *grain*) of a file.
 //!
-//! The program sets the pace. The first 1,000 steps (the window) are read at once. After that, each recorded step
-//! that the program accesses allows four more steps to be read. If the record is stale, the program accesses none of
-//! its steps, so reading ahead stops after the window.
+//! The progress of the program limits how far the replay reads ahead. The first 1,000 steps (the *window*) are read
+//! without waiting. After that, each recorded step that the program accesses allows four more steps to be read. So if
+//! the record no longer matches the program, the replay stops after the window, and wastes little.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::path::PathBuf;
@@ -25,10 +27,11 @@ const THREADS: usize = 16;
 const WINDOW: usize = 1000;
 /// Number of further steps that may be read for each recorded step that the program accesses.
 const CREDIT_PER_STEP: usize = 4;
-/// Minimum number of steps in a record. A program that reads fewer steps waits less than a second for a cloud disk,
-/// which is not worth a record.
+/// Minimum number of steps for which a record is saved. A program that reads fewer steps waits less than a second in
+/// total, even on a cloud disk, so reading ahead would gain little.
 const MIN_STEPS: usize = 500;
-/// Number of inodes that a thread reads in one batch. The inodes of one folder share a few disk blocks.
+/// Number of inodes that a thread reads in one batch. Consecutive files are mostly in one folder, whose inodes share a
+/// few disk blocks, so one thread can read them quickly.
 const INODE_BATCH: usize = 64;
 const GRAIN: u64 = StartRecord::GRAIN;
 
@@ -40,7 +43,7 @@ pub struct StartReport {
     pub files: BTreeMap<String, [u64; 2]>,
     /// The totals as a sentence.
     pub summary: String,
-    /// Whether more than a tenth of the bytes came from a disk.
+    /// Whether the page cache was cold, which means that more than a tenth of the bytes had to be read from a disk.
     pub is_cold: bool,
     /// Whether the program has exited.
     pub has_ended: bool,
@@ -50,7 +53,7 @@ pub struct StartReport {
 pub(super) struct Replay {
     /// The record that the previous start of the program left.
     last: StartRecord,
-    /// All steps of `last`.
+    /// The steps of `last` as a set, including its `earlier` steps, which are left over from the startup before it.
     known: HashSet<StartStep>,
     state: Mutex<State>,
     /// Wakes the threads when there may be more to read.
@@ -65,7 +68,8 @@ struct State {
     next: usize,
     /// Number of steps that may be read beyond the initial window.
     credit: usize,
-    /// Files that the program only checks with stat(2). Their inodes are read into the cache before the next step.
+    /// Files that the program only checks with stat(2), and does not read. The workers read the inodes of these files
+    /// into the cache before they continue with the steps.
     inodes: VecDeque<PathBuf>,
     /// Each step that was read ahead, with its length in bytes.
     read: Vec<(StartStep, u64)>,
@@ -75,7 +79,7 @@ struct State {
     observed: Vec<StartStep>,
     /// The steps of `observed`, as a set.
     seen: HashSet<StartStep>,
-    /// Length of `observed` at the last save.
+    /// Length of `observed` when this startup's record was last saved.
     saved: usize,
     /// When the program last accessed a new file.
     last_new_file: Option<Instant>,
@@ -133,8 +137,8 @@ impl Replay {
             }
 
             let Some(step) = self.last.steps.iter().chain(&self.last.earlier).nth(state.next) else { return };
-            // All bytes must fit into memory together. Otherwise the first bytes would be evicted before the program
-            // uses them.
+            // Everything that was read ahead so far must still fit into memory together with this step. Otherwise the
+            // kernel would evict the first bytes before the program uses them.
             let has_memory = lock(budget).reserve(GRAIN, Some(state.bytes));
             if !has_memory {
                 return;
@@ -152,8 +156,9 @@ impl Replay {
         watcher.enter_module(path.as_ref());
         let bytes = ossc_sys::page_cache::read_ahead(path.as_ref(), u64::from(*grain) * GRAIN, GRAIN);
 
-        // A Python distribution lists its files in `RECORD`, and Python checks that each of these files exists. On a
-        // cold disk, their inodes are therefore read ahead too.
+        // An installed Python distribution lists its files in a file named `RECORD`, and Python checks that each of
+        // these files exists. If the page cache is cold, those checks would wait for the disk, so the inodes of the
+        // listed files are read ahead too.
         let is_file_list = path.ends_with("/RECORD") && *grain == 0;
         let listed = if is_file_list && self.is_cold() { watcher.listed_files(path.as_ref()) } else { None };
 
@@ -167,7 +172,7 @@ impl Replay {
                 state.read.push((step.clone(), bytes));
                 state.bytes += bytes;
             }
-            // A file that no longer exists does not count against the window.
+            // The file no longer exists, so nothing was read. Allow one more step in its place.
             None => state.credit += 1,
         }
     }
@@ -249,23 +254,26 @@ impl Replay {
         let mut record = self.last.clone();
         let last_steps = &self.last.steps;
 
-        // If the files are already cached, the kernel maps whole large folios (groups of pages), including pages that
-        // the program never touched. The observed steps then overstate what the program needs. So only a start with a
-        // cold cache may add steps to files that are already in the record.
+        // If a file is already cached, the kernel maps whole large folios (groups of pages) of it, including pages that
+        // the program never touched. The observed steps then overstate what the program needs. So unless the cache was
+        // cold, ignore new steps in files that the record already contains. Steps in new files are always kept.
         let known_files: HashSet<_> = self.known.iter().map(|(path, _)| path).collect();
         let is_kept =
             |step: &StartStep| is_cold || self.known.contains(step) || !known_files.contains(&step.0);
         record.steps = state.observed.iter().filter(|step| is_kept(step)).cloned().collect();
 
-        // `earlier` keeps the previous steps that the program did not access this time, in case it failed early. If
-        // it accessed at least nine tenths of the previous steps, the remaining steps are dropped.
+        // The program may have failed early, before it reached all steps of the previous record. So the previous steps
+        // that it did not access this time are kept in `earlier`. But if the program accessed at least nine tenths of
+        // the previous steps, the startup counts as complete, and the remaining steps are dropped.
         record.earlier = last_steps.iter().filter(|step| !state.seen.contains(*step)).cloned().collect();
         let accessed_nearly_all = record.earlier.len() * 10 <= last_steps.len();
         if accessed_nearly_all {
             record.earlier.clear();
         }
 
-        // A program that fails early or only prints its help adds few new steps, and must not replace the record.
+        // Replace the record only if the new record is better: either it adds more than 2 % of new steps, or it comes
+        // from a complete startup with a cold cache. A program that fails early or only prints its help meets neither
+        // condition.
         let new_steps = record.steps.iter().filter(|step| !self.known.contains(*step)).count();
         let adds_over_two_percent = new_steps * 50 > last_steps.len();
         let is_better = adds_over_two_percent || (is_cold && accessed_nearly_all);
