@@ -1,15 +1,16 @@
 //! The default download order, for a model whose reads were never recorded.
 //!
-//! A plan is a list of byte ranges to fetch first. The default plan contains the small files, and then the header and
-//! the end of every other file. After the plan, the crate `fetch` downloads the rest file by file.
+//! A *plan* is a list of byte ranges to fetch first. The default plan contains the small files whole, and then the
+//! header and the end of each remaining file. After the plan, the crate `fetch` downloads the rest file by file.
 //!
-//! Small files come first because every program opens the configuration and the tokenizer first. If open(2) waits for
-//! the whole file, the program cannot continue until these files are complete.
+//! Small files come first because every program opens the configuration and the tokenizer first. On systems where
+//! open(2) is blocked until the whole file has arrived, the program cannot continue until these files are complete.
 //!
-//! Headers come next because every loader that we measured reads the headers of all files before any tensor. llama.cpp
-//! and `torch.load` also read the end of each file: the C library's seek to the end reads the last partial page, and a
-//! zip archive stores its directory there. If the files were simply fetched in sequence, these loaders could not
-//! request their tensors until the end of the download.
+//! Headers come next, because every program that we measured reads the headers of all files before any tensor.
+//! llama.cpp and `torch.load` also read the end of each file. There are two causes of that: the C library reads the
+//! last partial page when it seeks to the end, and a zip archive stores its directory at the end. If the files were
+//! simply fetched in sequence, the last file's header would arrive near the end of the download, and these programs
+//! could not start on any tensor before then.
 
 use std::collections::BTreeSet;
 
@@ -17,15 +18,15 @@ use super::Plan;
 use super::model_header::{HeaderError, header_len, is_model_file};
 use ossc_base::{ByteRange, FileId};
 
-/// Bytes to fetch from the start of every file. Most headers are smaller: 1.8 MB for a GGUF with 49 000 tokens, tens of
-/// KB in safetensors.
+/// Bytes to fetch from the start of every file. Most headers are smaller. For example, a GGUF header with a vocabulary
+/// of 49,000 tokens takes 1.8 MB, and a safetensors header takes tens of KB.
 const HEADER_BYTES: u64 = 4 << 20;
 /// Bytes to fetch from the end of every file: enough for the last page of `fseek(SEEK_END)`, and for the directory of a
 /// zip archive with thousands of tensors.
 const TAIL_BYTES: u64 = 1 << 20;
 
-/// Maximum size of a file that is fetched whole, before the headers of the larger files. The limit includes tokenizers,
-/// which reach about 20 MB.
+/// Maximum size of a file that counts as small. Small files are fetched whole, before the headers of the larger files.
+/// The limit is high enough for tokenizer files, which reach about 20 MB.
 const MAX_SMALL_FILE: u64 = 32 << 20;
 
 /// Returns the ranges to fetch first: the small files, and then the header and the end of each large file.
@@ -52,18 +53,18 @@ pub fn default_plan(files: impl IntoIterator<Item = (FileId, u64)>) -> Plan {
     plan
 }
 
-/// Returns a plan that moves the weight files that engines read ahead of other large files.
+/// Returns a plan that fetches the model's actual weight files before other large files.
 ///
 /// A bucket often mirrors a whole repository of a model hub, including copies of the weights for other programs. For
 /// example, openai/gpt-oss-20b contains `metal/model.bin`. Inference engines read only the weight files in the top
-/// folder.
+/// folder, so those files should arrive first. Each item of `files` is a file's id, name and size, in download order.
 #[must_use]
 pub fn weights_before_copies<'a>(files: impl IntoIterator<Item = (FileId, &'a str, u64)>) -> Plan {
     let is_weight = |name: &str| is_model_file(name) && !name.contains('/');
 
     let large = files.into_iter().filter(|(_, _, size)| *size > MAX_SMALL_FILE);
-    // Any large file that is not a weight file counts as a copy. Weight files before the first copy need no plan,
-    // because the download reaches them first anyway.
+    // Any large file that is not a weight file counts as a copy. Only the weight files that come after the first copy
+    // are planned. The weight files before it need no plan, because the download reaches them first anyway.
     let from_first_copy = large.skip_while(|(_, name, _)| is_weight(name));
     let weights = from_first_copy.filter(|(_, name, _)| is_weight(name));
     weights.map(|(file, _, size)| (file, ByteRange::new(0, size))).collect()
@@ -71,8 +72,8 @@ pub fn weights_before_copies<'a>(files: impl IntoIterator<Item = (FileId, &'a st
 
 /// Returns the plan with which a download starts: first the `default` plan, then the plan `learned` from earlier runs.
 ///
-/// The default plan comes first because the next program may read the headers first, even if the last program did not.
-/// That costs little, because the default plan covers only a thousandth of a large model.
+/// The default plan comes first because a program may begin by reading the headers, even if the recorded program did
+/// not. That costs little, because the default plan covers only a thousandth of a large model.
 #[must_use]
 pub fn initial_plan(default: &Plan, learned: &Plan) -> Plan {
     default.iter().chain(learned).copied().collect()
@@ -80,7 +81,8 @@ pub fn initial_plan(default: &Plan, learned: &Plan) -> Plan {
 
 /// Expands a plan to whole files, in the order in which the files first appear in the plan.
 ///
-/// The agent uses this when open(2) waits for the whole file. `size` returns the size of a file in bytes.
+/// The agent uses this function on systems where open(2) is blocked until the whole file has arrived, because a part of
+/// a file helps no reader there. `size` returns the size of a file in bytes.
 #[must_use]
 pub fn whole_files(plan: &Plan, size: impl Fn(FileId) -> u64) -> Plan {
     let mut seen = BTreeSet::new();
@@ -94,18 +96,20 @@ pub fn whole_files(plan: &Plan, size: impl Fn(FileId) -> u64) -> Plan {
     expanded
 }
 
-/// Returns the rest of the metadata header of a file whose first bytes are `prefix`, or `None` if `prefix` contains the
-/// whole header or the format is unknown.
+/// Returns the next range to fetch in order to obtain the whole metadata header of a file.
 ///
-/// Once the returned range is fetched, call this function again with a prefix that includes the range. The length of a
-/// header is often unknown until its end is parsed.
+/// `prefix` holds the first bytes of the file, and `size` is the file's size. Returns `None` if `prefix` already
+/// contains the whole header, or if the format is unknown.
+///
+/// Once the returned range is fetched, call this function again with a prefix that includes the range. Several calls
+/// may be needed, because the length of a header is often unknown until it has been parsed to its end.
 #[must_use]
 pub fn rest_of_header(name: &str, size: u64, prefix: &[u8]) -> Option<ByteRange> {
     let prefix_len = prefix.len() as u64;
     let end = match header_len(name, prefix) {
         Ok(len) => len,
-        // Ask for at least twice the prefix. That keeps the number of calls small, which matters because each call
-        // parses the header from its start.
+        // Ask for at least twice the length of the prefix. Doubling keeps the number of calls small, which matters
+        // because each call parses the header from its start.
         Err(HeaderError::NeedMore(at_least)) => at_least.max(prefix_len.saturating_mul(2)),
         Err(HeaderError::Unknown) => return None,
     };

@@ -1,14 +1,16 @@
 //! Merges several recorded read orders into one download plan, by weighted median rank.
 //!
-//! A run is the recording of one load: the blocks that programs read, in the order of first access.
+//! A *run* is the recording of one load of the model: the blocks that programs read, in the order of first access. A
+//! block's *rank* in a run is its index in that run.
 //!
-//! A run misses some reads, because the agent's fanotify listener does not see reads of complete files. So each run
-//! is first filled up with the blocks that only other runs contain. Each missing block is inserted after the block
-//! that precedes it in those other runs. For example, the run `A C` becomes `A B C` if another run is `A B`. Every
-//! block then has a *rank* in every run, which is its index in that run.
+//! A run misses some reads, because reads of a file are no longer observed once the file is complete. To give every
+//! block a rank in every run, each run is first filled up with the blocks that only other runs contain. Each missing
+//! block is inserted after the block that precedes it in those other runs. For example, the run `A C` becomes `A B C`
+//! if another run is `A B`.
 //!
-//! The plan sorts the blocks by the weighted median of their ranks. Recent runs weigh more, so a new order wins after
-//! two runs. A single run with a different order loses against two older runs that agree.
+//! The plan sorts the blocks by the weighted median of their ranks. Recent runs weigh more. So if a program changes its
+//! read order, the plan follows after two runs with the new order. But a single run with a different order does not
+//! change the plan if the two runs before it agree.
 
 use std::collections::{HashMap, HashSet};
 
@@ -18,10 +20,11 @@ use ossc_base::{BlockIndex, ByteRange, FileId, Layout};
 /// Ranges in the order in which readers are likely to need them.
 pub type Plan = Vec<(FileId, ByteRange)>;
 
-/// Weights of the runs, newest first. The newest run outweighs any single older run. The next two runs together
-/// outweigh the newest run. The two newest runs together outweigh all other runs.
+/// Weights of the runs, newest first. They are chosen to have three properties. The newest run outweighs any single
+/// older run (10 > 7). The second and third run together outweigh the newest run (12 > 10). The two newest runs
+/// together outweigh all other runs (17 > 10).
 const WEIGHTS: [u32; MAX_RUNS] = [10, 7, 5, 3, 2];
-/// Maximum number of runs stored per command.
+/// Maximum number of runs that are stored for each command, that is, for each program that reads the model.
 pub(super) const MAX_RUNS: usize = 5;
 
 /// A block, identified by its file and its index in that file.
@@ -33,8 +36,9 @@ pub(super) type Block = (FileId, u32);
 #[must_use]
 pub fn merge(layouts: &[Layout], runs: &[&[AccessStep]]) -> Plan {
     let runs: Vec<Vec<Block>> = runs.iter().take(MAX_RUNS).map(|run| touched_blocks(layouts, run)).collect();
-    // Combine the runs into one list of all blocks. Going from the oldest run to the newest, fill each run up from
-    // the list so far. The result has the order of the newest run.
+    // Combine the runs into one list of all blocks. Start with the oldest run as the list. Then, for each newer run,
+    // insert the list's blocks that the run lacks into the run, and make that the new list. So in the result, the
+    // blocks of the newest run are in that run's order.
     let all_blocks = runs.iter().rev().cloned().reduce(|older, newer| insert_missing(newer, &older));
     let Some(all_blocks) = all_blocks else { return Plan::new() };
 
@@ -52,7 +56,8 @@ pub fn merge(layouts: &[Layout], runs: &[&[AccessStep]]) -> Plan {
     coalesce(layouts, order.into_iter().map(|(_, block)| block))
 }
 
-/// Converts blocks to ranges. Blocks that are neighbours both in `order` and in their file form one range.
+/// Converts blocks to byte ranges, in the same order. If a block directly follows the previous block in the same file,
+/// the two are joined into one range.
 pub(super) fn coalesce(layouts: &[Layout], order: impl IntoIterator<Item = Block>) -> Plan {
     let mut plan = Plan::new();
     for (file, block) in order {
@@ -86,12 +91,13 @@ fn touched_blocks(layouts: &[Layout], run: &[AccessStep]) -> Vec<Block> {
     blocks
 }
 
-/// Inserts the blocks of `other` that `run` lacks. Each such block goes after the nearest block that precedes it in
-/// `other` and is also in `run`.
+/// Returns `run` with the blocks of `other` that it lacks. Each such block is inserted after its predecessor, which is
+/// the nearest earlier block in `other` that `run` contains too.
 fn insert_missing(run: Vec<Block>, other: &[Block]) -> Vec<Block> {
     let present: HashSet<Block> = run.iter().copied().collect();
 
-    // The key `None` collects the blocks without a predecessor, which go to the front.
+    // The missing blocks, grouped by their predecessor. The key `None` collects the blocks without a predecessor, which
+    // go to the front.
     let mut missing_after: HashMap<Option<Block>, Vec<Block>> = HashMap::new();
     let mut predecessor = None;
     for &block in other {
@@ -123,6 +129,7 @@ fn weighted_median(mut ranks: Vec<(usize, u32)>) -> usize {
             return rank;
         }
     }
+    // Reached only if `ranks` is empty.
     0
 }
 

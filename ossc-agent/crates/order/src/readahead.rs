@@ -1,17 +1,20 @@
 //! Readahead: predicts from the current accesses which ranges readers need next.
 //!
-//! This module does no I/O. The agent reports each access and passes the predicted ranges to `fetch`, which fetches
-//! them before the rest of the plan.
+//! A *reader* is a process that reads the model while it is being downloaded. This module does no I/O. The agent (the
+//! process that downloads the model) reports each access to this module. It passes the predicted ranges to the crate
+//! `fetch`, which downloads them before other data.
 //!
-//! The plan lists the ranges in the order in which earlier loads read them. That list is enough only if the current
-//! load repeats the earlier loads. Readahead also handles a reader that begins in the middle of the plan, several
-//! readers, and a reader that leaves the plan.
+//! The *plan* lists the ranges in the order in which they were read during earlier loads. Downloading in that order is
+//! enough only if the readers repeat it exactly. Readahead also handles the other cases: a reader that begins in the
+//! middle of the plan, several readers at once, and a reader that leaves the plan.
 //!
 //! Each reader is tracked as a [`ReadStream`], which follows the plan, reads a file sequentially, or advances by a
-//! constant stride. A stream's window is the ranges that its reader is predicted to need next. Only the first access to
-//! a block counts, so there is at most one decision per block, however small the reads are.
+//! constant stride. A stream is *confirmed* once it has predicted a few accesses. Its *window* consists of the ranges
+//! that its reader is predicted to need next. Only the first access to a block is considered. So the work here is done
+//! at most once per block, however small the reads are.
 //!
-//! A wrong prediction costs at most one window. Those bytes are fetched too early, but they are needed anyway.
+//! A wrong prediction costs little. At most one window is fetched too early, and those bytes would have been downloaded
+//! later anyway.
 
 mod stream;
 
@@ -21,8 +24,8 @@ use super::merge::Block;
 use ossc_base::{ByteRange, FileId, Layout};
 use ossc_telemetry::metrics::PrefetchMetrics;
 
-/// Maximum number of streams. Loaders read with up to 16 threads, and an unpredicted access starts up to three
-/// streams. Further streams therefore come from random reads.
+/// Maximum number of streams. Programs read a model with up to 16 threads, and an unpredicted access starts up to three
+/// streams, which makes 48. Any further streams would come from random reads, which cannot be predicted anyway.
 const MAX_STREAMS: usize = 48;
 /// The value in `plan_positions` for a block that is not in the plan.
 const NOT_PLANNED: usize = usize::MAX;
@@ -37,8 +40,8 @@ pub struct Readahead {
     plan_positions: Vec<Vec<usize>>,
     /// Whether each block of each file was accessed.
     touched: Vec<Vec<bool>>,
-    /// For each file, the offset of the last access that no stream predicted. The distance from this offset to the
-    /// next unpredicted access becomes the stride of a new stream.
+    /// For each file, the offset of the last access that no stream predicted. At the next unpredicted access in the
+    /// file, the difference between the two offsets becomes the stride of a new stream.
     last_unpredicted_start: Vec<Option<u64>>,
     /// The streams, from the least recently to the most recently used.
     streams: Vec<ReadStream>,
@@ -85,7 +88,8 @@ impl Readahead {
         }
     }
 
-    /// Returns how many first accesses found their bytes downloaded, and how many had to wait.
+    /// Returns the counters of how many first accesses to a block found their bytes downloaded, and how many had to
+    /// wait.
     #[must_use]
     pub fn prefetch_metrics(&self) -> PrefetchMetrics {
         self.prefetch_metrics.clone()
@@ -118,9 +122,10 @@ impl Readahead {
         let window = stream.window(&self.layouts, &self.planned_blocks);
         let reader_had_to_wait = !is_hit;
         let is_due = stream.adapt(reader_had_to_wait, range.len(), &window, &is_ready);
+        // Put the stream back at the end of the list, as the most recently used.
         self.streams.push(stream);
 
-        // The fetcher gets new ranges only when this stream's window has changed enough.
+        // Return new ranges only if `adapt` has found that this stream's window has moved or grown enough.
         is_due.then(|| self.interleaved_windows(is_ready))
     }
 
@@ -148,8 +153,9 @@ impl Readahead {
 
     /// Removes and returns the stream that predicted this access.
     ///
-    /// If several streams predicted it, a stream that follows the plan takes precedence. The other sequential and
-    /// strided streams that predicted the access describe the same reader, so they are dropped.
+    /// If several streams predicted the access, a stream that follows the plan is preferred, and otherwise the most
+    /// recently used stream. Any other sequential or strided stream that predicted the access describes the same
+    /// reader, and is dropped as a duplicate.
     fn take_matching(&mut self, touch: &FirstTouch) -> Option<ReadStream> {
         let expects = |stream: &ReadStream| stream.expects(touch);
         let along_plan = self.streams.iter().rposition(|stream| stream.is_along_plan() && expects(stream));
@@ -160,14 +166,16 @@ impl Readahead {
         Some(stream)
     }
 
-    /// Starts the streams that may begin with this access. Leaves one slot free, because the caller puts the `matching`
-    /// stream back.
+    /// Starts a stream for each pattern that could begin with this access. `matching` is the stream that predicted the
+    /// access, if any. The caller has taken that stream out of the list and puts it back later, so this method leaves
+    /// room for one more stream.
     ///
     /// If no stream predicted the access, this method starts a strided and a sequential stream. It also starts a stream
     /// that follows the plan, unless the matching stream already follows the plan.
     fn start_streams(&mut self, touch: &FirstTouch, matching: Option<&ReadStream>) {
         if matching.is_none() {
             let last_unpredicted_start = self.last_unpredicted_start.get_mut(touch.file.index());
+            // Store this access's offset, and take the previous offset out, in one step.
             let previous_start = last_unpredicted_start.and_then(|start| start.replace(touch.range.start()));
             if let Some(pattern) = ReadPattern::strided(touch, previous_start) {
                 self.streams.push(ReadStream::new(pattern));
@@ -195,7 +203,8 @@ impl Readahead {
         let mut windows: Vec<_> =
             confirmed.map(|stream| stream.window(&self.layouts, &self.planned_blocks).into_iter()).collect();
 
-        // Each round takes one missing chunk from each window, and drops the windows that are exhausted.
+        // Each round takes the next chunk that is not downloaded yet from each window, and drops the windows that have
+        // no such chunk left.
         let mut plan = Plan::new();
         while !windows.is_empty() {
             windows.retain_mut(|window| {

@@ -1,9 +1,11 @@
 //! Records when each block of the model was first accessed.
 //!
-//! The agent learns of accesses from the gate (its fanotify listener) and from the probes (its eBPF programs). Both may
-//! report the same access, and then the earlier time counts. The recorder stores one timestamp per block, so its memory
-//! depends only on the size of the model (0.3 MB for 664 GB). Recording an access takes a few atomic operations, on the
-//! thread that reports the access. The module `agent` calls this module.
+//! The agent (the process that loads the model) learns of accesses in two ways: from its fanotify listener, and from
+//! its eBPF programs. Both may report the same access, and then the earlier time counts. The recording is later used to
+//! download the model in the order in which programs read it.
+//!
+//! The recorder stores one timestamp per block. So its memory use depends only on the size of the model, and is 0.3 MB
+//! for a model of 664 GB. Recording an access takes a few atomic operations, on the thread that reports the access.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -15,11 +17,12 @@ use ossc_base::{Access, AccessKind, BlockSize, ByteRange, FileId, Layout};
 ///
 /// The limit is enough for a program that reads a model of 1 TiB in shuffled pieces of 16 MiB.
 pub(super) const MAX_STEPS: usize = 1 << 16;
-/// Timestamp of a block that was not accessed.
+/// The value that stands in place of a timestamp if a block was not accessed. It is later than any real time, so the
+/// first access replaces it.
 const UNTOUCHED: u64 = u64::MAX;
 const NS_PER_MS: u64 = 1_000_000;
 
-/// Adjacent blocks of one file that were first accessed one after the other.
+/// One entry of a recording: adjacent blocks of one file, whose first accesses directly followed each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "EncodedStep", from = "EncodedStep")]
 pub struct AccessStep {
@@ -31,12 +34,12 @@ pub struct AccessStep {
     pub at_ms: u32,
 }
 
-/// A step as `plan_file` stores it: the file's index, the first grain, the number of grains, and the time in
-/// milliseconds.
+/// A step as the module `plan_file` stores it: the file's index, the first grain (see [`grain`]), the number of grains,
+/// and the time in milliseconds.
 type EncodedStep = (u32, u32, u32, u32);
 
-/// Size in bytes of a grain. `plan_file` stores offsets and lengths as multiples of this fixed unit, which is the
-/// smallest automatic block size.
+/// Returns the size of a grain, in bytes. A grain is the fixed unit in which `plan_file` stores offsets and lengths. It
+/// equals the smallest block size that the agent chooses by itself.
 fn grain() -> u64 {
     BlockSize::MIN_AUTOMATIC.bytes()
 }
@@ -68,7 +71,7 @@ pub struct AccessRecorder {
 #[derive(Debug)]
 struct FileTouches {
     layout: Layout,
-    /// `CLOCK_MONOTONIC` in nanoseconds of the first access to each block.
+    /// For each block, the time of its first access, in nanoseconds of `CLOCK_MONOTONIC`, or [`UNTOUCHED`].
     first_touch_ns: Box<[AtomicU64]>,
 }
 
@@ -83,8 +86,8 @@ impl AccessRecorder {
         Self { began_ns, files: layouts.iter().map(untouched_file).collect() }
     }
 
-    /// Records an access. An open(2) is ignored, even if it waits for the whole file, because programs open files in
-    /// one order and read them in another order.
+    /// Records an access. An open(2) is not recorded, even if it is blocked until the whole file has arrived. The order
+    /// of the opens would be misleading, because programs open files in one order and read them in another order.
     pub fn record(&self, access: &Access) {
         if access.kind == AccessKind::Open {
             return;
@@ -94,7 +97,8 @@ impl AccessRecorder {
         let blocks = file.layout.blocks_of(access.range);
         let first_touches = file.first_touch_ns.get(blocks.start as usize..blocks.end as usize);
         for first_touch in first_touches.unwrap_or_default() {
-            // Most accesses are not the first of their block, and an atomic load costs less than `fetch_min`.
+            // `fetch_min` alone would be correct. The plain load before it is a shortcut: it is cheaper, and most
+            // accesses are not the first of their block.
             if access.at_ns < first_touch.load(Relaxed) {
                 first_touch.fetch_min(access.at_ns, Relaxed);
             }

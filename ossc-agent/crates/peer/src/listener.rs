@@ -1,14 +1,18 @@
 //! Opens the ports on which a node serves its peers.
 //!
-//! If the settings name an address, the node listens only at that address and port. The NICs that are configured for
-//! the store do not make the node listen anywhere else, because they may include a public NIC.
+//! Peers are the other nodes that load the same model. Together they form a *job*.
 //!
-//! Without a configured address, the node listens on the source address of the route to its first seed (the first
-//! configured peer). If the seed is this machine, or its name does not resolve yet, other nodes may know this node by
-//! any of its addresses. The node then listens on all addresses.
+//! If the settings name an address, the node listens only at that address and port. It then does not also listen on the
+//! network interfaces (NICs) that are configured for downloads from the store, because one of those NICs may be public.
+//!
+//! Without a configured address, the node chooses one automatically. It listens on the local address from which it
+//! would reach its first seed (the first configured peer). That does not work if the seed is this machine, or if the
+//! seed's name does not resolve yet. Other nodes may then know this node by any of its addresses, so the node listens
+//! on all addresses.
 //!
 //! If another job occupies the port, a node without a configured address falls back to one of a few alternate ports.
-//! These ports are derived from the job's shared key, so the node's peers can poll them too.
+//! These ports are derived from the secret key that the job's nodes share. So the node's peers compute the same ports,
+//! and can look for the node there.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs, UdpSocket};
@@ -31,8 +35,8 @@ const BIND_INTERVAL: Duration = Duration::from_millis(10);
 const ALTERNATE_PORT_COUNT: u16 = 4;
 /// How far an alternate port can be above the job's port.
 const MAX_PORT_OFFSET: u16 = 64;
-/// Addresses for looking up the default route. They are reserved for documentation (RFC 5737, RFC 3849), so no more
-/// specific route covers them. No packet is sent to them.
+/// Destinations for which the kernel's choice of route reveals the default route. They are reserved for documentation
+/// (RFC 5737, RFC 3849), so no more specific route covers them. No packet is sent to them.
 const DEFAULT_ROUTE_TARGETS: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
 
@@ -46,16 +50,16 @@ pub(super) struct Listeners {
     pub(super) alternate_ports: Vec<u16>,
 }
 
-/// The ports that this job's nodes fall back to if another process occupies their usual port. The list is empty for a
-/// node with a configured address.
+/// Returns the ports that this job's nodes fall back to if another process occupies their usual port. The list is empty
+/// if the node has a configured address, or if there is no shared key.
 pub(super) fn alternate_ports(config: &Config) -> Result<Vec<u16>, Error> {
     let key = match shared_key(&config.security)? {
         Some(key) if config.is_automatic => key,
         _ => return Ok(Vec::new()),
     };
 
-    // All nodes of a job compute the same hash. Its first byte selects where the consecutive ports begin, within the
-    // range above the usual port.
+    // All nodes of a job compute the same hash. Its first byte selects a run of consecutive ports among the 64 ports
+    // above the usual port. The run wraps around at the end of that range.
     let cluster_hash = key.body_hasher().update(config.cluster.as_str().as_bytes()).finalize();
     let [first_byte, ..] = *cluster_hash.as_bytes();
     let offsets =
@@ -71,8 +75,9 @@ pub(super) fn open(config: &Config, max_wait: Duration) -> Result<Listeners, Err
     let open = || {
         let listener = match bind(address, max_wait) {
             Err(error) if config.is_automatic && error.kind() == ErrorKind::AddrInUse => {
-                // The last fallback is port 0, for which the kernel picks a free port. A node on such a port is
-                // discovered through the nodes on the other ports.
+                // `bind` tries these addresses in order. The last is port 0, for which the kernel picks a free port.
+                // Peers cannot guess such a port. They learn of it when this node contacts the nodes that listen on the
+                // known ports.
                 let fallbacks: Vec<_> = alternate_ports
                     .iter()
                     .chain(&[0])
@@ -92,7 +97,7 @@ pub(super) fn open(config: &Config, max_wait: Duration) -> Result<Listeners, Err
     open().map_err(|error| Error::Listen(address, error))
 }
 
-/// The addresses of a node before it opens its port.
+/// The addresses that a node has chosen, before it opens its port.
 struct Addresses {
     /// The address to bind, which may be the wildcard address.
     listen: SocketAddr,
@@ -107,12 +112,14 @@ fn choose_addresses(config: &Config) -> Addresses {
     }
 
     let route = config.seeds.first().and_then(|seed| route_to(seed));
-    // Ignore a loopback source. It appears when the seed is this machine, because Debian's /etc/hosts maps a
-    // machine's own name to a loopback address.
+    // `source` is the local address from which this node would reach the seed. Ignore a loopback address, which other
+    // nodes cannot use. It appears when the seed is this machine, because Debian's /etc/hosts maps a machine's own name
+    // to a loopback address.
     let source = route.map(|(source, _)| source).filter(|source| !source.is_loopback());
     let reachable = source.or_else(default_address).unwrap_or(Ipv4Addr::LOCALHOST.into());
 
-    // A route to one of this machine's own addresses has that same address as its source.
+    // The seed is on another machine if the route's source differs from its destination. A route to one of this
+    // machine's own addresses has that same address as its source.
     let is_seed_remote = route.is_some_and(|(source, seed)| source != seed);
     match source {
         Some(source) if is_seed_remote && config.advertise.is_none() => listen.set_ip(source),
@@ -121,8 +128,9 @@ fn choose_addresses(config: &Config) -> Addresses {
     Addresses { listen, reachable }
 }
 
-/// Also listens at the port of `main` on the configured NICs. Returns the additional sockets, and the addresses of the
-/// NICs.
+/// Opens an additional socket on each configured NIC, with the same port as `main`, so that peers can spread their
+/// transfers over the NICs. Returns the additional sockets, and the addresses of the NICs. `advertised` is the address
+/// that this node tells its peers.
 fn open_on_nics(
     config: &Config,
     main: &TcpListener,
@@ -135,6 +143,7 @@ fn open_on_nics(
     }
 
     let interface_addresses = interfaces::addresses();
+    // Finds a NIC's address of the same IP version as `advertised`. A NIC is configured either by address or by name.
     let address_of = |nic: &Nic| match nic {
         Nic::Address(address) if nic.can_connect_to(advertised.ip()) => Some(*address),
         Nic::Address(_) => None,
@@ -148,8 +157,9 @@ fn open_on_nics(
     };
     let nics: Vec<_> = config.sources.iter().filter_map(|nic| Some((nic, address_of(nic)?))).collect();
 
-    // A user who advertises an address on another network, or behind a NAT, wants the peers to connect to that
-    // address and not to the NICs.
+    // No additional sockets are needed with fewer than two NICs. They are also not opened if the user advertises
+    // another address or port, for example on another network or behind a NAT. That user wants the peers to connect to
+    // the advertised address, and not to the NICs.
     let is_on_nic = nics.iter().any(|(_, address)| *address == advertised.ip());
     let advertises_other_address = config.advertise.is_some() && !is_on_nic;
     if nics.len() < 2 || advertises_other_address || local.port() != advertised.port() {
@@ -163,6 +173,7 @@ fn open_on_nics(
     let mut sockets = Vec::new();
     let mut addresses = Vec::new();
     for (nic, address) in nics {
+        // `main` already listens at the advertised address.
         if address != advertised.ip() {
             // Skip a NIC that cannot be used. The crate `fetch` already warns about such a NIC.
             let Ok(socket) = bind_to_nic(nic, SocketAddr::new(address, local.port())) else { continue };
@@ -175,8 +186,8 @@ fn open_on_nics(
 
 /// Listens at `address` on this NIC.
 ///
-/// A NIC that is given by name may have no routing rule that sends replies out through it. So the socket is also
-/// bound to the device (socket(7)).
+/// If the NIC is given by name, no routing rule may exist that sends replies out through that NIC. So the socket is
+/// also bound to the device, with `SO_BINDTODEVICE` (socket(7)).
 fn bind_to_nic(nic: &Nic, address: SocketAddr) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), None)?;
     socket.set_reuse_address(true)?;
@@ -185,7 +196,7 @@ fn bind_to_nic(nic: &Nic, address: SocketAddr) -> io::Result<TcpListener> {
         socket.bind_device(Some(name.as_bytes()))?;
     }
     socket.bind(&address.into())?;
-    // The kernel lowers the backlog to `somaxconn` (listen(2)).
+    // Ask for the largest backlog. The kernel lowers it to `somaxconn` (listen(2)).
     socket.listen(i32::MAX)?;
     Ok(socket.into())
 }
@@ -202,7 +213,7 @@ fn bind(address: SocketAddr, max_wait: Duration) -> io::Result<TcpListener> {
     }
 }
 
-/// The source address and the destination of packets to a seed.
+/// Resolves a seed. Returns the local address from which packets to the seed would be sent, and the seed's address.
 fn route_to(seed: &str) -> Option<(IpAddr, IpAddr)> {
     let (sender, receiver) = mpsc::channel();
     let seed = seed.to_owned();

@@ -1,10 +1,13 @@
 //! Signed manifest of a model, with the BLAKE3 hash of each block.
 //!
-//! The publisher of the model signs the manifest with Ed25519 (RFC 8032). A checksum only detects damage in transit,
-//! whereas the manifest also detects blocks that a peer has forged. With a manifest, a block from a peer is accepted
-//! only if it matches the listed hash. An authenticated but malicious node is therefore caught at its first forged
-//! block. Bytes from the store need no such check. `agent::manifest` creates and verifies manifests, and `client`
-//! uses them.
+//! The publisher of the model signs the manifest with Ed25519 (RFC 8032).
+//!
+//! Nodes receive blocks from peers, which are other nodes that load the same model. The checksum that a peer sends with
+//! a block detects only damage in transit, because the peer computes it itself. The manifest also detects blocks that a
+//! peer has forged: with a manifest, a block from a peer is accepted only if it matches the listed hash. Bytes that
+//! come directly from the model's store are trusted, and are not checked against the manifest.
+//!
+//! `agent::manifest` creates and verifies manifests, and the module `client` uses the hashes.
 //!
 //! The file begins with one line that contains the format's version and the signature in base64. The JSON follows,
 //! exactly as it was signed.
@@ -27,22 +30,23 @@ use crate::error::Cause;
 use ossc_base::{ETag, Layout, Object, text};
 use ossc_sys::small_file;
 
-/// File of the private key, which stays with the publisher of the model.
+/// Name of the file with the private key, which stays with the publisher of the model.
 pub const PRIVATE_KEY: &str = "manifest-key.pem";
-/// File of the public key, with which nodes verify a manifest.
+/// Name of the file with the public key, with which nodes verify a manifest.
 pub const PUBLIC_KEY: &str = "manifest-public.pem";
 
-/// Start of the first line.
+/// The text with which a manifest begins. It names the format and its version, and the signature follows it.
 const MAGIC: &str = "ossc-manifest-1 ";
-/// A prefix that is signed together with the JSON, so that a signature made for another purpose is not valid here.
+/// A text that is put in front of the JSON for signing, but is not stored. It ensures that a signature which the same
+/// key made for another purpose is not valid for a manifest.
 const CONTEXT: &[u8] = b"ossc manifest 1\n";
 /// The fixed prefix of an Ed25519 public key in DER (a SubjectPublicKeyInfo, RFC 8410 section 4). The 32 bytes of the
 /// key follow it.
 const SPKI: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
 /// Maximum size of a key file, in bytes.
 const MAX_KEY_BYTES: u64 = 64 << 10;
-/// Maximum size of a manifest, in bytes. For comparison, a model of 664 GB in blocks of 128 KiB has a manifest of 340
-/// MB.
+/// Maximum size of a manifest, in bytes. For comparison, the manifest takes 340 MB for a model of 664 GB in blocks of
+/// 128 KiB.
 const MAX_MANIFEST_BYTES: u64 = 1 << 30;
 
 /// Hashes of all blocks of a model.
@@ -55,7 +59,7 @@ pub struct Manifest {
     pub objects: Vec<Entry>,
 }
 
-/// One version of an object.
+/// The entry for one object (file) of the model, in one particular version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Entry {
@@ -63,11 +67,11 @@ pub struct Entry {
     pub key: String,
     /// Path below the model directory.
     pub name: String,
-    /// Size, bytes.
+    /// Size of the object, in bytes.
     pub size: u64,
     /// Version of the object.
     pub etag: String,
-    /// Block size, bytes.
+    /// Size of the blocks whose hashes are listed, in bytes.
     pub block_size: u64,
     /// BLAKE3 hash of each block, in hexadecimal.
     pub blocks: Vec<Hash>,
@@ -93,8 +97,8 @@ impl TryFrom<String> for Hash {
 }
 
 impl Manifest {
-    /// Hashes of the blocks of an object. Returns `None` if the manifest does not list this bucket, version, size and
-    /// block size.
+    /// Returns the hashes of an object's blocks. Returns `None` unless the manifest is for this bucket, and lists the
+    /// object with the same version, size and block size.
     #[must_use]
     pub fn blocks(&self, bucket: &str, object: &Object, layout: Layout) -> Option<Vec<blake3::Hash>> {
         if self.bucket != bucket {
@@ -160,12 +164,12 @@ pub(super) fn split(text: &[u8]) -> Result<(Vec<u8>, &[u8]), &'static str> {
 
     let signature =
         BASE64.decode(first_line.trim_ascii_end()).map_err(|_| "the signature is not valid base64")?;
-    // Trim the JSON. It is a single line, and an editor may have appended a newline that the signature does not
-    // cover.
+    // Trim the end of the JSON. The JSON was signed without a trailing newline, but an editor may have appended one,
+    // and the signature would then not match.
     Ok((signature, json.trim_ascii_end()))
 }
 
-/// Creates a pair of keys in `directory`, and the directory if necessary. Called by `cli`.
+/// Creates a private and a public key in `directory`. Creates the directory too, if it does not exist. Called by `cli`.
 ///
 /// # Errors
 /// If a file exists already or cannot be written.
@@ -188,6 +192,7 @@ fn read_public_key(path: &Path) -> Result<[u8; 32], Cause> {
     let pem = small_file::read(path, MAX_KEY_BYTES)?;
     let der = SubjectPublicKeyInfoDer::from_pem_slice(&text::to_utf_8(&pem))?;
 
+    // After the fixed prefix, exactly 32 bytes must remain. Otherwise `as_array` returns `None`.
     let key: Option<&[u8; 32]> = der.strip_prefix(&SPKI).and_then(<[u8]>::as_array);
     Ok(*key.ok_or("the file has no Ed25519 public key")?)
 }

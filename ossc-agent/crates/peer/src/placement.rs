@@ -1,9 +1,9 @@
 //! Placement of blocks on nodes by weighted rendezvous hashing.
 //!
 //! For each block, the nodes are ranked. The first node is the *owner*, which reads the block from the origin (the
-//! store that the model comes from). The next nodes are its *backups*. Every node computes the same ranks from the
-//! same members, so the nodes need not negotiate. When a node joins or leaves, only its own blocks move. This module
-//! does no I/O.
+//! store that the model comes from). The next nodes are its *backups*. Every node computes the same ranks from the same
+//! list of nodes, so the nodes need not negotiate. When a node joins or leaves, only the blocks that it gains or loses
+//! change their owner. This module does no I/O.
 //!
 //! A node's score for a block is `-weight / ln(u)`, where `u` is a hash of the node and the block, mapped to (0, 1].
 //! The highest score wins. With this formula, a node's chance to win is proportional to its weight, so a node of
@@ -11,9 +11,9 @@
 //! 2005).
 //!
 //! With a small model, one node would by chance own far more blocks than the others, and all nodes would wait for it.
-//! For a small model, the number of blocks of each node (its load) is therefore *bounded*. Once a node owns its
-//! share, further blocks go to the next node in rank (Mirrokni, Thorup and Zadimoghaddam, "Consistent hashing with
-//! bounded loads", SODA 2018).
+//! For a small model, the number of blocks that a node may own is therefore *bounded* by its *share*, which is
+//! proportional to its weight. Once a node owns its share, further blocks go to the next node in rank (Mirrokni, Thorup
+//! and Zadimoghaddam, "Consistent hashing with bounded loads", SODA 2018).
 
 use std::collections::BTreeMap;
 
@@ -25,13 +25,14 @@ use ossc_base::BlockIndex;
 /// Number of ranks for each block: the owner and two backups.
 pub(super) const RANKS: usize = 3;
 
-/// Largest number of blocks per node for which the loads are bounded. With more blocks, chance evens out: a node
-/// rarely owns an eighth more than its share.
+/// Largest average number of blocks per node for which the bound is applied. With more blocks, the random differences
+/// even out, and a node rarely owns an eighth more than its share.
 const MAX_BOUNDED_SHARE: usize = 256;
-/// Largest number of nodes for which the loads are bounded.
+/// Largest number of nodes for which the bound is applied.
 ///
-/// With bounded loads, a node that joins or leaves also moves the blocks of other nodes. These blocks are read twice
-/// until all nodes know of the change, which takes longer in a larger cluster.
+/// The bound has a cost: a node that joins or leaves changes all shares, so blocks also move between the other nodes.
+/// Until all nodes know of the change, they disagree about the owners of those blocks, and read them twice. That period
+/// is longer in a larger cluster.
 const MAX_BOUNDED_NODES: usize = 16;
 
 /// The nodes responsible for reading a block from the origin, the owner first. With fewer nodes, the last ranks are
@@ -55,21 +56,22 @@ impl Candidate {
 
     fn score(&self, block: &[u8]) -> f64 {
         let hash = xxh3_64_with_seed(block, self.key);
-        // Map the hash to (0, 1]. This keeps 53 bits, which is the precision of an f64, and adds 1 so that the result
-        // is never 0.
+        // Map the hash to (0, 1]. The shift keeps 53 bits, which is the precision of an f64. Adding 1 excludes 0, whose
+        // logarithm is not finite.
         #[expect(clippy::cast_precision_loss, reason = "a number below 2^53 is exact")]
         let uniform = ((hash >> 11) + 1) as f64 / (1u64 << 53) as f64;
         -self.weight / uniform.ln()
     }
 }
 
-/// The best candidates for a block.
+/// Returns the [`RANKS`] candidates with the highest scores for a block, the highest first.
 pub(super) fn ranks(candidates: &[Candidate], object: ObjectId, block: BlockIndex) -> Ranks {
     let id = [&object.bytes()[..], &block.0.to_le_bytes()].concat();
 
     let mut best = [None; RANKS];
     for candidate in candidates.iter().filter(|candidate| candidate.weight > 0.0) {
-        // Equal scores are all but impossible. The key breaks a tie in the same way on every node.
+        // The tuples are compared by score first. Equal scores are all but impossible. If they occur, the key decides,
+        // which gives the same result on every node.
         let mut next = Some((candidate.score(&id), candidate.key, candidate.node));
         // Insert the candidate into the sorted array. Each entry that it displaces moves down by one rank. An empty
         // slot is `None`, which compares as less than any candidate.
@@ -82,15 +84,17 @@ pub(super) fn ranks(candidates: &[Candidate], object: ObjectId, block: BlockInde
     best.map(|slot| slot.map(|(.., node)| node))
 }
 
-/// The ranks of all blocks of a model, in order, such that no node owns more than its share. Returns `None` for a large
-/// model or cluster.
+/// Computes the ranks of all blocks of a model, such that no node owns more than its share.
+///
+/// `files` holds the id and the number of blocks of each file. The result is indexed by file, and then by block.
+/// Returns `None` if the model or the cluster is too large for the bound to apply.
 pub(super) fn bounded_ranks(candidates: &[Candidate], files: &[(ObjectId, u32)]) -> Option<Vec<Vec<Ranks>>> {
     let blocks = files.iter().map(|(_, blocks)| *blocks as usize).fold(0, usize::saturating_add);
     if blocks > MAX_BOUNDED_SHARE * candidates.len() || candidates.len() > MAX_BOUNDED_NODES {
         return None;
     }
 
-    // Sort by key, so that the sum is rounded in the same way on every node.
+    // Sort by key, so that every node adds the weights in the same order. A floating-point sum depends on that order.
     let mut with_room = candidates.to_vec();
     with_room.sort_by_key(|candidate| candidate.key);
     let total_weight: f64 = with_room.iter().map(|candidate| candidate.weight).sum();
@@ -99,12 +103,13 @@ pub(super) fn bounded_ranks(candidates: &[Candidate], files: &[(ObjectId, u32)])
         .map(|candidate| (candidate.node, blocks as f64 * candidate.weight / total_weight))
         .collect();
 
-    // `with_room` holds the nodes that still have room, and `room` how many more blocks each node may own.
+    // `place` computes the ranks of one block, and charges the block to its owner. It updates two values: `room` is how
+    // many more blocks each node may own, and `with_room` lists the nodes that may still own at least part of a block.
     let mut place = |object, block| {
         let mut best = ranks(candidates, object, block);
         let has_room = |node: &NodeIndex| room.get(node).is_some_and(|room| *room > 0.0);
-        // The owner is the best of the ranked nodes that has room. If all of them are full, it is the best of all
-        // nodes that have room.
+        // The owner is the highest of the block's three ranked nodes that still has room. If all three are full, the
+        // owner is the node with the highest score among all nodes that have room.
         let owner = best.into_iter().flatten().find(has_room).or_else(|| ranks(&with_room, object, block)[0]);
 
         // Move the owner to the front. The nodes that ranked above the owner become its backups: with the owner `C`,

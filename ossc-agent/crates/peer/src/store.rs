@@ -1,9 +1,11 @@
 //! The files whose blocks a node serves, which are either being loaded or already complete.
 //!
-//! A complete file is kept open, but its directory is not locked.
+//! The [`Store`] of this module is local, and is unrelated to the remote store that the model comes from. A node that
+//! is loading the model serves the blocks that are *ready*, which means downloaded. A node that only serves an already
+//! complete model keeps the files open, but does not lock their directory.
 //!
-//! The program that uses the model may need all memory. So blocks that were read into the page cache only for peers
-//! are evicted again.
+//! The program that uses the model may need all memory. So blocks that were read into the page cache only to be sent to
+//! peers are removed from the page cache again.
 
 use std::collections::VecDeque;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -19,18 +21,20 @@ use ossc_modeldir::{File, ModelFiles};
 use ossc_sys::crc64::Crc64;
 use ossc_sys::page_cache;
 
-/// Maximum number of blocks that stay in the page cache only for peers. It exceeds the number of concurrent uploads,
-/// because the kernel cannot evict the pages of a running upload.
+/// Maximum number of blocks that stay in the page cache only for peers. It exceeds the number of concurrent uploads, so
+/// that the oldest block has normally been sent when it is evicted. The kernel cannot evict the pages of a running
+/// upload.
 const MAX_CACHED_BLOCKS: usize = 32;
-/// Size of one read, small enough to stay in the CPU cache.
+/// Size of one read while a block is hashed, in bytes. It is small enough for the data to stay in the CPU cache.
 const READ_SIZE: u64 = 256 << 10;
 
-/// A file that has all bytes of its object.
+/// A local file that contains all bytes of its object in the remote store.
 #[derive(Debug)]
 pub struct CompleteFile {
     object: Object,
     layout: Layout,
     file: fs::File,
+    /// The CRC-64 of each block. A cell is empty until the CRC is known.
     crcs: Vec<OnceLock<u64>>,
 }
 
@@ -38,7 +42,8 @@ impl CompleteFile {
     /// `crcs` holds the CRC-64 of each block. If it is empty, each CRC is computed when a peer asks for the block.
     #[must_use]
     pub fn new(object: Object, layout: Layout, file: fs::File, crcs: &[u64]) -> Self {
-        // Readahead would cache blocks that no peer asked for. This is only advice, so a failure is harmless.
+        // Turn the kernel's readahead off, because it would cache blocks that no peer asked for. The call is only
+        // advice to the kernel, so a failure is harmless.
         posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_RANDOM).ok();
 
         let crc_cell = |block: BlockIndex| match crcs.get(block.0 as usize) {
@@ -50,8 +55,9 @@ impl CompleteFile {
 
     /// Reads exactly this range into the page cache.
     ///
-    /// [`page_cache::populate`] is not used, because it marks a page so that a later read of that page starts the
-    /// kernel's readahead. That readahead would cache blocks that no peer asked for.
+    /// [`page_cache::populate`] is not used here. That function leaves a readahead mark on one of the pages, and a
+    /// later read of the marked page would start the kernel's readahead. That readahead would cache blocks that no peer
+    /// asked for.
     fn read_into_page_cache(&self, range: ByteRange) -> io::Result<()> {
         let request_size = page_cache::readahead_size(&self.file);
         let step = usize::try_from(request_size).map_err(io::Error::other)?;
@@ -105,8 +111,9 @@ impl StoredFile {
 
     /// A bitmap with one bit set for each ready block. Block 0 is the lowest bit of the first word.
     pub(crate) fn ready_words(&self) -> Vec<u64> {
-        // In a complete file all blocks are ready. `crcs` has one entry per block, so each chunk of up to 64 entries
-        // becomes a word with as many low bits set: 3 blocks give `0b111`.
+        // In a complete file all blocks are ready, so the bitmap consists of one set bit for each block. `crcs` is used
+        // only because it has one entry per block. Each chunk of up to 64 entries becomes a word with that many low
+        // bits set: 3 blocks give `0b111`.
         let word = |blocks: &[_]| u64::MAX >> (u64::BITS as usize - blocks.len());
         match self {
             Self::Loading(file) => file.ready().snapshot(),
@@ -173,7 +180,8 @@ impl Store {
         self.files.get(id.index())
     }
 
-    /// The approximate number of bytes that are not ready.
+    /// The approximate number of bytes that are not ready. It is approximate because a file's last block is counted at
+    /// the full block size.
     pub(crate) fn missing_bytes(&self) -> u64 {
         let missing = |(_, file): (_, &StoredFile)| {
             let ready: u64 = file.ready_words().iter().map(|word| u64::from(word.count_ones())).sum();
@@ -196,8 +204,9 @@ impl Store {
         if cached != Some(range.len()) {
             complete.read_into_page_cache(range)?;
         }
-        // A block that was at most half cached was read for the peer, so it is queued for eviction. If most of the
-        // block was already cached, the program that uses the model needs it, and it stays.
+        // If at most half of the block was cached, the block has just been read only for the peer, so queue it for
+        // eviction. If more was cached, assume that the program that uses the model needs the block, and leave it in
+        // the cache.
         if cached.is_some_and(|bytes| bytes <= range.len() / 2) {
             self.queue_for_eviction((id, block));
         }
@@ -212,8 +221,9 @@ impl Store {
         Ok(())
     }
 
-    /// Records a newly cached block, and evicts the oldest block if there are too many. The kernel keeps the pages
-    /// that a program has mapped (posix_fadvise(2)).
+    /// Records a block that was read into the page cache for a peer. If there are now too many such blocks, evicts the
+    /// oldest. The eviction cannot harm a program that has mapped the block, because the kernel keeps mapped pages
+    /// (posix_fadvise(2)).
     fn queue_for_eviction(&self, new: BlockId) {
         let mut cached = lock(&self.cached);
         cached.push_back(new);

@@ -1,11 +1,12 @@
 //! Upload slots and rate limiter for blocks that are sent to peers.
 //!
-//! The slots limit how many blocks are sent at a time, both to each peer and altogether. The rate limiter limits how
-//! fast the blocks are sent.
+//! An *upload* is the sending of one block to a peer. It needs a *slot*, so the number of slots limits how many blocks
+//! are sent at a time. The number of uploads that may wait for a slot is limited too, both for each peer and in total.
+//! The rate limiter limits how fast the blocks are sent.
 //!
-//! Slots are given out in the order of the requests. A block is *urgent* if a process on the peer is blocked until
-//! the block arrives. A few slots are reserved for urgent blocks, so that these blocks never queue behind blocks that
-//! are only prefetched. A peer that asks for more than its share is told to try again later.
+//! Slots are given out in the order of the requests. A block is *urgent* if a process on the peer is blocked until the
+//! block arrives. A few additional slots are reserved for urgent blocks, so that these blocks never queue behind blocks
+//! that are only prefetched. A peer that already has too many uploads waiting is told to try again later.
 
 use std::collections::HashMap;
 use std::num::NonZeroU32;
@@ -20,9 +21,10 @@ use super::cluster_state::per_peer;
 use ossc_base::lock;
 use ossc_flow::{TokenBucket, transfer_time};
 
-/// Additional slots for blocks that readers wait for.
+/// Number of slots that are reserved for urgent blocks, in addition to the configured slots.
 const URGENT_SLOTS: usize = 4;
-/// Maximum number of blocks queued for all peers together. Further requests are refused.
+/// Maximum number of blocks that wait for a slot or are being sent, for all peers together. Further requests are
+/// refused.
 const MAX_QUEUED: u32 = 256;
 
 /// Upload slots and rate limiter.
@@ -46,12 +48,14 @@ pub(super) struct UploadSlots {
     ended: Notify,
 }
 
-/// Permit for one upload. It first holds a place in the queue and then a slot, until it is dropped.
+/// Permit for one upload. When it is created, it reserves a place in the queue. After [`Self::wait_for_slot`], it also
+/// holds a slot. Dropping the permit releases both.
 #[derive(Debug)]
 pub(super) struct UploadPermit {
     slots: Arc<UploadSlots>,
     peer: Name,
     urgent: bool,
+    /// The slot, once the upload has obtained one.
     permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -86,7 +90,7 @@ impl UploadSlots {
     }
 
     /// Returns a permit for an upload to this peer. Returns `None` if this peer, or all peers together, already have
-    /// too many uploads.
+    /// too many uploads, or if [`Self::drain`] was called.
     pub(super) fn try_acquire(self: &Arc<Self>, peer: &Name, urgent: bool) -> Option<UploadPermit> {
         if self.closed.load(Ordering::Acquire) {
             return None;
@@ -94,7 +98,8 @@ impl UploadSlots {
 
         let mut by_peer = lock(&self.by_peer);
         let count = by_peer.entry(peer.clone()).or_default();
-        // A peer may queue twice its usual number of requests, which leaves room for its urgent requests.
+        // `per_peer()` is the number of requests that a node normally sends to one peer at a time. Accept twice as
+        // many, which leaves room for the peer's urgent requests.
         if *count >= 2 * per_peer() || self.queue() >= MAX_QUEUED {
             return None;
         }
@@ -131,6 +136,8 @@ impl UploadSlots {
     /// Waits until `bytes` more may be sent.
     pub(super) async fn throttle(&self, bytes: usize) {
         let Some((rate, bucket)) = &self.rate else { return };
+        // The bucket is measured in time: it is charged how long the bytes take at the allowed rate, and returns how
+        // long to wait.
         let wait = lock(bucket).reserve(transfer_time(bytes as u64, *rate), Instant::now());
         if !wait.is_zero() {
             tokio::time::sleep(wait).await;

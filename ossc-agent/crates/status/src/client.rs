@@ -1,7 +1,10 @@
-//! The client of the status server, which it reaches through a Unix socket.
+//! Client that sends requests to the status server over a Unix socket.
 //!
-//! The server belongs to a load, which is the work of getting one model into its directory. A load is run either by the
-//! privileged agent or by an unprivileged download.
+//! The server belongs to a *load*, which is the work of getting one model into its directory. A load is run either by
+//! the *agent*, which is a privileged process, or by a *download*, which is an unprivileged process.
+//!
+//! Every load listens on an abstract socket, which has a name but no file (see `discovery`). The agent also listens on
+//! a socket in its state directory.
 
 use std::io;
 use std::os::fd::AsFd as _;
@@ -43,7 +46,7 @@ pub enum Error {
          --model-dir; a load that has just started answers once its files are laid out", .0.display()
     )]
     NoAgent(PathBuf),
-    /// The agent that listened has died.
+    /// The agent's socket exists, but nothing listens on it any more, so the agent has died.
     #[error("the agent of {} has died; hint: look for the cause in its log, and start it again", .0.display())]
     AgentDied(PathBuf),
     /// The socket cannot be reached.
@@ -56,7 +59,7 @@ pub enum Error {
         .0.display()
     )]
     ReadOnly(PathBuf),
-    /// A process of another user listens on the socket.
+    /// A process of another user listens on the socket. The number is that user's id.
     #[error("user {} is listening in place of the agent of {}; nothing was sent to it", .1, .0.display())]
     UnauthorizedUser(PathBuf, u32),
     /// The response is missing or incomplete.
@@ -86,14 +89,16 @@ pub struct Client {
 /// The load that a client queries.
 #[derive(Debug)]
 enum Target {
-    /// The agent of the directory, once its files are visible.
+    /// The agent of the directory, through the socket in its state directory. That socket exists once the agent has
+    /// made the model's files visible.
     Agent,
-    /// The download into the directory, or else the directory's agent. Unlike `Agent`, this target also reaches an
-    /// agent that is still unpacking the layers of a container image.
+    /// The download into the directory, or, if there is none, the directory's agent. Unlike `Agent`, this target also
+    /// reaches an agent that is still unpacking the layers of a container image.
     AnyLoad,
-    /// One load of this user.
+    /// The load that listens on this abstract socket, provided that it runs as this user.
     Address(Address),
-    /// The load of a known process, which may belong to any user.
+    /// The load that listens on this abstract socket, whichever user it runs as. The socket was looked up by process
+    /// id.
     Process(Address),
 }
 
@@ -115,10 +120,12 @@ impl Client {
     #[must_use]
     pub fn for_process(pid: u32) -> Option<Self> {
         let address = discovery::for_process(pid).pop()?;
+        // This target needs no directory to connect, so the path stays empty.
         Some(Self { model_dir: PathBuf::new(), target: Target::Process(address) })
     }
 
-    /// The running loads of this user, each with its status, in the order of their directories.
+    /// Returns a client and the status for each running load of this user, sorted by model directory. Loads that do not
+    /// answer are left out.
     pub async fn list_own_loads() -> Vec<(Self, Snapshot)> {
         let mut loads = Vec::new();
         for address in discovery::all() {
@@ -152,14 +159,16 @@ impl Client {
             return Err(Error::Version(version));
         }
 
+        // An older agent sends some fields under old names. Convert those to the current names.
         old_names::replace(&mut status);
         serde_json::from_value(status).map_err(|error| self.no_response(error))
     }
 
     /// Cancels the load, as SIGINT does.
     pub async fn cancel(&self) -> Result<(), Error> {
-        // A download is stopped by a signal and not by a request. That way the kernel checks whether this user may
-        // stop it, and `ossc-agent run` exits as it does after Ctrl-C.
+        // A download is stopped by a signal and not by a request, for two reasons. The kernel then checks whether this
+        // user may stop it. And if the download belongs to `ossc-agent run`, that command exits just as it does after
+        // Ctrl-C.
         if let Some(download) = self.discover(SocketKind::Download) {
             return interrupt_peer(&download).map_err(|errno| Error::Signal(self.model_dir.clone(), errno));
         }
@@ -168,8 +177,8 @@ impl Client {
         Ok(())
     }
 
-    /// Asks the load to fetch a file, or all files below a directory, next. Only bytes that a reader is waiting for
-    /// come earlier. `path` is relative to the model directory.
+    /// Asks the load to move a file, or all files below a directory, to the front of its downloads. Only bytes that a
+    /// process is already waiting for keep a higher priority. `path` is relative to the model directory.
     pub async fn prefetch(&self, path: &str) -> Result<PrefetchResult, Error> {
         self.parse(&self.send(Method::POST, "/prefetch", path).await?)
     }
@@ -184,7 +193,8 @@ impl Client {
         serde_json::from_slice(text).map_err(|error| self.no_response(error))
     }
 
-    /// Connects to the abstract socket of a load of this kind, if the target is [`Target::AnyLoad`].
+    /// Connects to the abstract socket of the directory's load of this kind. Returns `None` if there is no such load,
+    /// and always if the target is not [`Target::AnyLoad`].
     fn discover(&self, kind: SocketKind) -> Option<UnixStream> {
         match self.target {
             Target::AnyLoad => discovery::connect(kind, &self.model_dir),
@@ -214,6 +224,8 @@ impl Client {
             _ => Error::Connect(model_dir(), error),
         };
 
+        // A request that changes something must prove that this process may write to the model directory. A query can
+        // do without that proof.
         let outcome = match *method {
             Method::GET => CONTROL_SOCKET.connect_to_query(&self.model_dir),
             _ => CONTROL_SOCKET.connect(&self.model_dir),
@@ -234,8 +246,8 @@ impl Client {
     async fn send(&self, method: Method, path: &str, body: &str) -> Result<Bytes, Error> {
         if let Some(socket) = self.discover(SocketKind::UnpackingAgent) {
             match self.exchange(socket, method.clone(), path, body).await {
-                // The agent has just finished unpacking, or it does not accept this process as its administrator. Fall
-                // back to the other sockets.
+                // There are two ordinary reasons for a missing response: the agent has just finished unpacking, or it
+                // does not accept this process as its administrator. In both cases, try the other sockets.
                 Err(Error::NoResponse(..)) => {}
                 result => return result,
             }
@@ -281,8 +293,8 @@ impl Client {
 fn interrupt_peer(socket: &UnixStream) -> Result<(), Errno> {
     let pid = unix_socket::peer_pid(socket.as_fd()).map_err(|_| Errno::ESRCH)?;
 
-    // The pid is 0 if the process is not visible in this pid namespace. That value must not reach kill(2), which would
-    // signal our own process group.
+    // The pid is 0 if the process is not visible in this pid namespace. That value must not reach kill(2), because
+    // kill(2) with pid 0 signals the caller's own process group.
     match i32::try_from(pid) {
         Ok(pid) if pid > 0 => kill(Pid::from_raw(pid), Signal::SIGINT),
         _ => Err(Errno::ESRCH),

@@ -1,8 +1,10 @@
 //! Exports the metrics in the OpenMetrics text format, for Prometheus.
 //!
-//! The metrics are the numbers of a [`Snapshot`], plus metrics with labels and histograms of durations. Some metrics
-//! are also exported under the name that an earlier release used. docs/reference/monitoring.md lists all names, and
-//! marks the old names.
+//! The metrics are the numbers of a [`Snapshot`]. To these are added the labelled counters and the histograms of
+//! durations, which a snapshot does not contain. Some metrics are also exported under the name that an earlier release
+//! used. docs/reference/monitoring.md lists all names, and marks the old names.
+//!
+//! The module `snapshot` explains the terms in the help texts, such as ready, held, gate and keeper.
 
 use std::fmt;
 
@@ -42,7 +44,9 @@ pub(super) fn text(collector: &StatusCollector) -> Result<String, fmt::Error> {
     Ok(text)
 }
 
+/// Registers the metrics of the load's progress. `started` is the agent's start time, in seconds since 1970.
 fn register_load(registry: &mut Registry, snapshot: &Snapshot, started: f64) {
+    // By Prometheus's convention, an info metric always has the value 1, and carries its information in a label.
     let build: Family<Labels<1>, Gauge> = Family::default();
     build.get_or_create(&[("version", snapshot.agent.version.clone())]).set(1);
     registry.register("build_info", "The agent's version, as a label", build);
@@ -66,8 +70,8 @@ fn register_load(registry: &mut Registry, snapshot: &Snapshot, started: f64) {
 
     for (name, help, value) in [
         (
-            // While the layers of an image are unpacked, the metrics for bytes, files and blocks describe these
-            // layers, and not the model's files.
+            // While the layers of a container image are unpacked, the metrics for bytes, files and blocks describe
+            // those layers, and not the model's files. The metric `unpacking` is then 1.
             "unpacking",
             "1 while bytes, files and blocks are those of layers that are being unpacked",
             snapshot.unpacking.into(),
@@ -83,7 +87,7 @@ fn register_load(registry: &mut Registry, snapshot: &Snapshot, started: f64) {
 }
 
 fn register_evictions(registry: &mut Registry, snapshot: &Snapshot, collector: &StatusCollector) {
-    // Both values are absent unless the memory for files is limited.
+    // A value that is `None` is not exported. Both values are `None` unless eviction is configured.
     let limits = &snapshot.eviction;
     for (name, help, value) in [
         ("memory", "Bytes of memory that files take, if that is limited", limits.memory_bytes),
@@ -120,6 +124,7 @@ fn register_network(registry: &mut Registry, snapshot: &Snapshot) {
         let labels = [("source", stats.source.clone()), ("nic", nic.clone())];
         received.get_or_create(&labels).inc_by(stats.received_bytes);
 
+        // Only the entries for the store's network interfaces (NICs) have these two values.
         if let (Some(open), Some(is_up)) = (stats.connections, stats.up) {
             connections.get_or_create(&[("nic", nic.clone())]).set(open.into());
             up.get_or_create(&[("nic", nic)]).set(is_up.into());
@@ -144,8 +149,9 @@ fn register_peers(registry: &mut Registry, sharing: &PeerSharing) {
     registry.register("peers_quarantined", help, gauge(sharing.quarantined));
 
     let bytes = &sharing.bytes;
-    // The same counts are exported twice: `peer_origin` is the old name, with the old label values. Both lists of
-    // reasons are in the order of `counts`. For example, `backup` and `stand_in` both label `bytes.backup`.
+    // The same five counts are exported under two names. `peer_origin` is the old name, and has the old label and label
+    // values. Each list of label values is in the order of `counts`. For example, `backup` and `stand_in` both label
+    // `bytes.backup`.
     let counts = [bytes.owner, bytes.backup, bytes.fallback, bytes.no_peers, bytes.refetch];
     for (name, label, reasons) in [
         ("peer_origin_read", "reason", ["owner", "backup", "fallback", "no_peers", "refetch"]),
@@ -160,6 +166,7 @@ fn register_peers(registry: &mut Registry, sharing: &PeerSharing) {
     registry.register_with_unit("peer_served", help, Unit::Bytes, counter(bytes.served));
 
     let requests = &sharing.requests;
+    // A block's owner is the node that reads it from the store. A holder is any node that already has it.
     let recipients = [("owner", requests.owner), ("holder", requests.holder)];
     registry.register("peer_requests", "Requests to peers for blocks", counters("to", recipients));
 
@@ -208,7 +215,8 @@ fn register_requests(registry: &mut Registry, snapshot: &Snapshot, collector: &S
 }
 
 fn register_priorities(registry: &mut Registry, snapshot: &Snapshot) {
-    // `lane` is the old word for `priority`. Both metrics are exported under each word, which also names their label.
+    // `lane` is the old word for `priority`. Each word serves as the prefix of two metrics, and as the name of their
+    // label: `priority_blocks{priority=...}` and `lane_blocks{lane=...}` have the same values.
     for name in ["priority", "lane"] {
         let started: Family<Labels<1>, Counter> = Family::default();
         let queued: Family<Labels<1>, Gauge> = Family::default();
@@ -244,8 +252,8 @@ fn register_readers(registry: &mut Registry, snapshot: &Snapshot, collector: &St
         "1 if the gate no longer receives events from the kernel: readers wait until the agent is restarted";
     registry.register("gate_broken", help, gauge(snapshot.gate_broken.into()));
 
-    // This lock is not a file lock. It is an eBPF program that denies access to incomplete files. The keeper is the
-    // process that keeps readers blocked while the agent restarts.
+    // The kernel lock is not a file lock. It is a set of eBPF programs that deny access to incomplete files. The keeper
+    // is the process that keeps readers blocked while the agent restarts.
     let help = "1 if the kernel refuses the lock of incomplete files: readers get zeros if agent and keeper are both killed";
     let is_missing = snapshot.kernel_lock.as_ref().is_some_and(|lock| !lock.attached);
     registry.register("kernel_lock_missing", help, gauge(is_missing.into()));
@@ -266,7 +274,8 @@ fn counter(value: u64) -> ConstCounter<u64> {
     ConstCounter::new(value)
 }
 
-/// A counter for each value of the label.
+/// Returns one counter for each entry of `counts`. An entry consists of a value of `label`, and the count for that
+/// value.
 fn counters(
     label: &'static str,
     counts: impl IntoIterator<Item = (&'static str, u64)>,

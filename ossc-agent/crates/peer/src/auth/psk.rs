@@ -1,13 +1,17 @@
 //! Authentication by a key that all nodes of a cluster share.
 //!
-//! A request carries an HMAC-SHA256 over all its fields, a timestamp and a nonce. The receiver accepts a request only
-//! once, and only for half a minute. A reply carries an HMAC over its fields and over the signature of the request,
-//! so that the reply is valid for no other request.
+//! A request carries a signature, which is an HMAC-SHA256 over the request's fields, a timestamp and a nonce (a random
+//! number that is used only once). The receiver accepts a request only once, and only within half a minute of its
+//! timestamp.
 //!
-//! A body does not go through the HMAC. Instead, one of the signed fields is the body's keyed BLAKE3 hash. That hash
-//! takes a quarter of the time of an HMAC, and is computed only once for each block.
+//! A reply carries an HMAC over its own fields and over the signature of the request, so that the reply is valid for no
+//! other request.
 //!
-//! Nothing is encrypted, so this method is only for networks on which no other party can listen.
+//! A body is not fed into the HMAC. Instead, one of the signed fields is the body's keyed BLAKE3 hash. That is cheaper
+//! in two ways. BLAKE3 takes a quarter of the time of an HMAC. And the hash of a block is the same in every reply, so
+//! it is computed only once.
+//!
+//! Nothing is encrypted, so this method is only for networks on which nobody else can read the traffic.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -31,8 +35,9 @@ const MAX_SKEW_SECONDS: u64 = 30;
 const MIN_KEY: usize = 16;
 /// Maximum size of a key file, in bytes.
 const MAX_KEY_FILE_BYTES: u64 = 4 << 10;
-/// Maximum number of remembered nonces. Beyond this many requests within a minute, further requests are refused until
-/// some nonces expire.
+/// Maximum number of nonces that are remembered to detect repeated requests. A nonce is needed for at most a minute,
+/// because a timestamp may be 30 seconds early or late. If more requests than this arrive within that time, further
+/// requests are refused until some nonces expire.
 const MAX_SEEN_NONCES: usize = 1 << 20;
 
 /// Shared key, and the nonces of recent requests.
@@ -47,8 +52,8 @@ pub(crate) struct PreSharedKey {
 impl PreSharedKey {
     /// Reads the key, which is the content of the file without leading and trailing white space.
     ///
-    /// Fails if users other than the file's owner and group have access to the file. The group may read the file,
-    /// because Kubernetes makes each secret readable by the pod's `fsGroup`.
+    /// Fails if the file's group may write to it, or if other users have any access. The group may read the file,
+    /// because Kubernetes makes each mounted secret readable by the pod's group (`fsGroup`).
     pub(crate) fn load(path: &Path) -> Result<Self, Error> {
         Self::read(path).map_err(Error::file("use the shared key in", path))
     }
@@ -64,8 +69,8 @@ impl PreSharedKey {
         }
 
         let bytes = small_file::read(path, MAX_KEY_FILE_BYTES)?;
-        // Decode a text, so that it yields the same key in whichever encoding an editor saved it. Other content is
-        // used unchanged.
+        // If the file contains ASCII text, decode it, so that the text yields the same key in whichever encoding an
+        // editor saved it. Any other content is used as raw bytes.
         let content = Zeroizing::new(match text::decode(&bytes) {
             Ok(text) if text.is_ascii() => text.into_owned().into_bytes(),
             _ => bytes.to_vec(),
@@ -75,6 +80,7 @@ impl PreSharedKey {
 
     /// Creates the key from the text of an environment variable. A file with the same text yields the same key.
     pub(crate) fn from_text(text: &str) -> Result<Self, Cause> {
+        // A user may have put the path of the key file into the variable for the key itself.
         if text.starts_with('/') && Path::new(text).is_file() {
             return Err("it is the path of a file; hint: set OSSC_PEERS_PSK_FILE instead".into());
         }
@@ -105,14 +111,14 @@ impl PreSharedKey {
     }
 
     fn hmac(&self) -> Hmac<Sha256> {
-        // HMAC accepts keys of any length, so the fallback is never used.
+        // `new_from_slice` never fails, because HMAC accepts keys of any length. The fallback only avoids an `unwrap`.
         Hmac::new_from_slice(&self.secret).unwrap_or_else(|_| Hmac::new(&Default::default()))
     }
 
     /// Signature of a request with these fields.
     pub(crate) fn sign_request(&self, fields: &[String]) -> String {
         let time = now();
-        // The nonce must be different each time, but may be predictable.
+        // The nonce must be different each time, but need not be secret, so a non-cryptographic generator is enough.
         let nonce = fastrand::u128(..);
         format!("{time} {nonce:032x} {}", hex(self.request_hmac(time, nonce, fields)))
     }
@@ -126,7 +132,7 @@ impl PreSharedKey {
         hmac
     }
 
-    /// Whether a request was signed with the key, and arrives for the first time. Does not check its body.
+    /// Checks that a request was signed with the key, is recent, and has not been seen before. Does not check its body.
     pub(crate) fn check(&self, request: &RequestHead) -> Result<(), Refusal> {
         let signature = request.signature.as_deref().ok_or(Refusal::Other("the request has no signature"))?;
         let (time, nonce, sum) =
@@ -141,7 +147,8 @@ impl PreSharedKey {
 
         let mut seen = lock(&self.seen);
         if seen.len() >= MAX_SEEN_NONCES {
-            // An old nonce can be forgotten, because a replay of its request would fail the check of the time.
+            // Make room. The nonce of an old request can be forgotten, because a repetition of that request would be
+            // refused above for its timestamp.
             seen.retain(|_, time| time.abs_diff(now) <= MAX_SKEW_SECONDS);
         }
         if seen.len() >= MAX_SEEN_NONCES {
@@ -178,7 +185,8 @@ impl PreSharedKey {
     }
 }
 
-/// Adds texts to an HMAC together with their lengths, so that no two different lists produce the same bytes.
+/// Adds texts to an HMAC, each preceded by its length. Without the lengths, the lists `ab, c` and `a, bc` would produce
+/// the same bytes, and so the same signature.
 fn update_with_texts(hmac: &mut Hmac<Sha256>, texts: &[impl AsRef<str>]) {
     hmac.update(&(texts.len() as u64).to_le_bytes());
     for text in texts {
@@ -205,7 +213,8 @@ pub(crate) fn parse(signature: &str) -> Option<(u64, u128, [u8; 32])> {
     Some((time, u128::from_str_radix(nonce, 16).ok()?, unhex(sum)?))
 }
 
-// `blake3::Hash` serves as a hex codec here: it formats and parses any 32 bytes.
+// The next two functions convert an HMAC to and from hexadecimal. They use `blake3::Hash` only because that type
+// formats and parses any 32 bytes. No BLAKE3 hash is computed.
 
 fn hex(hmac: Hmac<Sha256>) -> String {
     blake3::Hash::from_bytes(hmac.finalize().into_bytes().into()).to_string()

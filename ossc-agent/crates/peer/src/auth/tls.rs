@@ -1,11 +1,11 @@
 //! Mutual TLS 1.3 with a private certificate authority, one for each cluster.
 //!
-//! A certificate carries two names. The first name, `CLUSTER.peers.ossc`, proves that a node belongs to the cluster,
-//! and each end of a connection checks it. The second name, `NODE.CLUSTER.peers.ossc`, must match the node that a
-//! request claims to come from.
+//! A node's certificate carries two DNS names. The first name, `CLUSTER.peers.ossc`, proves that the node belongs to
+//! the cluster. Both ends of a connection check that name during connection setup. The second name,
+//! `NODE.CLUSTER.peers.ossc`, identifies the node. It must match the node name that the sender gives in its requests.
 //!
-//! Changed certificate files are reloaded without a restart. If the new files are inconsistent, a warning is logged
-//! and the old certificates stay in use.
+//! Changed certificate files are reloaded without a restart. If the new files cannot be used, for example because the
+//! key does not match the certificate, a warning is logged and the old certificates stay in use.
 
 use std::io;
 use std::path::Path;
@@ -28,8 +28,8 @@ use ossc_base::{error_chain, lock, text};
 use ossc_http::{MaybeTlsStream as Stream, TlsStream};
 use ossc_sys::small_file;
 
-/// Parent domain of all names in certificates. The domain does not exist, so no certificate of a public authority can
-/// contain such a name.
+/// Parent domain of all names in certificates. The domain does not exist in the DNS, so no public certificate authority
+/// issues certificates for these names.
 const DOMAIN: &str = "peers.ossc";
 
 /// Maximum file size. Certificates and keys take a few KiB.
@@ -40,8 +40,9 @@ pub(crate) struct Certificates {
     files: TlsFiles,
     cluster: Name,
     node: Name,
-    /// The last valid configuration, and the files' modification times at the last attempt to load them. That attempt
-    /// may have failed.
+    /// The TLS configuration in use, which is the last one that was valid, and the files' modification times at the
+    /// last attempt to load them. The times are stored even if that attempt failed, so that invalid files are tried,
+    /// and warned about, only once.
     current: Mutex<(Configs, Stamp)>,
 }
 
@@ -55,8 +56,11 @@ struct Configs {
 type Stamp = [Option<SystemTime>; 3];
 
 impl Certificates {
-    /// Reads the files and checks that they belong together and to this node.
+    /// Reads the certificate files and the key. Fails unless the certificate was issued for this node and cluster, and
+    /// matches the key.
     pub(crate) fn load(files: &TlsFiles, cluster: &Name, node: &Name) -> Result<Self, Error> {
+        // Take the modification times first. If a file changes while it is read, the next `reload` then sees a
+        // difference.
         let stamp = stamp(files);
         let current = configs(files, cluster, node)?;
         Ok(Self {
@@ -99,12 +103,16 @@ impl Certificates {
         lock(&self.current).0.clone()
     }
 
+    /// Performs the TLS handshake as the client. The cluster's name serves as the server name, so the handshake fails
+    /// unless the server's certificate belongs to this cluster.
     pub(crate) async fn connect(&self, stream: TcpStream) -> io::Result<Stream> {
         let name = server_name(&cluster_name(&self.cluster))?;
         let stream = TlsStream::connect(self.current().client, name, stream).await?;
         Ok(Stream::Tls(Box::new(stream)))
     }
 
+    /// Performs the TLS handshake as the server. The handshake verifies only who issued the client's certificate, so
+    /// the cluster's name is checked afterwards.
     pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<Stream> {
         let stream = TlsStream::accept(self.current().server, stream).await?;
         if !has_peer_name(&stream, &cluster_name(&self.cluster)) {
@@ -119,12 +127,12 @@ impl Certificates {
     }
 }
 
-/// Name in all certificates of a cluster.
+/// Returns the DNS name that all certificates of a cluster contain.
 pub(crate) fn cluster_name(cluster: &Name) -> String {
     format!("{cluster}.{DOMAIN}")
 }
 
-/// The name that is unique to this node's certificate.
+/// Returns the DNS name that only the certificate of `node` contains.
 pub(crate) fn node_name(cluster: &Name, node: &Name) -> String {
     format!("{node}.{cluster}.{DOMAIN}")
 }
@@ -133,6 +141,7 @@ fn server_name(name: &str) -> io::Result<ServerName<'static>> {
     ServerName::try_from(name.to_owned()).map_err(io::Error::other)
 }
 
+/// Whether the certificate that the other end presented contains `name`. That certificate is the first of its chain.
 fn has_peer_name(stream: &TlsStream, name: &str) -> bool {
     stream.peer_certificates().first().is_some_and(|certificate| has_name(certificate, name))
 }
@@ -157,11 +166,13 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error>
         .collect::<Result<Vec<_>, _>>()
         .map_err(Error::certificate(path))?;
     if certificates.is_empty() {
+        // `Error::certificate(path)` returns a function that builds the error from its cause.
         return Err(Error::certificate(path)("the file has no PEM certificate"));
     }
     Ok(certificates)
 }
 
+/// Reads the files, and builds the TLS configurations for outgoing and for incoming connections.
 fn configs(files: &TlsFiles, cluster: &Name, node: &Name) -> Result<Configs, Error> {
     let chain = read_certificates(&files.certificate)?;
     let names = [cluster_name(cluster), node_name(cluster, node)];

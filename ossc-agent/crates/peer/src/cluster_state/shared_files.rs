@@ -1,7 +1,10 @@
 //! The files shared with peers: where each block is, and which peers hold it.
 //!
-//! A *position* is a byte offset across all files in the order in which they are loaded. Positions let the progress
-//! of two nodes be compared. This module does no I/O, and is part of [`crate::scheduler::PeerScheduler`].
+//! A *position* is a byte offset in the whole model, as if all files were concatenated in the order in which they are
+//! loaded. Positions make the progress of two nodes comparable. A *holder* of a block is a peer (another node) that has
+//! the block. An `ObjectId` identifies a file across nodes, whereas a `FileId` is the file's index on this node.
+//!
+//! This module does no I/O, and is part of [`crate::scheduler::PeerScheduler`].
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -13,7 +16,8 @@ use ossc_base::{BlockIndex, FileId, Layout};
 pub(crate) struct SharedFiles {
     files: Vec<SharedFile>,
     by_object: HashMap<ObjectId, FileId>,
-    /// A counter that changes whenever the `sharers` of any file change.
+    /// A counter that is incremented whenever a peer is added to or removed from the `sharers` of any file. Other
+    /// modules use it to notice such a change.
     pub(crate) generation: u64,
 }
 
@@ -23,8 +27,8 @@ struct SharedFile {
     layout: Layout,
     /// Total size of all files before this file.
     start: u64,
-    /// A bit matrix of which peer has which block, with one row for each block and one bit for each node. With this
-    /// layout, choosing a peer for a block reads only one place in memory.
+    /// A bit matrix of which peer has which block, with one row for each block and one bit for each node. The bits of
+    /// one block are adjacent, so finding the block's holders reads only one place in memory.
     holders: Vec<u64>,
     /// Number of 64-bit words in a row of `holders`.
     words_per_row: usize,
@@ -37,9 +41,11 @@ struct SharedFile {
 pub(crate) struct LoadProgress {
     /// Whether the node loads any of this node's files.
     pub(crate) has_shared_files: bool,
-    /// Whether the node has all its blocks, even in files that this node does not load.
+    /// Whether every file that the node announces is complete there. A node that also announces files which this node
+    /// does not load never counts as complete.
     pub(crate) is_complete: bool,
-    /// Position of the first block that the node lacks.
+    /// Position of the first block that the node lacks, among the files that both nodes load. If it lacks none, this is
+    /// the end of the last such file.
     pub(crate) frontier: u64,
 }
 
@@ -50,6 +56,7 @@ impl SharedFiles {
 
         let mut start = 0;
         let shared = |(object, layout): (ObjectId, Layout)| {
+            // Rows start with one word, which is enough for 64 nodes. `set_available` widens them when needed.
             let holders = vec![0; layout.block_count() as usize];
             let file =
                 SharedFile { object, layout, start, holders, words_per_row: 1, sharers: BTreeSet::new() };
@@ -74,12 +81,12 @@ impl SharedFiles {
         self.files.iter().map(|file| file.layout.block_size().bytes()).max().unwrap_or(0)
     }
 
-    /// File of an object.
+    /// Returns the local id of the file that peers know as `object`.
     pub(crate) fn find(&self, object: ObjectId) -> Option<FileId> {
         self.by_object.get(&object).copied()
     }
 
-    /// Object of a file.
+    /// Returns the id by which peers know `file`.
     pub(crate) fn object(&self, file: FileId) -> Option<ObjectId> {
         self.files.get(file.index()).map(|file| file.object)
     }
@@ -89,7 +96,7 @@ impl SharedFiles {
         self.files.get(file.index()).map_or(0, |file| file.position(block))
     }
 
-    /// Block size of a file, in bytes.
+    /// Block size of a file, in bytes. For an unknown file it is 1, so that callers can divide by it.
     pub(crate) fn block_bytes(&self, file: FileId) -> u64 {
         self.files.get(file.index()).map_or(1, |file| file.layout.block_size().bytes())
     }
@@ -99,11 +106,13 @@ impl SharedFiles {
         self.files.get(file.index()).map_or(0, |file| file.layout.range_of(block).len())
     }
 
-    /// Peers that have the block, even if they cannot be asked.
+    /// Returns all peers that have the block. That includes peers that cannot be asked at the moment, for example
+    /// because they have left.
     pub(crate) fn holders(&self, (file, block): BlockId) -> impl Iterator<Item = NodeIndex> + '_ {
         let file = self.files.get(file.index());
         let row = file.and_then(|file| file.holders.chunks(file.words_per_row).nth(block.0 as usize));
-        // Pair each word with the index of the node that its lowest bit stands for.
+        // Pair each word with the index of the node that its lowest bit stands for: 0, 64, 128 and so on. Each set bit
+        // is then an offset from that index.
         let words = (0..).step_by(64).zip(row.unwrap_or_default());
         words.flat_map(|(first, word)| set_bits(*word).map(move |bit| NodeIndex(first + bit)))
     }
@@ -121,7 +130,8 @@ impl SharedFiles {
         }
     }
 
-    /// Replaces the recorded blocks of a node with the blocks that the node announces as bitmaps.
+    /// Replaces the record of which blocks a node has, and returns the node's progress. `haves` is the node's
+    /// announcement, with one bitmap of blocks for each of its files.
     pub(crate) fn replace_blocks(
         &mut self,
         node: NodeIndex,
@@ -130,7 +140,7 @@ impl SharedFiles {
         let haves: HashMap<_, _> = haves.into_iter().collect();
         let mut complete_files = 0;
         let mut first_missing = None;
-        // The position at which the last file ends that the node shares with this node.
+        // The end position of the last file that both nodes load.
         let mut shared_end = None;
 
         for file in &mut self.files {
