@@ -1,11 +1,13 @@
 //! Identifies the model to which a recorded read order (a run) belongs.
 //!
-//! The id is a hash of the keys and sizes of the model's objects. It ignores their content, because programs read files
-//! with the same names and sizes in the same order. The ETags identify the version of the model.
-//! [`super::RecordedRuns::runs`] selects the runs to use for a new version.
+//! The id is a hash of the keys and sizes of the model's objects. The content of the objects is ignored, because
+//! programs read files with the same names and sizes in the same order. So several versions of a model can have the
+//! same id. The objects' ETags tell the versions apart, and [`super::RecordedRuns::runs`] decides which runs to use for
+//! a given version.
 //!
-//! A stored run refers to each file by its index in the list of files sorted by name (compared byte by byte). These
-//! indices may differ from the file ids of a load.
+//! A stored run refers to each file by its index in the list of files sorted by name (compared byte by byte). A load
+//! (one download of the model) numbers its files with `FileId`s, which may be in a different order. [`Model`] converts
+//! between the two.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -16,7 +18,7 @@ use super::recorder::AccessStep;
 use ossc_base::text::hex;
 use ossc_base::{FileId, Object};
 
-/// How many bytes of the SHA-256 are used. 128 bits are enough to make collisions infeasible.
+/// Number of bytes of the SHA-256 that form an id. 128 bits are enough to make collisions infeasible.
 const HASH_BYTES: usize = 16;
 
 /// The id of a model: a hash of the keys and sizes of its objects. The id also names the file that stores its runs.
@@ -54,11 +56,11 @@ impl fmt::Display for ModelId {
 pub struct Model {
     /// The URL from which the model is loaded. It is shown to users.
     pub source: String,
-    /// The key and the size in bytes of each object, in the byte order of the objects' names.
+    /// The key and the size in bytes of each object, sorted bytewise by the objects' names.
     pub files: Vec<(String, u64)>,
-    /// The `FileId` of each entry of `files` in this load.
+    /// For each entry of `files`, the `FileId` that the file has in this load.
     pub ids: Vec<FileId>,
-    /// Hash of the ETags.
+    /// The version of the model, as a hash of the ETags of all its objects.
     pub version: String,
 }
 
@@ -81,9 +83,10 @@ impl Model {
         steps.iter().filter_map(|step| Some(AccessStep { file: id(step)?, ..*step })).collect()
     }
 
-    /// Converts the steps of this load to the file numbers of a stored run.
+    /// Converts the file ids in steps of this load to the indices that a stored run uses.
     #[must_use]
     pub fn to_stored(&self, steps: &[AccessStep]) -> Vec<AccessStep> {
+        // Maps each id of this load to its index in `files`. A step stores that index in the type `FileId` too.
         let numbers: HashMap<FileId, FileId> = self.ids.iter().copied().zip((0..).map(FileId)).collect();
         let number = |step: &AccessStep| numbers.get(&step.file).copied();
         steps.iter().filter_map(|step| Some(AccessStep { file: number(step)?, ..*step })).collect()

@@ -1,8 +1,9 @@
 //! The record of the files that a program reads while it starts.
 //!
-//! These are the files of the program's own installation, which ossc reads ahead when the program starts again. A
-//! record contains paths and ranges, never file contents. Each file is divided into pieces of 128 KiB, called
-//! *grains*, and the record lists the grains that were read. `plan_store` saves a record as one JSON object.
+//! These are the files of the program's own installation, such as its libraries. ossc reads them into the page cache
+//! when the program starts again. A record contains paths and ranges, never file contents. Each file is divided into
+//! pieces of 128 KiB, called *grains*, and the record lists the grains that were read. Each entry is called a *step*.
+//! The module `plan_store` saves a record as one JSON object.
 
 use std::path::{Path, PathBuf};
 
@@ -25,21 +26,23 @@ pub struct StartRecord {
     pub command: String,
     /// The grains that the program read the last time that it started.
     pub steps: Vec<StartStep>,
-    /// Grains that the program read in the start before the last one, but not in the last start.
+    /// Grains that the program read during its second-to-last startup, but not during its last startup.
     ///
-    /// They are kept only if there are many of them, because the last start may then have failed early.
+    /// They are kept only if there are many of them. Many unread grains suggest that the last startup failed early, and
+    /// that the program will need them again.
     pub earlier: Vec<StartStep>,
 }
 
 impl StartRecord {
-    /// Size of a grain in bytes. The kernel reads this much around a page fault with the default `read_ahead_kb`.
+    /// Size of a grain in bytes. With the default setting of `read_ahead_kb`, the kernel reads this much for each page
+    /// fault, so a finer record would save nothing.
     pub const GRAIN: u64 = 128 << 10;
-    /// The maximum number of steps in one list, and the maximum length of a path in bytes. These limits keep the file
-    /// below 64 MiB.
+    /// Two limits: the maximum length of each of the lists `steps` and `earlier`, and the maximum length of a path in
+    /// bytes. Together they keep the saved file below 64 MiB.
     pub const LIMITS: (usize, usize) = (60_000, 512);
 
-    /// Creates an empty record for the command line `words`, from which wrappers such as `env` are already removed.
-    /// `find` returns the path of a program.
+    /// Creates an empty record for the command line `words`. The caller has already removed wrappers such as `env` from
+    /// it. `find` resolves a program's name to its path. Returns `None` if the program is not found.
     pub fn new(words: &[String], find: impl FnOnce(&Path) -> Option<PathBuf>) -> Option<Self> {
         let name = name_of(words)?;
         let program = find(words.first()?.as_ref())?;
@@ -54,15 +57,17 @@ impl StartRecord {
 
     /// Creates an empty record for the shell script with this text, which the command line `words` runs.
     ///
-    /// The record is named after the programs that the script calls. The script's path is no stable name, because
-    /// schedulers give each job's script a new path. Nor is its text, because jobs differ in their arguments. The
-    /// name contains only a hash of the programs, because a line of the script may contain a secret.
+    /// The record is named after the programs that the script calls, so that the same job finds its record again. The
+    /// script's path would not work as the name, because job schedulers give each job's script a new path. Its whole
+    /// text would not work either, because jobs differ in their arguments. The name contains only a hash of the
+    /// programs, because a line of the script may contain a secret.
     pub fn for_script(text: &str, words: &[String]) -> Self {
         // Join the lines that a backslash continues, and skip the comments.
         let text = text.replace("\\\n", " ");
         let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
 
-        // `ModelId` hashes names with sizes, so each program is listed with a size of 0.
+        // `ModelId::of` is reused as the hash function. It takes pairs of a name and a size, so each program is listed
+        // with a dummy size of 0.
         let mut programs = Vec::new();
         for command in lines.flat_map(|line| line.split([';', '&', '|'])) {
             let command: Vec<_> = command.split_whitespace().map(str::to_owned).collect();
@@ -80,7 +85,7 @@ impl StartRecord {
         Self { format: FORMAT.to_owned(), command: command.trim_end().to_owned(), ..Self::default() }
     }
 
-    /// Returns the id that names the record's file.
+    /// Returns the id that names the record's file. It is a hash of `command`, with a dummy size of 0.
     pub fn id(&self) -> ModelId {
         ModelId::of(&[(self.command.clone(), 0)])
     }
@@ -114,8 +119,8 @@ fn name_of(words: &[String]) -> Option<String> {
     command_name(&os_words)
 }
 
-/// Returns the second word if it looks like a subcommand, and otherwise an empty string. Only a short lowercase word
-/// counts, because other words may be secrets.
+/// Returns the second word of a command line if it looks like a subcommand, such as `serve`, and otherwise an empty
+/// string. Only a short lowercase word counts. Any other word may be a secret, which must not be stored in the record.
 fn subcommand(words: &[String]) -> &str {
     match words.get(1) {
         Some(word) if word.len() <= 16 && word.bytes().all(|byte| byte.is_ascii_lowercase()) => word,

@@ -10,8 +10,8 @@ use sha2::{Digest as _, Sha256};
 
 use ossc_base::{BlockIndex, FileId, Layout, Object};
 
-/// Maximum length of a node or cluster name. It is the length of a DNS label (RFC 1035 2.3.4), because certificates
-/// carry each of these names as one label.
+/// Maximum length of a node or cluster name. It is the maximum length of a DNS label, which is one dot-separated part
+/// of a DNS name (RFC 1035 2.3.4). TLS certificates carry each of these names as one label.
 const MAX_NAME: usize = 63;
 
 /// Name of a node or cluster: 1 to 63 lower-case letters, digits and hyphens.
@@ -29,9 +29,11 @@ impl Name {
         let port = format!("-{port}");
         let sanitize = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
         let host: String = host.chars().map(sanitize).collect();
+        // The colons of an IPv6 address became hyphens above, so `::` became `--`. Insert an `x` between such hyphens.
         let host = host.trim_matches('-').replace("--", "-x-");
 
-        // If the host name is too long, cut off its beginning, because its end says more about the node.
+        // If the host name is too long, cut off its beginning, because the end is more likely to distinguish this node
+        // from others.
         let max_host_len = MAX_NAME - port.len();
         let excess = host.len().saturating_sub(max_host_len);
         let host = host.get(excess..).unwrap_or_default();
@@ -65,7 +67,8 @@ impl fmt::Display for Name {
     }
 }
 
-/// Id of one version of an object with one block size.
+/// The id by which nodes identify a file of the model. It stands for one version of an object, divided into blocks of
+/// one size.
 ///
 /// The id consists of 128 bits of the SHA-256 over bucket, key, size, ETag and block size. So if two nodes compute
 /// the same id, each block number refers to the same bytes on both nodes.
@@ -78,6 +81,7 @@ impl ObjectId {
     pub fn of(bucket: &str, object: &Object, layout: Layout) -> Self {
         let mut hash = Sha256::new();
         for text in [bucket, &object.key, object.etag.as_str()] {
+            // The length comes first, so that different texts cannot produce the same sequence of bytes.
             hash.update((text.len() as u64).to_le_bytes());
             hash.update(text.as_bytes());
         }
@@ -109,7 +113,7 @@ impl fmt::Display for ObjectId {
 impl FromStr for ObjectId {
     type Err = ();
 
-    /// Accepts only the form that `Display` writes.
+    /// Accepts only the form that `Display` writes: exactly 32 lower-case hexadecimal digits.
     fn from_str(text: &str) -> Result<Self, ()> {
         let id = u128::from_str_radix(text, 16).map(Self).map_err(drop)?;
         if id.to_string() == text { Ok(id) } else { Err(()) }

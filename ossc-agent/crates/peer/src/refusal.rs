@@ -1,7 +1,8 @@
-//! Reasons why two nodes do not accept each other, and their log lines.
+//! Reasons why one node refuses another node's requests, and the logging of refusals.
 //!
 //! A node that refuses a request sends the reason in the header `x-ossc-refused`, so that the logs of both nodes name
-//! the reason. Any host can send such a header, so its value is used only for the log.
+//! the reason. A refusal is not authenticated, so any host could send that header. Its value is therefore used only for
+//! the log.
 
 use std::collections::HashSet;
 use std::io;
@@ -13,7 +14,8 @@ use std::time::{Duration, Instant};
 use super::id::Name;
 use ossc_base::lock;
 
-/// Minimum time between two warnings about refused requests. A peer sends several requests a second.
+/// Minimum time between two warnings about refused requests. A refused peer keeps sending several requests a second, so
+/// a warning for each request would flood the log.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Why a node refuses another node.
@@ -52,7 +54,7 @@ impl Refusal {
         }
     }
 
-    /// The reason in a peer's reply with status 403.
+    /// Parses the value of the header `x-ossc-refused`, from a peer's reply with status 403.
     pub(super) fn from_header(value: Option<&str>) -> Self {
         if let Some(seconds) = value.and_then(|value| value.strip_prefix("clocks ")?.parse().ok()) {
             return Self::Clocks(seconds);
@@ -73,6 +75,8 @@ impl Refusal {
     /// network error.
     pub(super) fn from_io_error(error: &io::Error) -> Option<Self> {
         let inner = error.get_ref()?;
+        // TLS errors about certificates, and alerts from the other end, count as refusals. Any other error counts only
+        // if it wraps a `Refusal`.
         match inner.downcast_ref::<rustls::Error>() {
             Some(
                 error @ (rustls::Error::InvalidCertificate(_)
@@ -93,7 +97,8 @@ impl From<Refusal> for io::Error {
 /// A record of the refusals that were already logged.
 #[derive(Debug, Default)]
 pub(super) struct RefusalLog {
-    /// The kinds of reasons for which peers have refused this node. Each kind was logged once.
+    /// The kinds of reasons for which peers have refused this node. A kind is the enum variant, without its data. Each
+    /// kind is logged only once.
     reported: Mutex<HashSet<Discriminant<Refusal>>>,
     refused: Mutex<RefusedRequests>,
 }
@@ -125,7 +130,8 @@ impl RefusalLog {
         !lock(&self.reported).is_empty()
     }
 
-    /// Logs that this node refused a peer, at most once every [`WARNING_INTERVAL`].
+    /// Counts a request that this node has refused. Logs a warning with the count at most once every
+    /// [`WARNING_INTERVAL`].
     pub(super) fn on_refused(&self, from: SocketAddr, node: Option<&Name>, refusal: &Refusal) {
         let mut refused = lock(&self.refused);
         refused.count += 1;

@@ -4,10 +4,17 @@
 //! block's *owner* is the node that is responsible for reading it from the origin, and its *backups* step in for the
 //! owner.
 //!
-//! A node that has the block sends it. If its upload queue is long, it names another node that has the block instead.
-//! A node that is reading the block from the origin lets the peer wait. A node that is itself asking other nodes for
-//! the block answers "later" at once, because two nodes that wait for each other would wait forever. If nobody is
-//! fetching the block here, the owner or a backup begins to read it.
+//! The answer depends on the state of the block on this node:
+//!
+//! - If the node has the block, it sends it. But if its upload queue is long, it names another node that has the block.
+//!
+//! - If the node is reading the block from the origin, it lets the peer wait for the block.
+//!
+//! - If the node is itself asking other nodes for the block, it answers "later" at once. It must not let the peer wait,
+//!   because two nodes that wait for each other would wait forever.
+//!
+//! - If the node is not fetching the block, it begins to read it from the origin, provided that it is the block's owner
+//!   or a backup.
 
 use std::time::Instant;
 
@@ -17,15 +24,16 @@ use super::request::{BlockRequest, MAX_HOPS, Role};
 use super::scheduler::PeerScheduler;
 use ossc_base::FileId;
 
-/// Limit of the upload queue, as a multiple of the number of requests that one peer sends at a time.
+/// Limit on the length of the upload queue, as a multiple of the number of requests that one peer sends at a time.
 ///
-/// When the queue reaches the limit, further requests are refused, unless a blocked reader waits for the block.
+/// When the queue reaches the limit, further requests are refused, unless a process on the peer is blocked until the
+/// block arrives.
 ///
 /// A refused peer gets the block from other nodes that have received it meanwhile. Without refusals, this node would
 /// send every copy of a popular block itself, while the uplinks of the other nodes stay idle.
 ///
-/// The limit is higher than the number of uploads that `upload_slots` allows one peer. So a single peer that never
-/// reads its responses cannot fill the queue, and lock out the other peers.
+/// The multiple is 3, whereas `upload_slots` lets one peer queue only 2 times that number. So a single peer that never
+/// reads its responses cannot fill the queue, and thereby lock out the other peers.
 pub(super) const REJECT_QUEUE_PEERS: u32 = 3;
 
 /// Decision about a request.
@@ -37,7 +45,7 @@ pub enum Decision {
     WaitForOrigin(FileId),
     /// Begin to read the block from the origin, and let the peer wait.
     StartOrigin(FileId),
-    /// The block is on its way from another peer. The requester should retry at this node, and not at another node.
+    /// This node is fetching the block from another peer. The requester should ask this node again later.
     RetryLater,
     /// Name another node to ask.
     Redirect(Name),
@@ -48,8 +56,8 @@ pub enum Decision {
 }
 
 impl PeerScheduler {
-    /// Decides how to answer a request. `is_ready` tells whether the block is in the file. `queue` is the length of
-    /// the upload queue.
+    /// Decides how to answer a request. `is_ready` tells whether the requested block of the given file is already
+    /// downloaded. `queue` is the number of blocks that this node is sending or has yet to send.
     pub fn decide(
         &mut self,
         request: &BlockRequest,
@@ -59,6 +67,7 @@ impl PeerScheduler {
     ) -> Decision {
         let Some(file) = self.files.find(request.object) else { return Decision::NotHere };
         let at = (file, request.block);
+        // A length of 0 means that the file has no such block.
         if self.files.len(at) == 0 {
             return Decision::NotHere;
         }
@@ -83,9 +92,10 @@ impl PeerScheduler {
 
         let waits_for_asker = asker.is_some_and(|asker| self.in_flight.waits_for(at, asker));
         match self.in_flight.source(at) {
-            // Two nodes that both consider themselves the owner ask each other, as possible holders, before they read
-            // the block. If both let the other wait, neither would ever read it. So a peer whose answer this node
-            // awaits may wait here only if that peer asks this node as the owner.
+            // Two nodes may both consider themselves the owner. Before they read the block, each asks the other whether
+            // it already holds the block. If each let the other wait, neither would ever read it. So if this node is
+            // waiting for the asking peer's answer, it lets that peer wait only if the request has the role `Owner`,
+            // which asks this node to read the block.
             Some(BlockSource::Origin) if !waits_for_asker || request.role == Role::Owner => {
                 return Decision::WaitForOrigin(file);
             }
@@ -95,8 +105,8 @@ impl PeerScheduler {
             None => {}
         }
 
-        // Nobody is fetching the block here. Start a read only if the peer asks this node as the owner, this node is
-        // not giving up its blocks (draining), and it is the block's owner or backup.
+        // This node is not fetching the block. It starts a read only if three conditions hold: the request has the role
+        // `Owner`, this node is not giving up its blocks (draining), and this node is the block's owner or a backup.
         if request.role == Role::Holder || self.nodes.is_draining(now) {
             return Decision::NotHere;
         }
@@ -108,8 +118,8 @@ impl PeerScheduler {
         Decision::StartOrigin(file)
     }
 
-    /// Records that a block was sent to a peer. From now on, other nodes can be redirected to that peer, long before
-    /// it announces the block.
+    /// Records that a block was sent to a peer, which therefore holds the block now. Other nodes can then be redirected
+    /// to that peer at once, long before the peer itself announces the block.
     pub fn on_block_sent(&mut self, to: &Name, at: BlockId) {
         if let Some(node) = self.find(to).filter(|node| *node != NodeIndex::ME) {
             self.nodes[node].served += self.files.len(at);

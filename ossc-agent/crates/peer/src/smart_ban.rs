@@ -1,13 +1,16 @@
-//! Smart ban: finds the peers that sent wrong blocks with matching checksums.
+//! Finds and bans the peers that sent wrong blocks with matching checksums ("smart ban").
 //!
 //! The checksum of each block is verified when the block arrives, so the network cannot change a block unnoticed.
-//! However, a node may have read, stored or forged wrong bytes, and computed the checksum from these bytes. The
-//! checksum of the whole file then shows that some block is wrong.
+//! However, the sender computes that checksum itself. If the sender's own bytes are wrong, the checksum matches them.
+//! Only the checksum of the whole file, which comes from the store, then shows that some block is wrong.
 //!
-//! To find the wrong block, this node asks peers for their checksums of all blocks. Blocks whose checksums differ are
-//! suspects. If no checksum differs, all blocks from peers are suspects. The suspects are read again from the origin
-//! (the store that the model comes from). If a block then turns out different, the nodes that read and sent it are
-//! quarantined, which means that no more blocks are taken from them.
+//! To find the wrong block, this node asks a few peers for their checksums of all blocks. If a peer's checksum of a
+//! block differs from this node's, the block is a *suspect*. If no checksum differs, all blocks that came from peers
+//! are suspects.
+//!
+//! The suspects are read again from the origin (the store that the model comes from). If the origin delivers different
+//! bytes, two nodes are quarantined: the node that first read the block from the origin, and the node that sent it. No
+//! more blocks are taken from a quarantined node.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -43,8 +46,9 @@ impl Peers {
         };
 
         let is_first_time = !lock(&inner.suspects).contains_key(&file);
-        // Either refetching the suspects did not repair the file, or no block came from a peer. The whole file is
-        // then fetched again, and only from the origin.
+        // A second call for the same file means that refetching the suspects did not repair it. In that case, or if no
+        // block came from a peer, there is nothing to single out. The whole file is then fetched again, and only from
+        // the origin.
         if !is_first_time || received.is_empty() {
             let blocks = inner.store.file(file).map_or(0, |file| file.layout().block_count());
             inner.scheduler().origin_only.extend((0..blocks).map(|block| (file, BlockIndex(block))));
@@ -70,7 +74,8 @@ impl Peers {
 }
 
 impl PeerContext {
-    /// The blocks for which a peer reports a different checksum.
+    /// Asks a few random peers for their checksums of a file's blocks, and returns the blocks for which any answer
+    /// differs from this node's checksum.
     async fn disputed(self: &Arc<Self>, file: FileId) -> BTreeSet<BlockIndex> {
         let mut peers: Vec<SocketAddr> = lock(&self.addresses).values().copied().collect();
         fastrand::shuffle(&mut peers);
@@ -96,12 +101,13 @@ impl PeerContext {
         disputed
     }
 
-    /// Quarantines the nodes that read or sent a suspect block, if the origin has just delivered different bytes for
-    /// that block.
+    /// Called when the fetch of `blocks` ends. If one of them is a suspect, and the origin has delivered different
+    /// bytes for it, quarantines the nodes that read and sent the earlier copy.
     pub(super) fn quarantine_senders(&self, file: FileId, blocks: std::ops::Range<u32>) {
         let senders: Vec<BlockProvenance> = {
             let mut suspects_by_file = lock(&self.suspects);
             let Some(suspects) = suspects_by_file.get_mut(&file) else { return };
+            // Take the suspects within `blocks` out of the list, because each suspect is judged only once.
             let refetched = suspects.extract_if(.., |suspect| blocks.contains(&suspect.block.0));
             let differs = |suspect: &SuspectBlock| {
                 let current = self.store.file(file).and_then(|file| file.block_crc64(suspect.block));
@@ -141,8 +147,8 @@ impl PeerContext {
     }
 }
 
-/// Parses a line of a `digests` reply, and returns its block and checksum. The third word, which names the node that
-/// read the block, is ignored.
+/// Parses one line of a peer's list of checksums (a `digests` reply), and returns the block and its checksum. A line
+/// has a third word, which names the node that read the block from the origin. That word is ignored.
 pub(super) fn digest(line: &str) -> Option<(BlockIndex, u64)> {
     let mut words = line.split(' ');
     let block = words.next()?.parse().ok()?;

@@ -1,9 +1,12 @@
 //! Detects nodes that read the store far more slowly than this node.
 //!
-//! Such a node is called a *straggler*. Each block has an owner, which reads it from the store, and backup nodes.
-//! [`PeerScheduler`] assigns a straggler's blocks to their backup nodes (speculative execution). The straggler is not
-//! told. It keeps reading the blocks that no peer holds yet, so its reports show when it recovers. This module does
-//! no I/O.
+//! The store is the server that the model comes from, and a node that reads it far more slowly is called a *straggler*.
+//! Each block has an owner, which reads the block from the store, and backup nodes. [`PeerScheduler`] assigns a
+//! straggler's blocks to their backup nodes.
+//!
+//! Each node regularly reports its *load*: its number of concurrent reads from the store, and its throughput. A
+//! straggler is not told that it counts as one. It keeps reading those of its blocks that no peer holds yet, so its
+//! reports show when it recovers. This module does no I/O.
 //!
 //! [`PeerScheduler`]: super::scheduler::PeerScheduler
 
@@ -14,13 +17,15 @@ use super::cluster_state::NodeIndex;
 use super::origin_limit::OriginLoad;
 use super::request::FALLBACK_TIMEOUT;
 
-/// A peer is a straggler if this node is at least this many times as fast. The factor is large because one of two
-/// equally fast nodes can be 1.5 times as fast as the other for a while.
+/// Factor by which this node must be faster than a peer for that peer to be a straggler. The factor is large because
+/// even with two equal nodes, one can be 1.5 times as fast as the other for a while.
 pub(super) const MIN_SPEEDUP: f64 = 3.0;
-/// A peer remains a straggler while this node's latest throughput is more than this many times the peer's.
+/// Factor that decides when a straggler has recovered. A peer remains a straggler while this node's latest throughput
+/// is more than this many times the peer's.
 ///
-/// Recovery is judged by throughput, and not by the speed of single reads. A straggler that loses its blocks runs
-/// fewer reads, and each remaining read becomes faster even if the straggler's path is as slow as before.
+/// Recovery is judged by throughput, and not by the speed of single reads. The reason is that a straggler runs fewer
+/// reads once backups take its blocks. Each remaining read then becomes faster, even if the straggler's network path is
+/// as slow as before.
 pub(super) const RECOVERY_RATIO: f64 = 2.0;
 
 /// Compares the reports of peers with this node's own measurements.
@@ -29,10 +34,11 @@ pub(super) struct StragglerDetector {
     peak_rate: f64,
     /// This node's latest throughput with a read in flight, in bytes per second.
     latest_rate: f64,
-    /// Bytes per second of a single recent read of this node. It is infinite if the reads ended before they were
-    /// measured.
+    /// The recent speed of one read of this node, in bytes per second: the throughput divided by the number of reads.
+    /// It is infinite before the first measurement, or if the reads were so fast that none was seen in flight.
     speed_per_read: f64,
-    /// When each peer's current run of slow reports began. An idle peer's reports count as slow, too.
+    /// For each peer whose latest report was slow, the time since which all its reports have been slow. An idle peer's
+    /// reports count as slow, too.
     slow_since: BTreeMap<NodeIndex, Instant>,
     stragglers: BTreeSet<NodeIndex>,
 }
@@ -63,13 +69,15 @@ impl StragglerDetector {
         }
     }
 
-    /// Records the load of a peer whose weight is `weight` times this node's.
+    /// Records the load that a peer has reported. `weight` is the peer's nominal network speed, as a multiple of this
+    /// node's.
     ///
-    /// A slow peer shows both a low throughput and slow reads. A low throughput alone may only mean that the peer has
-    /// a small share of a shared path. Slow reads alone may only mean that many reads saturate the peer's own path.
+    /// A peer counts as slow only if it has both a low throughput and slow reads, because either alone has a harmless
+    /// explanation. A low throughput may mean that the peer has a small share of a shared path. Slow reads may mean
+    /// that the peer runs so many reads that they saturate its own path.
     pub(super) fn on_report(&mut self, node: NodeIndex, load: Option<OriginLoad>, weight: f64, now: Instant) {
         let is_slow = |load: OriginLoad| {
-            // The peer counts as slow only if it would be behind this node even at `MIN_SPEEDUP` times its rate.
+            // Multiply the peer's rate by `MIN_SPEEDUP`, and check whether it would still be behind this node.
             let scaled_rate = load.rate * MIN_SPEEDUP;
             let has_low_throughput = scaled_rate <= self.peak_rate * weight;
             let has_slow_reads = scaled_rate / load.reads.max(1.0) < self.speed_per_read;
@@ -86,10 +94,11 @@ impl StragglerDetector {
         }
     }
 
-    /// Records that a peer still lacks a block of `bytes` that this node first wanted at `began`.
+    /// Records that a peer has answered that it does not have a block yet. The block has `bytes` bytes, and this node
+    /// has wanted it since `began`.
     ///
-    /// Returns true if the peer becomes a straggler. That happens once the peer has stayed slow for as long as this
-    /// node would need to read the block.
+    /// Returns true if the peer now becomes a straggler. That happens once this node has waited for the slow peer for
+    /// as long as it would need to read the block itself, but at least for `FALLBACK_TIMEOUT`.
     pub(super) fn on_not_yet(&mut self, node: NodeIndex, bytes: u64, began: Instant, now: Instant) -> bool {
         let Some(&slow_since) = self.slow_since.get(&node) else { return false };
 

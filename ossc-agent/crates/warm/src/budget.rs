@@ -5,19 +5,20 @@
 //! While no program reads the model, only unused memory counts as free, so that no pages of other programs are
 //! evicted from the page cache.
 //!
-//! A program that reads the model makes the kernel reclaim such pages anyway. So while there are readers, reclaimable
-//! memory counts as free too. Even then, all data between a reader's position and the next piece to read ahead must
-//! fit into memory. Otherwise the kernel would evict the data that the reader needs first.
+//! A program that reads the model (a *reader*) makes the kernel evict such pages anyway, to make room for the model. So
+//! while there are readers, memory that the kernel can reclaim counts as free too. Even then, all data between a
+//! reader's position and the next piece to read ahead must fit into memory. Otherwise the new piece would push out data
+//! that the reader needs sooner.
 
 use std::time::{Duration, Instant};
 
 use ossc_sys::memory::{self, FreeMemory};
 
-/// Divisor of the total memory that gives the safety margin, which is 2 %.
+/// Divisor that gives the safety margin: the margin is 1/50, or 2 %, of the total memory.
 ///
-/// The margin keeps the free memory above the watermarks at which the kernel starts to reclaim pages. By default,
-/// these watermarks are 0.1 % of the memory apart (vm.watermark_scale_factor in
-/// Documentation/admin-guide/sysctl/vm.rst).
+/// The kernel starts to reclaim pages when the free memory falls below certain thresholds, its watermarks. The margin
+/// is meant to keep the free memory above them. For comparison, the watermarks are by default 0.1 % of the memory apart
+/// (vm.watermark_scale_factor in Documentation/admin-guide/sysctl/vm.rst).
 const MARGIN_DIVISOR: u64 = 50;
 /// Maximum number of bytes that may be reserved between two checks of the free memory. The checks are repeated because
 /// other programs allocate memory meanwhile.
@@ -67,7 +68,8 @@ impl MemoryBudget {
             return false;
         }
 
-        // The last check of the free memory does not cover these bytes, so check again.
+        // The allowance from the last check of the free memory is used up, so check again. After a refusal, wait for
+        // `RETRY_INTERVAL` first.
         if self.granted < bytes {
             if self.refused_at.is_some_and(|at| at.elapsed() < RETRY_INTERVAL) {
                 return false;
@@ -76,8 +78,9 @@ impl MemoryBudget {
             self.granted = MAX_GRANT.max(bytes);
         }
 
-        // The kernel counts the bytes that were read ahead earlier as reclaimable, but they must stay cached. So a
-        // comparison with the reclaimable memory includes these earlier bytes.
+        // The kernel counts the bytes that were read ahead earlier as reclaimable, but they must stay cached. So each
+        // comparison with the reclaimable memory adds those earlier bytes to `bytes`. With readers, they are
+        // `preceding_bytes`. Without readers, they are all bytes reserved so far.
         let has_room = match preceding_bytes {
             Some(preceding_bytes) => preceding_bytes.saturating_add(bytes) <= self.free.reclaimable,
             None if self.usage.may_reclaim => self.reserved + bytes <= self.free.reclaimable,

@@ -1,10 +1,11 @@
 //! Decides in which order the pieces of files are read ahead into the page cache.
 //!
-//! The pieces are sorted by the plan, which lists ranges in the order in which readers are expected to need them.
-//! Pieces outside of the plan follow, sorted by file and offset.
+//! A *reader* is a process that reads the files. The pieces are sorted by the *plan*, which lists ranges in the order
+//! in which readers are expected to need them. Pieces outside of the plan follow, sorted by file and offset.
 //!
-//! The search for the next piece starts at the current position of a reader in that order. So the data that the
-//! reader needs next is read first, and the data that the reader has already passed is read last.
+//! The search for the next piece does not start at the beginning of that order, but at the place that a reader has
+//! currently reached. So the data that the reader needs next is read first, and the data that the reader has already
+//! passed is read last.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
@@ -24,6 +25,7 @@ pub(super) struct Piece {
 #[derive(Debug)]
 pub(super) struct Schedule {
     piece_size: u64,
+    /// All pieces, in the order in which readers are expected to need them. A *position* is an index into this list.
     order: Vec<Piece>,
     /// Position in `order` of each piece, by its file and its index.
     positions: HashMap<(FileId, u64), usize>,
@@ -31,12 +33,14 @@ pub(super) struct Schedule {
     remaining: BTreeSet<usize>,
     /// Positions of the readers in `order`. The readers are served round-robin.
     readers: Vec<usize>,
-    /// Counts the pieces that were taken. Modulo the number of readers, it selects the reader that is served next.
+    /// Number of pieces that were taken so far. This number modulo the number of readers is the index of the reader
+    /// that is served next.
     next_reader: usize,
 }
 
 impl Schedule {
-    /// A schedule of all pieces of these files, first in the order of `plan`, then in the order of the files.
+    /// Creates a schedule of all pieces of `files`, each of which is given as an id and a size. The pieces in `plan`
+    /// come first, and the other pieces follow in the order of the files.
     pub(super) fn new(files: &[(FileId, u64)], plan: &Plan, piece_size: u64) -> Self {
         // For each file, its index in `files` and its size.
         let sources: HashMap<FileId, (usize, u64)> =
@@ -53,7 +57,8 @@ impl Schedule {
             }
 
             for index in range.start() / piece_size..range.end().div_ceil(piece_size) {
-                // A piece keeps the position of its first occurrence.
+                // A piece can occur several times, because the whole files follow the plan. It keeps its first
+                // position.
                 if let Entry::Vacant(entry) = positions.entry((file, index)) {
                     entry.insert(order.len());
                     order.push(Piece { source, index });
@@ -100,17 +105,19 @@ impl Schedule {
     /// Like [`Self::peek`], but returns the position of the piece in `order`.
     fn next_position(&self) -> Option<(usize, Option<u64>)> {
         let reader_count = self.readers.len();
+        // Try the readers in turn, beginning with the reader that is served next, until a piece remains ahead of one.
         for nth in 0..reader_count {
             let reader_position = self.readers[(self.next_reader + nth) % reader_count];
             if let Some(&position) = self.remaining.range(reader_position..).next() {
                 // This reader reads `position - reader_position` pieces before it reaches the piece. Assume that each
-                // of the other readers reads as many pieces in that time.
+                // of the other readers reads as many pieces in that time, so multiply by the number of readers.
                 let preceding_pieces = ((position - reader_position) * reader_count) as u64;
                 return Some((position, Some(preceding_pieces.min(self.len()))));
             }
         }
 
-        // No remaining piece is ahead of a reader, so assume that the readers need all other pieces first.
+        // No remaining piece is ahead of a reader, so take the first remaining piece. The readers have passed it, so
+        // assume that they would need it again only after all other pieces.
         let position = *self.remaining.first()?;
         let preceding_pieces = if reader_count > 0 { Some(self.len()) } else { None };
         Some((position, preceding_pieces))

@@ -1,12 +1,14 @@
-//! Records the files that a program reads while it starts, and reads them ahead.
+//! Records which files a program reads during startup, and prefetches them next time.
 //!
-//! This needs no privileges. /proc shows which pages of its libraries the program has touched, and `import_watcher`
-//! finds the modules that Python imports. `replay` reads ahead what the previous record lists. The program is observed
-//! every time that it starts, but its record is replaced only if the new observation adds to the record.
+//! The files are the program's own, and are read from the disk into the page cache. This needs no privileges. Two
+//! sources show what the program reads: /proc shows which pages of its libraries it has touched, and the module
+//! `import_watcher` finds the modules that Python imports. The module `replay` reads ahead what the previous record
+//! lists. The program is observed every time that it starts, but its record is replaced only if the new observation
+//! improves it.
 //!
-//! A record lists the touched pages of programs and libraries, and the first MiB of each file that Python reads. It
-//! misses a file that is read through a link to that single file. It may also miss a process whose parent exits
-//! immediately.
+//! A record lists the touched pages of programs and libraries, and the first MiB of each file that Python reads. Reads
+//! are observed by watching folders, so a read is missed if it goes through a link to a file in a folder that is not
+//! watched. The record may also miss a process whose parent exits immediately.
 //!
 //! Reading ahead stops when the free memory of the machine or of the cgroup is used up. It never opens FIFOs,
 //! devices, or files in /proc and /sys.
@@ -29,28 +31,31 @@ use ossc_sys::procfs;
 
 /// How often to check whether the program has exited.
 ///
-/// This process shares the program's standard error, and the program's caller may be waiting for that stream to
-/// close. So this process must exit soon after the program.
+/// This process shares the program's standard error. The program's caller may be waiting for that stream to close,
+/// which happens only when this process has exited too. So this process must notice the program's exit quickly.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Maximum time between two polls while the program starts, even if a busy machine makes polling slow.
+/// Maximum time between two polls of the program's processes while the program is opening files. It applies even if a
+/// busy machine makes each poll slow.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
-/// Minimum time between two saves of the record. The record is saved while the program is still starting, because a
-/// container may exit without warning.
+/// Minimum time between two saves of the record. The record is saved repeatedly while the program is still starting,
+/// because a container may be killed before a final save.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// [`observe`] reports what was read ahead when the program has opened no new file for this long.
 const REPORT_AFTER: Duration = Duration::from_secs(30);
-/// The program counts as started when it has opened no new file for this long. This is longer than [`REPORT_AFTER`],
-/// because an inference engine opens no new file while it loads its weights.
+/// The startup counts as over, and the observation ends, when the program has opened no new file for this long. This is
+/// longer than [`REPORT_AFTER`], because an inference engine opens no new file while it loads its weights, and
+/// continues its startup afterwards.
 const END_AFTER: Duration = Duration::from_secs(120);
-/// Number of reads that are enough to empty the inotify queue. The kernel queues 16,384 events, and one read returns
-/// about 60.
+/// Maximum number of reads with which the inotify queue is emptied. It is about enough for a full queue: the kernel
+/// queues 16,384 events, and one read returns about 60.
 const MAX_DRAIN_READS: usize = 256;
 
-/// Reads ahead for the process `program` and its descendants, and records which files they read.
+/// Reads ahead for the process with the id `program` and for its descendants, and records which files they read.
 ///
 /// Returns when the processes have exited, or have opened no new file for `END_AFTER`.
 ///
-/// `last_record` is the previous record of the same command. `report` is called once.
+/// `last_record` is the previous record of the same command. `report` is called once, when the program exits or has
+/// opened no new file for `REPORT_AFTER`.
 pub fn observe(
     store: &PlanStore,
     last_record: StartRecord,
@@ -68,6 +73,7 @@ pub fn observe(
     let mut saved_at = Instant::now();
     loop {
         let polled_at = Instant::now();
+        // `is_running` refers to the program's own process. Its descendants may outlive it.
         let is_running = procfs::is_alive(program);
         let has_live_process = processes.poll(&replay, &watcher);
         let all_have_exited = !has_live_process && !is_running;
@@ -96,7 +102,7 @@ pub fn observe(
             return Ok(());
         }
 
-        // Sleep until the next poll, but wake up early if the program exits.
+        // Sleep until the next poll, but wake up early if the program's state changes, that is, if it exits.
         while Instant::now() < next_poll && procfs::is_alive(program) == is_running {
             std::thread::sleep(EXIT_POLL_INTERVAL);
         }
@@ -105,8 +111,9 @@ pub fn observe(
 
 /// Returns the time from one poll to the next.
 ///
-/// The interval is 40 times the duration of a poll, so that polling takes only 2.5 % of the time. The interval also
-/// grows with `quiet_time`, the time since the program last opened a new file.
+/// The interval is 40 times the duration of a poll, so that polling takes only 2.5 % of the time, but at most
+/// [`MAX_PAUSE`]. If the program has opened no new file for a long time (`quiet_time`), the interval grows to an eighth
+/// of that time.
 fn poll_interval(poll_duration: Duration, quiet_time: Duration) -> Duration {
     let interval = (poll_duration * 40).min(MAX_PAUSE);
     interval.max(quiet_time / 8).max(EXIT_POLL_INTERVAL)
@@ -134,16 +141,16 @@ impl Processes {
         let mut new_libraries = Vec::new();
         let mut has_live_process = false;
         for &pid in self.tree.poll() {
-            // Skip processes of other users, which cannot be inspected. Also skip `ossc-agent run` itself, which is the
-            // root of the tree until it executes the program.
+            // Skip processes of other users, which cannot be inspected. Also skip any process that still runs this
+            // executable: `ossc-agent run` is the root of the tree, until it replaces itself with the program.
             if executable(pid).is_none() || executable(pid) == executable(std::process::id()) {
                 continue;
             }
             has_live_process = true;
 
             let Ok(mappings) = procfs::touched_code(pid, StartRecord::GRAIN) else { continue };
-            // Go through the mappings backwards, which gives the order of loading: later libraries are mapped at lower
-            // addresses.
+            // The mappings are sorted by address, and later libraries are mapped at lower addresses. So going through
+            // them backwards gives the order in which they were loaded.
             for (path, grains) in mappings.into_iter().rev() {
                 for grain in grains {
                     replay.on_access((path.clone(), grain));
@@ -168,7 +175,8 @@ fn executable(pid: u32) -> Option<PathBuf> {
 }
 
 /// Passes newly mapped libraries, each with its process id, to the watcher. This happens on a separate thread, because
-/// the watcher may wait for the disk, and that time must not count as the cost of a poll.
+/// the watcher may wait for the disk. That wait would otherwise count as part of the poll's duration, and lengthen the
+/// interval between polls.
 fn watch_in_background(watcher: &Arc<ImportWatcher>, libraries: Vec<(u32, String)>) {
     let watcher = Arc::clone(watcher);
     let watch = move || {

@@ -1,7 +1,8 @@
-//! Table of the blocks in flight to this node.
+//! Table of the blocks that this node is currently fetching (blocks in flight).
 //!
-//! For each block, the table records the source, when the block was picked, and whether a blocked reader waits for
-//! it. The table also measures how long blocks take. This module does no I/O, and is part of
+//! For each block, the table records three things: its source, which is a peer or the origin (the store that the model
+//! comes from); when its fetch began; and whether a reader (a process that reads the model) is blocked until the block
+//! arrives. The table also measures how long blocks take. This module does no I/O, and is part of
 //! [`crate::scheduler::PeerScheduler`].
 
 use std::collections::HashMap;
@@ -14,7 +15,7 @@ use ossc_base::FileId;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BlockSource {
     Origin,
-    /// `is_speculative` if no peer was known to have the block.
+    /// A peer. The request is speculative if no peer was known to have the block when it was chosen.
     Peer {
         is_speculative: bool,
     },
@@ -22,7 +23,7 @@ pub(crate) enum BlockSource {
 
 struct InFlightBlock {
     source: BlockSource,
-    /// When the block was picked.
+    /// When this node chose to fetch the block.
     since: Instant,
     /// Whether a reader waits for the block.
     urgent: bool,
@@ -37,13 +38,14 @@ struct InFlightBlock {
 #[derive(Default)]
 pub(crate) struct InFlight {
     blocks: HashMap<BlockId, InFlightBlock>,
-    /// Numbers of the blocks in flight, by source. Continuations are not counted.
+    /// This field and the next two count the blocks in flight: from the origin, from peers that are known to have the
+    /// block, and from peers that are asked speculatively. Continuations are not counted.
     origin_reads: u32,
     from_holders: u32,
     speculative: u32,
-    /// Moving average of the time from picking a block to finishing it.
+    /// Moving average of the time that a block takes, from when it is chosen until its fetch ends.
     average_latency: Duration,
-    /// Number of finished blocks.
+    /// Number of fetches that have ended, including the fetches that were given up.
     pub(crate) completed: u64,
 }
 
@@ -63,6 +65,7 @@ impl InFlight {
         self.speculative
     }
 
+    /// Returns the field that counts the blocks in flight from `source`.
     fn counter(&mut self, source: BlockSource) -> &mut u32 {
         match source {
             BlockSource::Origin => &mut self.origin_reads,
@@ -139,7 +142,7 @@ impl InFlight {
         self.blocks.iter().filter_map(|(at, block)| Some((*at, block.asked?)))
     }
 
-    /// Removes a block that is ready or was given up.
+    /// Removes a block that has arrived or was given up, and adds its duration to the average.
     pub(crate) fn finish(&mut self, at: BlockId, now: Instant) {
         let Some(finished) = self.remove(at) else { return };
         let took = now.saturating_duration_since(finished.since);
@@ -149,8 +152,8 @@ impl InFlight {
         self.completed += 1;
     }
 
-    /// Returns `timeout`, or eight times the average duration of a block if that is longer. The timeout must grow
-    /// because all blocks take long on a busy network.
+    /// Returns `timeout`, or eight times the average duration of a block if that is longer. On a busy network all
+    /// blocks take long, so a fixed timeout would expire even for transfers that work.
     pub(crate) fn scale_timeout(&self, timeout: Duration) -> Duration {
         timeout.max(self.average_latency * 8)
     }

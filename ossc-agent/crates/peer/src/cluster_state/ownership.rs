@@ -15,8 +15,8 @@ use crate::id::ObjectId;
 use crate::placement::{self, Candidate, Ranks};
 use ossc_base::FileId;
 
-/// How often the owners are recomputed although no node has changed. Time alone can change the owners, because a new
-/// node becomes an owner only after a delay.
+/// Interval at which the owners are recomputed even if no node has changed. That is necessary because a new node
+/// becomes an owner only after a delay, and no event marks the end of that delay.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// Upper bound of [`Ownership::slowdown_factor`].
 const MAX_SLOWDOWN_FACTOR: u32 = 16;
@@ -26,13 +26,15 @@ pub(crate) struct Ownership {
     me: Candidate,
     /// Nodes that can own blocks.
     owners: Vec<Candidate>,
-    /// When the owners were last computed. It is `None` if they may have changed since.
+    /// When the owners were last computed. [`Self::expire`] sets it to `None` to force a new computation.
     checked: Option<Instant>,
     /// When the owners changed last.
     changed: Instant,
     /// Ranks of each block of each file. An entry is `None` until it is needed.
     ranks: Vec<Vec<Option<Ranks>>>,
-    /// The value of `SharedFiles::generation` for which `ranks` was computed. It is `None` after the owners change.
+    /// The value of `SharedFiles::generation` for which `ranks` was computed. That counter changes when a peer starts
+    /// or stops loading one of the files. This field is `None` after the owners change. In both cases, `ranks` is out
+    /// of date.
     generation: Option<u64>,
 }
 
@@ -54,20 +56,21 @@ impl Ownership {
         self.checked = None;
     }
 
-    /// Recomputes the owners if they may have changed. Returns false if the previous result is still fresh.
+    /// Recomputes the owners if they may have changed. Returns whether they were recomputed, even if the result is the
+    /// same as before.
     pub(crate) fn refresh(&mut self, nodes: &PeerTable, now: Instant) -> bool {
         if self.checked.is_some_and(|checked| now < checked + REFRESH_INTERVAL) {
             return false;
         }
         self.checked = Some(now);
 
-        // A node is draining if it is about to stop, or sends too slowly. If this node is draining, it must not own
-        // blocks. Its entry is the first in the table, so that entry is skipped.
+        // This node must not own blocks while it is draining, which means that it is about to stop, or sends too
+        // slowly. Its entry is the first in the table, so skip one entry in that case.
         let skipped = if nodes.is_draining(now) { 1 } else { 0 };
         let eligible = || nodes.iter().skip(skipped).filter(|(_, node)| node.is_eligible_owner());
         let earliest_start = eligible().map(|(_, node)| node.started).min();
-        // Nodes that start together own blocks at once. A node that joins later owns no blocks until all nodes know
-        // it.
+        // Nodes that start together with the oldest node own blocks at once. A node that joins later owns no blocks for
+        // `JOIN_DELAY`, so that all other nodes learn of it first, and agree on the owners.
         let may_own = |node: &Node| {
             let started_with_oldest =
                 earliest_start.is_none_or(|earliest| node.started < earliest + JOIN_DELAY);
@@ -97,7 +100,8 @@ impl Ownership {
         self.owners.len().max(1) as u64
     }
 
-    /// Index of this node among the owners in the order of their keys, which is the same on all nodes.
+    /// Returns this node's index among the owners, sorted by the hashes of their names (`key`). All nodes compute the
+    /// same order, so each owner obtains a different index.
     pub(crate) fn own_index(&self) -> u64 {
         self.owners.iter().filter(|other| other.key < self.me.key).count() as u64
     }
@@ -106,7 +110,7 @@ impl Ownership {
     /// and 2 at a third of the speed.
     pub(crate) fn slowdown_factor(&self) -> u64 {
         let fastest = self.owners.iter().map(|node| node.weight).fold(self.me.weight, f64::max);
-        // Count the multiples of this node's weight that are still below the highest weight.
+        // Count how many of 1, 2, 3, ... times this node's weight (its network speed) are below the highest weight.
         let is_slower = |times: &u32| self.me.weight * f64::from(*times) < fastest;
         (1..=MAX_SLOWDOWN_FACTOR).take_while(is_slower).count() as u64
     }
@@ -118,6 +122,7 @@ impl Ownership {
 
     /// The nodes responsible for reading a block from the origin, the owner first.
     pub(crate) fn ranks(&mut self, files: &SharedFiles, (file, block): BlockId) -> Ranks {
+        // Store the current generation. If the stored generation was different, the cached ranks are out of date.
         let cached_generation = self.generation.replace(files.generation);
         if cached_generation != Some(files.generation) {
             self.reset_ranks(files);
@@ -128,14 +133,16 @@ impl Ownership {
         *ranks.get_or_insert_with(|| placement::ranks(&owners_of(&self.owners, files, file), object, block))
     }
 
-    /// Clears the cached ranks, and precomputes the ranks that `placement::bounded_ranks` can provide. Files with the
-    /// same owners are placed together.
+    /// Clears the cached ranks. For a small model, also computes all ranks at once with `placement::bounded_ranks`,
+    /// which balances the number of blocks that each node owns. Files that have the same possible owners are balanced
+    /// together. Any other ranks are computed when they are first needed.
     fn reset_ranks(&mut self, files: &SharedFiles) {
         for blocks in &mut self.ranks {
             blocks.fill(None);
         }
 
-        // The key is a set of owners. The value lists their files, each with its object and its number of blocks.
+        // Group the files by their possible owners. The key is the list of owners. The value lists the files, each with
+        // its object id and its number of blocks.
         let mut groups = BTreeMap::<Vec<NodeIndex>, Vec<(FileId, (ObjectId, u32))>>::new();
         for (file, blocks) in (0..).map(FileId).zip(files.block_counts()) {
             let owners = owners_of(&self.owners, files, file).iter().map(|owner| owner.node).collect();
@@ -158,8 +165,8 @@ impl Ownership {
     }
 }
 
-/// The owners that share this version of a file. During the rollout of a new version, the other owners load a
-/// different version.
+/// Returns those of `owners` that load or have this version of the file. While a new version of the model is rolled
+/// out, some nodes load a different version, and cannot own this file's blocks.
 fn owners_of(owners: &[Candidate], files: &SharedFiles, file: FileId) -> Vec<Candidate> {
     owners.iter().filter(|owner| files.is_shared_with(file, owner.node)).copied().collect()
 }

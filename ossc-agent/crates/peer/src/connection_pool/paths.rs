@@ -1,11 +1,13 @@
-//! Chooses the NIC of this node and the address of a peer for each request.
+//! Chooses a local network interface (NIC) and a peer's address for each request.
 //!
-//! A *path* is a pair of a local NIC and an address of the peer. The first NIC is paired with the peer's first
-//! address, and so on. The NICs may all share one network, or each such pair may be on a network of its own.
+//! A peer, also called a *member* of the cluster, is identified by its main address, and may announce further
+//! addresses. A *path* is a pair of a local NIC and one address of the peer. The first NIC is paired with the peer's
+//! first address, the second NIC with the second address, and so on. That pairing works both if all NICs share one
+//! network, and if each pair is on a network of its own.
 //!
 //! A request takes the path whose NIC and address have the fewest requests in flight. A faster path finishes its
-//! requests sooner, and so carries more of them. If no path works, requests fall back to the address at which the
-//! peer is polled as a member of the cluster.
+//! requests sooner, and so carries more of them. If no path to an announced address works, requests fall back to the
+//! peer's main address.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -19,7 +21,7 @@ use ossc_flow::CircuitBreaker;
 /// The two ends of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Path {
-    /// Number of the NIC. With `None`, the routing table chooses the NIC.
+    /// Index of the NIC in `Paths::nics`. With `None`, the routing table chooses the NIC.
     nic: Option<usize>,
     pub(super) to: SocketAddr,
 }
@@ -34,13 +36,14 @@ pub(super) struct Paths {
 struct State {
     /// The addresses that each member announced.
     addresses: HashMap<SocketAddr, Vec<IpAddr>>,
-    /// The paths whose last request failed. Such a path is avoided while its circuit breaker is open.
+    /// A circuit breaker for each path whose last request failed. A breaker is "open" for a while after a failure, and
+    /// other paths are preferred during that time.
     breakers: HashMap<Path, CircuitBreaker>,
     /// The path of each request in flight.
     requests: Vec<Path>,
 }
 
-/// A guard that counts a request for its path until the guard is dropped.
+/// A guard that counts one request as in flight on its path, until the guard is dropped.
 pub(super) struct PathLease {
     paths: Arc<Paths>,
     pub(super) path: Path,
@@ -75,8 +78,8 @@ impl Paths {
             let is_fallback = !announced_paths.contains(path);
             let requests_on_nic = state.requests.iter().filter(|other| other.nic == path.nic).count();
             let requests_to_address = state.requests.iter().filter(|other| other.to == path.to).count();
-            // `false` sorts first: prefer a working path, then an announced path, and then the path with the least
-            // load.
+            // The tuples are compared element by element, and `false` is less than `true`. So a working path wins
+            // first, then a path to an announced address, and then the path with the fewest requests.
             (is_down, is_fallback, requests_on_nic + requests_to_address)
         })?;
 
@@ -89,7 +92,8 @@ impl Paths {
         let usable_nics = self.nics.iter().enumerate().filter(|(_, nic)| nic.can_connect_to(member.ip()));
         let path_count = usable_nics.clone().count().max(addresses.len());
 
-        // The shorter of the two lists starts over until the longer list is used up.
+        // If one list is shorter, it is repeated. For example, the NICs 0, 1, 2 and the addresses a, b give the paths
+        // 0-a, 1-b and 2-a.
         let mut nic_numbers = usable_nics.map(|(number, _)| number).cycle();
         let mut paths = Vec::new();
         for address in addresses.iter().cycle().take(path_count) {
@@ -120,6 +124,7 @@ impl PathLease {
 impl Drop for PathLease {
     fn drop(&mut self) {
         let requests = &mut lock(&self.paths.state).requests;
+        // Requests on the same path have equal entries, so it does not matter which of them is removed.
         if let Some(at) = requests.iter().position(|path| *path == self.path) {
             requests.swap_remove(at);
         }

@@ -1,8 +1,10 @@
-//! Cluster membership by gossip, with the chitchat protocol.
+//! Finds the cluster's members by gossip, with the library chitchat.
 //!
-//! A node that knows one other node learns of all nodes from the first reply. The messages travel as
-//! `POST /v1/gossip` on the port that serves blocks. They are therefore authenticated like blocks, and may be longer
-//! than a datagram.
+//! In gossip, nodes regularly tell each other which nodes they know. A node that knows one other node therefore learns
+//! of all nodes from the first reply.
+//!
+//! chitchat normally uses UDP. Here its messages travel as `POST /v1/gossip`, on the port that serves blocks. They are
+//! therefore authenticated like requests for blocks, and may be longer than a datagram.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -23,9 +25,10 @@ use ossc_base::lock;
 /// Interval between two rounds of gossip.
 ///
 /// The interval is long because each message lists all nodes: in a cluster of 50 nodes, a round costs each node about
-/// 40 KB. A long interval does no harm, because the polls for blocks tell the nodes of a new member sooner.
+/// 40 KB. A long interval does no harm. The nodes also poll each other for their blocks, much more often, and learn of
+/// a new member from those polls first.
 const GOSSIP_INTERVAL: Duration = Duration::from_secs(10);
-/// How long dead nodes and deleted keys are remembered.
+/// How long chitchat remembers dead nodes, and the deleted entries of a node's state.
 const GRACE_PERIOD: Duration = Duration::from_secs(600);
 /// Maximum number of outgoing messages in flight. Further messages are dropped, as datagrams would be.
 const MAX_IN_FLIGHT: usize = 32;
@@ -39,7 +42,8 @@ pub(super) async fn start(
     address: SocketAddr,
 ) -> anyhow::Result<ChitchatHandle> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    // chitchat tells a restarted node from its earlier process by this number, which must grow with each start.
+    // chitchat distinguishes a restarted node from its earlier process by this number. The number must grow with each
+    // restart, so the current time is used.
     let generation = ossc_base::millis(now);
     let config = ChitchatConfig {
         chitchat_id: ChitchatId::new(inner.me.as_str(), generation, address),
@@ -64,8 +68,8 @@ pub(super) async fn start(
 
 /// Addresses of the nodes that gossip knows, including this node.
 pub(super) struct Members {
-    /// All nodes, including those that gossip considers dead. A new node counts as dead until two of its heartbeats
-    /// arrive.
+    /// All nodes, including the nodes that gossip considers dead. A new node also counts as dead at first, until two of
+    /// its heartbeats (periodic signs of life) have arrived.
     pub(super) known: BTreeSet<SocketAddr>,
     pub(super) live: BTreeSet<SocketAddr>,
 }
@@ -78,12 +82,13 @@ pub(super) async fn members(gossip: &ChitchatHandle) -> Members {
     gossip.with_chitchat(members).await
 }
 
-/// Parses a gossip message.
+/// Parses a gossip message. Returns `None` if it is malformed, or if further bytes follow it.
 pub(crate) fn parse(mut bytes: &[u8]) -> Option<ChitchatMessage> {
     let message = ChitchatMessage::deserialize(&mut bytes).ok()?;
     if bytes.is_empty() { Some(message) } else { None }
 }
 
+/// Lets chitchat send its messages through the HTTP connections to the peers, in place of UDP.
 struct HttpTransport {
     inner: Weak<PeerContext>,
     address: SocketAddr,
@@ -118,6 +123,7 @@ struct HttpSocket {
 impl Socket for HttpSocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
         let inner = self.inner.upgrade().ok_or_else(|| anyhow::anyhow!("the peer exchange has stopped"))?;
+        // If too many messages are in flight, drop this message without an error.
         let Ok(permit) = Arc::clone(&self.in_flight).try_acquire_owned() else { return Ok(()) };
 
         let body = message.serialize_to_vec();
@@ -144,8 +150,9 @@ impl Socket for HttpSocket {
 }
 
 impl PeerContext {
-    /// Tells the membership about nodes that polled this node, or that a peer named. Does nothing without gossip,
-    /// because the seeds are then the only members.
+    /// Queues addresses for the next round of the module `membership`, which adds them to the members. They belong to
+    /// nodes that have polled this node, or that a peer has named. Does nothing without gossip, because the configured
+    /// seeds are then the only members.
     pub(crate) fn add_members(&self, addresses: impl IntoIterator<Item = SocketAddr>) {
         if lock(&self.gossip).is_some() {
             lock(&self.callers).extend(addresses);
