@@ -108,7 +108,7 @@ struct MinRateCheck {
 impl MinRateCheck {
     /// Updates the sender's byte count for the detection of slow senders, and returns the bytes received so far.
     /// `buffered` is the number of bytes that were received but not yet passed on.
-    fn count(&self, buffered: usize) -> u64 {
+    fn update_arrived(&self, buffered: usize) -> u64 {
         let bytes = self.consumed + buffered as u64;
         // Add only the bytes that are new since the last call. `fetch_max` stores the new total, and returns the old
         // total.
@@ -120,7 +120,7 @@ impl MinRateCheck {
     /// Returns an error if the transfer is too slow.
     fn too_slow_error(&self, buffered: usize) -> Option<BodyError> {
         let took = self.began.elapsed();
-        let bytes = self.count(buffered);
+        let bytes = self.update_arrived(buffered);
 
         let (max_time, is_measured) = self.max_transfer_time;
         let is_below_min_rate = bytes < MIN_RATE * took.as_secs();
@@ -336,7 +336,7 @@ impl BlockFetch {
                     }
                 }
                 () = tokio::time::sleep(HEDGE_INTERVAL) => {
-                    if self.is_overdue() {
+                    if self.fall_back_if_overdue() {
                         self.cancel(pending_nodes);
                         return None;
                     }
@@ -373,7 +373,7 @@ impl BlockFetch {
 
     /// Whether the peers have taken too long to deliver the block. If they have, this call also switches the block to
     /// the origin in the scheduler.
-    fn is_overdue(&self) -> bool {
+    fn fall_back_if_overdue(&self) -> bool {
         self.inner.scheduler().fall_back_if_overdue(&self.lookup, Instant::now())
     }
 
@@ -382,7 +382,7 @@ impl BlockFetch {
     pub async fn overdue(&mut self) {
         loop {
             tokio::time::sleep(MEASURE_INTERVAL).await;
-            if self.is_overdue() {
+            if self.fall_back_if_overdue() {
                 if let Some(sender) = self.sender.take() {
                     self.inner.scheduler().on_cancelled(sender.node);
                 }
@@ -631,7 +631,7 @@ impl BlockBody {
     fn record_consumed(&mut self, count: usize) {
         self.min_rate_check.consumed += count as u64;
         // Called only to update the sender's byte counter. No buffered bytes are added, hence the 0.
-        self.min_rate_check.count(0);
+        self.min_rate_check.update_arrived(0);
         if let Some(audited) = &mut self.audited {
             audited.on_bytes(count as u64);
         }

@@ -89,10 +89,10 @@ pub(super) fn open(config: &Config, max_wait: Duration) -> Result<Listeners, Err
         };
         listener.set_nonblocking(true)?;
 
-        let own = SocketAddr::new(reachable, listener.local_addr()?.port());
-        let (mut sockets, nic_addresses) = open_on_nics(config, &listener, config.advertised(own))?;
+        let own_address = SocketAddr::new(reachable, listener.local_addr()?.port());
+        let (mut sockets, nic_addresses) = open_on_nics(config, &listener, config.advertised(own_address))?;
         sockets.push(listener);
-        Ok(Listeners { sockets, address: config.advertised(own), nic_addresses, alternate_ports })
+        Ok(Listeners { sockets, address: config.advertised(own_address), nic_addresses, alternate_ports })
     };
     open().map_err(|error| Error::Listen(address, error))
 }

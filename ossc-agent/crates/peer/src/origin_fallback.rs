@@ -248,62 +248,64 @@ impl OriginFallback {
 
     /// Returns the phase that follows the current phase, or `None` if the phase stays the same. `now` is the latest
     /// sample.
-    fn next_phase(&self, now: Sample) -> Option<Phase> {
+    fn next_phase(&self, latest: Sample) -> Option<Phase> {
         match self.phase {
-            Phase::Untried => match now.origin_peak {
+            Phase::Untried => match latest.origin_peak {
                 // The node has read from the store before. Start a trial if the throughput is now well below the
                 // store's peak.
-                Some(peak) => self.trial_if_slower_than(peak * SLOWDOWN, LONG_WINDOW, now),
+                Some(peak) => self.trial_if_slower_than(peak * SLOWDOWN, LONG_WINDOW, latest),
                 // The node is late, so it does not know the store's speed, and always runs a trial. If few blocks are
                 // missing, even one block exceeds the budget of a trial. So measure the peers for longer first.
-                None if now.missing_bytes < TRIAL_RATIO * self.block_bytes => {
-                    self.trial_if_slower_than(ANY_RATE, LONG_WINDOW, now)
+                None if latest.missing_bytes < TRIAL_RATIO * self.block_bytes => {
+                    self.trial_if_slower_than(ANY_RATE, LONG_WINDOW, latest)
                 }
-                None => self.trial_if_slower_than(ANY_RATE, SHORT_WINDOW, now),
+                None => self.trial_if_slower_than(ANY_RATE, SHORT_WINDOW, latest),
             },
             Phase::Trial { began, baseline, budget, gain } => {
                 // A fast store can use up the budget before `SHORT_WINDOW` has passed. In that case, use the rates over
                 // the whole trial so far. That is done only if no other node is loading. With many nodes, each node's
                 // budget is just a few blocks, which is too little for a reliable measurement.
                 let whole_trial = match self.samples.back() {
-                    Some(first) if budget == 0 && now.loading_nodes == 1 => Some(Rates::between(first, &now)),
+                    Some(first) if budget == 0 && latest.loading_nodes == 1 => {
+                        Some(Rates::between(first, &latest))
+                    }
                     _ => None,
                 };
                 // The trial succeeds if the total throughput has clearly risen, and the store is clearly faster than
                 // the peers.
                 if let Some(rates) = self.rates(SHORT_WINDOW).or(whole_trial)
                     && rates.total() > baseline * gain
-                    && rates.origin_speedup(now.loading_nodes) > gain
+                    && rates.origin_speedup(latest.loading_nodes) > gain
                 {
-                    return Some(Phase::Active { began: now, baseline });
+                    return Some(Phase::Active { began: latest, baseline });
                 }
 
                 let has_finished_its_reads = budget == 0 && self.blocks.is_empty();
-                let is_over = has_finished_its_reads || now.at >= began.at + TRIAL_TIME;
+                let is_over = has_finished_its_reads || latest.at >= began.at + TRIAL_TIME;
                 if !is_over {
                     return None;
                 }
 
-                let store_was_silent = now.origin_bytes == began.origin_bytes;
+                let store_was_silent = latest.origin_bytes == began.origin_bytes;
                 let pause = if store_was_silent { TRIAL_INTERVAL_AFTER_SILENCE } else { TRIAL_INTERVAL };
                 // In the phase `Rejected`, a new trial starts early if the throughput falls well below the baseline.
                 // The baseline may date from before a slowdown of the peers, and that same slowdown would then start
                 // trial after trial. So lower the baseline to the throughput that this trial measured.
-                let baseline = baseline.min(Rates::between(&began, &now).total());
-                Some(Phase::Rejected { until: now.at + pause, baseline })
+                let baseline = baseline.min(Rates::between(&began, &latest).total());
+                Some(Phase::Rejected { until: latest.at + pause, baseline })
             }
             Phase::Active { began, baseline } => {
                 let recent = self.rates(2 * SHORT_WINDOW)?;
-                let rate = Rates::between(&began, &now).total();
+                let rate = Rates::between(&began, &latest).total();
                 // To stay active, the fallback must keep the throughput above 1.05 times the baseline (the square root
                 // of `MIN_GAIN`). That is deliberately less than the factor of 1.1 or more that the trial required.
                 let min_useful_rate = baseline * MIN_GAIN.sqrt();
-                let is_useless = recent.origin_speedup(now.loading_nodes) < 1.0 || rate < min_useful_rate;
+                let is_useless = recent.origin_speedup(latest.loading_nodes) < 1.0 || rate < min_useful_rate;
                 // The time that the peers have saved: how long their bytes would take at the current throughput.
-                let saved_seconds = now.peer_bytes.saturating_sub(began.peer_bytes) as f64 / rate;
+                let saved_seconds = latest.peer_bytes.saturating_sub(began.peer_bytes) as f64 / rate;
 
                 if is_useless || saved_seconds > self.recheck_threshold {
-                    Some(Phase::Recheck { at: now.at, rate })
+                    Some(Phase::Recheck { at: latest.at, rate })
                 } else {
                     None
                 }
@@ -312,32 +314,32 @@ impl OriginFallback {
                 // If the peers alone are clearly slower than both sources were together, the store gets a new trial.
                 // Otherwise the store is rejected.
                 let rejected = Phase::Rejected {
-                    until: now.at + TRIAL_INTERVAL,
+                    until: latest.at + TRIAL_INTERVAL,
                     baseline: self.baseline(SHORT_WINDOW)?.total(),
                 };
-                self.trial_if_slower_than(rate / MIN_GAIN, SHORT_WINDOW, now).or(Some(rejected))
+                self.trial_if_slower_than(rate / MIN_GAIN, SHORT_WINDOW, latest).or(Some(rejected))
             }
-            Phase::Rejected { until, .. } if now.at >= until => Some(Phase::Untried),
+            Phase::Rejected { until, .. } if latest.at >= until => Some(Phase::Untried),
             Phase::Rejected { baseline, .. } => {
-                self.trial_if_slower_than(baseline * SLOWDOWN, LONG_WINDOW, now)
+                self.trial_if_slower_than(baseline * SLOWDOWN, LONG_WINDOW, latest)
             }
         }
     }
 
     /// Returns a trial if the throughput over at least `window` is at most `rate`, and the load is not about to end.
-    fn trial_if_slower_than(&self, rate: f64, window: Duration, now: Sample) -> Option<Phase> {
+    fn trial_if_slower_than(&self, rate: f64, window: Duration, latest: Sample) -> Option<Phase> {
         let rates = self.baseline(window)?;
         let baseline = rates.total();
         let gain = rates.min_gain();
-        let budget = now.missing_bytes.div_ceil(TRIAL_RATIO * now.loading_nodes);
+        let budget = latest.missing_bytes.div_ceil(TRIAL_RATIO * latest.loading_nodes);
 
         let is_recheck = matches!(self.phase, Phase::Recheck { .. });
         // A trial is worthwhile only if the load would outlast it, even at the throughput that the trial must reach.
         // That test is skipped after a recheck.
         let lasts_long_enough =
-            is_recheck || now.missing_bytes as f64 > baseline * gain * TRIAL_TIME.as_secs_f64();
+            is_recheck || latest.missing_bytes as f64 > baseline * gain * TRIAL_TIME.as_secs_f64();
         if baseline <= rate && lasts_long_enough {
-            Some(Phase::Trial { began: now, baseline, budget, gain })
+            Some(Phase::Trial { began: latest, baseline, budget, gain })
         } else {
             None
         }

@@ -242,7 +242,7 @@ impl OriginLimit {
         // Each node may always run its minimum of reads, so the nodes together may be allowed more than
         // `limit.reads`.
         let guaranteed_reads = limit.min_reads() * (self.peer_count + 1);
-        let allowed = f64::from(limit.reads.max(guaranteed_reads));
+        let allowed_reads = f64::from(limit.reads.max(guaranteed_reads));
         if let Some(since) = self.gaining_since {
             let may_be_transient = gain < SURE_GAIN && now < since + trial_time / 2;
             if may_be_transient {
@@ -255,20 +255,20 @@ impl OriginLimit {
             // Before the first gain, `base.reads` and `base.rate` are zero. `gain` is then infinite, and the product
             // below is 0 * infinity, which is NaN. `min` ignores a NaN, so all current reads count as needed.
             let max_useful_reads = limit.base.reads * gain;
-            let needed = total.reads.min(max_useful_reads);
-            let reads = round_up(needed * step.trial).max(limit.reads);
-            let fallback = round_up(needed * step.headroom).max(limit.fallback);
-            let base = OriginLoad { reads: needed, rate: total.rate };
+            let needed_reads = total.reads.min(max_useful_reads);
+            let reads = round_up(needed_reads * step.trial).max(limit.reads);
+            let fallback = round_up(needed_reads * step.headroom).max(limit.fallback);
+            let base = OriginLoad { reads: needed_reads, rate: total.rate };
             self.change(ClusterLimit { reads, fallback, base, ..limit }, now);
         } else if limit.reads > limit.fallback && age >= trial_time {
             // The trial gained nothing.
             self.change(ClusterLimit { reads: limit.fallback, ..limit }, now);
-        } else if age >= trial_time * TRIALS_PER_PROBE && AT_LIMIT.contains(&(total.reads / allowed)) {
+        } else if age >= trial_time * TRIALS_PER_PROBE && AT_LIMIT.contains(&(total.reads / allowed_reads)) {
             // The limit has been stable for a while, and the nodes use it fully. Start a probe, because the path may
             // have become faster. A probe multiplies the limit by the step's `headroom`, but by at least 1.5, the trial
             // factor of `SMALL_STEP`.
             let probe_factor = step.headroom.max(SMALL_STEP.trial);
-            let reads = round_up(allowed * probe_factor);
+            let reads = round_up(allowed_reads * probe_factor);
             let base = OriginLoad { reads: total.reads, rate: self.peak_rate };
             self.change(ClusterLimit { reads, base, ..limit }, now);
         }
@@ -287,11 +287,11 @@ impl OriginLimit {
         // the estimate is at least the limit divided by that factor, and at most the limit itself.
         let max_reads = f64::from(limit.reads);
         let reads_before_trial = max_reads / STEP.trial;
-        let used = total.reads.max(reads_before_trial).min(max_reads);
+        let estimated_reads = total.reads.max(reads_before_trial).min(max_reads);
         // `floor` rounds down. The call to `round_up` then only converts the number to an integer, and makes it at
         // least 1.
-        let reads = round_up((used * BACKOFF).floor());
-        let base = OriginLoad { reads: used, rate: total.rate.max(limit.base.rate) };
+        let reads = round_up((estimated_reads * BACKOFF).floor());
+        let base = OriginLoad { reads: estimated_reads, rate: total.rate.max(limit.base.rate) };
 
         self.change(ClusterLimit { reads, fallback: reads, base, was_throttled: true, ..limit }, now);
         self.backed_off = Some(now);

@@ -135,20 +135,21 @@ impl PeerScheduler {
         // The announcement may change who owns which block, so make `refresh` compute the owners again.
         self.ownership.expire();
         let load = announcement.origin.map(|report| report.load);
-        let is_avoided = announcement.avoids_receiver;
-        let was_draining = is_avoided && self.nodes.is_draining(now);
+        let peer_avoids_me = announcement.avoids_receiver;
+        let was_draining = peer_avoids_me && self.nodes.is_draining(now);
 
         let node =
             self.nodes.on_announcement(announcement, &mut self.files, self.settings.zone.as_ref(), now)?;
         let relative_weight = self.nodes[node].weight / self.nodes[NodeIndex::ME].weight;
         self.stragglers.on_report(node, load, relative_weight, now);
 
-        // `is_avoided` means that the peer avoids this node, because this node sends slowly. If most peers avoid this
-        // node, it *drains*: it stops owning blocks.
-        if is_avoided {
+        // The peer avoids this node if it finds that this node sends slowly. If most peers do so, this node *drains*:
+        // it stops owning blocks. Draining also requires that the peers read the origin fast enough to take over those
+        // blocks, and the next statement checks that.
+        if peer_avoids_me {
             self.nodes.check_origin_rate(self.slow_senders.peak_rate() / MIN_SPEEDUP, FALLBACK_TIMEOUT, now);
         }
-        if is_avoided && !was_draining && self.nodes.is_draining(now) {
+        if peer_avoids_me && !was_draining && self.nodes.is_draining(now) {
             tracing::warn!(
                 event = "node_sends_slowly",
                 "most peers avoid this node as a slow sender, so it leaves reading the store to them; \

@@ -212,11 +212,12 @@ fn lags(node: NodeIndex, received: &[Inflow], owners: u64) -> bool {
     // second is the mean of all owners except the sender.
     let other_owners = owners.saturating_sub(1).max(1);
     let mean_of_others = (origin.bytes + peers.bytes) / other_owners;
-    let share = origin.bytes.min(mean_of_others);
+    let fair_share = origin.bytes.min(mean_of_others);
     // Bytes for each request in flight, which compares sources that had different numbers of requests.
-    let speed = |source: &Inflow| source.bytes as f64 / source.requests.max(1) as f64;
-    let delivers_little = sender.bytes as f64 * MIN_SPEEDUP < share as f64;
-    let has_slow_requests = speed(sender) * RECOVERY_RATIO < speed(origin).max(speed(&peers));
+    let bytes_per_request = |source: &Inflow| source.bytes as f64 / source.requests.max(1) as f64;
+    let delivers_little = sender.bytes as f64 * MIN_SPEEDUP < fair_share as f64;
+    let has_slow_requests =
+        bytes_per_request(sender) * RECOVERY_RATIO < bytes_per_request(origin).max(bytes_per_request(&peers));
     delivers_little && has_slow_requests
 }
 

@@ -55,7 +55,7 @@ impl Peers {
             return Vec::new();
         }
 
-        let disputed = inner.disputed(file).await;
+        let disputed = inner.disputed_blocks(file).await;
         let suspect_all = !received.iter().any(|(block, _)| disputed.contains(block));
         let suspects: Vec<_> = received
             .into_iter()
@@ -76,7 +76,7 @@ impl Peers {
 impl PeerContext {
     /// Asks a few random peers for their checksums of a file's blocks, and returns the blocks for which any answer
     /// differs from this node's checksum.
-    async fn disputed(self: &Arc<Self>, file: FileId) -> BTreeSet<BlockIndex> {
+    async fn disputed_blocks(self: &Arc<Self>, file: FileId) -> BTreeSet<BlockIndex> {
         let mut peers: Vec<SocketAddr> = lock(&self.addresses).values().copied().collect();
         fastrand::shuffle(&mut peers);
 
@@ -104,7 +104,7 @@ impl PeerContext {
     /// Called when the fetch of `blocks` ends. If one of them is a suspect, and the origin has delivered different
     /// bytes for it, quarantines the nodes that read and sent the earlier copy.
     pub(super) fn quarantine_senders(&self, file: FileId, blocks: std::ops::Range<u32>) {
-        let senders: Vec<BlockProvenance> = {
+        let wrong_copies: Vec<BlockProvenance> = {
             let mut suspects_by_file = lock(&self.suspects);
             let Some(suspects) = suspects_by_file.get_mut(&file) else { return };
             // Take the suspects within `blocks` out of the list, because each suspect is judged only once.
@@ -122,7 +122,7 @@ impl PeerContext {
             lock(&self.hashes).remove(&(file, block));
         }
 
-        for BlockProvenance { fetched_by, sender } in senders {
+        for BlockProvenance { fetched_by, sender } in wrong_copies {
             self.quarantine(&fetched_by);
             self.quarantine(&sender);
         }

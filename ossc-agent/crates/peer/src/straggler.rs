@@ -69,20 +69,26 @@ impl StragglerDetector {
         }
     }
 
-    /// Records the load that a peer has reported. `weight` is the peer's nominal network speed, as a multiple of this
-    /// node's.
+    /// Records the load that a peer has reported. `relative_weight` is the peer's nominal network speed, as a multiple
+    /// of this node's.
     ///
     /// A peer counts as slow only if it has both a low throughput and slow reads, because either alone has a harmless
     /// explanation. A low throughput may mean that the peer has a small share of a shared path. Slow reads may mean
     /// that the peer runs so many reads that they saturate its own path.
-    pub(super) fn on_report(&mut self, node: NodeIndex, load: Option<OriginLoad>, weight: f64, now: Instant) {
+    pub(super) fn on_report(
+        &mut self,
+        node: NodeIndex,
+        load: Option<OriginLoad>,
+        relative_weight: f64,
+        now: Instant,
+    ) {
         let is_slow = |load: OriginLoad| {
             // Multiply the peer's rate by `MIN_SPEEDUP`, and check whether it would still be behind this node.
             let scaled_rate = load.rate * MIN_SPEEDUP;
-            let has_low_throughput = scaled_rate <= self.peak_rate * weight;
+            let has_low_throughput = scaled_rate <= self.peak_rate * relative_weight;
             let has_slow_reads = scaled_rate / load.reads.max(1.0) < self.speed_per_read;
             let still_straggles =
-                self.is_straggler(node) && load.rate * RECOVERY_RATIO < self.latest_rate * weight;
+                self.is_straggler(node) && load.rate * RECOVERY_RATIO < self.latest_rate * relative_weight;
             (has_low_throughput && has_slow_reads) || still_straggles
         };
 

@@ -296,7 +296,7 @@ impl StatusCollector {
     /// Returns the current status.
     pub(super) fn snapshot(&self, detail: Detail) -> Snapshot {
         let LoadComponents { model, fetcher, .. } = &self.components;
-        let is_full = detail == Detail::Full;
+        let includes_lists = detail == Detail::Full;
         let progress = fetcher.progress();
         let network = fetcher.connection_stats();
 
@@ -311,13 +311,14 @@ impl StatusCollector {
         let sources = self.sources(&network);
         let speed: f64 = sources.iter().map(|source| source.bytes_per_second).sum();
         // Evicted files are fetched again only for a reader, so they do not count towards the remaining time.
-        let missing = progress.bytes_total.saturating_sub(progress.bytes_ready).saturating_sub(evicted_bytes);
+        let missing_bytes =
+            progress.bytes_total.saturating_sub(progress.bytes_ready).saturating_sub(evicted_bytes);
 
         let requests = self.components.requests.totals();
         let readers = self.readers();
         let (refused, disk) = self.problems();
         // Foreign files are files in the model's directory that do not belong to the model.
-        let foreign_files = if is_full && !unpacking { model.foreign_files() } else { Vec::new() };
+        let foreign_files = if includes_lists && !unpacking { model.foreign_files() } else { Vec::new() };
 
         Snapshot {
             refused,
@@ -343,11 +344,11 @@ impl StatusCollector {
             files_unverified: files.iter().filter(|file| file.is_unverified()).count() as u64,
             files_in_memory: files.iter().filter(|file| file.is_only_in_memory()).count() as u64,
             files_total: files.len() as u64,
-            displaced: if is_full { displaced_files(files) } else { Vec::new() },
+            displaced: if includes_lists { displaced_files(files) } else { Vec::new() },
             others: foreign_files,
             eviction: self.eviction_stats(),
             warming: self.warming.get().map(|handle| warmup_stats(&handle.progress())),
-            eta_seconds: eta(missing, speed, is_complete),
+            eta_seconds: eta(missing_bytes, speed, is_complete),
             sources,
             peers: self.components.peers.as_ref().map(peer_sharing),
             connections: Connections { active: network.active, most: network.max },
@@ -364,8 +365,8 @@ impl StatusCollector {
                 hits: self.components.prefetch_hits.hits.get(),
                 misses: self.components.prefetch_hits.misses.get(),
             },
-            history: if is_full { self.history() } else { ThroughputHistory::default() },
-            files: if is_full { self.files() } else { Vec::new() },
+            history: if includes_lists { self.history() } else { ThroughputHistory::default() },
+            files: if includes_lists { self.files() } else { Vec::new() },
             readers,
         }
     }

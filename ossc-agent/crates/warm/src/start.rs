@@ -73,18 +73,18 @@ pub fn observe(
     let mut saved_at = Instant::now();
     loop {
         let polled_at = Instant::now();
-        // `is_running` refers to the program's own process. Its descendants may outlive it.
-        let is_running = procfs::is_alive(program);
+        // `is_program_running` refers to the program's own process. Its descendants may outlive it.
+        let is_program_running = procfs::is_alive(program);
         let has_live_process = processes.poll(&replay, &watcher);
-        let all_have_exited = !has_live_process && !is_running;
+        let all_have_exited = !has_live_process && !is_program_running;
         let is_over = all_have_exited || replay.quiet_time() >= END_AFTER;
         let next_poll = polled_at + poll_interval(polled_at.elapsed(), replay.quiet_time());
 
-        if !is_running {
+        if !is_program_running {
             drain_events(&watcher);
         }
 
-        let has_ended = !is_running;
+        let has_ended = !is_program_running;
         let is_report_due = pending_report.is_some() && (has_ended || replay.quiet_time() >= REPORT_AFTER);
         if is_report_due && let Some(report) = pending_report.take() {
             report(replay.report(has_ended));
@@ -103,7 +103,7 @@ pub fn observe(
         }
 
         // Sleep until the next poll, but wake up early if the program's state changes, that is, if it exits.
-        while Instant::now() < next_poll && procfs::is_alive(program) == is_running {
+        while Instant::now() < next_poll && procfs::is_alive(program) == is_program_running {
             std::thread::sleep(EXIT_POLL_INTERVAL);
         }
     }

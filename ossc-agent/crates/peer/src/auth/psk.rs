@@ -135,10 +135,10 @@ impl PreSharedKey {
     /// Checks that a request was signed with the key, is recent, and has not been seen before. Does not check its body.
     pub(crate) fn check(&self, request: &RequestHead) -> Result<(), Refusal> {
         let signature = request.signature.as_deref().ok_or(Refusal::Other("the request has no signature"))?;
-        let (time, nonce, sum) =
+        let (time, nonce, received_hmac) =
             parse(signature).ok_or(Refusal::Other("the signature of the request is malformed"))?;
         let expected = self.request_hmac(time, nonce, &request.signed_fields);
-        expected.verify_slice(&sum).map_err(|_| Refusal::Key)?;
+        expected.verify_slice(&received_hmac).map_err(|_| Refusal::Key)?;
 
         let now = now();
         if time.abs_diff(now) > MAX_SKEW_SECONDS {
@@ -172,8 +172,10 @@ impl PreSharedKey {
         fields: &[String],
         signature: Option<&str>,
     ) -> bool {
-        let sum = signature.and_then(unhex);
-        sum.is_some_and(|sum| self.response_hmac(request_signature, fields).verify_slice(&sum).is_ok())
+        let received_hmac = signature.and_then(unhex);
+        received_hmac.is_some_and(|received_hmac| {
+            self.response_hmac(request_signature, fields).verify_slice(&received_hmac).is_ok()
+        })
     }
 
     fn response_hmac(&self, request_signature: &str, fields: &[String]) -> Hmac<Sha256> {
@@ -205,12 +207,12 @@ pub(crate) fn parse(signature: &str) -> Option<(u64, u128, [u8; 32])> {
     let mut words = signature.split(' ');
     let time = words.next()?.parse().ok()?;
     let nonce = words.next()?;
-    let sum = words.next()?;
+    let hmac_text = words.next()?;
     if words.next().is_some() || nonce.len() != 32 {
         return None;
     }
 
-    Some((time, u128::from_str_radix(nonce, 16).ok()?, unhex(sum)?))
+    Some((time, u128::from_str_radix(nonce, 16).ok()?, unhex(hmac_text)?))
 }
 
 // The next two functions convert an HMAC to and from hexadecimal. They use `blake3::Hash` only because that type

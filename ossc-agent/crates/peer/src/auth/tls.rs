@@ -61,8 +61,8 @@ impl Certificates {
     pub(crate) fn load(files: &TlsFiles, cluster: &Name, node: &Name) -> Result<Self, Error> {
         // Take the modification times first. If a file changes while it is read, the next `reload` then sees a
         // difference.
-        let stamp = stamp(files);
-        let current = configs(files, cluster, node)?;
+        let stamp = modification_times(files);
+        let current = load_configs(files, cluster, node)?;
         Ok(Self {
             files: files.clone(),
             cluster: cluster.clone(),
@@ -73,13 +73,13 @@ impl Certificates {
 
     /// Reloads the files if they changed.
     pub(crate) fn reload(&self) {
-        let stamp = stamp(&self.files);
+        let stamp = modification_times(&self.files);
         let previous_stamp = std::mem::replace(&mut lock(&self.current).1, stamp);
         if previous_stamp == stamp {
             return;
         }
 
-        match configs(&self.files, &self.cluster, &self.node) {
+        match load_configs(&self.files, &self.cluster, &self.node) {
             Ok(configs) => {
                 lock(&self.current).0 = configs;
                 tracing::info!(
@@ -151,7 +151,7 @@ fn has_name(certificate: &CertificateDer<'_>, name: &str) -> bool {
     server_name(name).is_ok_and(|name| verify_server_name(&parsed, &name).is_ok())
 }
 
-fn stamp(files: &TlsFiles) -> Stamp {
+fn modification_times(files: &TlsFiles) -> Stamp {
     let modified = |path: &Path| std::fs::metadata(path).and_then(|metadata| metadata.modified()).ok();
     [modified(&files.authority), modified(&files.certificate), modified(&files.key)]
 }
@@ -173,7 +173,7 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error>
 }
 
 /// Reads the files, and builds the TLS configurations for outgoing and for incoming connections.
-fn configs(files: &TlsFiles, cluster: &Name, node: &Name) -> Result<Configs, Error> {
+fn load_configs(files: &TlsFiles, cluster: &Name, node: &Name) -> Result<Configs, Error> {
     let chain = read_certificates(&files.certificate)?;
     let names = [cluster_name(cluster), node_name(cluster, node)];
     let is_for_this_node = chain.first().is_some_and(|own| names.iter().all(|name| has_name(own, name)));

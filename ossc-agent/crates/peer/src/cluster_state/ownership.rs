@@ -66,8 +66,8 @@ impl Ownership {
 
         // This node must not own blocks while it is draining, which means that it is about to stop, or sends too
         // slowly. Its entry is the first in the table, so skip one entry in that case.
-        let skipped = if nodes.is_draining(now) { 1 } else { 0 };
-        let eligible = || nodes.iter().skip(skipped).filter(|(_, node)| node.is_eligible_owner());
+        let skipped_entries = if nodes.is_draining(now) { 1 } else { 0 };
+        let eligible = || nodes.iter().skip(skipped_entries).filter(|(_, node)| node.is_eligible_owner());
         let earliest_start = eligible().map(|(_, node)| node.started).min();
         // Nodes that start together with the oldest node own blocks at once. A node that joins later owns no blocks for
         // `JOIN_DELAY`, so that all other nodes learn of it first, and agree on the owners.
