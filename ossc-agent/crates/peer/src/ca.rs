@@ -1,8 +1,8 @@
 //! Certificate authority of the cluster, for `ossc-agent peers`.
 //!
-//! This module creates the authority and issues a certificate for each node. There is no service to run: the
-//! authority is a directory of three files that stays with the operator. A private key can be read only by the owner
-//! of its file, and existing files are never overwritten.
+//! This module creates the authority, and issues a TLS certificate for each node. There is no service to run: the
+//! authority is just a directory of three files, which stays with the operator. Files with private keys are created so
+//! that only their owner can read them. Existing files are never overwritten.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write as _;
@@ -20,17 +20,17 @@ use super::auth::{cluster_name, node_name};
 use super::error::Error;
 use super::id::Name;
 
-/// The authority's certificate, which is copied to every node.
+/// Name of the file with the authority's certificate, which is copied to every node.
 pub const AUTHORITY_CERTIFICATE: &str = "ca.pem";
-/// The authority's private key, which is never copied to a node.
+/// Name of the file with the authority's private key, which is never copied to a node.
 pub const AUTHORITY_KEY: &str = "ca-key.pem";
-/// File with the name of the cluster.
+/// Name of the file that contains the cluster's name.
 const CLUSTER: &str = "cluster";
-/// Lifetime of an authority, 20 years. An authority can be replaced, but then every node needs the new authority's
-/// certificate.
+/// Lifetime of an authority in days, which is 20 years. It is long because replacing an authority is laborious: every
+/// node then needs the new authority's certificate.
 const AUTHORITY_DAYS: u32 = 20 * 365;
 
-/// Creates an authority for `cluster` in `directory`, and the directory if necessary. Called by `cli`.
+/// Creates an authority for `cluster` in `directory`. Creates the directory too, if it does not exist. Called by `cli`.
 ///
 /// # Errors
 /// If a file exists already or cannot be written.
@@ -64,6 +64,7 @@ pub fn issue(directory: &Path, node: &Name, days: u32, out: &Path) -> Result<(),
 
     let authority_key = directory.join(AUTHORITY_KEY);
     let signer = KeyPair::from_pem(&Zeroizing::new(read(AUTHORITY_KEY)?));
+    // The authority's certificate is not parsed. Its parameters are rebuilt from the cluster's name instead.
     let issuer = signer
         .and_then(|signer| Ok(Issuer::new(authority(&cluster)?, signer)))
         .map_err(Error::file("use the authority's key", &authority_key))?;
@@ -103,8 +104,10 @@ fn certificate(
     Ok((params.signed_by(&key, issuer)?.pem(), Zeroizing::new(key.serialize_pem())))
 }
 
+/// Returns the parameters of the authority's own certificate.
 fn authority(cluster: &Name) -> Result<CertificateParams, rcgen::Error> {
     let mut params = CertificateParams::new(Vec::new())?;
+    // A path length of 0 means that the authority may sign certificates of nodes, but not of further authorities.
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.distinguished_name.remove(DnType::CommonName);
     params.distinguished_name.push(DnType::CommonName, format!("ossc peers of {cluster}"));

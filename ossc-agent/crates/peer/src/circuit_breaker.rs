@@ -1,8 +1,10 @@
 //! A circuit breaker for each peer, and a budget for extra origin reads.
 //!
-//! The breaker decides whether a peer is worth asking: requests are sent while it is *closed*, and failures open it
-//! for a while. The budget limits how much a node reads from the origin (the store that the model comes from) in
-//! place of another node. This module reads no clock: the caller passes the time.
+//! The breaker decides whether a peer is worth asking. As with an electrical breaker, *closed* is the working state, in
+//! which requests are sent. Failures open the breaker for a while.
+//!
+//! The budget limits how much a node reads from the origin (the store that the model comes from) because the node that
+//! should have read those blocks did not deliver them. This module reads no clock: the caller passes the time.
 
 use std::time::{Duration, Instant};
 
@@ -19,8 +21,9 @@ pub(super) const CLOSED_BREAKER: CircuitBreaker =
 
 /// Budget of bytes that a node may read from the origin in place of another node.
 ///
-/// The budget is 1 % of the load. Even if all N nodes use up their budgets, the extra reads are N % of the model, and
-/// not N whole models. The budget refills slowly, so that a load can finish even if no peer delivers anything.
+/// The budget is 1 % of the model's size. So even if all N nodes use up their budgets, the extra reads are N % of the
+/// model, and not N whole models. The budget refills slowly, so that a load can finish even if no peer delivers
+/// anything.
 #[derive(Debug)]
 pub struct OriginFallbackBudget {
     capacity: u64,
@@ -31,7 +34,8 @@ pub struct OriginFallbackBudget {
 const REFILL: Duration = Duration::from_secs(60);
 
 impl OriginFallbackBudget {
-    /// Creates the budget for a load of `load` bytes. It is enough for at least one block of `block` bytes.
+    /// Creates the budget for a model of `load` bytes. The budget is never smaller than `block`, the size of one block
+    /// in bytes.
     #[must_use]
     pub fn new(load: u64, block: u64, now: Instant) -> Self {
         Self { capacity: (load / 100).max(block), bucket: TokenBucket::new(REFILL, now) }
@@ -39,8 +43,8 @@ impl OriginFallbackBudget {
 
     /// Takes `bytes` from the budget, if it has that many.
     pub fn try_acquire(&mut self, bytes: u64, now: Instant) -> bool {
-        // The bucket counts time instead of bytes: the whole `capacity` is worth `REFILL`. So `bytes` cost `REFILL *
-        // bytes / capacity`.
+        // The bucket counts time instead of bytes. A full bucket holds `REFILL`, which stands for `capacity` bytes. So
+        // the cost of `bytes` is `REFILL * bytes / capacity`, and `transfer_time` performs the division.
         self.bucket.try_acquire(transfer_time(bytes * REFILL.as_secs(), self.capacity), now)
     }
 }

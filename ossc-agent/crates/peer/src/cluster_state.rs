@@ -24,10 +24,12 @@ pub(super) const PER_PEER: u32 = 4;
 
 /// [`Settings::per_peer`] on this machine.
 ///
-/// The value is 4 with up to 48 CPUs, and grows by 12 for every further 48 CPUs. That gives 40 with 192 CPUs, so that
-/// a single peer can fill half of the link. The limits on uploads and on idle connections are multiples of this
-/// number.
+/// The value is 4 with up to 48 CPUs, and grows by 12 for every further 48 CPUs. That gives 40 with 192 CPUs, which is
+/// enough for a single peer to fill half of such a machine's link. The limits on uploads and on idle connections are
+/// multiples of this number.
 pub(super) fn per_peer() -> u32 {
+    // `scaled` multiplies 12 by the number of CPUs divided by 48, but by at least 1. With 48 CPUs, the result is 12 -
+    // 8, and with 192 CPUs it is 48 - 8.
     ossc_sys::processors::scaled(3 * PER_PEER) - 2 * PER_PEER
 }
 
@@ -40,9 +42,9 @@ pub struct Settings {
     pub origin_slots: u32,
     /// Maximum number of blocks requested from peers at a time.
     pub peer_slots: u32,
-    /// Maximum number of requests for blocks that no peer is known to hold yet. Such a request waits until the
-    /// responsible node has read the block from the origin. Meanwhile, it occupies a slot that an available block
-    /// could use.
+    /// Maximum number of concurrent requests for blocks that no peer is known to hold yet. The number is limited
+    /// because such a request waits until the responsible node has read the block from the origin. Meanwhile, it
+    /// occupies one of the `peer_slots`, which a block that is already available could use.
     pub max_speculative: u32,
     /// Maximum number of blocks requested from one peer at a time.
     pub per_peer: u32,

@@ -25,7 +25,8 @@ pub struct Config {
     pub is_automatic: bool,
     /// Seeds: addresses or host names, with ports, of the first peers. This node may be among them.
     pub seeds: Vec<String>,
-    /// Whether peers are discovered by gossip. If not, the seeds are the only members of the cluster.
+    /// Whether further peers are discovered by gossip, in which nodes tell each other of the nodes that they know. If
+    /// not, the seeds are the only members of the cluster.
     pub gossip: bool,
     /// Address at which other nodes reach this node, if it differs from `listen`. Port 0 means the listener's port.
     pub advertise: Option<SocketAddr>,
@@ -35,19 +36,19 @@ pub struct Config {
     pub node: Option<Name>,
     /// Zone of this node; it shares blocks only with nodes of the same zone.
     pub zone: Option<Name>,
-    /// Network speed in Gbit/s. It serves as a weight: the node reads a proportional share of the model from the
-    /// store.
+    /// This node's network speed in Gbit/s. It serves as a weight: the share of the model that the node reads from the
+    /// store is proportional to it.
     pub weight: f64,
     /// Rate limit for uploads to peers, bytes per second.
     pub serve_rate: Option<u64>,
-    /// Maximum number of concurrent uploads. A few additional slots are reserved for blocks that a blocked reader
-    /// waits for.
+    /// Maximum number of blocks that are sent to peers at a time. A few more blocks may be sent on top of this number,
+    /// if a process on the peer is blocked until they arrive.
     pub serve_slots: NonZeroU32,
-    /// How long a node keeps serving its peers before it exits at the end of its load.
+    /// How long a node keeps serving its peers after its own load has ended, before it exits.
     pub linger: Duration,
     /// The local network interfaces (NICs) through which this node sends and receives blocks.
     pub sources: Vec<Nic>,
-    /// Manifest that blocks from peers must match.
+    /// The manifest, which is a signed list of the hashes of all blocks. If it is set, blocks from peers must match it.
     pub manifest: Option<ManifestFiles>,
     /// How peers authenticate each other.
     pub security: Security,

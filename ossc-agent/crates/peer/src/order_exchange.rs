@@ -1,8 +1,8 @@
 //! Exchange of learned read orders among nodes.
 //!
 //! A learned order records in what order programs read a model, so that the next load can fetch the bytes in that
-//! order. A node without a learned order asks its peers in turn, until one peer supplies its orders. The agent parses
-//! and validates the orders. In this module they are opaque bytes.
+//! order. A node without a learned order asks its peers one after the other, until a peer supplies a usable order. This
+//! module only transfers the orders, as opaque bytes. An `OrderExchange` parses and validates them.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -20,8 +20,8 @@ use ossc_base::lock;
 const REQUEST_LINE: &str = "GET /v1/order";
 /// How often to check for peers that were not asked yet.
 const INTERVAL: Duration = Duration::from_millis(250);
-/// Number of checks for new peers after which this node stops asking. That takes at least 10 s, and an order that
-/// arrives later would help little.
+/// Number of checks for new peers after which this node stops asking. The checks take at least 10 s together. An order
+/// that arrives later would help little, because much of the download is then under way.
 const ROUNDS: u32 = 40;
 /// How long a peer may take to read its orders from the disk.
 const WAIT: Duration = Duration::from_secs(1);
@@ -45,6 +45,8 @@ impl PeerContext {
     }
 }
 
+/// Asks each peer once for its learned orders, including peers that appear meanwhile, until one of them has a usable
+/// order.
 async fn ask_peers(inner: Arc<PeerContext>, exchange: Arc<dyn OrderExchange>) {
     let mut asked = HashSet::new();
     for _ in 0..ROUNDS {

@@ -3,8 +3,8 @@
 //! The configured peers are called *seeds*. The check detects before a load whether the seeds are reachable and
 //! accept this node.
 //!
-//! The check polls each seed as `membership` does, over a connection of its own, and receives the beginning of a
-//! block.
+//! The check first polls each seed, which means that it asks for the list of the seed's blocks, as the module
+//! `membership` does. It then downloads the beginning of one block. The check uses its own connections.
 
 use std::io;
 use std::net::SocketAddr;
@@ -18,7 +18,8 @@ use super::request::{HOLD_TIMEOUT, Role};
 use super::{Config, Error, Name, listener, membership, protocol};
 use ossc_base::BlockIndex;
 
-/// Number of bytes of a block that must arrive. They fill several packets at any MTU.
+/// Number of bytes of a block that the check receives. They fill several packets of the maximum size (MTU), whatever
+/// that size is.
 const BLOCK_BYTES: usize = 64 << 10;
 
 /// Result for one seed.
@@ -33,7 +34,7 @@ pub struct SeedProbe {
 /// Result for one address.
 #[derive(Debug)]
 pub enum ProbeOutcome {
-    /// A node of this cluster answered, after this time.
+    /// The node with this name, which belongs to this cluster, answered. The duration is the round trip of the poll.
     Reachable(Name, Duration),
     /// A node of this cluster answered, but a block from it did not arrive.
     NoBlock(Name, io::Error),
@@ -67,8 +68,9 @@ pub async fn probe_seeds(config: &Config) -> Result<Vec<SeedProbe>, Error> {
     Ok(probes)
 }
 
-/// Probes a seed. If no node of this job listens on the seed's port, tries the alternate `ports` too. Returns the
-/// address that answered with its result, or else the seed's own result.
+/// Probes one address of a seed. If no node of this job listens on the seed's port, also tries `ports`, the alternate
+/// ports that a node uses if the usual port is taken. Returns the first address that answered, with its result. If none
+/// answered, returns the seed's address and result.
 async fn probe_host(
     pool: &Arc<ConnectionPool>,
     seed: SocketAddr,
@@ -91,11 +93,11 @@ async fn probe_host(
     (seed, outcome)
 }
 
-/// Receives the beginning of a block from the peer. A poll alone does not test the MTU, because a poll fits into one
-/// small packet.
+/// Receives the beginning of a block from the peer. That detects a network that drops full-size packets. A poll alone
+/// would not, because a poll fits into one small packet. Succeeds at once if the peer has no block yet.
 ///
-/// The peer announces its blocks as bitmaps of 64-bit words. The block is the first block that the peer has in the
-/// word with the most bits set.
+/// The peer announces its blocks as bitmaps of 64-bit words. This function finds the word with the most bits set, and
+/// requests the first block that the peer has in that word.
 async fn receive_block(
     pool: &Arc<ConnectionPool>,
     to: SocketAddr,

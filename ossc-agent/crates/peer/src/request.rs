@@ -15,9 +15,11 @@ pub const HOLD_TIMEOUT: Duration = Duration::from_secs(1);
 /// What a request asks the peer to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// Send the block, and read it from the origin if necessary.
+    /// The peer is asked as the node that is responsible for the block. It should send the block, and first read it
+    /// from the origin if necessary.
     Owner,
-    /// Send the block only if it is already present.
+    /// The peer is asked as a node that may have the block. It should send the block, but not start to read it from the
+    /// origin.
     Holder,
 }
 
@@ -26,7 +28,7 @@ pub enum Role {
 pub struct BlockRequest {
     /// The requesting node.
     pub from: Name,
-    /// Object.
+    /// The file of the model that contains the block.
     pub object: ObjectId,
     /// Block of the object.
     pub block: BlockIndex,
@@ -59,15 +61,15 @@ pub enum RequestOutcome {
     Corrupt,
 }
 
-/// Interval between two rounds of polls.
+/// Interval between two rounds of polls. A poll asks another node of the cluster (a member) for the list of its blocks.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Maximum number of members that are polled in a round. If more members than this are new, all new members are
-/// polled.
+/// Maximum number of members that are polled in one round. New members are exempt: they are all polled at once, even if
+/// there are more of them.
 pub const MAX_POLLS_PER_ROUND: usize = 8;
 
-/// How long a peer whose replies time out counts as merely busy, and stays responsible for its blocks. A killed peer
-/// does not cause timeouts, because its host refuses connections at once.
+/// How long a peer whose replies time out counts as merely busy, and stays responsible for its blocks. This does not
+/// delay the detection of a killed peer. Its host refuses connections at once, so it causes no timeouts.
 pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Minimum time that a node waits for peers before it reads a block from the origin itself.

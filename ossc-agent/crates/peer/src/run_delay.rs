@@ -1,6 +1,7 @@
 //! Measures how long the threads that receive blocks wait for a CPU.
 //!
-//! Peers seem slow to a node that is short of CPU time. That can happen while the node's inference engine starts.
+//! If a node is short of CPU time, it receives blocks slowly, and might wrongly blame its peers. That can happen while
+//! the node's inference engine starts. This measurement lets the node recognize that case.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -11,14 +12,15 @@ use std::time::Duration;
 pub(super) struct RunDelay(Vec<File>);
 
 impl RunDelay {
-    /// Adds the calling thread. A kernel without `CONFIG_SCHED_INFO` shows no delay.
+    /// Adds the calling thread to the measurement. On a kernel without `CONFIG_SCHED_INFO`, the file does not exist,
+    /// and the delay stays zero.
     pub(super) fn add_this_thread(&mut self) {
         if let Ok(schedstat) = File::open("/proc/thread-self/schedstat") {
             self.0.push(schedstat);
         }
     }
 
-    /// The total time spent waiting for a CPU, averaged over the threads.
+    /// Returns the total time that a thread has waited for a CPU so far, averaged over the threads.
     pub(super) fn mean(&self) -> Duration {
         let total_nanos: u64 = self.0.iter().filter_map(read_wait_nanos).sum();
         Duration::from_nanos(total_nanos / self.0.len().max(1) as u64)
@@ -26,7 +28,8 @@ impl RunDelay {
 }
 
 fn read_wait_nanos(schedstat: &File) -> Option<u64> {
-    // The file holds three numbers of up to 20 digits. The second is the wait time.
+    // The file holds three numbers of up to 20 digits each, so it fits into 64 bytes. The second number is the wait
+    // time in nanoseconds.
     let mut buffer = [0; 64];
     let length = schedstat.read_at(&mut buffer, 0).ok()?;
     let line = str::from_utf8(buffer.get(..length)?).ok()?;

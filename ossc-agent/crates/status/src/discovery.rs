@@ -1,10 +1,12 @@
 //! Finds the running model downloads (loads) on this machine by their abstract Unix sockets.
 //!
-//! An abstract socket needs no writable folder, and disappears with its process, even if the process is killed
-//! (unix(7)). The socket's name contains the device and the inode of the model directory.
+//! An abstract socket has a name, but no file. It therefore needs no writable folder, and disappears with its process,
+//! even if the process is killed (unix(7)). The socket's name contains the device and the inode of the model directory,
+//! so that a client can find the load of a given directory.
 //!
-//! Abstract sockets have no permissions, so any process could bind a predictable name before the load does. The name
-//! therefore ends with a random suffix, and both sides of a connection check the user at the other end.
+//! Abstract sockets have no permissions, which causes two problems. Any process could take a predictable name before
+//! the load does, so the name ends with a random suffix. And any user can listen or connect, so both sides of a
+//! connection check the user at the other end.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::os::fd::AsFd as _;
@@ -26,7 +28,7 @@ const PREFIX: &str = "ossc-status/";
 /// The kind of a load. The name of the variant is part of the socket's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SocketKind {
-    /// An agent whose files are visible.
+    /// An agent (the privileged process that loads a model) that has made the model's files visible in their directory.
     Agent,
     /// An agent that is unpacking the layers of a container image. It has no socket in its state directory yet.
     UnpackingAgent,
@@ -54,7 +56,8 @@ fn prefix_of(kind: SocketKind, model_dir: &Path) -> io::Result<String> {
 /// Makes a load discoverable until the listener is dropped.
 pub(super) fn listen(kind: SocketKind, model_dir: &Path) -> io::Result<UnixListener> {
     let prefix = prefix_of(kind, model_dir)?;
-    // `RandomState` has random keys, so even the hash of nothing is a random number.
+    // `RandomState` has random keys, so even the hash of `()` is a random
+    // number.
     let random_suffix = RandomState::new().hash_one(());
     let name = format!("{}{:x}", prefix, random_suffix);
     UnixListener::bind_addr(&SocketAddr::from_abstract_name(name)?)
@@ -74,7 +77,7 @@ pub(super) fn for_process(pid: u32) -> Vec<Address> {
     addresses_by_inode(|inode| files.contains(&format!("socket:[{inode}]").into()))
 }
 
-/// Returns the sockets of loads whose inode number satisfies `is_wanted`.
+/// Returns the sockets of those loads for which `is_wanted` returns true. It is called with the socket's inode number.
 fn addresses_by_inode(is_wanted: impl Fn(&str) -> bool) -> Vec<Address> {
     let table = fs::read(SOCKET_TABLE).unwrap_or_default();
     let table = String::from_utf8_lossy(&table);
@@ -95,8 +98,8 @@ fn addresses_by_inode(is_wanted: impl Fn(&str) -> bool) -> Vec<Address> {
     addresses
 }
 
-/// Connects to the load of this kind that fills this directory. The load must belong to this user, except that root can
-/// connect to the downloads of all users.
+/// Connects to the load of this kind whose model directory is `model_dir`. The load must belong to this user, except
+/// that root can connect to the downloads of all users.
 pub(super) fn connect(kind: SocketKind, model_dir: &Path) -> Option<UnixStream> {
     let prefix = prefix_of(kind, model_dir).ok()?;
     let owner =

@@ -1,6 +1,7 @@
 //! Keeps the old field names in the status JSON.
 //!
-//! Earlier releases used these names, so the JSON still contains them beside the names that replaced them.
+//! Earlier releases used these names, and scripts may still read them. So the JSON contains each renamed field twice,
+//! under its old name and under its current name.
 
 use serde_json::Value;
 
@@ -20,17 +21,18 @@ const FIELDS: [(&str, &str, &str); 11] = [
     ("peers/bytes", "refetch", "again"),
 ];
 
-/// Adds the old names.
+/// Adds a copy of each renamed field under its old name. The server calls this before it sends the status.
 pub(super) fn add(status: &mut Value) {
     for (path, current, old) in FIELDS {
         copy_field(status, path, current, old);
     }
 }
 
-/// Adds the current names to the status of an older agent, which reports only the old names.
+/// Adds the current names to the status of an older agent, which reports only the old names. The client calls this
+/// before it parses the status.
 pub(super) fn replace(status: &mut Value) {
-    // Go through `FIELDS` in reverse. The paths use current names, so a renamed parent must be copied before its
-    // fields.
+    // The paths in `FIELDS` use current names. So `lanes` must be copied to `priorities` before the path `priorities/*`
+    // can be found. Going through `FIELDS` in reverse gives that order.
     for (path, current, old) in FIELDS.into_iter().rev() {
         copy_field(status, path, old, current);
     }
@@ -38,7 +40,8 @@ pub(super) fn replace(status: &mut Value) {
 
 /// In each object at `path`, copies the field `from` to the field `to`, unless `to` exists already.
 fn copy_field(value: &mut Value, path: &str, from: &str, to: &str) {
-    // Descend by one component of the path. An empty `name` means that `value` is the object at the path.
+    // Split off the first component of the path, and descend into it. If `name` is empty, the path is used up, and
+    // `value` is the object that contains the field.
     let (name, rest) = path.split_once('/').unwrap_or((path, ""));
 
     match value {

@@ -14,8 +14,8 @@ use ossc_sys::standard_error;
 
 /// Interval between two log lines. It is short enough to reveal a stall, and long enough not to flood a journal.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
-/// Minimum number of bytes that must arrive between two log lines. Fewer bytes mean that only a model's small files
-/// were loading, and the transfer rate of small files is meaningless.
+/// Minimum number of bytes that must arrive between two log lines. If fewer bytes arrived, probably only a model's
+/// small files were loading. Their transfer rate says nothing about the network, so it is not worth a line.
 const LOG_STEP_BYTES: u64 = 1 << 20;
 
 /// Shows progress until it is finished.
@@ -32,7 +32,7 @@ pub struct ProgressReporter {
 }
 
 impl ProgressReporter {
-    /// Starts to report a load that begins now, with `progress` as its starting point.
+    /// Starts to report a load (the download of one model) that begins now. `progress` is its state at this moment.
     #[must_use]
     pub fn start(progress: &LoadProgress) -> Self {
         let bar = Terminal::show(progress.total);
@@ -53,6 +53,7 @@ impl ProgressReporter {
 
     /// Shows the current progress. Cheap enough for several calls per second.
     pub fn update(&mut self, progress: &LoadProgress) {
+        // Log lines are dropped if standard error is full. This periodic call also reports how many were lost.
         let dropped = standard_error::take_dropped_lines();
         if dropped > 0 {
             tracing::warn!(
@@ -88,6 +89,7 @@ impl ProgressReporter {
             left = left.map(|left| tracing::field::display(format!("{:#}", HumanDuration(left)))),
             files_complete = progress.files.complete,
             files = progress.files.total,
+            // Both `waiting` and `held` give the number of processes that are blocked until their bytes arrive.
             waiting = progress.held,
             held = progress.held,
             "loading"

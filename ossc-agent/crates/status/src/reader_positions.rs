@@ -1,15 +1,15 @@
 //! Tracks where in the model's files each process last read, for the status page.
 //!
-//! The threads of the gate (the fanotify listener) and of the probes (the eBPF programs) record each access. Recording
-//! takes a lock for a short time, and allocates nothing.
+//! Accesses are reported by the threads that observe them, through fanotify or through eBPF programs. Recording an
+//! access takes a lock for a short time, and allocates nothing, so it does not slow those threads down.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use ossc_base::{Access, ByteRange, FileId, lock};
 
-/// Maximum number of positions. A position is the last access of one process to one file. With more positions, their
-/// markers would overlap on the status page.
+/// Maximum number of positions. A position is the last access of one process to one file. The status page draws a
+/// marker for each position, and more markers would overlap. If the list is full, a new position replaces the oldest.
 const MAX_POSITIONS: usize = 32;
 
 /// A position is recent if its last access is at most this old.
@@ -62,7 +62,8 @@ impl PositionTracker {
             .collect()
     }
 
-    /// Returns the ids of the processes that read the model most recently. A process appears once for each file.
+    /// Returns the ids of the processes that read the model most recently. The id of a process that has read several
+    /// files appears once for each of those files.
     #[must_use]
     pub fn readers(&self) -> Vec<u32> {
         self.all().iter().map(|access| access.pid).collect()
