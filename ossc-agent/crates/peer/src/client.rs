@@ -509,7 +509,7 @@ impl BlockFetch {
 impl Drop for BlockFetch {
     fn drop(&mut self) {
         // If the load ends in the middle of a body, the scheduler must still count the request as finished. The outcome
-        // `NotYet` does that without blaming the peer.
+        // `NotYet` does that without counting a failure of the peer.
         if let Some(sender) = self.sender.take() {
             self.report_outcome(sender.node, &RequestOutcome::NotYet);
         }

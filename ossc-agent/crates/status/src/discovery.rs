@@ -56,8 +56,7 @@ fn prefix_of(kind: SocketKind, model_dir: &Path) -> io::Result<String> {
 /// Makes a load discoverable until the listener is dropped.
 pub(super) fn listen(kind: SocketKind, model_dir: &Path) -> io::Result<UnixListener> {
     let prefix = prefix_of(kind, model_dir)?;
-    // `RandomState` has random keys, so even the hash of `()` is a random
-    // number.
+    // `RandomState` has random keys, so even the hash of `()` is a random number.
     let random_suffix = RandomState::new().hash_one(());
     let name = format!("{}{:x}", prefix, random_suffix);
     UnixListener::bind_addr(&SocketAddr::from_abstract_name(name)?)
