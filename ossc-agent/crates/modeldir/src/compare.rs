@@ -6,8 +6,8 @@
 //! `open/scan.rs` calls this module once for all such files, and the comparison runs at the speed of the disk. The
 //! checksums are recorded meanwhile ([`Reading`]), so that the next start can continue if this process is killed.
 //!
-//! A large file that is most likely the listed object need not delay the start. It is called unproven, and
-//! `File::compare` reads it later, while the gate blocks its readers.
+//! The start does not have to wait for the comparison of a large file that is most likely the listed object. Such a
+//! file is called unproven. `File::compare` reads it later, while the gate blocks its readers.
 //!
 //! Terms:
 //!
@@ -40,9 +40,11 @@ use ossc_sys::file::FileStat;
 
 /// Interval between two log lines about the progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// The size from which a file counts as large. A disk needs some tenths of a second to read such a file, so its
-/// checksums are always recorded. People edit only smaller files, so a start may assume that a large file is
-/// unchanged and compare it later.
+/// The size from which a file counts as large, which has two effects.
+///
+/// First, the checksums of a large file are always recorded, because a disk needs some tenths of a second to read the
+/// file again. Second, a start may assume that a large file is unchanged and compare it later, because people edit
+/// only smaller files.
 const LARGE_FILE: u64 = 64 << 20;
 /// The minimum size of a file whose checksums are recorded. Reading a smaller file again is about as fast as reading
 /// its record.
@@ -56,7 +58,9 @@ pub(super) struct UnidentifiedFile {
     pub(super) name: ObjectPath,
     /// The listed object with this name, if there is one.
     pub(super) object: Option<Object>,
+    /// The ready files of the current and of the earlier version with this name.
     pub(super) known: VersionRecords,
+    /// The file that was found on the disk.
     pub(super) entry: Entry,
     /// The block size to use if no record gives the file's block size.
     pub(super) block_size: BlockSize,
@@ -115,6 +119,7 @@ fn compare_batch(
     compared: &HashMap<String, ReadyRecord>,
 ) -> Result<Vec<(UnidentifiedFile, CompareOutcome)>> {
     let model = &directories.model;
+    // Only the files for which no earlier start has recorded checksums need to be opened and read.
     let known: Vec<Option<FileChecksums>> =
         unidentified.iter().map(|found| found.recorded_checksums(cache_epoch, compared)).collect();
     let mut opened = Vec::new();
@@ -152,7 +157,7 @@ fn compare_batch(
     Ok(outcomes)
 }
 
-/// Reads `count` files, and logs the progress.
+/// Runs `reading` to its end, and logs the progress. `count` is the number of its files, for the log.
 fn read_with_progress(reading: &Reading<'_>, count: usize) -> Vec<io::Result<FileChecksums>> {
     let total = reading.left();
     if total.0 == 0 {
@@ -161,7 +166,8 @@ fn read_with_progress(reading: &Reading<'_>, count: usize) -> Vec<io::Result<Fil
     tracing::info!(event = "file_comparison_started", files = count, bytes = %total, "comparing existing files by checksum");
 
     std::thread::scope(|scope| {
-        // The sender is dropped when this closure returns, which ends the loop of the logging thread.
+        // Nothing is ever sent on this channel. The sender is dropped when this closure returns, and the
+        // disconnection ends the loop of the logging thread.
         let (_sender, receiver) = channel::<()>();
         scope.spawn(move || {
             while receiver.recv_timeout(PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout) {
@@ -191,7 +197,7 @@ fn unnamed_object(name: &ObjectPath, stat: &FileStat, polynomial: Polynomial) ->
     }
 }
 
-/// Records the checksums of a file. Without the record, the next start reads the file again.
+/// Records the checksums of a file. A failure is only logged, because the next start can read the file again.
 fn write_record(state: &StateDir, record: &ReadyRecord) {
     if let Err(error) = state.write_compared(record) {
         tracing::warn!(
@@ -254,6 +260,7 @@ impl UnidentifiedFile {
         let size = self.entry.stat.size;
         let known = self.known.complete_records(&self.entry.stat).find(|record| record.object.size == size);
         let listed = self.object.as_ref().filter(|object| object.size == size);
+        // The listed object is a candidate only if it can be compared: it needs a digest, unless it is empty.
         let listed = listed.filter(|object| object.digest.is_some() || size == 0);
 
         match (known, listed) {
@@ -263,14 +270,20 @@ impl UnidentifiedFile {
         }
     }
 
-    /// Polynomial of the checksums that the file is compared by.
+    /// The CRC-64 variant in which to compute the file's checksums.
+    ///
+    /// This is the variant of the listed object if that object has a digest, and otherwise the variant of a version
+    /// that was loaded earlier.
     fn polynomial(&self) -> Polynomial {
         let loaded = || self.known.complete_records(&self.entry.stat).next().map(|record| &record.object);
         let listed = self.object.as_ref().filter(|object| object.digest.is_some());
         listed.or_else(loaded).map_or_else(Polynomial::default, |object| object.polynomial)
     }
 
-    /// The object's digest, if the checksums of the blocks are not enough to tell whether the file matches the object.
+    /// The object's digest, if a digest of the same algorithm has to be computed from the file.
+    ///
+    /// Returns `None` if the CRCs of the blocks are enough to compare the file. That is the case if the object's
+    /// digest is itself a CRC-64, or if this version was loaded before, so that its CRCs are recorded.
     fn wanted_digest(&self) -> Option<&Digest> {
         let stat = &self.entry.stat;
         let object = self.object.as_ref().filter(|object| object.size == stat.size)?;
@@ -310,9 +323,9 @@ impl UnidentifiedFile {
     /// Returns the file as an unproven file, if it is large and most likely the listed object. An unproven file is
     /// compared after the start, while its readers wait.
     ///
-    /// The file must have the object's size. No other version with this name may be known, because an earlier version
-    /// can have the same size, as fine-tuned models do. The object's CRC-64 must be known, because computing any other
-    /// digest leaves a fast disk idle while readers wait.
+    /// The file must have the object's size. No other version with this name may be known, because the size would not
+    /// tell the versions apart: a fine-tuned model has files of the same sizes as its base model. The object's CRC-64
+    /// must be known. Any other digest is slower to compute than a fast disk reads, so readers would wait too long.
     pub(super) fn to_unproven(
         &self,
         directories: &Directories,
@@ -327,8 +340,9 @@ impl UnidentifiedFile {
         let has_no_other_version =
             self.known.complete_records(stat).all(|record| is_same_version(record, object));
 
-        // The gate can block the readers of an inode on behalf of only one file, so the inode must not be shared.
-        // A file from a registry's layer may have several names with the same inode.
+        // The gate tracks files by inode, so the inode must not belong to a second file of the model. A file that an
+        // agent downloaded has an inode of its own. Any other file must have a single hard link. That includes a file
+        // that was unpacked from a container image, where several names may share an inode.
         let has_own_inode = || (self.entry.is_ours && !object.is_unpacked()) || self.links(directories) == 1;
         let is_plausible = has_no_other_version
             && has_own_inode()
@@ -355,6 +369,8 @@ impl UnidentifiedFile {
             let has_recorded_bytes = |record: &&ReadyRecord| {
                 record.object.size == entry.stat.size && record.file_crc64() == sums.file_crc64
             };
+            // The file is the listed object if it matches either the object's digest or the checksums that were
+            // recorded when this version of the object was loaded.
             if let Some(object) = object.as_ref().filter(|object| object.size == entry.stat.size) {
                 let same_version =
                     loaded().find(|record| is_same_version(record, object) && has_recorded_bytes(record));
@@ -373,8 +389,9 @@ impl UnidentifiedFile {
                 }
             }
 
-            // A record with another CRC polynomial cannot be compared with `sums`. It counts as a match if the file's
-            // metadata is still as recorded.
+            // Next, test whether the file is an earlier version. A record with another CRC polynomial cannot be
+            // compared with the computed checksums. Such a record counts as a match if the file's metadata is still
+            // as recorded.
             let is_untouched = |record: &&ReadyRecord| {
                 record.object.polynomial != sums.polynomial
                     && validate(record, &entry.stat, cache_epoch) == Validity::Complete
@@ -385,8 +402,9 @@ impl UnidentifiedFile {
         }
 
         let own_record = known.for_inode(&entry.stat);
-        // A file that was not synced when the machine went down is damaged, not edited. The crash may also have lost
-        // the ready file, so one of our files that has no ready file counts as damaged, too.
+        // The file matches no known version, so it is damaged, edited or foreign. A file that was not synced when the
+        // machine went down is damaged. The crash may also have lost the ready file, so a file that an agent created
+        // and that has no ready file counts as damaged, too.
         let is_damaged = match own_record {
             Some(record) => {
                 record.cache_epoch != cache_epoch
@@ -397,6 +415,7 @@ impl UnidentifiedFile {
         if loaded().next().is_some() && !is_damaged {
             return CompareOutcome::Edited;
         }
+        // A damaged file is treated like an earlier version, so that the load replaces it.
         if entry.is_ours {
             return CompareOutcome::EarlierVersion;
         }
@@ -425,7 +444,7 @@ pub(super) struct FileToRead<'a> {
     pub(super) stat: &'a FileStat,
     pub(super) polynomial: Polynomial,
     pub(super) layout: Layout,
-    /// If this is set, a digest of the same algorithm is computed, too.
+    /// The object's digest. If it is given, a digest of the same algorithm is computed from the file, too.
     pub(super) digest: Option<&'a Digest>,
 }
 
@@ -445,7 +464,9 @@ type ReadFile<'a> = (FileToRead<'a>, Mutex<Progress>);
 /// The progress of reading one file.
 struct Progress {
     block_crcs: Vec<Option<u64>>,
+    /// The number of blocks that are not read yet.
     missing: usize,
+    /// When the checksums were last written to the disk, or else when the reading began.
     recorded_at: Instant,
     digest: Option<Digest>,
     error: Option<io::Error>,
@@ -459,6 +480,8 @@ impl<'a> Reading<'a> {
         files: Vec<FileToRead<'a>>,
     ) -> Self {
         let resume = |file: FileToRead<'a>| {
+            // A partial record is usable only if the file has not changed. A digest such as SHA-256 cannot be
+            // resumed, so a file that needs such a digest is read from its beginning.
             let is_current = |record: &ReadyRecord| {
                 validate(record, file.stat, cache_epoch) == Validity::Partial
                     && file.digest.is_none()
@@ -532,8 +555,10 @@ impl<'a> Reading<'a> {
         self.files.iter().map(take_result).collect()
     }
 
-    /// Reads the missing blocks. If `expected` is given, `files` must be a single file, and the result is its digest of
-    /// the same algorithm.
+    /// Reads the missing blocks of `files`.
+    ///
+    /// If `expected` is given, `files` must be a single file. The result is then that file's digest, computed with
+    /// the algorithm of `expected`.
     fn read(&self, files: &[&ReadFile<'a>], expected: Option<&Digest>) -> Option<Digest> {
         let blocks = Self::missing_blocks(files.iter().copied());
         let pieces = blocks
@@ -563,6 +588,8 @@ impl<'a> Reading<'a> {
         progress.missing -= 1;
 
         let size = file.stat.size;
+        // Record once per interval. Also record after the last block, but only if reading the file again would be
+        // costly: if the comparison has already run for a whole interval, or if the file is large.
         let is_due = progress.recorded_at.elapsed() >= RECORD_INTERVAL;
         let is_slow = self.started.elapsed() >= RECORD_INTERVAL;
         let is_last = progress.missing == 0 && (is_slow || size >= LARGE_FILE);
@@ -584,6 +611,7 @@ impl FileToRead<'_> {
         FileChecksums::new(self.polynomial, self.layout, blocks, progress.digest.clone())
     }
 
+    /// The checksums that are known so far, in the format of a ready file.
     fn record(&self, progress: &Progress, cache_epoch: &str) -> ReadyRecord {
         let object = Object {
             digest: progress.digest.clone(),

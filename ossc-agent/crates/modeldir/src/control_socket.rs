@@ -1,7 +1,10 @@
 //! Control socket in the state directory of a model.
 //!
-//! Processes that run as root, or as the server's own user, use the socket to reach the agent or keeper of that
-//! model. Other users have no permission to connect, and each side also checks the user at the other end.
+//! The server of such a socket is the agent, which is the process that loads the model, or the keeper, which is the
+//! process that keeps readers blocked while the agent restarts.
+//!
+//! A client must run as root, or as the server's own user. Other users have no permission to connect, and each side
+//! also checks the user at the other end.
 //!
 //! Root in a container can connect even through a read-only mount. So a client that wants to control the server must
 //! prove that it may write in the directory:
@@ -10,12 +13,12 @@
 //! 2. The client creates a hard link to the server's socket, with the hash of that address in its name.
 //! 3. The server checks for the link by removing it, so each proof is valid only once.
 //!
-//! This works across all namespaces, and needs no additional message.
+//! This proof works even if the client and the server are in different containers, and it needs no additional
+//! message.
 //!
-//! Used by `keeper` and `status`, each with its own socket name and its own protocol.
+//! The modules `keeper` and `status` each use a socket with their own name and their own protocol.
 //!
-//! The keeper is the process that keeps readers blocked while the agent restarts. The preloaded library is the
-//! `LD_PRELOAD` library that makes a program wait for incomplete files.
+//! The preloaded library is the `LD_PRELOAD` library that makes a program wait for incomplete files.
 
 use std::fs::{self, Permissions};
 use std::io::{self, Read as _};
@@ -57,7 +60,7 @@ pub enum ConnectOutcome {
 impl ControlSocket {
     /// The keeper's socket.
     pub const KEEPER: Self = Self::seqpacket("keeper");
-    /// The socket on which the preloaded library waits.
+    /// The socket to which the preloaded library connects when a program has to wait for a file.
     pub const READERS: Self = Self::seqpacket(ossc_preload::protocol::SOCKET);
 
     /// A socket that keeps messages whole.
@@ -72,7 +75,7 @@ impl ControlSocket {
         Self { name, kind: SockType::Stream }
     }
 
-    /// Its name in the state directory.
+    /// The socket's name in the state directory.
     #[must_use]
     pub const fn name(self) -> &'static str {
         self.name
@@ -115,9 +118,11 @@ impl ControlSocket {
         let linked = linkat(dir, self.name, dir, proof.as_str(), AtFlags::empty());
         let connected = socket::bind(client.as_raw_fd(), &UnixAddr::new_abstract(address.as_bytes())?)
             .and_then(|()| socket::connect(client.as_raw_fd(), &server));
+        // The connection is attempted even if the link failed, and its error takes precedence. So a read-only mount
+        // is reported only if a server is really listening.
         match (connected, linked) {
             (Err(errno), _) => {
-                // A leftover link is removed later, together with the socket.
+                // Ignore a failure to remove the link. A leftover link is removed later, together with the socket.
                 remove_if_exists(dir, &proof).ok();
                 Err(errno.into())
             }
@@ -145,6 +150,8 @@ impl ControlSocket {
                 let pid = socket::getsockopt(&client, sockopt::PeerCredentials).ok()?.pid();
                 procfs::is_local_administrator(pid.try_into().ok()?).ok()
             };
+            // The client must run as root or as this process's user, which `Ok(None)` means. It must also have
+            // created the proof, or else be an administrator. A check that fails counts as a refusal.
             matches!(unauthorized_uid(client), Ok(None))
                 && (consume_proof().is_some() || is_administrator() == Some(true))
         })

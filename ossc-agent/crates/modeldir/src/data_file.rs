@@ -1,15 +1,16 @@
 //! A model file that is filled block by block.
 //!
-//! Workers of `fetch` write bytes and commit blocks from many threads. The gate reads the map of ready blocks.
-//! `ModelFiles` publishes, persists and hides the file.
+//! The workers of the crate `fetch` write bytes from many threads. When a block is fully written, a worker commits
+//! it, which marks the block as ready. The gate reads the map of ready blocks. `ModelFiles` publishes the file, saves
+//! its state, and hides it.
 //!
-//! The file's descriptor is opened when the file is created, before any fanotify mark exists. So the agent's own gate
-//! never blocks an operation of this module. After a failed write, the block is not ready, and `fetch` retries it or
-//! gives up. This module retries nothing.
+//! The file's descriptor is opened when the file is created, before the gate puts its fanotify mark on the file. Such
+//! a descriptor causes no fanotify events, so the agent's own gate never blocks an operation of this module. After a
+//! failed write, the block is not ready, and `fetch` retries it or gives up. This module retries nothing.
 //!
-//! `blocks` tracks which blocks are ready, `write` stores their bytes, `verification` compares the checksums, and
-//! `on_disk` saves the state for the next run. `anonymous` lets a file in memory stand in for a hidden file, and
-//! `streamed` passes the blocks to one reader without storing them.
+//! The submodule `blocks` tracks which blocks are ready, `write` stores their bytes, `verification` compares the
+//! checksums, and `on_disk` saves the state for the next run. `anonymous` lets a file in memory stand in for a hidden
+//! file, and `streamed` passes the blocks to one reader without storing them.
 //!
 //! Terms:
 //!
@@ -62,7 +63,7 @@ pub struct Inode {
     pub ino: u64,
 }
 
-/// A change of a visible file by another program.
+/// A change that another program has made to a visible file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExternalChange {
     /// The file's path no longer exists.
@@ -83,14 +84,17 @@ pub struct File {
     path: PathBuf,
     layout: Layout,
     descriptor: Descriptor,
+    /// Set if this is an anonymous file: a file in memory that has no path, and stands in for a file on the disk.
     anonymous: Option<Anonymous>,
-    /// See [`ModelDir::is_unchangeable`](crate::model_dir::ModelDir::is_unchangeable).
+    /// Whether this process must leave the file exactly as it is, for example because another user owns it. See
+    /// [`ModelDir::is_unchangeable`](crate::model_dir::ModelDir::is_unchangeable).
     is_unchangeable: bool,
     /// The metadata from when the file was first opened.
     stat: FileStat,
     blocks: Blocks,
     verification: Verification,
-    /// Same as `DiskState::completion.is_some()`, without waiting for the lock.
+    /// Whether the file is complete. This mirrors `DiskState::completion.is_some()`, and can be read without the
+    /// lock.
     complete: AtomicBool,
     comparison: PendingComparison,
     /// Whether the file has its visible name. The flag changes only while `disk` is locked, and becomes false before
@@ -207,7 +211,7 @@ impl File {
         ByteRange::new(0, self.size())
     }
 
-    /// Its division into blocks.
+    /// The file's division into blocks.
     #[must_use]
     pub fn layout(&self) -> Layout {
         self.layout
@@ -219,7 +223,8 @@ impl File {
         &self.path
     }
 
-    /// Whether the file has its visible name. An anonymous file is visible once programs may open it.
+    /// Whether the file has its visible name. An anonymous file (a file in memory without a path) has no such name,
+    /// and counts as visible once programs may open it.
     #[must_use]
     pub fn is_visible(&self) -> bool {
         self.visible.load(Ordering::Acquire)
@@ -232,6 +237,7 @@ impl File {
             return None;
         }
 
+        // A moved file is no longer at its path, so it is examined through its descriptor.
         let at_path = fs::symlink_metadata(&self.path);
         let found = if self.is_moved.load(Ordering::Acquire) { self.kept().metadata() } else { at_path };
         match found {
@@ -246,8 +252,10 @@ impl File {
         }
     }
 
-    /// Records whether the file was moved from the model directory into the cache of a hub's client. The visible name
-    /// of a moved file may be missing, which then does not count as a deletion.
+    /// Records whether the file was moved from the model directory into the cache of a model hub's client library.
+    ///
+    /// A moved file may be missing from its visible path, and [`Self::external_change`] does not report that as a
+    /// deletion.
     pub fn set_moved(&self, is_moved: bool) {
         self.is_moved.store(is_moved, Ordering::Release);
     }
@@ -267,8 +275,9 @@ impl File {
         self.kept().as_fd()
     }
 
-    /// Whether several threads can write to the file at the same time. On a disk, the kernel allows only one writer at
-    /// a time.
+    /// Whether several threads can write to the file at the same time.
+    ///
+    /// That is possible only for a file in memory. For a file on a disk, the kernel allows only one writer at a time.
     #[must_use]
     pub fn has_parallel_writes(&self) -> bool {
         !self.is_on_disk() && self.keeps_descriptor()
@@ -285,7 +294,7 @@ impl File {
         self.record.set_dirty(true);
     }
 
-    /// CRC-64 of a ready block. `peer` sends it together with the block.
+    /// The CRC-64 of a ready block. The crate `peer` sends it to other nodes together with the block.
     #[must_use]
     pub fn block_crc64(&self, block: BlockIndex) -> Option<u64> {
         self.blocks.crc64(block)
@@ -302,7 +311,7 @@ impl File {
         self.complete.load(Ordering::Acquire)
     }
 
-    /// Marks every block as not ready, after a checksum mismatch. No block of this file may be in flight.
+    /// Marks every block as not ready, after a checksum mismatch. No block of this file may be downloading.
     pub fn invalidate(&self) {
         let mut disk = self.lock();
         self.invalidate_locked(&mut disk, None);
@@ -310,7 +319,7 @@ impl File {
     }
 
     /// Marks these blocks as not ready, because other nodes may have sent wrong bytes for them. The file must not be
-    /// complete, and none of these blocks may be in flight.
+    /// complete, and none of these blocks may be downloading.
     pub fn invalidate_blocks(&self, blocks: &[BlockIndex]) {
         let mut disk = self.lock();
         self.invalidate_locked(&mut disk, Some(blocks));
@@ -329,8 +338,8 @@ impl File {
 
     /// Sets the file's modification time to that of the object, and returns the time as the file system stores it.
     ///
-    /// If the file belongs to another user, this thread may lack the permission. [`Self::persist`] then sets the time
-    /// later.
+    /// If the file belongs to another user, this thread may lack the permission. That is not an error, because
+    /// [`Self::persist`] sets the time later.
     pub(super) fn set_modified(&self) -> Result<std::time::SystemTime> {
         let set = || {
             let file = self.open()?;
@@ -349,14 +358,18 @@ impl File {
         lock(&self.disk)
     }
 
-    /// Whether the file stays open. Otherwise it is opened by its name in the model directory.
+    /// Whether the file has a descriptor that stays open. Otherwise the file is opened by its name whenever it is
+    /// needed.
     #[must_use]
     pub fn keeps_descriptor(&self) -> bool {
         matches!(self.descriptor, Descriptor::Kept(_))
     }
 
-    /// The descriptor that an agent keeps open. A file that is opened on demand, or streamed, has none. For such a
-    /// file, this returns the model directory's descriptor, so that a read or write fails instead of panicking.
+    /// The descriptor that stays open for this file.
+    ///
+    /// A file that is opened on demand, or streamed, has no such descriptor, and this function should not be called
+    /// for it. If it is called anyway, it returns the model directory's descriptor, so that a read or write fails
+    /// instead of panicking.
     fn kept(&self) -> &fs::File {
         match &self.descriptor {
             Descriptor::Kept(file) => file,
@@ -364,7 +377,7 @@ impl File {
         }
     }
 
-    /// A descriptor for one operation.
+    /// Returns a descriptor of the file, which the caller should keep only for one operation.
     pub fn open(&self) -> io::Result<Arc<fs::File>> {
         let mut shared = match &self.descriptor {
             Descriptor::Kept(file) => return Ok(Arc::clone(file)),
@@ -377,7 +390,8 @@ impl File {
 
         let model = &self.directories.model;
         let state = &self.directories.state;
-        // Only a download opens files on demand. Its visible files are complete, so they need no write access.
+        // Only a download (a load without a gate) opens files on demand. A download publishes only complete files, so
+        // a visible file needs no write access.
         let opened = if self.is_visible() {
             model.open_read_only(&self.name)
         } else if self.is_unchangeable {
@@ -398,8 +412,10 @@ impl File {
 /// The size of one read. It is small enough that the bytes stay in the CPU cache.
 const READ_SIZE: usize = 128 << 10;
 
-/// How a file is accessed. An agent keeps all descriptors open, because its own gate would block an open(2). A
-/// download, which has no gate, may have more files than it can keep open.
+/// How a file is accessed.
+///
+/// An agent keeps all descriptors open, because its own gate would block a later open(2). A download, which has no
+/// gate, may have more files than it can keep open.
 #[derive(Debug)]
 pub(crate) enum Descriptor {
     Kept(Arc<fs::File>),

@@ -1,10 +1,11 @@
 //! Inspects a model directory for `ossc-agent verify`.
 //!
 //! The inspection needs no lock, so it works with or without a running agent. It checks the ready files against the
-//! inodes on disk, and reads the bytes again. The only thing that it writes is a mark for a corrupt file.
+//! inodes on disk, and can read the bytes again. The only thing that it writes is a mark, which tells the next load
+//! that a file is corrupt.
 //!
-//! While an agent is running, the result for each file is only a snapshot. `recover` applies the same rules when an
-//! agent starts.
+//! While an agent is running, the result for a file may be outdated at once. The rules for a valid file are those of
+//! the module `recover`, which an agent applies when it starts.
 //!
 //! A ready file is the per-file record of which blocks are downloaded. A hidden file is kept in the state directory
 //! `.ossc`, where programs do not see it.
@@ -47,7 +48,7 @@ pub struct InspectedFile {
     /// How much of the file is downloaded.
     pub state: Completeness,
     record: ReadyRecord,
-    /// Where the file is, below the model directory.
+    /// The file's present path below the model directory, which is either its visible or its hidden path.
     relative_path: PathBuf,
 }
 
@@ -96,7 +97,7 @@ pub enum InvalidReason {
     /// The file was written in another boot or mount, and was not synced.
     #[error("its file was not synced to disk before the machine went down or the file system was unmounted")]
     Unsynced,
-    /// See [`InspectedFile::mark_wrong`].
+    /// An earlier check has marked the file as corrupt. See [`InspectedFile::mark_wrong`].
     #[error("`verify --deep` found wrong bytes in it")]
     WrongBytes,
 }
@@ -106,7 +107,7 @@ pub enum InvalidReason {
 pub struct Scrub {
     /// Blocks that changed since they were loaded.
     pub corrupt: Vec<CorruptBlock>,
-    /// The digest of the file, if it can be compared with the expected one.
+    /// The digest that was computed from the file. `None` if no digest was expected, or if the file is incomplete.
     pub digest: Option<Digest>,
 }
 
@@ -115,7 +116,7 @@ pub struct Scrub {
 pub struct CorruptBlock {
     /// The block's range of bytes in the file.
     pub range: ByteRange,
-    /// Why the block could not be read; `None` if it could, and its checksum is wrong.
+    /// Why the block could not be read. `None` if the block was read, but has the wrong checksum.
     pub read_error: Option<String>,
 }
 
@@ -156,6 +157,8 @@ pub fn inspect(model_dir: &Path, prefix: &str, objects: Vec<Object>) -> Result<I
 }
 
 /// Finds the file that a ready file describes, visible or hidden, and checks whether it is valid.
+///
+/// The outer error means that the check itself failed. The inner error says why the file is not valid.
 fn inspect_file(
     model: &ModelDir,
     record: ReadyRecord,
@@ -195,7 +198,7 @@ fn inspect_file(
     Ok(Err(reason))
 }
 
-/// The file that has the visible name, if no agent made it.
+/// The reason to report if the visible name is taken by a file that no agent made.
 fn foreign_file(model: &ModelDir, name: &ObjectPath) -> Result<Option<InvalidReason>> {
     let foreign = |path, what| Ok(Some(InvalidReason::ForeignFile { path, what }));
     match model.find(name) {
@@ -222,7 +225,8 @@ fn invalid_reason(record: &ReadyRecord, stat: &FileStat, cache_epoch: &str) -> I
 }
 
 impl InspectedFile {
-    /// The CRC-64 of the whole file, combined from its recorded blocks; `None` while some are missing.
+    /// The CRC-64 of the whole file, combined from the recorded checksums of its blocks. Returns `None` if some
+    /// blocks are missing.
     #[must_use]
     pub fn recorded_crc64(&self) -> Option<u64> {
         (self.record.ready_bytes() == self.object.size).then(|| self.record.file_crc64())
@@ -240,7 +244,7 @@ impl InspectedFile {
         self.relative_path == self.record.name.as_path()
     }
 
-    /// Number of its ready bytes.
+    /// The number of bytes in the file's ready blocks.
     #[must_use]
     pub fn ready_bytes(&self) -> u64 {
         self.record.ready_bytes()
@@ -248,8 +252,8 @@ impl InspectedFile {
 
     /// Reads every recorded block from the disk, and computes a digest of the same kind as `expected`.
     ///
-    /// Bypasses the page cache if the file system allows it. Blocks for as long as the disk takes. Fails if the file
-    /// is removed or replaced meanwhile, for example by a newer version.
+    /// Bypasses the page cache if the file system allows it. The call returns only when the whole file is read. It
+    /// fails if the file has been removed or replaced since the inspection, for example by a newer version.
     pub fn scrub(&self, model_dir: &Path, expected: Option<&Digest>) -> Result<Scrub> {
         let model = ModelDir::open_existing(model_dir)?;
         let open =
@@ -277,6 +281,7 @@ impl InspectedFile {
         let expected = if crc64.is_some() { expected } else { None };
         let in_order = expected.filter(|digest| !self.object.can_combine(digest));
         let (found, digest) = verifier::compute(&pieces, in_order, |_, _| ());
+        // If a digest was expected but none was computed while reading, the expected digest is a CRC-64.
         let digest = digest.or_else(|| expected.and(crc64).map(|crc64| self.object.digest_of(crc64)));
 
         let mut corrupt = Vec::new();
@@ -291,7 +296,8 @@ impl InspectedFile {
         Ok(Scrub { corrupt, digest })
     }
 
-    /// Makes the next start fetch the file again. Only the user of the last load and root may do that.
+    /// Marks the file as corrupt, so that the next load fetches it again. Only root and the user who ran the last
+    /// load may do that.
     pub fn mark_wrong(&self, model_dir: &Path) -> Result<()> {
         let model = ModelDir::open_existing(model_dir)?;
         state_dir::mark_wrong(&model, &self.record).context("record wrong bytes in", &self.path)

@@ -1,13 +1,15 @@
 //! Finds, opens, creates and removes files in the model directory by object name.
 //!
 //! An agent marks its files with an extended attribute, the owner mark, which only a process with CAP_SYS_ADMIN can
-//! set. So the agent recognizes its files even if their ready files are lost or damaged. A download without this
-//! capability cannot set the mark. Therefore a file also counts as ours if a ready file describes exactly its inode.
+//! set. The agent therefore recognizes its files even if their ready files are lost or damaged. A process without
+//! this capability cannot set the mark. So a file also counts as "ours", that is, as created by this program, if a
+//! ready file describes exactly its inode.
 //!
 //! Terms:
 //!
 //! - A ready file is the per-file record of which blocks are downloaded.
-//! - A download, unlike an agent, shows only complete files, and so needs no privileges.
+//! - A download is a load that makes a file visible only when it is complete. It never has to block a reader, and so
+//!   needs no privileges. The code also calls such a load ungated.
 //! - A team is a Unix group whose members share a model directory and may replace each other's files.
 //! - A placeholder is a symbolic link that takes the name of an incomplete file and fails every access.
 
@@ -36,7 +38,8 @@ use ossc_base::lock;
 use ossc_sys::file::{self, FileStat, FileSystem};
 use ossc_sys::procfs::fd_path;
 
-/// Mode of directories for nested keys: every user may read them, only root may change them.
+/// The mode of the subdirectories for object keys that contain a slash. Every user may read these directories, and
+/// only their owner may change them.
 const DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o755);
 /// Mode of the subdirectories in a team's model directory. The set-group-ID bit makes new entries inherit the group
 /// (inode(7)).
@@ -59,8 +62,9 @@ pub(super) struct ModelDir {
 #[derive(Debug, Clone)]
 pub(super) struct Entry {
     pub(super) stat: FileStat,
-    /// Whether an agent or a download made it.
+    /// Whether this program created the file, as an agent or as a download.
     pub(super) is_ours: bool,
+    /// Whether the entry is a symbolic link.
     pub(super) is_link: bool,
 }
 
@@ -131,8 +135,8 @@ impl ModelDir {
 
     /// Makes new entries writable for the directory's group, if that group is a team.
     ///
-    /// The members of a team may replace each other's files, and new files inherit their group. This never applies to
-    /// root, because a member could redirect root's writes with hard links.
+    /// The members of a team may replace each other's files, and new files inherit their group. A process that runs
+    /// as root never shares its entries, because a member could then use hard links to redirect root's writes.
     pub(super) fn shared_with_team(self) -> Self {
         Self { is_team: self.team().is_some() && !geteuid().is_root(), ..self }
     }
@@ -142,9 +146,10 @@ impl ModelDir {
     /// A group is a team if two conditions hold. Its members must be able to replace files in the directory, and new
     /// entries must receive the group.
     ///
-    /// The set-group-ID bit ensures the second condition. Without that bit, this user must be able to assign the
-    /// group, and the group must not be the owner's private group. A private group is recognized by having the same
-    /// number as the owner (`USERGROUPS_ENAB`, login.defs(5)).
+    /// The set-group-ID bit on the directory ensures the second condition. Without that bit, this process has to
+    /// assign the group itself, so it must run as root or as a member, on a local file system. The group must then
+    /// also not be the owner's private group, which has no other members. A private group is recognized by having the
+    /// same number as the owner (`USERGROUPS_ENAB`, login.defs(5)).
     pub(super) fn team(&self) -> Option<u32> {
         let metadata = self.root.metadata().ok()?;
         let mode = Mode::from_bits_truncate(metadata.mode());
@@ -179,7 +184,7 @@ impl ModelDir {
     /// Whether a download must leave this complete file exactly as it is.
     ///
     /// That is the case for another user's file, which only its owner may change. It is also the case on overlayfs,
-    /// which copies a file of an image to the writable layer before any change.
+    /// where any change would first copy the whole file from the container image to the writable layer.
     pub(super) fn is_unchangeable(&self, stat: &FileStat) -> bool {
         let user = geteuid();
         let may_change = stat.uid == user.as_raw() || user.is_root();
@@ -207,8 +212,10 @@ impl ModelDir {
         !matches!(self.file_system, FileSystem::Other(_))
     }
 
-    /// Whether a refused lease means that a file is open. NFS and SMB also refuse a lease unless their server has
-    /// delegated the file (`nfs4_add_lease` and `cifs_setlease` in the kernel).
+    /// Whether a refused lease (fcntl(2), `F_SETLEASE`) proves that another process has the file open.
+    ///
+    /// On NFS and SMB it does not, because they also refuse a lease whenever their server has not delegated the file
+    /// to this client (`nfs4_add_lease` and `cifs_setlease` in the kernel).
     pub(super) fn has_local_leases(&self) -> bool {
         !matches!(self.file_system, FileSystem::Other("nfs" | "smb" | "cifs"))
     }
@@ -233,7 +240,7 @@ impl ModelDir {
         self.path.as_os_str().len()
     }
 
-    /// Checks a name. `None` if it is not valid for a file of this directory.
+    /// Parses the name of an object. Returns `None` if the name is not valid for a file of this directory.
     pub(super) fn parse_name(&self, name: &str) -> Option<ObjectPath> {
         ObjectPath::new(name, self.path_len()).ok()
     }
@@ -269,6 +276,7 @@ impl ModelDir {
     /// Whether names that differ only in case lead to the same file, as on exFAT and SMB. The state directory must
     /// exist.
     pub(super) fn ignores_case(&self) -> bool {
+        // Look up the state directory under its name in capital letters.
         open_path(&self.root, STATE_DIR.to_uppercase()).is_ok()
     }
 
@@ -277,7 +285,8 @@ impl ModelDir {
         self.find(name).ok()?.filter(|entry| entry.stat.is_file).map(|entry| entry.identity())
     }
 
-    /// The error for a failed lookup, which names the obstacle if there is one.
+    /// Converts a failed lookup of `name` to an error. If something on the path is in the way, such as a file in
+    /// place of a directory, the error names that obstacle.
     fn lookup_error(&self, name: &ObjectPath, action: &'static str, error: io::Error) -> Error {
         match error.raw_os_error().map(Errno::from_raw) {
             Some(Errno::ENOTDIR | Errno::ELOOP | Errno::EXDEV) => self.find_obstacle(name),
@@ -349,7 +358,7 @@ impl ModelDir {
                 .map_err(|error| self.lookup_error(name, "open the directory of", error))?;
 
             if is_new {
-                // Set the mode explicitly, because the umask must not keep readers out.
+                // Set the mode explicitly, because the umask may have removed permissions that readers need.
                 let mode = if self.is_team { TEAM_DIRECTORY_MODE } else { DIRECTORY_MODE };
                 ignore_refused_chmod(
                     self.pass_group_on(&parent).and(fchmod(&*parent, mode)),
@@ -409,6 +418,7 @@ impl Entry {
         let stat = FileStat::of(&found)?;
         let is_ours = own_files.contains(&found, name, &stat)?;
         let is_link = !stat.is_file && !stat.is_dir && found.metadata()?.is_symlink();
+        // The empty path refers to the open link itself.
         if is_link && is_placeholder(&found, "") {
             return Ok(None);
         }
@@ -438,12 +448,12 @@ impl Entry {
 pub(super) struct OwnFiles {
     /// Whether this is a download, whose files may lack the owner mark.
     is_ungated: bool,
-    /// Inodes, by the hash of the name.
+    /// The inodes that count as ours, by the hash of the object's name.
     recorded: Mutex<HashMap<String, Vec<Identity>>>,
 }
 
-/// The value of a file's owner mark. It contains the inode number, so the mark is not valid on a copy that kept the
-/// attributes.
+/// The value of a file's owner mark. The value contains the inode number, so a copy of the file is not taken for
+/// ours, even if the extended attributes were copied too.
 fn owner_mark(name: &ObjectPath, ino: u64) -> Vec<u8> {
     format!("{} {ino}", name.hash()).into_bytes()
 }
@@ -466,8 +476,8 @@ impl OwnFiles {
         }
 
         let identity = Identity::of(stat);
-        // A recorded inode number is proof only together with a birth time, because another file may have reused the
-        // number. A download has no owner mark to rely on, so it accepts the number alone.
+        // A recorded inode number proves the file's identity only together with a birth time, because another file
+        // may have reused the number. A download has no owner mark to rely on, so it accepts the number alone.
         let is_proof = self.is_ungated || identity.born.is_some();
         let is_recorded =
             || lock(&self.recorded).get(&name.hash()).is_some_and(|own| own.contains(&identity));

@@ -49,13 +49,14 @@ pub const MIN_ANONYMOUS_BYTES: u64 = ossc_preload::protocol::MIN_ANONYMOUS_BYTES
 pub struct ModelFiles {
     pub(super) files: Vec<Arc<File>>,
     pub(super) report: OpenReport,
-    /// Holds the lock, even if the load has no files.
+    /// The model directory and its state directory. This reference keeps them locked, even if the load has no files.
     pub(super) directories: Arc<Directories>,
     /// Steps that remain until the model is visible.
     pub(super) pending: Mutex<PendingStart>,
     /// Whether files of earlier versions may exist.
     pub(super) has_earlier: AtomicBool,
-    /// Hashes of the names that are not part of this load, and whose visible file is still the earlier version.
+    /// The names that are not part of this load, and whose visible file is still the earlier version. Each name is
+    /// given by its hash, which is how the state directory names files.
     pub(super) kept_earlier: HashSet<String>,
     /// Hashes of the names whose earlier version is "kept aside": it stays as a hidden file after this load.
     pub(super) aside: Vec<String>,
@@ -106,8 +107,8 @@ impl ModelFiles {
         })
     }
 
-    /// Writes the ready files that changed. They survive a restart of the agent, but not yet a power loss. Continues
-    /// after a failure and returns one of the errors.
+    /// Writes the ready files that changed. The written ready files survive a restart of the agent, but not yet a
+    /// power loss. If one file fails, the other files are still written, and one of the errors is returned.
     pub fn flush_records(&self) -> Result<()> {
         let (changed, unchanged): (Vec<_>, Vec<_>) =
             self.files.iter().cloned().partition(|file| file.has_pending_record());
@@ -125,7 +126,8 @@ impl ModelFiles {
     /// Calls [`Self::sync`], and cleans up if the model is complete and visible.
     ///
     /// The cleanup removes the earlier versions of files, except those that are meant to stay as hidden files. It
-    /// also lets other users read the state directory, so that they can walk through the whole model directory.
+    /// also lets other users read the state directory. That directory is inside the model directory, so a program
+    /// that walks through the whole model directory would otherwise fail there.
     pub fn persist(&self) -> Result<()> {
         self.sync()?;
         if !self.is_complete() || !self.pending().is_published {
@@ -139,7 +141,8 @@ impl ModelFiles {
         self.directories.state.share()
     }
 
-    /// Syncs the update, and then removes the files of earlier versions or keeps them aside.
+    /// Syncs the new version to the disk. Then removes the files of earlier versions, except those that stay as
+    /// hidden files.
     fn retire_earlier_versions(&self) -> Result<()> {
         self.sync_update()?;
         self.has_earlier.store(false, Ordering::Release);
@@ -177,8 +180,10 @@ impl ModelFiles {
         self.needs_sync.load(Ordering::Relaxed) && self.files.iter().any(|file| file.is_unsynced())
     }
 
-    /// Cancels a running sync, and makes later calls of [`Self::persist`] sync nothing. Complete files that were not
-    /// synced stay valid until the next boot. After a reboot, they are compared by their checksums.
+    /// Cancels a running sync, and makes later calls of [`Self::persist`] sync nothing.
+    ///
+    /// Complete files that were not synced stay valid until the next boot, because the page cache holds their bytes.
+    /// After a reboot, the next load has to verify these files by their checksums.
     pub fn cancel_sync(&self) {
         self.is_sync_cancelled.store(true, Ordering::Relaxed);
     }
@@ -190,7 +195,7 @@ impl ModelFiles {
     }
 
     /// If the model replaces another version, waits until the disk has stored the complete files, all ready files and
-    /// all names.
+    /// all directory entries.
     pub fn sync_update(&self) -> Result<()> {
         if !self.needs_sync.load(Ordering::Relaxed) {
             return Ok(());
@@ -219,22 +224,22 @@ impl ModelFiles {
         }
     }
 
-    /// Creates the link of the model directory ([`model_link`]). All files must be visible.
+    /// Creates the symbolic link that [`model_link`] describes for this model directory. All files must be visible.
     pub fn create_link(&self) {
         model_link::create_for(self.directories.model.root());
     }
 
     /// Creates a placeholder for each hidden file, for the preloaded library.
     ///
-    /// The files of an earlier version are hidden first, as in [`Self::publish_all`]. Returns the ids of the hidden
-    /// files by their hidden names.
+    /// The files of an earlier version are hidden first, as in [`Self::publish_all`]. Returns a map from each hidden
+    /// file's name in the state directory to the file's id.
     pub fn show_placeholders(&self, kind: PlaceholderKind) -> io::Result<HashMap<Vec<u8>, FileId>> {
         let Directories { model, state } = &*self.directories;
         placeholder::retain(model, |name| self.find(name).is_some());
 
         let mut shown = HashMap::new();
-        // Handle the indexes last. An index makes an engine notice missing shards, so the old index stays until all
-        // other files have placeholders.
+        // Work in two rounds, with the indexes in the second round. An inference engine notices missing shards only
+        // if an index lists them, so the old index stays until all other files have placeholders.
         for roles in [&[FileRole::Configuration, FileRole::Data][..], &[FileRole::Index]] {
             for role in roles {
                 self.withdraw_replaced(*role).map_err(io::Error::other)?;
@@ -282,8 +287,8 @@ impl ModelFiles {
     /// Returns a copy of this load in which anonymous files in memory stand in for some large files.
     ///
     /// This is for [`StartOptions::in_memory`](crate::StartOptions::in_memory). A large file gets a stand-in if it
-    /// lacks bytes, or if it is complete and its name is in the set `cold`. Returns `None` if no file needs a
-    /// stand-in.
+    /// lacks bytes, or if it is complete and its name is in the set `cold`. The caller uses `cold` for complete files
+    /// that it wants to load into memory anyway. Returns `None` if no file needs a stand-in.
     ///
     /// Call [`Self::publish_all`] only on the original load, never on the returned copy.
     pub fn stand_in(&self, cold: &HashSet<String>) -> Result<Option<Self>> {
@@ -329,8 +334,10 @@ impl ModelFiles {
         self.files.first().is_some_and(|file| file.is_streamed())
     }
 
-    /// Copies some blocks from the anonymous files of `stand_in` to the disk, so that the next load can resume from
-    /// them. Returns the number of bytes copied, which is 0 if the disk is up to date.
+    /// Copies some blocks from memory to the disk, so that the next load can resume from these blocks.
+    ///
+    /// `stand_in` is the in-memory copy of this load that [`Self::stand_in`] returned. Each call copies blocks of at
+    /// most one file. Returns the number of bytes copied, which is 0 if the disk is up to date.
     pub fn save_blocks(&self, stand_in: &Self, buffer: &mut AlignedBuffer) -> Result<u64> {
         for (file, hidden) in self.hidden_behind(stand_in) {
             let bytes = file.save_blocks(hidden, buffer)?;
@@ -341,7 +348,8 @@ impl ModelFiles {
         Ok(0)
     }
 
-    /// Invalidates the saved blocks that a checksum mismatch in `stand_in` has put in doubt.
+    /// Invalidates the blocks that [`Self::save_blocks`] copied to the disk, if the file in memory from which they
+    /// were copied has since failed its checksum.
     pub fn revoke_saved_blocks(&self, stand_in: &Self) {
         for (file, hidden) in self.hidden_behind(stand_in) {
             file.revoke_saved_blocks(hidden);
@@ -363,7 +371,8 @@ impl ModelFiles {
         let mut pairs: Vec<_> =
             stand_in.files.iter().zip(&self.files).filter(|(file, _)| file.is_anonymous()).collect();
 
-        // Write the incomplete files first, and among them the indexes first and the configuration last.
+        // Write the incomplete files first. Within each group, `FileRole` sorts the indexes first and the
+        // configuration files last.
         pairs.sort_by_cached_key(|(file, stored)| (stored.is_complete(), file.name.role()));
 
         for (file, stored) in pairs {
@@ -372,7 +381,8 @@ impl ModelFiles {
         if self.is_complete() { self.publish_all() } else { Ok(()) }
     }
 
-    /// Hides every incomplete file. The calling thread needs CAP_SYS_ADMIN to recognize the files.
+    /// Hides every incomplete file. The calling thread needs CAP_SYS_ADMIN, because the agent recognizes its files by
+    /// an extended attribute that only this capability can read.
     pub fn hide_incomplete(&self) -> Result<()> {
         if !self.is_complete() {
             model_link::remove_for(self.directories.model.root());
@@ -382,14 +392,16 @@ impl ModelFiles {
 
     /// Makes the files of the model visible, and hides all other files that agents created.
     ///
-    /// The gate must already watch each incomplete file. After an error, the names are as before, and the load has to
-    /// end.
+    /// The gate must already watch each incomplete file. After an error, all renames are undone, and the caller must
+    /// end the load.
     pub fn publish_all(&self) -> Result<()> {
         let mut pending = self.pending();
+        // `switch` collects an undo step for each change, and runs these steps if this function returns early.
         let mut switch = Rollback::default();
         let directories = &self.directories;
         let state = &directories.state;
 
+        // The files that the source no longer lists are about to be hidden. Record each as an earlier version.
         for record in pending.unlisted.iter().filter_map(|file| file.record.as_ref()) {
             state.write_earlier(record)?;
             directories.add_undo(&mut switch, &record.name, |locked, name| {
@@ -402,7 +414,8 @@ impl ModelFiles {
         self.sync_update()?;
 
         let mut hidden: Vec<_> = self.files.iter().filter(|file| !file.is_visible()).collect();
-        // If only a single file changes, exchange it atomically, so that its name is never missing.
+        // If only a single file changes, its old version is not hidden first. Publishing then exchanges the old file
+        // and the new file atomically, so that the name is never missing.
         let is_single_change = hidden.len() + pending.unlisted.len() == 1;
         // Split the new files, and then the old files, into indexes and other files. `FileRole` sorts indexes first.
         hidden.sort_by_cached_key(|file| file.name.role());
@@ -414,6 +427,7 @@ impl ModelFiles {
             old.extend(new_others.iter().filter_map(|file| Some((&file.name, file.former()?))));
         }
         old.extend(pending.unlisted.iter().map(|file| (&file.name, file.former)));
+        // The old files are sorted in reverse, so their indexes come last.
         old.sort_by_cached_key(|(name, _)| Reverse(name.role()));
         let other_count = old.partition_point(|(name, _)| name.role() != FileRole::Index);
         let (old_others, old_indexes) = old.split_at(other_count);
@@ -501,7 +515,7 @@ impl ModelFiles {
     }
 
     /// Hides incomplete files, calls `on_hidden`, and undoes the changes of this start. The directory is then as
-    /// before, except that incomplete files are hidden. Does nothing the second time.
+    /// before, except that incomplete files are hidden. A second call does nothing.
     pub fn roll_back(&self, on_hidden: impl FnOnce()) -> Result<()> {
         let was_rolled_back = std::mem::replace(&mut self.pending().is_rolled_back, true);
         if was_rolled_back {
@@ -523,14 +537,15 @@ impl ModelFiles {
     /// Changes the owner of the files, their directories and the state to
     /// [`StartOptions::owner`](crate::StartOptions::owner).
     ///
-    /// Does nothing unless that user owns the model directory. No reader may still be waiting. The next agent takes the
-    /// state over again.
+    /// Does nothing unless that user owns the model directory. Call this only when no reader is blocked any more. The
+    /// next agent makes itself the owner of the state directory again.
     pub fn give_to_owner(&self) -> Result<()> {
         let Directories { model, state } = &*self.directories;
         let owns_directory =
             |owner: &Owner| model.root().metadata().is_ok_and(|root| root.uid() == owner.user);
         let Some(owner) = self.owner.filter(owns_directory) else { return Ok(()) };
 
+        // A team is a Unix group whose members share the model directory. Its files keep the team's group.
         let team = model.team();
         let owner = Owner { group: team.unwrap_or(owner.group), ..owner };
         let is_team = team.is_some();
@@ -559,6 +574,7 @@ impl ModelFiles {
 
 /// Runs `step` for every file, also after a failure, and returns the first error.
 fn for_each_file(files: &[Arc<File>], step: impl Fn(&File) -> Result<()>) -> Result<()> {
+    // Unlike `try_for_each`, `fold` does not stop at an error.
     files.iter().map(|file| step(file)).fold(Ok(()), Result::and)
 }
 
@@ -566,6 +582,7 @@ fn for_each_file(files: &[Arc<File>], step: impl Fn(&File) -> Result<()>) -> Res
 #[derive(Debug)]
 pub(super) struct UnlistedFile {
     pub(super) name: ObjectPath,
+    /// The inode that is visible under `name`.
     pub(super) former: VisibleFile,
     pub(super) record: Option<ReadyRecord>,
 }
@@ -577,7 +594,7 @@ pub(super) struct PendingStart {
     pub(super) unlisted: Vec<UnlistedFile>,
     /// The folders that contain unlisted files, except folders that the source still lists. The deepest come last.
     pub(super) old_folders: Vec<ObjectPath>,
-    /// Ready files, by hash, that describe no existing file.
+    /// The name hashes of the ready files that describe no existing file.
     pub(super) stale_records: Vec<String>,
     /// Hidden data files that are not used.
     pub(super) unused: Vec<String>,

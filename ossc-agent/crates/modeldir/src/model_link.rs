@@ -1,11 +1,13 @@
 //! A symbolic link to the model directory, for programs that start before the agent.
 //!
-//! The link's path is `/run/ossc`, followed by the path of the model directory. `/run` is in memory, so a reboot
-//! removes the link. The agent creates the link when the whole model is visible, and removes it when an incomplete
-//! file is hidden. A pod or container that uses the link then waits or fails, instead of starting with a part of the
+//! The link's path is `/run/ossc`, followed by the path of the model directory. For example, the link of
+//! `/models/qwen` is `/run/ossc/models/qwen`. `/run` is in memory, so a reboot removes the link.
+//!
+//! The agent creates the link when the whole model is visible, and removes it when an incomplete file is hidden.
+//! While the link is missing, a pod or container that uses it waits or fails, instead of starting with a part of the
 //! model.
 //!
-//! The links lead into directories of other users, so no function here follows a link.
+//! The links lead into directories that other users control, so no function here follows such a link.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -21,11 +23,12 @@ use nix::unistd::{UnlinkatFlags, symlinkat, unlinkat};
 use ossc_sys::file::FileSystem;
 use ossc_sys::procfs::fd_path;
 
-/// The links are in the directory `LINKS` below `RUN`, which is `/run/ossc`.
+/// The name of the directory in `/run` that contains the links.
 const LINKS: &str = "ossc";
 const RUN: &str = "/run";
 /// Mode of the directories that contain links. Every user must be able to enter them, whatever the umask is.
 const DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o755);
+/// The flags for opening a directory.
 const DIRECTORY: OFlag = OFlag::O_RDONLY.union(OFlag::O_DIRECTORY).union(OFlag::O_CLOEXEC);
 
 /// Creates the link of a model directory. A failure is logged.
@@ -82,7 +85,8 @@ fn path_of(directory: &File) -> io::Result<PathBuf> {
 
 /// Opens the directory that contains the link of `name`, and returns it with the file name of the link.
 ///
-/// Returns `None` if a model directory above `name` has a link, because `name` is then reachable through that link.
+/// With `create`, missing directories are created. Returns `None` if a directory above `name` is itself a model
+/// directory with a link, because `name` is then reachable through that link.
 fn open_parent<'a>(run: &Path, name: &'a Path, create: bool) -> io::Result<Option<(OwnedFd, &'a OsStr)>> {
     let relative = name.strip_prefix("/").map_err(io::Error::other)?;
     let (parents, leaf) = relative.parent().zip(relative.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
@@ -116,7 +120,8 @@ fn create_below(run: &Path, name: &Path) -> io::Result<()> {
 
 fn remove_below(run: &Path, name: &Path) -> io::Result<()> {
     let Some((parent, leaf)) = open_parent(run, name, /* create */ false)? else { return Ok(()) };
-    // Remove only a link, never the socket of the keeper service. `readlinkat` fails for anything but a link.
+    // Remove only a symbolic link, because `/run/ossc` also holds the socket of a service. `readlinkat` fails for
+    // anything but a link, which ends this function.
     readlinkat(&parent, leaf)?;
     Ok(unlinkat(&parent, leaf, UnlinkatFlags::NoRemoveDir)?)
 }

@@ -8,8 +8,8 @@
 //! 3. `start_plan` decides from these findings, without I/O, which files stay and which go.
 //! 4. `apply` checks obstacles and free space. Only then does it create or remove files, and a failure undoes that.
 //!
-//! New files are hidden in the state directory. The gate marks them, and then `ModelFiles::publish` gives them their
-//! visible names.
+//! New files are created as hidden files in the state directory `.ossc`. The gate puts its fanotify marks on them,
+//! and then `ModelFiles::publish` gives them their visible names.
 //!
 //! Terms:
 //!
@@ -48,7 +48,7 @@ use ossc_sys::file;
 pub struct Config {
     /// Directory in which the files become visible.
     pub model_dir: PathBuf,
-    /// Overrides `BlockSize::for_model`.
+    /// The block size. If it is `None`, `BlockSize::for_model` chooses it from the model's size.
     pub block_size: Option<BlockSize>,
 }
 
@@ -71,7 +71,8 @@ impl ModelFiles {
 /// A start that has locked its model directory.
 #[derive(Debug)]
 struct Start {
-    /// The options, without `directory`, `inherited` and `excluded`, which were moved out.
+    /// The options. Their fields `directory`, `inherited` and `excluded` are empty, because their values were moved
+    /// out.
     options: StartOptions,
     directories: Arc<Directories>,
     inherited: InheritedFds,
@@ -86,7 +87,7 @@ struct Start {
     cache_epoch: Arc<str>,
 }
 
-/// Creates or resumes the files of `objects`, in the boot `boot_id`.
+/// Creates or resumes the files of `objects`. `boot_id` identifies the machine's current boot.
 pub(super) fn open(
     config: &Config,
     objects: Vec<Object>,
@@ -108,6 +109,7 @@ pub(super) fn open(
     if may_update {
         start.protect_previous_version(&tree, &mut records, &mut rollback)?;
     }
+    // The scope is the set of existing names that this start may replace or remove.
     let scope = start.options.scope(&records, &tree);
     if may_update {
         reclaim::free_names(&start.directories, &tree, &records, &start.cache_epoch, &scope, &mut rollback)?;
@@ -123,11 +125,13 @@ pub(super) fn open(
         start.apply(plan, folders.clone(), &mut rollback)
     };
 
+    // If the directory also holds other models, first try to load without removing them. An adapter (such as LoRA
+    // weights) needs its base model, so it never gets the retry that removes them.
     let spares_other_models = matches!(&scope, Scope::AllExcept(names) if !names.is_empty());
     let model_files = if spares_other_models && !is_adapter(tree.files.iter().map(|(_, object)| object)) {
         match plan_and_apply(&mut start, tree.files.clone(), records, scope) {
-            // Retry without sparing the other models. An agent whose URL was changed must be able to take over its
-            // directory, even on a disk that has room for only one model.
+            // There is too little space, so retry and allow the other models to be removed. An agent whose URL was
+            // changed must be able to take over its directory, even on a disk that has room for only one model.
             Err(Error::NoSpace { .. } | Error::NoMemory { .. }) => {
                 let records = start.directories.state.read_records(&start.directories.model)?;
                 plan_and_apply(&mut start, tree.files, records, Scope::all())?
@@ -139,15 +143,18 @@ pub(super) fn open(
     };
 
     for record in damaged_models {
-        // Skip a file that the agent removed to free its space.
+        // Mark the other models that lose a file to this start as incomplete. Skip a file that the agent has removed
+        // to free its space.
         if start.directories.model.identity_of(&record.name).is_some() {
             start.directories.state.write_record(&record, /* sync */ true)?;
         }
     }
 
-    // Sync an update, and also a load that only adds files to a loaded model. An added file, such as a chat template,
-    // changes how an inference engine behaves, so it must not contain zeros after a power loss. A load counts as an
-    // addition if it resumes no file, and its new files are smaller in total than its complete files.
+    // Sync an update to the disk, and also a load that only adds files to a loaded model. An added file, such as a
+    // chat template, changes how an inference engine behaves, so it must not contain zeros after a power loss.
+    //
+    // A load counts as an addition if it resumes no file, and its new files are smaller in total than its complete
+    // files.
     let OpenReport { new, resumed, complete, .. } = model_files.report;
     let is_addition = resumed.files == 0 && new.bytes > 0 && new.bytes < complete.bytes;
     if may_update && (has_earlier || is_addition || model_files.is_update()) {
@@ -156,8 +163,9 @@ pub(super) fn open(
     if let Some(local_files) = local_files {
         local_files.fill(&start.directories.model, &model_files.files);
     }
-    // The replaced files may come from a first load that never finished, such as the small files of a model in memory.
-    // They do not form a version that an update has to protect, so discard them.
+    // The replaced files may come from a first load that never finished. For example, a load into memory leaves only
+    // its small files on the disk, and placeholders for the other files. Such files do not form a version that an
+    // update has to protect, so discard them.
     if may_update
         && start.options.gating == Gating::Ungated
         && model_files.is_update()
@@ -218,8 +226,8 @@ impl Start {
         Ok((start, records))
     }
 
-    /// Makes sure that an update to `tree` does not lose the previous version. Reads `records` again if this step
-    /// changes the ready files.
+    /// Makes sure that an update to the files in `tree` does not lose the previous version. Reads `records` again if
+    /// this step changes the ready files.
     fn protect_previous_version(
         &self,
         tree: &FileTree,
@@ -248,7 +256,7 @@ impl Start {
     }
 
     /// Finds the other models in the directory that become incomplete, because this start overwrites one of their
-    /// files. Returns their ready files, marked as incomplete.
+    /// files. Returns copies of their ready files in which the files are marked as incomplete.
     fn damaged_models(&self, tree: &FileTree, records: &Records) -> Vec<ReadyRecord> {
         let names = Relations::find(records, &self.options.locations, tree.objects()).damaged_models;
         let current = names.iter().filter_map(|name| records.by_hash.get(&name.hash()));
@@ -257,7 +265,8 @@ impl Start {
 
     /// The complete local files from which new files may be copied.
     fn local_files(&self, records: &Records) -> Option<LocalFiles> {
-        // Do not copy a file that a keeper guards, because opening it would block until a gate answers.
+        // Do not copy a file that a keeper guards. Opening it would block until this agent's gate runs, which is only
+        // after the start.
         let may_copy = |name: &ObjectPath| {
             if !self.is_takeover {
                 return true;
@@ -267,7 +276,7 @@ impl Start {
         };
         match self.options.role {
             DirectoryRole::Model => LocalFiles::find(records, may_copy, &self.options.other_copies),
-            // Copy nothing, because the cache of a model hub's client stores each blob only once.
+            // Copy nothing in the cache of a model hub's client, which already stores identical files only once.
             DirectoryRole::Staging => None,
         }
     }
@@ -282,13 +291,15 @@ pub fn hide_incomplete(model_dir: &Path, timeout: Duration) -> Result<()> {
     hide_incomplete_with(model_dir, timeout, model_link::remove_for)
 }
 
-/// Fails like [`hide_incomplete`] if an agent holds the lock, and changes nothing.
+/// Fails if an agent holds the lock, under the same conditions as [`hide_incomplete`]. Changes nothing.
 pub fn check_unlocked(model_dir: &Path, timeout: Duration) -> Result<()> {
     StateDir::open(&ModelDir::open_existing(model_dir)?, timeout, &mut Rollback::default()).map(drop)
 }
 
-/// Like [`hide_incomplete`], for a process that sees the directory under a different path than the agent. If a file was
-/// hidden, `remove_link` is called with the directory.
+/// Like [`hide_incomplete`], for a process that sees the directory under a different path than the agent.
+///
+/// If a file was hidden, `remove_link` is called with the directory. It must remove the directory's link (see
+/// [`model_link`]), whose name depends on the agent's path.
 pub fn hide_incomplete_with(
     model_dir: &Path,
     timeout: Duration,
@@ -306,7 +317,7 @@ pub fn hide_incomplete_with(
     let undescribed = records.undescribed(model).into_iter().map(|name| (name, None));
     let Records { by_hash, mut earlier, .. } = records;
     let described = by_hash.into_values().map(|record| (record.name.clone(), Some(record)));
-    // Continues after a failure, and returns the first error.
+    // Continue after a failure, and return the first error at the end.
     let mut is_any_hidden = false;
     let mut outcome = Ok(());
     for (name, current) in described.chain(undescribed) {

@@ -1,11 +1,14 @@
 //! Symbolic links that stand in for hidden files, and fail every access.
 //!
-//! With these placeholders, a container that mounts the directory sees an error for each missing file, even as root.
-//! Without them, it would see a model that seems to have fewer files.
+//! With these placeholders, a container that mounts the directory gets an error when it opens a missing file, even as
+//! root. Without them, the container would see a model that merely seems to have fewer files.
 //!
 //! Whether placeholders are enabled is stored in the state directory, because a keeper or a later agent may be the
-//! process that hides the files. `rename` creates and replaces the placeholders, and `model_dir` treats their names as
-//! free. The placeholders of a download also lead the preloaded library to the hidden files.
+//! process that hides the files. The module `rename` creates and replaces the placeholders, and `model_dir` treats
+//! their names as free.
+//!
+//! A download (a load without privileges) creates placeholders for a second purpose: their targets tell the preloaded
+//! library where the hidden files are.
 //!
 //! A load can be killed at any moment, so a placeholder must be harmless if nobody removes it ([`PlaceholderKind`]).
 //!
@@ -35,14 +38,14 @@ use ossc_sys::procfs::fd_path;
 /// The name of an empty file in the state directory. Placeholders are enabled if this file exists.
 const SWITCH: &str = "placeholders";
 
-/// Maximum number of symbolic links between a file in a hub's cache and its placeholder.
+/// The maximum number of symbolic links that are followed from a file in a hub's cache to its placeholder.
 const MAX_LINKS: usize = 8;
 
 /// What a program without the preloaded library finds at the name of an incomplete file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PlaceholderKind {
-    /// The program receives an error (ELOOP). If the file seemed missing, an inference engine that reads the folder
-    /// would mistake the other shards for the whole model.
+    /// The link leads to itself, so the program receives the error ELOOP. If the file seemed to be missing instead,
+    /// an inference engine that reads the folder would mistake the other shards for the whole model.
     Looping,
     /// The program finds no file (ENOENT), so a hub's client downloads the file itself. A looping link does not suit a
     /// hub's cache, because llama.cpp aborts on a loop anywhere in its cache.
@@ -59,9 +62,11 @@ pub fn enable_placeholders(model_dir: &Path) -> io::Result<()> {
     switch.set_permissions(Permissions::from_mode(0o644))
 }
 
-/// Lets the processes of a group wait for the files behind the placeholders of this user's download.
+/// Gives a group enough access that its processes can wait for the files of this user's download.
 ///
-/// The group can write nothing in the state directory, and the next load revokes the access again.
+/// The group may connect to the download's socket, and may read the directories that lead to the hidden files.
+///
+/// The group can change nothing in the state directory, and the next load revokes the access again.
 pub fn admit_group(model_dir: &Path, group: u32) -> io::Result<()> {
     const GROUP_READ_SEARCH: u32 = 0o050;
     const GROUP_WRITE: u32 = 0o020;
@@ -75,6 +80,7 @@ pub fn admit_group(model_dir: &Path, group: u32) -> io::Result<()> {
 
     let socket = open_path(&state, ControlSocket::READERS.name())?;
     let incoming = open_path(&state, INCOMING_DIR)?;
+    // Connecting to a Unix socket needs write permission (unix(7)).
     for (entry, rights) in [(socket, GROUP_WRITE), (incoming, GROUP_READ_SEARCH), (state, GROUP_READ_SEARCH)]
     {
         chown(fd_path(&entry), None, Some(group))?;
@@ -103,8 +109,8 @@ pub(super) fn create(model: &ModelDir, parent: &File, name: &ObjectPath) {
     }
 }
 
-/// Creates a placeholder at `name` whose target names the `hidden` file. The name must be free, or hold another
-/// placeholder.
+/// Creates a placeholder at `name` that tells the preloaded library the file name of the `hidden` file. `name` must
+/// be free, or hold another placeholder.
 pub(super) fn create_for_library(
     parent: &File,
     name: &ObjectPath,
@@ -131,7 +137,7 @@ pub(super) fn create_for_library(
     Ok(symlinkat(target.as_str(), parent, leaf)?)
 }
 
-/// Removes this entry of a directory if it is a placeholder. Returns whether it did.
+/// Removes this entry of a directory if it is a placeholder. Returns whether the entry was removed.
 pub(super) fn remove(parent: &File, name: &str) -> bool {
     if !is_placeholder(parent, name) {
         return false;
@@ -140,10 +146,11 @@ pub(super) fn remove(parent: &File, name: &str) -> bool {
     unlinkat(parent, name, UnlinkatFlags::NoRemoveDir).is_ok()
 }
 
-/// Removes the placeholders that remain once a model is visible. They stand for files that the model no longer has.
+/// Removes the placeholders that remain once a model is visible. Such placeholders stand for files that the model no
+/// longer has.
 pub(super) fn remove_all(model: &ModelDir) {
-    // A download's socket exists for as long as its placeholders do. If neither that socket nor the `SWITCH` file
-    // exists, there are no placeholders.
+    // Avoid a search of the whole directory if possible. An agent creates placeholders only if the marker file
+    // exists, and a download's socket exists for as long as its placeholders do. So without either, there are none.
     if state_has(model, SWITCH) || state_has(model, ControlSocket::READERS.name()) {
         retain(model, |_| false);
         ControlSocket::READERS.unlink(model.path()).ok();
@@ -172,6 +179,7 @@ pub fn leads_to_placeholder(path: &Path) -> bool {
         if target.as_os_str().as_encoded_bytes().ends_with(suffix) {
             return true;
         }
+        // Resolve the target relative to the link's folder. An absolute target replaces the whole path.
         link.pop();
         link.push(target);
     }

@@ -1,8 +1,9 @@
 //! Rolls an unfinished update back to the version that the directory had before.
 //!
-//! An agent shows a new version before its bytes arrive, and keeps the replaced files hidden. Before a start changes a
-//! whole model, it records the model's files. A rollback hides the new files and shows the recorded files again. That
-//! is the same state as after an interrupted download, so the next load continues the update.
+//! An agent makes the files of a new version visible before their bytes arrive, and keeps the replaced files hidden.
+//! Before a start changes a complete model, it records a list of the model's files. A rollback hides the new files
+//! and makes the recorded files visible again. An interrupted download leaves the same state, so the next load can
+//! continue the update.
 //!
 //! Terms:
 //!
@@ -40,7 +41,7 @@ const PREVIOUS: &str = "files.old";
 
 type Inodes = HashMap<ObjectPath, Identity>;
 
-/// A file of the previous version, as it is stored.
+/// One entry in the stored list of the previous version's files.
 #[derive(Debug, Serialize, Deserialize)]
 struct PreviousFile {
     name: String,
@@ -57,8 +58,9 @@ pub enum NewFiles {
     Discard,
 }
 
-/// The visible files, if they form a whole version. Returns `None` if a load is unfinished. An update that was not
-/// synced before a power loss counts as unfinished.
+/// The visible files, if they form a whole version.
+///
+/// Returns `None` if a load is unfinished. An update that was not synced before a power loss counts as unfinished.
 fn whole_version(Directories { model, state }: &Directories, records: &Records) -> Option<Vec<PreviousFile>> {
     let cache_epoch = model.cache_epoch().ok()?;
     let is_update = !read(model).is_empty();
@@ -67,6 +69,9 @@ fn whole_version(Directories { model, state }: &Directories, records: &Records) 
     }
 
     let file = |record: &ReadyRecord| {
+        // The file must be complete. During an update, it must also be synced, or have been written since the last
+        // reboot or mount. It must not be waiting under its hidden name. If one file fails these tests, `collect`
+        // below returns `None`.
         let is_stored = record.completion?.durable || !is_update || record.cache_epoch == *cache_epoch;
         let is_shown = is_stored && state.find_data(&record.name).ok()?.is_none();
         let identity = model.identity_of(&record.name)?;
@@ -93,8 +98,8 @@ pub(super) fn identities(model: &ModelDir) -> Inodes {
 
 /// Opens a file of the loaded version, which an unfinished update may have hidden. Needs no lock.
 ///
-/// Returns `None` if the file is gone, or if this user may not read it. Also returns `None` if the file is incomplete,
-/// because a gate may then block the open.
+/// Returns `None` if the file is gone, or if this user may not read it. Also returns `None` if the file is
+/// incomplete, because a gate might block the attempt to open it.
 #[must_use]
 pub fn open_loaded(model_dir: &Path, name: &str) -> Option<File> {
     let model = ModelDir::open_existing(model_dir).ok()?;
@@ -112,13 +117,16 @@ pub fn open_loaded(model_dir: &Path, name: &str) -> Option<File> {
     model.open_read_only(&name).ok()
 }
 
-/// Records the files of a complete model before a start changes that model. Returns whether ready files changed.
+/// Records the files of a complete model before a start changes that model.
+///
+/// Returns true if an unfinished update was rolled back instead, in which case the caller must read the ready files
+/// again.
 ///
 /// If an earlier update is still unfinished, the previous version is already recorded. This function then makes sure
 /// that the start does not lose that version.
 ///
 /// `changes` says whether the start replaces or removes the file of a record. `is_ungated` is true for a download.
-/// `is_takeover` says whether a keeper is blocking readers.
+/// `is_takeover` says whether the start takes over blocked readers from a keeper.
 pub(super) fn prepare(
     directories: &Arc<Directories>,
     records: &Records,
@@ -136,7 +144,8 @@ pub(super) fn prepare(
             let locked = Arc::clone(directories);
             rollback.push(move || locked.state.remove_ready(PREVIOUS).map_err(std::io::Error::other));
             // Sync the list, so that it is on the disk before any ready file of the update. If the write fails,
-            // continue without the list: a full disk is reported later, or the old version is removed to make room.
+            // continue without the list. The likely cause is a full disk, which the start later either reports or
+            // resolves by removing the old version.
             let sync = true;
             let written = state.write_note(PREVIOUS, &bytes, sync);
             if written.is_err() {
@@ -144,12 +153,13 @@ pub(super) fn prepare(
             }
         }
         Some(_) => state.remove_ready(PREVIOUS)?,
-        // An agent resumes its unfinished update without a rollback.
+        // The remaining arms handle an unfinished load. If an agent loads the same version again, it simply resumes.
         None if !has_changes && !is_ungated => {}
         // No program is reading the unfinished update, so it is safe to return to the previous version first.
         None if !is_takeover && living_readers(model).is_empty() => return restore(directories),
-        // A third version is about to replace complete files of the unfinished update. Hide these files now, because
-        // their backups would otherwise overwrite the previous version.
+        // Programs may be reading the unfinished update, so it cannot be rolled back, and a third version is about to
+        // replace some of its complete files. Hide these files now. Otherwise they would be kept as the earlier
+        // version when they are replaced, which would overwrite the hidden files of the previous version.
         None => {
             let mut new = available(directories).map_or(Inodes::new(), |old| new_files(model, records, &old));
             let is_replaced = |record: &ReadyRecord| record.completion.is_some() && changes(record);
@@ -167,7 +177,8 @@ fn available(directories: &Directories) -> Option<Inodes> {
     let exists = |(name, identity): (_, &Identity)| {
         model.identity_of(name) == Some(*identity) || directories.find_backup(name, *identity).is_some()
     };
-    // Only the supported local file systems can exchange names. No agent loads into other file systems.
+    // A rollback needs a file system that can exchange two names, as the supported local file systems can. An agent
+    // never loads into any other file system.
     let is_available = model.is_local() && !previous.is_empty() && previous.iter().all(exists);
     if is_available { Some(previous) } else { None }
 }
@@ -178,9 +189,10 @@ fn new_files(model: &ModelDir, records: &Records, old: &Inodes) -> Inodes {
     let damaged = records.damaged_hashes();
     let claim_for_update = |name| {
         let Ok(Some(entry)) = model.find(&name) else { return None };
-        // This file has no valid ready file. An unprivileged load cannot mark its files, so nothing else may prove
-        // that a load created it. But a power loss damages only a ready file that was just written, which means by
-        // the update. So a read-only file with a damaged ready file belongs to the update.
+        // This file has no valid ready file. An unprivileged load cannot mark its files, so there may be no proof
+        // that a load created it. But a power loss damages only a ready file that was just written, and only the
+        // update wrote ready files. So a file belongs to the update if its ready file is damaged, and if it is either
+        // marked as ours or has the read-only mode of a loaded file.
         let is_read_only = entry.stat.is_file && entry.stat.mode & !0o111 == DATA_MODE.bits();
         let belongs_to_update = damaged.contains(&name.hash()) && (entry.is_ours || is_read_only);
         if !belongs_to_update {
@@ -198,7 +210,7 @@ fn new_files(model: &ModelDir, records: &Records, old: &Inodes) -> Inodes {
     .collect()
 }
 
-/// Hides the files that have these roles, in this order.
+/// Hides the files in `new` that have these roles, in the order of `roles`.
 fn hide(directories: &Directories, new: &Inodes, roles: &[FileRole]) -> Result<()> {
     for role in roles {
         for (name, identity) in new.iter().filter(|(name, _)| name.role() == *role) {
@@ -208,7 +220,9 @@ fn hide(directories: &Directories, new: &Inodes, roles: &[FileRole]) -> Result<(
     Ok(())
 }
 
-/// Shows the hidden files of the previous version in place of the new version, in the same order as `publish_all`.
+/// Makes the hidden files of the previous version visible in place of the new version.
+///
+/// The files are switched in the same order as in `publish_all`, so that an index always reveals missing shards.
 /// Returns whether any file was restored.
 fn restore(directories: &Directories) -> Result<bool> {
     let Directories { model, state } = directories;
@@ -216,6 +230,7 @@ fn restore(directories: &Directories) -> Result<bool> {
 
     let records = &state.read_records(model)?;
     let new = new_files(model, records, &old);
+    // Only the files that are not visible have to be restored.
     old.retain(|name, identity| model.identity_of(name) != Some(*identity));
     // Never replace a file that a user put there.
     let is_taken = |name: &ObjectPath| !new.contains_key(name) && model.identity_of(name).is_some();
@@ -252,8 +267,9 @@ fn restore(directories: &Directories) -> Result<bool> {
     Ok(true)
 }
 
-/// Rolls back the update that an earlier load left unfinished. Does so only if some file of the previous version came
-/// from an object whose key begins with `prefix`.
+/// Rolls back the update that an earlier load left unfinished.
+///
+/// Nothing is done unless some file of the previous version came from an object whose key begins with `prefix`.
 ///
 /// Returns whether the previous version is visible afterwards. Does nothing while a keeper is blocking readers, and
 /// fails while a load holds the lock.
@@ -279,8 +295,8 @@ pub fn roll_back_update(model_dir: &Path, prefix: &str, new_files: NewFiles) -> 
     Ok(is_shown)
 }
 
-/// Removes the hidden files of a load and its damaged ready files. Restores the earlier ready files of the visible
-/// files.
+/// Removes the hidden files of a load and its damaged ready files. For each visible file of the previous version, the
+/// earlier ready file becomes the current ready file again.
 fn discard_hidden(Directories { model, state }: &Directories) -> Result<()> {
     let records @ Records { by_hash, earlier, .. } = &state.read_records(model)?;
     for hash in &records.damaged_hashes() {
@@ -295,7 +311,8 @@ fn discard_hidden(Directories { model, state }: &Directories) -> Result<()> {
                 state.write_record(earlier, /* sync */ false)?;
                 state.remove_temporaries(hash)?;
             }
-            // The update kept this file, and may have given it another key and URL.
+            // The update kept this file, and may have recorded another key and URL for it. Restore the earlier key
+            // and URL.
             (_, Some(earlier)) if earlier.identity == record.identity => {
                 let mut record = ReadyRecord { loaded_from: earlier.loaded_from.clone(), ..record.clone() };
                 record.object.key.clone_from(&earlier.object.key);
@@ -322,8 +339,8 @@ fn line_of(pid: u32) -> Option<String> {
     Some(format!("{pid} {started} {}", file::boot_id().ok()?))
 }
 
-/// The running programs that have read a part of the update. After a rollback, they would read the rest from the old
-/// version.
+/// The pids of the running programs that have read a part of the update. After a rollback, such a program would read
+/// the rest from the old version, and so mix two versions.
 fn living_readers(model: &ModelDir) -> Vec<u32> {
     let note = state_dir::read_note(model, READERS).unwrap_or_default();
     let text = String::from_utf8(note).unwrap_or_default();
@@ -336,15 +353,17 @@ fn living_readers(model: &ModelDir) -> Vec<u32> {
     text.lines().filter_map(living_pid).collect()
 }
 
-/// A living program that has read a part of an unfinished update.
+/// The pid of a running program that has read a part of an unfinished update.
 #[must_use]
 pub fn reader_of_update(model_dir: &Path) -> Option<u32> {
     living_readers(&ModelDir::open_existing(model_dir).ok()?).pop()
 }
 
 impl ModelFiles {
-    /// Whether a rollback would have a version to return to. For the cache of a model hub's client, the previous
-    /// version is not tracked here.
+    /// Whether a rollback would have a version to return to.
+    ///
+    /// This does not cover the cache of a model hub's client, where the crate `hub-cache` tracks the previous
+    /// version.
     #[must_use]
     pub fn has_previous_version(&self) -> bool {
         available(&self.directories).is_some()
@@ -375,8 +394,8 @@ impl ModelFiles {
 
     /// Confirms an update whose files are all complete, so that it can no longer be rolled back.
     ///
-    /// Also forgets the programs that read the update. While a power loss could still damage a file, a rollback stays
-    /// possible until [`Self::persist`] has synced the files.
+    /// This also clears the list of the programs that read the update. If a power loss could still damage a file, the
+    /// confirmation is delayed: a rollback stays possible until [`Self::persist`] has synced the files.
     pub fn confirm_update(&self) -> Result<()> {
         if !self.awaits_sync() {
             self.directories.state.remove_ready(PREVIOUS)?;
@@ -398,8 +417,8 @@ impl ModelFiles {
 
 /// Whether a keeper is blocking the readers of visible, incomplete files.
 ///
-/// A download must not run then. It would be blocked like these readers, while holding the directory's lock. The
-/// keeper needs that lock to release the readers, so each would wait for the other.
+/// A download must not run then. It would be blocked like these readers when it opens such a file, while it holds the
+/// directory's lock. The keeper needs that lock to release the readers, so each would wait for the other.
 pub(super) fn has_held_files(model: &ModelDir, records: &Records) -> bool {
     let is_visible = |record: &ReadyRecord| model.identity_of(&record.name) == Some(record.identity);
     let shows_incomplete_file =

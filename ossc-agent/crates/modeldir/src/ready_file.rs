@@ -15,7 +15,7 @@
 //! Any other kind of digest of the object is stored in the field `digest`.
 //!
 //! Decoding never panics: it returns a consistent record or an error, and allocates no more than the length of the
-//! file. After an error no block counts as ready. This module is pure: `state_dir` reads and writes the file, and
+//! file. After an error no block counts as ready. This module does no I/O: `state_dir` reads and writes the file, and
 //! `recover` decides whether a record is valid.
 
 #[cfg(test)]
@@ -35,7 +35,8 @@ use ossc_base::{
 use ossc_sys::file::FileStat;
 
 const FORMAT: &str = "ossc-ready";
-/// Versions of the format. A new version is needed when an older agent would misread the file.
+/// The two versions of the format, which differ in their variant of CRC-64. A new version is needed when an older
+/// agent would misread the file.
 const VERSION_XZ: u32 = 1;
 const VERSION_NVME: u32 = 2;
 /// Bytes of each number in the binary part.
@@ -61,20 +62,23 @@ pub(super) struct ReadyRecord {
     /// The object's name, validated as a path below the model directory.
     pub(super) name: ObjectPath,
     pub(super) layout: Layout,
-    /// Identifies the boot of the machine and the instance of the mounted device. While both stay the same, the page
-    /// cache still has all written bytes, so `bits` is valid even without a sync.
+    /// A text that identifies the boot of the machine and the mount of the device at the time of writing. While both
+    /// stay the same, the page cache still has all written bytes, so `bits` is valid even without a sync.
     pub(super) cache_epoch: String,
     /// The inode of the data file.
     pub(super) identity: Identity,
-    /// Set once the file is complete, and its checksum either matched or could not be compared.
+    /// The file's state when it became complete. `None` until all blocks are ready and the checksum has been checked.
+    /// A file that has no checksum to compare with becomes complete without that check.
     pub(super) completion: Option<Completion>,
-    /// This flag has two meanings. In the current record of a name, it means that the file was kept although the load
-    /// does not include its object. In the record of a file that an update has replaced, it means that the old file
-    /// stays in the state directory after the update.
+    /// Whether the file stays although the load does not include it.
+    ///
+    /// A name can have two records, and the meaning differs slightly. In the current record, the flag means that the
+    /// file was kept although the load does not include its object. In the record of an earlier version, it means
+    /// that the replaced file stays in the state directory after the update.
     pub(super) is_unlisted: bool,
-    /// `verify` found wrong bytes in the file.
+    /// Whether the command `verify` found wrong bytes in the file.
     pub(super) is_wrong: bool,
-    /// The ETags of the source look like MD5 digests, but are not.
+    /// Whether the ETags of the source look like MD5 digests but are not, and so must not be used as checksums.
     pub(super) ignores_md5: bool,
     /// One bit for each block, which is set if the block is ready.
     pub(super) bits: Vec<u64>,
@@ -108,7 +112,7 @@ impl Identity {
         Self { ino: stat.ino, born: stat.created.map(Into::into) }
     }
 
-    /// The identity as a text, which is part of stored formats and must not change.
+    /// The identity as text. This text is part of stored formats, so it must not change.
     pub(super) fn to_text(self) -> String {
         let born = self.born.map_or_else(
             || "None".to_owned(),
@@ -178,10 +182,13 @@ struct Header {
     modified: Stamp,
     crc64: Option<u64>,
     block_size: u64,
+    /// See `ReadyRecord::cache_epoch`.
     era: String,
     #[serde(flatten)]
     identity: Identity,
+    /// See `ReadyRecord::completion`.
     sealed: Option<Completion>,
+    /// See `ReadyRecord::is_unlisted`.
     gone: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     digest: Option<StoredDigest>,
@@ -193,7 +200,7 @@ struct Header {
     loaded_from: LoadedFrom,
 }
 
-/// A digest that cannot be combined from the checksums of the blocks.
+/// A digest of the whole object, such as SHA-256, that cannot be computed from the CRCs of the blocks.
 #[derive(Debug, Serialize, Deserialize)]
 struct StoredDigest {
     algorithm: String,
@@ -202,8 +209,10 @@ struct StoredDigest {
 }
 
 impl StoredDigest {
-    /// Returns `None` for a digest of parts with unequal sizes. Such a digest is not stored, and is requested from the
-    /// store again.
+    /// Converts a digest to its stored form.
+    ///
+    /// Returns `None` for the digest of a multipart upload whose parts have unequal sizes. Such a digest is not
+    /// stored, and is requested from the object store again.
     fn of(digest: &Digest) -> Option<Self> {
         if digest.is_composite() && digest.part_size().is_none() {
             return None;
@@ -212,12 +221,14 @@ impl StoredDigest {
         Some(Self { algorithm: (*name).to_owned(), value: digest.to_string(), part_size: digest.part_size() })
     }
 
-    /// `None` for an algorithm of a later release.
+    /// Parses the stored digest. Returns `None` if it is invalid, or if a later release wrote it with an unknown
+    /// algorithm.
     fn to_digest(&self) -> Option<Digest> {
         let (_, algorithm) = ALGORITHMS.iter().find(|(name, _)| *name == self.algorithm)?;
         let digest = Digest::from_hex(*algorithm, &self.value)?;
         match self.part_size {
-            // Treat the part size as inferred, because the record does not say how it was found.
+            // The record does not say whether the store reported the part size or the agent derived it. Treat it as
+            // derived.
             Some(size) => Some(digest.by_parts(size, Certainty::Inferred)),
             None => Some(digest),
         }
@@ -273,8 +284,9 @@ impl ReadyRecord {
         // Reserve room for a space, a newline, the bitmap, the blocks' checksums and the final checksum.
         bytes.reserve(2 + (self.bits.len() + self.crcs.len() + 1) * WORD_BYTES);
         if self.completion.is_some_and(|completion| completion.durable) {
-            // `true` is one byte shorter than `false`. Add a space, so that the header stays as long as it was while
-            // `durable` was false. The ready file can then be overwritten in place.
+            // In the JSON, `"durable":true` is one byte shorter than `"durable":false`. Add a space, so that the
+            // header keeps the length that it had before the file was synced. The ready file can then be overwritten
+            // in place.
             bytes.push(b' ');
         }
         bytes.push(b'\n');
@@ -339,7 +351,7 @@ impl ReadyRecord {
         self.ready_blocks().map(|(block, _)| self.layout.range_of(block).len()).sum()
     }
 
-    /// The checksum of the whole file, if all blocks are ready.
+    /// The checksum of the whole file. The result is meaningful only if all blocks are ready.
     pub(super) fn file_crc64(&self) -> u64 {
         combine_crcs(self.object.polynomial, self.layout, self.crcs.iter().copied())
     }
@@ -352,7 +364,7 @@ impl ReadyRecord {
     /// Whether the complete file has the digest of this object. Returns `None` if the record cannot tell.
     pub(super) fn has_digest_of(&self, object: &Object) -> Option<bool> {
         let digest = object.digest.as_ref()?;
-        // Only the record of a complete file can tell.
+        // Return `None` for an incomplete file, whose checksums say nothing about the whole object.
         let _completion = self.completion?;
 
         if self.is_wrong || self.object.size != object.size {
@@ -366,6 +378,8 @@ impl ReadyRecord {
         if self.is_verified() && known.is_comparable(digest) { Some(known == digest) } else { None }
     }
 
+    /// Builds a record from the header and from `words`, which holds the bitmap and the CRCs. Returns `None` if the
+    /// two parts contradict each other.
     fn from_header(
         header: Header,
         polynomial: Polynomial,
@@ -436,6 +450,7 @@ pub(super) fn combine_crcs(
         return blocks.next().unwrap_or(0);
     }
 
+    // The factor for a block of n bytes is x to the power of 8n, modulo the CRC's polynomial.
     let power = |bytes| polynomial.power(8 * bytes);
     let full_block_factor = power(layout.block_size().bytes());
     let last_block_factor = match layout.size() % layout.block_size().bytes() {

@@ -4,8 +4,8 @@
 //! files that no agent created, are never removed. The old version is removed as a whole, and only if that frees enough
 //! space.
 //!
-//! If the new version is much smaller, the old version is kept aside: it stays among the hidden files after the update.
-//! It is removed first when a later start needs space.
+//! If the new version is much smaller than the old version, the old version is kept aside: it stays among the hidden
+//! files after the update. When a later start needs space, these hidden files are removed before any visible file.
 //!
 //! Terms:
 //!
@@ -41,7 +41,7 @@ use ossc_sys::file::{self, FreeSpace};
 use ossc_sys::lease;
 use ossc_sys::pages::page_size;
 
-/// Hidden data files that no plan uses: file names and allocated bytes.
+/// The hidden data files that this load does not use. Each entry is a file name with the file's allocated bytes.
 #[derive(Debug, Default)]
 pub(super) struct UnusedFiles {
     /// Leftover files that occupy the hidden name that a new file needs.
@@ -86,7 +86,8 @@ pub(super) fn space_needed(start_plan: &StartPlan, folders: usize, in_memory: bo
         let is_anonymous = in_memory && object.size >= MIN_ANONYMOUS_BYTES && !object.is_unpacked();
         match plan {
             FilePlan::New { .. } | FilePlan::Resume { .. } if is_anonymous => needed.add_file(0),
-            // An unpacked file already occupies its space, and each further name of it is a hard link.
+            // A file that was unpacked from a layer already occupies its space. If the same contents have further
+            // names, those names become hard links, which need no space either.
             FilePlan::New { .. } if object.is_unpacked() => needed.add_file(0),
             FilePlan::New { .. } => needed.add_file(object.size),
             FilePlan::Resume { missing, .. } => needed.add_missing(*missing),
@@ -110,9 +111,13 @@ pub fn space_for_files(sizes: impl IntoIterator<Item = u64>) -> u64 {
 
 /// Checks the free space for the next file of a layer.
 ///
-/// `unpacked` is the size of the layer's earlier files. It is added to both the needed and the free bytes, so that an
-/// error reports the totals. Some of those bytes may not be allocated yet, and then still count as free, which would
-/// count them twice. So the error never reports more free bytes than there were before the unpacking (`at_start`).
+/// `size` is the size of that file, and `unpacked` is the total size of the files that were unpacked before it.
+/// `unpacked` is added to both the needed and the free bytes. That does not change the decision, but it makes an
+/// error report the totals for the whole layer.
+///
+/// The file system may not have allocated all unpacked bytes yet. It then still reports them as free, and the sum
+/// would count them twice. So the free bytes in an error are capped at `at_start`, which is the free space before the
+/// unpacking began.
 pub(super) fn check_room_for_file(model: &ModelDir, size: u64, unpacked: u64, at_start: u64) -> Result<()> {
     let mut needed = SpaceNeeded { is_minimum: true, ..SpaceNeeded::new(page_size() as u64) };
     needed.add_file(size.saturating_add(unpacked));
@@ -153,6 +158,8 @@ pub(super) fn free_space(
         needed.add_reclaimed(*bytes);
     }
 
+    // If removing the hidden files is not enough, make sure that removing the old version would be, before anything
+    // is removed.
     let has_enough = needed.check(space, model.path()).is_ok();
     if !has_enough {
         check_without_old_version(model, start_plan, needed, space, inherited)?;
@@ -173,12 +180,13 @@ pub(super) fn free_space(
 
 /// Whether a file is pinned, which means that removing the file would not free its space.
 ///
-/// A file keeps its space while a program has it open, while it has another hard link or a reflink clone, and if it is
-/// in a lower layer of overlayfs.
+/// A removed file keeps its space in three cases: a program has it open, it has another hard link or a reflink clone,
+/// or it is in a read-only lower layer of overlayfs.
 fn is_pinned(model: &ModelDir, inherited: &InheritedFds, dir: &File, path: &Path) -> bool {
     let Ok(metadata) = open_path(dir, path).and_then(|found| found.metadata()) else { return false };
 
-    // Only the owner may ask for a lease (fcntl(2)), so assume that the file of another user is open.
+    // A lease shows whether a file is open, but only the file's owner may ask for a lease (fcntl(2)). So assume that
+    // the file of another user is open.
     let may_be_open = |file: &File| {
         lease::is_open_elsewhere(file.as_fd())
             .unwrap_or_else(|error| error.kind() == ErrorKind::PermissionDenied)
@@ -186,8 +194,8 @@ fn is_pinned(model: &ModelDir, inherited: &InheritedFds, dir: &File, path: &Path
     let is_in_use =
         |file| file::has_shared_extents(&file) || (model.has_local_leases() && may_be_open(&file));
 
-    // Do not open a file that was inherited from the keeper (the process that keeps readers blocked while the agent
-    // restarts), because the open would block.
+    // Do not open a file whose descriptor was inherited from the keeper (the process that keeps readers blocked while
+    // the agent restarts). The keeper's fanotify mark is still on that file, so the open would block.
     metadata.nlink() > 1
         || model.is_on_overlay()
         || (!inherited.contains(metadata.ino()) && open_for_reading(dir, path).is_ok_and(is_in_use))
@@ -201,8 +209,9 @@ fn check_without_old_version(
     space: FreeSpace,
     inherited: &InheritedFds,
 ) -> Result<()> {
-    // Keep two accounts. `needed` counts only the space that a removal really frees, while `with_pinned` also counts
-    // the pinned files. If the load fits only by the second account, the error names the largest pinned file.
+    // Compute the need twice. `needed` subtracts only the space that a removal really frees, while `with_pinned` also
+    // subtracts the space of the pinned files. If the load fits only according to `with_pinned`, the pinned files are
+    // to blame, and the error names the largest of them.
     let mut with_pinned = needed;
     let mut largest_pinned = None;
     for (name, former) in replaced_files(start_plan) {
@@ -229,8 +238,8 @@ fn check_without_old_version(
     })
 }
 
-/// Removes the unedited visible files of the old version, and drops them from the plan. The configuration is removed
-/// first, and the indexes last.
+/// Removes the unedited visible files of the old version, and drops them from the plan. The configuration files are
+/// removed first. The indexes, which list the shards of the weights, are removed last.
 fn remove_old_version(model: &ModelDir, start_plan: &mut StartPlan) -> Result<()> {
     for same_role in replaced_files(start_plan).chunk_by(|(one, _), (other, _)| one.role() == other.role()) {
         parallel::for_each(same_role, |(name, _)| model.remove(name))?;
@@ -244,11 +253,11 @@ fn remove_old_version(model: &ModelDir, start_plan: &mut StartPlan) -> Result<()
     Ok(())
 }
 
-/// Hashes of the names whose earlier versions stay after this load of `new_bytes`.
+/// The hashes of the names whose earlier versions stay hidden after this load. `new_bytes` is the new version's size.
 ///
-/// If the new version has less than half the bytes of the old version, somebody may still be uploading it to the
-/// source. So the old files stay until the next update. They do not stay in a directory in memory, because memory is
-/// too scarce.
+/// If the new version has less than half the bytes of the old version, somebody may still be uploading the new
+/// version to the source. So the old files stay until the next update. The exception is a model directory in memory,
+/// because memory is too scarce.
 pub(super) fn files_to_keep_aside(
     Directories { model, state }: &Directories,
     start_plan: &StartPlan,
@@ -256,6 +265,7 @@ pub(super) fn files_to_keep_aside(
     new_bytes: u64,
 ) -> Vec<String> {
     let replaced = replaced_files(start_plan);
+    // This load is not an update, so the files that an earlier update kept aside stay.
     if replaced.is_empty() {
         let aside = unused.earlier.iter().filter(|(name, _)| state.is_aside(name));
         return aside.map(|(name, _)| state_dir::hash_of(name).to_owned()).collect();
@@ -294,8 +304,8 @@ const RESUME_RESERVE_BYTES: u64 = RESERVE_BYTES / 4;
 /// The pages that a new file needs besides its data: one for its ready file, and one for the temporary file that
 /// replaces the ready file.
 const RECORD_PAGES: u64 = 2;
-/// The reserve also includes the data's size divided by this number, because extent trees and checksums grow with the
-/// data. btrfs stores a crc32c for each 4 KiB, which is 1/1024.
+/// The ratio between the data's size and the part of the reserve that grows with the data. That part is for the file
+/// system's extent trees and checksums. For example, btrfs stores 4 bytes of crc32c for each 4 KiB of data.
 const RESERVE_DIVISOR: u64 = 1024;
 /// The inodes that a new file needs: one for its data and one for its ready file.
 const INODES_PER_FILE: u64 = 2;
@@ -305,12 +315,14 @@ const INODES_RESERVED: u64 = 1;
 /// Space and inodes that a load needs.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct SpaceNeeded {
-    /// Size of a page. Data in memory occupies whole pages, and blocks of a disk are no larger.
+    /// The size of a memory page, to which each file's size is rounded up. A file in memory occupies whole pages, and
+    /// a file on a disk occupies whole blocks, which are no larger than a page.
     page_size: u64,
     bytes: u64,
     new_files: u64,
     /// Directories that may have to be created.
     new_directories: u64,
+    /// The bytes that will be freed before the load writes anything.
     reclaimed: u64,
     /// Whether the need is only a lower bound, because more files may follow.
     is_minimum: bool,
@@ -334,7 +346,7 @@ impl SpaceNeeded {
             self.bytes.saturating_add(missing.div_ceil(self.page_size).saturating_mul(self.page_size));
     }
 
-    /// Subtracts the bytes of a file that will be removed first.
+    /// Counts the bytes of a file that will be removed first, which lowers the need.
     fn add_reclaimed(&mut self, bytes: u64) {
         self.reclaimed = self.reclaimed.saturating_add(bytes);
     }
@@ -375,7 +387,8 @@ impl SpaceNeeded {
 }
 
 /// Hides old files that are in the way of the new files in `tree`. That happens if a name was a file and becomes a
-/// folder, or the reverse. Only complete, unedited files in `scope` are hidden.
+/// folder, or the reverse. Only complete, unedited files are hidden, and only if `scope` says that this load is
+/// responsible for them.
 ///
 /// This cannot wait until the model is published, because the folders of the new files are created at once.
 pub(super) fn free_names(
@@ -402,6 +415,7 @@ pub(super) fn free_names(
             directories.withdraw(&record.name, former, rollback)?;
         }
     }
+    // Remove each old folder whose name a new file needs, if no file is left in it.
     let old_folders = records.by_hash.values().flat_map(|record| record.name.ancestors());
     for name in old_folders.filter(|folder| files.contains(folder)) {
         if let Some(name) = model.parse_name(name) {

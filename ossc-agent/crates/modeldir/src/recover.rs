@@ -4,14 +4,15 @@
 //! gate guards it any more. A file is valid without being read if all of these are true:
 //!
 //! - Its ready file describes this very inode with this size.
-//! - It was written in this cache epoch, or was synced.
+//! - It was written in this cache epoch, or was synced to the disk.
 //! - Its modification time has not changed.
 //!
-//! Any other file that may be complete stays visible, and `compare` identifies it by its checksums once the source has
-//! been listed. The same happens to a valid file whose object moved to a store with another kind of checksum.
+//! Any other file that may be complete stays visible. Once the source has been listed, the module `compare`
+//! identifies such a file by its checksums. A valid file is compared, too, if its object moved to a store with
+//! another kind of checksum.
 //!
-//! The files that a keeper guards carry fanotify marks, so opening them would block. They are used through the
-//! descriptors that the keeper passes on ([`InheritedFds`]).
+//! The files that a keeper guards carry fanotify marks, so opening them would block. The agent instead uses the open
+//! descriptors that the keeper passes on to it ([`InheritedFds`]).
 //!
 //! Terms:
 //!
@@ -37,11 +38,11 @@ use ossc_sys::file::{self, FileStat};
 pub(super) enum Validity {
     /// Every block is ready.
     Complete,
-    /// The file was complete; its size or time has changed since.
+    /// The file was complete, but its size or modification time has changed since.
     Changed,
-    /// The blocks whose bits are set are ready.
+    /// The file is incomplete, and the blocks that the ready file lists are ready.
     Partial,
-    /// The ready file does not apply to the inode.
+    /// The ready file describes another inode, or a reboot or a resize has made its list of blocks unreliable.
     Invalid,
 }
 
@@ -65,7 +66,7 @@ pub(super) enum FileLocation {
     Earlier,
 }
 
-/// A file that is visible and has the size of its object, but perhaps not its bytes.
+/// A visible file that has the size of its object, but whose bytes have not been compared with the object's yet.
 #[derive(Debug, Clone)]
 pub(super) struct UnprovenFile {
     pub(super) layout: Layout,
@@ -76,7 +77,9 @@ pub(super) struct UnprovenFile {
     pub(super) loaded: Option<ReadyRecord>,
 }
 
-/// What to do for one object. `former` is the old file that stays visible until the object's file takes its name.
+/// What to do for one object.
+///
+/// `former` is the file of an earlier version that stays visible until the object's file takes its name.
 #[derive(Debug)]
 pub(super) enum FilePlan {
     /// The complete file is used as it is, without I/O.
@@ -98,7 +101,7 @@ pub(super) enum FilePlan {
         /// The existing ready files.
         known: Box<VersionRecords>,
     },
-    /// An edited file stays as it is, on request.
+    /// An edited file stays as it is, because the user has asked to keep edits.
     KeepEdited,
 }
 
@@ -129,8 +132,8 @@ impl FilePlan {
         )
     }
 
-    /// Forgets the former file, because the caller has removed it. An edited former file is not removed, so it is
-    /// kept.
+    /// Forgets the former file after the caller has removed it. The caller never removes an edited file, so an edited
+    /// former file stays in the plan.
     pub(super) fn forget_former(&mut self) {
         if let Self::Keep { former, .. } | Self::Resume { former, .. } | Self::New { former, .. } = self {
             former.take_if(|former| !former.is_edited);
@@ -161,14 +164,16 @@ pub(super) fn is_same_version(record: &ReadyRecord, object: &Object) -> bool {
         _ => false,
     };
     (&known.key, known.size, &known.etag) == (&object.key, object.size, &object.etag)
-        // Checksums of blocks that have another polynomial cannot be compared with the object's.
+        // If the blocks' checksums use another CRC-64 polynomial than the object, they cannot be compared with it.
         && known.polynomial == object.polynomial
         && !record.is_wrong
-        // If the record cannot prove whether the file has the object's digest, accept it unless the digests differ.
+        // If the record cannot tell whether the file has the object's digest, accept the record, unless its recorded
+        // digest contradicts the listed digest.
         && record.has_digest_of(object).unwrap_or(!is_other_digest)
 }
 
-/// Whether a ready file proves that the object has the same bytes, as a copy in another bucket does.
+/// Whether a ready file proves that the file has the object's bytes, whatever the object's key and ETag are. This
+/// recognizes a copy of the same object in another bucket.
 pub(super) fn has_same_checksum(record: &ReadyRecord, object: &Object) -> bool {
     record.object.polynomial == object.polynomial && record.has_digest_of(object) == Some(true)
 }
@@ -184,7 +189,8 @@ impl VersionRecords {
         self.for_inode(stat).filter(|record| validate(record, stat, cache_epoch) == Validity::Complete)
     }
 
-    /// The ready files of complete versions. The ready file of this inode comes first, and may occur twice.
+    /// The ready files of complete versions. The ready file of the inode `stat` comes first. It occurs a second time
+    /// later, which does no harm to a search.
     pub(super) fn complete_records(&self, stat: &FileStat) -> impl Iterator<Item = &ReadyRecord> {
         self.for_inode(stat)
             .into_iter()
@@ -197,8 +203,8 @@ impl VersionRecords {
     }
 }
 
-/// Hides the visible file if an agent made it and it is incomplete. A file that may be complete stays visible. Returns
-/// whether a name was removed.
+/// Hides the visible file if an agent made it and it is incomplete. A file that may be complete stays visible.
+/// Returns whether the file lost its visible name.
 pub(super) fn hide_incomplete(
     directories: &Directories,
     name: &ObjectPath,
@@ -219,7 +225,9 @@ pub(super) fn hide_incomplete(
         Validity::Complete | Validity::Changed => true,
         Validity::Partial => false,
         Validity::Invalid if record.is_some_and(|record| record.completion.is_none()) => false,
-        // Do not open an inherited file, because the open would block. A keeper guards only incomplete files anyway.
+        // No usable ready file describes this file, so test it for holes, which an incomplete file has. Do not open a
+        // file that was inherited from a keeper, because the open would block. A keeper guards only incomplete files
+        // anyway.
         Validity::Invalid => {
             !inherited.contains(entry.stat.ino) && !has_hole(directories, name, &entry.stat, inherited)?
         }

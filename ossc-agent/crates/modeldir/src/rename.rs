@@ -1,8 +1,8 @@
 //! Renames data files between their hidden and their visible names.
 //!
-//! A file that the agent did not create is never lost. Any process that may write in the model directory can replace a
-//! file between a check and the rename. So the moved file is checked again afterwards, and is moved back if it is not
-//! the agent's.
+//! These renames never destroy a file that the agent did not create. Any process that may write in the model
+//! directory can replace a file between a check and the rename. So the moved file is checked again afterwards, and is
+//! moved back if it is not the agent's.
 //!
 //! Terms:
 //!
@@ -34,7 +34,7 @@ use super::state_dir::{StateDir, earlier_name, is_earlier};
 
 /// Longest name of a file, bytes (NAME_MAX, limits.h).
 const NAME_MAX: usize = 255;
-/// The marker in the name of the backup of an edited file.
+/// The text that the backup of an edited file has in its name, before the date.
 const EDITED: &str = ".edited-";
 
 /// A folder, and a name in it.
@@ -49,12 +49,12 @@ pub(super) struct Directories {
     pub(super) state: StateDir,
 }
 
-/// The file that has a visible name until a new file is published under it.
+/// A former file: the file that has a visible name until a new file is published under that name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct VisibleFile {
     pub(super) identity: Identity,
-    /// Whether the file was changed since it was loaded. An edited file is kept under a backup name in its folder, and
-    /// not among the earlier versions.
+    /// Whether the file was changed since it was loaded. When an edited file is replaced, it is kept under a backup
+    /// name in its own folder. Any other replaced file becomes a hidden file.
     pub(super) is_edited: bool,
 }
 
@@ -67,7 +67,7 @@ impl Directories {
         Ok(Self { model, state })
     }
 
-    /// Adds the step that undoes a change of `name`.
+    /// Adds `step` to `rollback`. The step undoes a change of the file `name`, and is called with that name.
     pub(super) fn add_undo(
         self: &Arc<Self>,
         rollback: &mut Rollback,
@@ -97,8 +97,9 @@ impl Directories {
         match (self.move_to((incoming, &hidden), (&parent, name.file_name())), former) {
             (Err(Errno::EEXIST), Some(former)) if self.model.identity_of(name) == Some(former.identity) => {
                 self.keep_backup(name, former, rollback)?;
-                // Use a plain rename. NFS and some other file systems accept no rename flags, and `keep_backup` may
-                // have moved the old file away instead of linking it.
+                // Use a plain rename in two cases. NFS and some other file systems accept no rename flags. And there,
+                // or in a directory that a group shares, `keep_backup` may have moved the old file away instead of
+                // linking it, so that there is nothing to exchange with.
                 if !self.model.is_local() || self.model.is_team() {
                     return rename(RenameFlags::empty());
                 }
@@ -123,7 +124,7 @@ impl Directories {
         let (to_dir, to_name) = to;
 
         match renameat2(from_dir, from_name, to_dir, to_name, RenameFlags::RENAME_NOREPLACE) {
-            // Replace the placeholder in one step, because a running program must not miss the name.
+            // Replace the placeholder in one step, so that a running program never finds the name missing.
             Err(Errno::EEXIST) if is_placeholder(to_dir, to_name) => {
                 renameat(from_dir, from_name, to_dir, to_name)
             }
@@ -139,8 +140,8 @@ impl Directories {
         }
     }
 
-    /// Links a file to a further name, which must be free. Falls back to a rename on a file system without hard links,
-    /// such as exFAT.
+    /// Gives a file a further name by a hard link. The new name must be free. Falls back to a rename on a file system
+    /// without hard links, such as exFAT.
     fn link(&self, (from_dir, from): Place<'_>, (to_dir, to): Place<'_>) -> nix::Result<()> {
         match linkat(from_dir, from, to_dir, to, AtFlags::empty()) {
             // Linking also fails for the file of another user (`protected_hardlinks`, proc_sys_fs(5)), which a
@@ -156,8 +157,9 @@ impl Directories {
         }
     }
 
-    /// Hides a complete file that is not part of the model, and keeps it as [`Self::keep_backup`] does. Does nothing
-    /// if `former` no longer has the name.
+    /// Removes a complete file that is not part of the model from its visible name, and keeps it as a backup.
+    ///
+    /// The backup has the same place as in [`Self::keep_backup`]. Does nothing if `former` no longer has the name.
     pub(super) fn withdraw(
         self: &Arc<Self>,
         name: &ObjectPath,
@@ -185,8 +187,10 @@ impl Directories {
         Ok(())
     }
 
-    /// Keeps a backup of a visible file, as a hard link. The backup of an edited file is in the same folder. Any other
-    /// backup is among the hidden files, until the model is complete.
+    /// Keeps a backup of a visible file, as a hard link.
+    ///
+    /// The backup of an edited file stays in the same folder. Any other backup is a hidden file, which is kept until
+    /// the new model is complete.
     fn keep_backup(
         self: &Arc<Self>,
         name: &ObjectPath,
@@ -220,7 +224,8 @@ impl Directories {
         Ok(())
     }
 
-    /// The name under which [`Self::keep_backup`] kept this file.
+    /// The file name of the backup that [`Self::keep_backup`] made of the inode `identity`, if that backup still
+    /// exists.
     pub(super) fn find_backup(&self, name: &ObjectPath, identity: Identity) -> Option<String> {
         if self.state.find_earlier(name).ok()?.is_some_and(|entry| entry.identity() == identity) {
             return Some(earlier_name(&name.hash()));
@@ -235,8 +240,9 @@ impl Directories {
         file_names(&*self.model.parent_of(name).ok()?).ok()?.into_iter().find(is_backup)
     }
 
-    /// Moves the backup with the file name `leaf` back to the visible `name`. If `may_replace` is true and another
-    /// file has that name, the other file becomes the hidden file of `name`.
+    /// Moves the backup with the file name `backup_name` back to the visible `name`.
+    ///
+    /// If `may_replace` is true and another file has that name, the other file becomes the hidden file of `name`.
     pub(super) fn show_backup(&self, name: &ObjectPath, leaf: &str, may_replace: bool) -> Result<()> {
         let mut created = Rollback::default();
         self.model.remove_empty_folders(name);
@@ -256,8 +262,10 @@ impl Directories {
         shown.context("move back", &self.model.path_of(name))
     }
 
-    /// Hides the file with inode `ino`. The caller must have that file open, or must have just seen its owner mark.
-    /// Does nothing if another file has the visible name.
+    /// Hides the file with inode `ino`. Does nothing if another file has the visible name.
+    ///
+    /// The caller must have that file open, or must have just seen its owner mark, because an inode number alone may
+    /// have been reused.
     pub(super) fn hide(&self, name: &ObjectPath, ino: u64) -> Result<()> {
         let is_expected = |entry: Entry| entry.is_ours && entry.stat.ino == ino;
         let is_visible = self.model.find(name)?.is_some_and(is_expected);
@@ -272,16 +280,18 @@ impl Directories {
         Ok(())
     }
 
-    /// Moves a visible file to the free name `leaf` among the hidden files. Returns whether it was the expected file.
-    /// If it was not, the file is moved back.
+    /// Moves a visible file to the free name `hidden_name` among the hidden files. Returns whether the moved file was
+    /// the expected file. If it was not, the file is moved back.
     fn move_aside(&self, name: &ObjectPath, leaf: &str, is_expected: impl Fn(Entry) -> bool) -> Result<bool> {
+        // Deny other users access to the state directory before the file arrives there.
         let _unshared = self.state.unshare()?;
         let parent = self.model.parent_of(name)?;
         let incoming = self.state.incoming();
         let path = self.model.path_of(name);
         let is_local = self.model.is_local();
 
-        // On an unsupported file system, a rename may accept no flags, and may change the inode number.
+        // On a file system that is not known to be local, a rename may accept no flags. It may also change the inode
+        // number, so the check after the rename is skipped there.
         let flags = if is_local { RenameFlags::RENAME_NOREPLACE } else { RenameFlags::empty() };
         renameat2(&*parent, name.file_name(), incoming, leaf, flags).context("hide", &path)?;
 
@@ -293,8 +303,10 @@ impl Directories {
     }
 }
 
-/// The backup name of an edited file. The name ends with the date, and with `number` if that is above 1. The suffix
-/// keeps programs from mistaking the file for a part of the model.
+/// The backup name of an edited file, such as `config.json.edited-2026-01-31`.
+///
+/// `number` is appended if it is above 1. The suffix hides the file's extension, so that programs do not mistake the
+/// file for a part of the model.
 fn edited_name(leaf: &str, number: u32) -> String {
     let day = Timestamp::now().strftime("%F");
     let suffix = if number == 1 { format!("{EDITED}{day}") } else { format!("{EDITED}{day}-{number}") };

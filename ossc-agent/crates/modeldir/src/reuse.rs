@@ -1,10 +1,11 @@
 //! Fills new files from identical local files, instead of fetching them.
 //!
-//! A file in the model directory can be reused, whatever its name, if its digest matches or if its key and ETag match.
+//! A file in the model directory can be reused, whatever its name, if it has the new object's digest, or if it was
+//! loaded from the same key with the same ETag.
 //!
-//! A file in another directory is reused only if its key and ETag match, which shows that the caller has access to that
-//! object. A matching digest is not enough there, because anybody can upload an object with the CRC of a file that they
-//! may not read.
+//! A file in another directory is reused only if its key and ETag match, which shows that the caller has access to
+//! that object. A matching digest is not enough there. Anybody can upload an object that has the same CRC as a file
+//! that they may not read, and would then receive a copy of that file.
 //!
 //! A ready file is the per-file record of which blocks are downloaded. A hidden file is kept in the state directory
 //! `.ossc`, where programs do not see it.
@@ -23,7 +24,9 @@ use super::state_dir::{self, Records};
 use ossc_base::{Algorithm, ByteSize, Object};
 
 /// The number of files that are filled at the same time on a machine with up to 48 CPUs. A larger machine fills more.
-/// Each thread fills its own files, because only one thread at a time can write to a file on a disk.
+///
+/// The threads divide the work by files and not by blocks, because only one thread at a time can write to a file on a
+/// disk.
 const THREADS: u32 = 16;
 
 /// A complete local file: its ready file, and its directory. The directory is `None` for the model directory itself.
@@ -33,8 +36,8 @@ type LocalFile = (ReadyRecord, Option<Arc<ModelDir>>);
 #[derive(Debug)]
 pub(super) struct LocalFiles(Vec<LocalFile>);
 
-/// An index that finds the few local files that are worth comparing with an object. The size alone is not enough,
-/// because thousands of files may have the same size.
+/// An index that finds the few local files that are worth comparing with an object. An index by size would not be
+/// enough, because thousands of files may have the same size.
 #[derive(Debug, Default)]
 struct Lookup<'a> {
     /// Positions in [`LocalFiles`], by the key of the object.
@@ -65,7 +68,8 @@ impl<'a> Lookup<'a> {
         lookup
     }
 
-    /// The positions of the files that share the key or the checksum of an object. Those with its key come first.
+    /// The positions of the files that have the same key or the same checksum as an object. Files with the same key
+    /// come first.
     fn candidates(&self, object: &Object) -> impl Iterator<Item = usize> {
         let same_key = self.by_key.get(object.key.as_str()).map_or(&[][..], Vec::as_slice);
         let same_checksum = object.digest.as_ref().and_then(|digest| self.by_checksum.get(digest.value()));
@@ -77,9 +81,10 @@ impl<'a> Lookup<'a> {
 }
 
 impl LocalFiles {
-    /// Collects the complete files that may be copied. `own` holds the ready files of the model directory, and
-    /// `may_copy` selects among them. `others` are further model directories, which are skipped if they cannot be
-    /// read. Returns `None` if there is no file.
+    /// Collects the complete files that may be copied. Returns `None` if there is no such file.
+    ///
+    /// `own` holds the ready files of the model directory, and `may_copy` selects among them. `others` are further
+    /// model directories, which are skipped if they cannot be read.
     pub(super) fn find(
         own: &Records,
         may_copy: impl Fn(&ObjectPath) -> bool,
@@ -102,7 +107,7 @@ impl LocalFiles {
         if files.is_empty() { None } else { Some(Self(files)) }
     }
 
-    /// Copies equal files into the hidden files that have no byte yet, on several threads.
+    /// Fills the hidden files that have no bytes yet from identical local files, on several threads.
     pub(super) fn fill(&self, model: &ModelDir, files: &[Arc<File>]) {
         let new: Vec<_> = files.iter().filter(|file| file.is_new()).collect();
         let sizes = new.iter().map(|file| file.size()).collect();
@@ -126,7 +131,7 @@ impl LocalFiles {
         for (record, other) in lookup.candidates(object).map(|position| &self.0[position]) {
             let is_equal = match other {
                 Some(_) => is_same_version(record, object),
-                // The plan already examined the file of the same name.
+                // Skip the file of the same name. If it had been identical, the load would have kept it.
                 None if record.name == file.name => false,
                 None => {
                     let is_same_bucket = record.loaded_from.bucket == file.loaded_from.bucket;
@@ -138,7 +143,7 @@ impl LocalFiles {
                 continue;
             }
 
-            // The source is safe to copy once it is open, because no agent evicts an open file.
+            // Once the source is open, its bytes stay in place, because no agent evicts (empties) an open file.
             let source = directory.open_read_only(&record.name).map_err(io::Error::other);
             let from = directory.path_of(&record.name);
             match source.and_then(|source| file.fill(&source, Some(record))) {
@@ -166,8 +171,10 @@ impl LocalFiles {
     }
 }
 
-/// Whether the checksums prove that the bytes are equal. A 32-bit CRC detects damage, but is too short to tell many
-/// files apart. So with such a CRC, the ETags must match, too.
+/// Whether the checksums prove that the bytes are equal.
+///
+/// A 32-bit CRC detects damage, but among many files, two different files may have the same CRC by chance. So with
+/// such a CRC, the ETags must match, too.
 fn has_same_digest(record: &ReadyRecord, object: &Object) -> bool {
     let is_short = object
         .digest

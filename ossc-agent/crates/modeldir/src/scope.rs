@@ -2,13 +2,14 @@
 //!
 //! A directory may hold several models, such as the GGUF files of llama-server's `--models-dir`. A load removes the
 //! files that its own URL no longer lists. It removes the files of another URL only if they are an earlier version of
-//! its model. Files count as an earlier version only if a weights file or a configuration among them has the same
-//! name as one of the new model.
+//! its model. They count as an earlier version only if one of their weights files or configuration files has the same
+//! name as a file of the new model.
+//!
 //! This module does no I/O.
 //!
-//! Two models in one directory may both have a file such as `tokenizer.json`. The later load overwrites that file, and
-//! appends [`INCOMPLETE`] to the URL in the other model's ready files. As a result, the other model can no longer be
-//! started offline.
+//! Two models in one directory may both have a file such as `tokenizer.json`. The later load overwrites that file,
+//! and appends [`INCOMPLETE`] to the URL in the other model's ready files. The changed URL no longer matches, so a
+//! start that cannot reach the source refuses to use the other model's files.
 //!
 //! Terms:
 //!
@@ -28,11 +29,12 @@ use ossc_base::Object;
 /// The suffix that is appended to a model's recorded URL once another model has overwritten one of its files. No real
 /// URL can end this way, because no URL contains a space.
 const INCOMPLETE: &str = " (incomplete)";
-/// Extensions of files that accompany a model. A file of any other type may be a model in a format that ossc does not know.
+/// Extensions of the files that accompany a model's weights. A file with any other extension may be a model in a
+/// format that ossc does not know.
 const COMPANION_TYPES: [&str; 11] =
     ["json", "jinja", "txt", "md", "yaml", "yml", "py", "model", "tiktoken", "pbtxt", "gitattributes"];
 
-/// The files of earlier loads that a start removes, unless its listing contains them.
+/// The files of earlier loads that a start may remove. It removes them unless its listing contains them.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Scope {
     /// All files, except those with these names.
@@ -56,15 +58,15 @@ impl Scope {
 
 /// How the recorded files of a directory relate to a listing.
 ///
-/// After an unfinished update, a name has two versions. Both versions count, so that the check before a load and the
-/// load itself agree.
+/// After an unfinished update, a name has the records of two versions. Both records are considered, so that the check
+/// before a load reaches the same result as the load itself.
 #[derive(Debug, Default)]
 pub(super) struct Relations {
     /// Files of the same URL, or of an earlier version of the listed model.
     pub(super) same_model: HashSet<ObjectPath>,
     /// Files of complete models from other URLs.
     pub(super) other_models: HashSet<ObjectPath>,
-    /// The files of other models that become incomplete, because the load overwrites one of their files.
+    /// All files of each other model that becomes incomplete, because the load overwrites one of its files.
     pub(super) damaged_models: HashSet<ObjectPath>,
 }
 
@@ -90,25 +92,26 @@ impl Relations {
         relations
     }
 
-    /// Classifies the files that were loaded from one folder.
+    /// Classifies the files that were loaded from one folder of a source.
     fn add_folder(&mut self, folder: &SourceFolder<'_>, files: &[&ReadyRecord], listing: &ListedModel<'_>) {
         let shares_name = files.iter().any(|file| listing.replaces(&file.object));
         let is_earlier_version = shares_name && listing.is_folder && folder.prefix.is_some();
         let is_distinct_model = !shares_name && listing.is_distinct_from(files);
 
-        // An agent keeps another model only if it is complete, because an offline start would mistake a part of a model
-        // for the whole.
+        // An agent keeps another model only if it is complete. A start that cannot reach the source would otherwise
+        // mistake a part of that model for the whole.
         let is_complete = files.iter().all(|file| file.completion.is_some() || file.is_unlisted);
         let loses_file = files.iter().any(|file| listing.overwrites(&file.object));
 
         for file in files {
-            // A file from the same location is removed when the source no longer lists it. The exception is a distinct
-            // model from another URL, because two tags of one repository may be two models.
+            // The directory mirrors the listed locations, so a file from such a location is removed when the source
+            // no longer lists it. The exception is a distinct model from another URL of the same location, because
+            // two tags of one repository may be two different models.
             let is_mirrored = listing.locations.iter().any(|location| {
                 location.has_made(file) && (!is_distinct_model || !is_other_url(file, location))
             });
-            // An old index and its shards must go if the listing has the same weights as a single file, because
-            // engines would prefer the old files.
+            // If the listing has the weights as a single file, an old index and old shards of the same weights must
+            // be removed. Engines would otherwise prefer the old files to the new file.
             let is_shadowing = listing.objects.contains_key(unsharded_name(&file.object.name).as_str());
 
             if is_mirrored || is_earlier_version || is_shadowing {
@@ -125,8 +128,8 @@ impl Relations {
     }
 }
 
-/// Returns the ready file of one of [`Relations::damaged_models`], marked as incomplete. Returns `None` if it is
-/// already marked.
+/// Returns a copy of a ready file in which the model is marked as incomplete. This is for the files in
+/// [`Relations::damaged_models`]. Returns `None` if the ready file is already marked.
 pub(super) fn mark_incomplete(record: &ReadyRecord) -> Option<ReadyRecord> {
     let url = record.loaded_from.url.as_deref().unwrap_or("another URL");
     if url.ends_with(INCOMPLETE) {
@@ -150,7 +153,7 @@ fn may_be_model(object: &Object) -> bool {
     is_weights(&object.name, object.size) || has_unknown_type
 }
 
-/// Whether no engine reads a file, such as `README.md` or `LICENSE`.
+/// Whether a file is only for people, such as `README.md` or `LICENSE`, so that no engine reads it.
 fn is_documentation(name: &str) -> bool {
     let (_, file_name) = split_folder(name);
     matches!(extension_of(name), "md" | "gitattributes") || file_name.starts_with("LICENSE")
@@ -159,7 +162,7 @@ fn is_documentation(name: &str) -> bool {
 /// Whether the only weights among these objects are those of an adapter, which is useless without its base model.
 pub(super) fn is_adapter<'a>(objects: impl Iterator<Item = &'a Object>) -> bool {
     let mut weights = objects.filter(|object| is_weights(&object.name, object.size));
-    // PEFT saves `adapter_model.safetensors`.
+    // The library PEFT, which trains adapters such as LoRA, saves them as `adapter_model.safetensors`.
     weights.all(|object| split_folder(&object.name).1.starts_with("adapter"))
 }
 
@@ -167,10 +170,10 @@ pub(super) fn is_adapter<'a>(objects: impl Iterator<Item = &'a Object>) -> bool 
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct SourceFolder<'a> {
     bucket: Option<&'a str>,
-    /// `None` for an object that was saved under another name.
+    /// The part of the objects' keys before their file names. `None` for an object that was saved under another name.
     prefix: Option<&'a str>,
-    /// The URL, which tells the tags and revisions of a repository apart. It is `None` for objects that were loaded one
-    /// by one.
+    /// The URL, which tells the tags and revisions of a repository apart. It is `None` if the URL names the object
+    /// itself, so that objects that were loaded one by one from the same folder form one set.
     url: Option<&'a str>,
 }
 
@@ -194,10 +197,13 @@ struct ListedModel<'a> {
     unsharded_names: HashSet<String>,
     /// Whether any listed object may be a model.
     has_model: bool,
-    /// False if each URL names a single object. Such a listing is not a version of a whole model.
+    /// Whether some URL names a folder. If each URL names a single object, the listing is not a version of a whole
+    /// model.
     is_folder: bool,
-    /// Whether a finished load of this URL has already left weights here. Any other model in the directory has then
-    /// existed beside this model, so a configuration of the same name does not prove that it is an earlier version.
+    /// Whether a finished load of this URL has already left weights here.
+    ///
+    /// If so, any other files in the directory have already existed beside this model, and belong to another model. A
+    /// configuration file of the same name then does not prove that they are an earlier version.
     is_established: bool,
 }
 
@@ -228,20 +234,25 @@ impl<'a> ListedModel<'a> {
         }
     }
 
-    /// Whether this old object proves that the listing is a new version of its model. It does if it holds weights or
-    /// a configuration, and the listing has a file of the same name, ignoring shard numbers.
+    /// Whether this old object proves that the listing is a new version of the object's model.
+    ///
+    /// It does if it holds weights or a configuration, and the listing has a file of the same name, ignoring shard
+    /// numbers.
     fn replaces(&self, object: &Object) -> bool {
         let is_configuration = FileRole::of(&object.name) == FileRole::Configuration;
         let is_proof = is_weights(&object.name, object.size) || (is_configuration && !self.is_established);
         is_proof && self.unsharded_names.contains(&unsharded_name(&object.name))
     }
 
-    /// Whether this listing is a model, and `files` are a model too. The caller has checked that the listing
-    /// [replaces](Self::replaces) none of the files.
+    /// Whether this listing and `files` are two different models.
+    ///
+    /// The caller has checked that the listing [replaces](Self::replaces) none of the files, so it remains to check
+    /// that both are models at all.
     fn is_distinct_from(&self, files: &[&ReadyRecord]) -> bool {
         let objects = || files.iter().map(|file| &file.object);
         let has_weights = objects().any(|object| is_weights(&object.name, object.size));
 
+        // Files in an unknown format count as a model, unless the listing has one of their names.
         let unknown_files = || objects().filter(|object| may_be_model(object));
         let has_unknown_model = unknown_files().next().is_some()
             && !unknown_files().any(|object| self.objects.contains_key(object.name.as_str()));

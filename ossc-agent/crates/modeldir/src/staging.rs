@@ -1,8 +1,8 @@
-//! Access to a model directory whose complete files move to another place.
+//! Access to a staging directory: a model directory whose complete files move elsewhere.
 //!
-//! For example, files move into the cache of a model hub's client. A moved file keeps its inode, so its ready file
-//! still describes it, and a later load can use the file again under its name in the model directory. `agent` decides
-//! where files go.
+//! For example, files move into the cache of a model hub's client library. A moved file keeps its inode, so its ready
+//! file still describes it. A later load can therefore link the file back to its name in the model directory, and use
+//! it again. The caller decides where files go.
 //!
 //! Terms:
 //!
@@ -34,6 +34,7 @@ use ossc_sys::procfs::fd_path;
 #[derive(Debug)]
 pub struct FileRecord {
     record: ReadyRecord,
+    /// Whether the ready file was written in the current cache epoch.
     is_current_epoch: bool,
 }
 
@@ -47,20 +48,20 @@ pub enum Condition {
         /// Whether the file was synced, and so survives a power loss.
         durable: bool,
     },
-    /// The file was complete, but was not synced before the machine went down. The next load compares it by its
+    /// The file was complete, but was not synced before the machine went down. The next load has to verify it by its
     /// checksums.
     Unsynced,
     /// The file was complete, but its size or modification time has changed since.
     Edited,
     /// Some of its blocks are not ready.
     Incomplete,
-    /// `verify` found wrong bytes in it, or a power loss left a hole.
+    /// The command `verify` found wrong bytes in the file, or a power loss left a hole in it.
     Damaged,
     /// The ready file describes another inode.
     Unknown,
 }
 
-/// The ready files of a model directory that are not damaged. Needs no lock.
+/// Reads the ready files of a model directory, and skips those that are damaged. Needs no lock.
 pub fn file_records(model_dir: &Path) -> Result<Vec<FileRecord>> {
     records_of(&ModelDir::open_existing(model_dir)?)
 }
@@ -79,7 +80,7 @@ impl FileRecord {
         &self.record.object
     }
 
-    /// The blocks of the file, and the CRC-64 of each one that is ready.
+    /// The file's division into blocks, and one CRC-64 for each block. Only the CRCs of ready blocks are meaningful.
     #[must_use]
     pub fn blocks(&self) -> (Layout, &[u64]) {
         (self.record.layout, &self.record.crcs)
@@ -97,15 +98,15 @@ impl FileRecord {
         self.record.completion.is_some()
     }
 
-    /// The condition of a file. An `O_PATH` descriptor is enough.
+    /// Checks `file` against this ready file, and returns its condition. An `O_PATH` descriptor is enough.
     #[must_use]
     pub fn condition_of(&self, file: &fs::File) -> Condition {
         let is_described = |stat: &FileStat| stat.is_file && Identity::of(stat) == self.record.identity;
         let Some(stat) = FileStat::of(file).ok().filter(is_described) else { return Condition::Unknown };
         let Some(completion) = self.record.completion else { return Condition::Incomplete };
 
-        // Opening the file cannot block. This closure is called only for a file of an earlier cache epoch, and no
-        // fanotify listener of that epoch is left.
+        // Opening a file can block if a fanotify listener guards it, but not here. This closure is called only for a
+        // file of an earlier cache epoch, and no listener survives a reboot or an unmount.
         let has_hole =
             || fs::File::open(fd_path(file)).and_then(|file| file::has_hole(&file)).unwrap_or(false);
         if stat.size != self.record.object.size || completion.modified != stat.modified.into() {
@@ -121,8 +122,8 @@ impl FileRecord {
         }
     }
 
-    /// Records that the file has wrong bytes, so that its condition becomes [`Condition::Damaged`]. Only the user of
-    /// the last load and root may do that.
+    /// Records that the file has wrong bytes, so that its condition becomes [`Condition::Damaged`]. Only root and the
+    /// user who ran the last load may do that.
     pub fn mark_wrong(&self, model_dir: &Path) -> Result<()> {
         let marked = state_dir::mark_wrong(&ModelDir::open_existing(model_dir)?, &self.record);
         marked.context("record wrong bytes in", model_dir)
@@ -142,7 +143,8 @@ impl ModelFiles {
 }
 
 impl Staging {
-    /// Locks the model directory `root`. Waits up to `timeout` for the lock of an agent that has exited.
+    /// Locks the model directory at `model_dir`, which the caller has opened as `root`. Waits up to `timeout` for the
+    /// lock of an agent that has exited.
     pub fn lock(model_dir: &Path, root: fs::File, timeout: Duration) -> Result<Self> {
         let model =
             ModelDir::open(model_dir, Some(root), /* is_ungated */ true, &mut Rollback::default())?;
@@ -176,7 +178,8 @@ impl Staging {
         Ok(())
     }
 
-    /// Removes only the hidden data files. Returns the hashes of the names.
+    /// Like [`Self::discard`], but removes only the hidden data files and keeps the ready files. Returns the hashes
+    /// of the names that were not skipped.
     pub fn discard_data<'a>(
         &self,
         records: impl IntoIterator<Item = &'a FileRecord>,
@@ -198,7 +201,7 @@ impl Staging {
         Ok(hashes)
     }
 
-    /// Lets other users read the ready files, unless a file is hidden.
+    /// Lets other users read the ready files, unless the state directory contains a hidden file.
     pub fn share(&self) -> Result<()> {
         self.0.state.share()
     }

@@ -32,7 +32,8 @@ use ossc_base::{BlockSize, Object, natural_order};
 #[derive(Debug)]
 pub(super) enum Found {
     Nothing,
-    /// An incomplete file of the object, whose readers a keeper has blocked without interruption.
+    /// An incomplete file of the object that is still visible, because a keeper has blocked its readers ever since
+    /// the previous agent exited.
     Held {
         record: ReadyRecord,
         /// Bytes that have no space allocated yet.
@@ -54,9 +55,9 @@ pub(super) struct UnlistedName {
     pub(super) hash: String,
     pub(super) name: ObjectPath,
     pub(super) known: VersionRecords,
-    /// The entry under the name, after an incomplete file was hidden.
+    /// What is visible under the name. If that was an incomplete file, the scan has already hidden it.
     pub(super) visible: Option<Entry>,
-    /// Whether patterns exclude the object, and a later load can use the bytes that were already loaded.
+    /// Whether the user's patterns exclude the object, and its file stays because a later load can use its bytes.
     pub(super) stays_excluded: bool,
 }
 
@@ -75,13 +76,13 @@ pub(super) struct StartPlan {
     pub(super) files: Vec<PlannedFile>,
     /// Complete files that an agent made and that the listing does not have.
     pub(super) unlisted: Vec<UnlistedFile>,
-    /// Files that earlier loads created, complete or not, and that patterns exclude from this one.
+    /// Files that earlier loads created, complete or not, and that the user's patterns exclude from this load.
     pub(super) excluded: Vec<ObjectPath>,
     /// Hashes of names whose ready files describe no existing file.
     pub(super) stale_records: Vec<String>,
-    /// Visible files that stay because they were not loaded from the same place.
+    /// Visible files that stay because they were loaded from another URL.
     pub(super) other_url_files: Vec<OtherFile>,
-    /// Hashes of names that stay, and whose visible file is the earlier version.
+    /// Hashes of the names that this load leaves alone, and whose visible file is the earlier version.
     pub(super) kept_earlier: HashSet<String>,
 }
 
@@ -90,9 +91,10 @@ impl StartPlan {
         self.files.push(PlannedFile { name, object, plan });
     }
 
-    /// Selects which of the `unused` hidden files to remove when the model becomes visible. An agent removes all but
-    /// the files that patterns exclude. A download (`Ungated`) shares the directory with other models, so it selects
-    /// only the files whose names it loads or removes.
+    /// Selects which of the `unused` hidden files to remove when the model becomes visible.
+    ///
+    /// An agent (`Gated`) removes all of them, except the files that patterns exclude. A download (`Ungated`) shares
+    /// the directory with other models, so it removes only the hidden files of the names that it loads or removes.
     pub(super) fn hidden_to_remove(
         &self,
         gating: Gating,
@@ -120,10 +122,11 @@ pub(super) struct Planner<'a> {
     /// Block size of new files.
     pub(super) block_size: BlockSize,
     pub(super) cache_epoch: &'a str,
-    /// Edited files stay as they are.
+    /// Whether edited files stay as they are.
     pub(super) keep_edited: bool,
-    /// An earlier load showed its incomplete files to a program, as placeholders.
+    /// Whether an earlier load showed its incomplete files to a program, as placeholders.
     pub(super) had_placeholders: bool,
+    /// The names that this start may replace or remove.
     pub(super) scope: Scope,
     /// Hashes of the names whose ready files are damaged.
     pub(super) damaged: HashSet<String>,
@@ -131,8 +134,10 @@ pub(super) struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    /// Plans a name that is not part of the load. If the file has to be compared by checksum first, returns the file
-    /// instead.
+    /// Plans a name that is not part of the load.
+    ///
+    /// If the file has to be compared by checksum first, nothing is planned yet, and the file is returned for the
+    /// comparison.
     pub(super) fn add_unlisted(&mut self, found: UnlistedName) -> Option<UnidentifiedFile> {
         let UnlistedName { hash, name, known, visible, stays_excluded } = found;
         let plan = &mut self.plan;
@@ -150,8 +155,9 @@ impl Planner<'_> {
             return None;
         }
 
-        // A file with an unknown inode may still come from a load. Inode numbers differ in a copy of the directory, and
-        // after each mount of exFAT.
+        // A load may have created the file even if no ready file names its inode. Inode numbers change when the
+        // directory is copied, and on exFAT with each mount. So a file that has the size of a recorded version is
+        // compared by checksum, if the scope lists its name explicitly.
         let may_be_loaded = |Entry { stat, .. }: &Entry| {
             matches!(self.scope, Scope::Only(_))
                 && stat.is_file
@@ -171,8 +177,10 @@ impl Planner<'_> {
         None
     }
 
-    /// Plans a listed object. If the existing file with its name has to be compared by checksum first, returns that
-    /// file instead.
+    /// Plans a listed object.
+    ///
+    /// If the existing file with its name has to be compared by checksum first, nothing is planned yet, and the file
+    /// is returned for the comparison.
     pub(super) fn add_listed(
         &mut self,
         name: ObjectPath,
@@ -188,9 +196,9 @@ impl Planner<'_> {
             Found::Intact { mut record, .. }
                 if is_same_version(&record, &object) || has_same_checksum(&record, &object) =>
             {
-                // `record` may not be the current ready file. That happens if the current one belongs to an update
-                // that the source has since reverted. Setting `is_unlisted` makes `record` look outdated, which
-                // forces it to be written as the current ready file.
+                // `record` may be the earlier ready file. That happens if the current ready file belongs to an update
+                // that the source has since reverted. `record` must then become the current ready file. Setting
+                // `is_unlisted` achieves that, because `File::restore` rewrites every record with this flag.
                 record.is_unlisted |= known.current.as_ref() != Some(&record);
                 FilePlan::Keep { record, location: FileLocation::Visible, former: None }
             }
@@ -213,14 +221,17 @@ impl Planner<'_> {
         None
     }
 
-    /// Plans a file that has been compared. Fails with a description of the file if it is an obstacle.
+    /// Plans a file that has been compared by checksum.
+    ///
+    /// Fails if the file is in the way and must not be replaced. The error describes the file for a message.
     pub(super) fn add_compared(
         &mut self,
         UnidentifiedFile { name, object, known, entry, .. }: UnidentifiedFile,
         outcome: CompareOutcome,
     ) -> Result<(), &'static str> {
-        // A program that runs with the `LD_PRELOAD` library sees a placeholder as the loaded file, and may have
-        // replaced it in order to edit it. So a foreign file in a placeholder's place counts as an edit.
+        // A program that runs with the agent's `LD_PRELOAD` library takes a placeholder for the loaded file. If the
+        // program edits that file by replacing it, the result is a file that no load created. So such a foreign file
+        // counts as an edit if it is in a placeholder's place.
         let outcome = match outcome {
             CompareOutcome::Foreign(_) if self.had_placeholders && known.current.is_some() => {
                 CompareOutcome::Edited
@@ -244,16 +255,16 @@ impl Planner<'_> {
             return Ok(());
         };
 
-        // For an unprivileged load, only the ready file proves that the load created a file. A power loss can damage
-        // both the file and its ready file. So a file is not treated as foreign if its ready file is damaged, and it
-        // has the object's size and modification time.
+        // An unprivileged load cannot mark its files, so only the ready file proves that the load created a file. A
+        // power loss can damage both the file and its ready file, and the file then looks foreign. Replace it anyway
+        // if its ready file is damaged and it has the object's size and modification time.
         let is_damaged = (object.size, object.modified) == (entry.stat.size, entry.stat.modified)
             && self.damaged.contains(&name.hash());
         let plan = match outcome {
             CompareOutcome::Foreign(what) if !is_damaged => return Err(what),
             CompareOutcome::ListedObject(record) => {
-                // Setting `is_unlisted` makes the record look outdated, which forces it to be written as the current
-                // ready file.
+                // The new record must be written as the current ready file. Setting `is_unlisted` achieves that,
+                // because `File::restore` rewrites every record with this flag.
                 let record = ReadyRecord { is_unlisted: true, ..*record };
                 FilePlan::Keep { record, location: FileLocation::Visible, former: None }
             }

@@ -5,15 +5,18 @@
 //! `incoming/` holds the hidden files: the data files that no reader may see. Files in both subdirectories are named
 //! by a hash of the object's name.
 //!
-//! The directory must belong to the agent's user, and no other user may write in it. Otherwise nothing in it is trusted
-//! (`trust`). Other users may read the directory only while it holds no hidden file (`access`). Ready files are
-//! replaced by a rename, so that a reader, or the next agent, sees either the whole old file or the whole new file.
+//! The directory must belong to the agent's user, and no other user may write in it. Otherwise nothing in it is
+//! trusted (see the module `trust`). Other users may read the directory only while it holds no hidden file (see the
+//! module `access`). Ready files are replaced by a rename, so that a reader, or the next agent, sees either the whole
+//! old file or the whole new file.
 //!
 //! Terms:
 //!
 //! - A ready file is the per-file record of which blocks are downloaded.
 //! - A cache epoch lasts until the next reboot or the next mount of the disk. Unsynced bytes may be lost then.
 //! - A layer is an archive of files in a container registry.
+//!
+//! A model directory may also belong to a team: a Unix group whose members may replace each other's files.
 
 mod access;
 mod adopt;
@@ -60,8 +63,9 @@ pub use self::lock::{LOCK_TIMEOUT, UsageLock, is_locked};
 
 /// The size of a page. A write of at most one page is never interrupted halfway.
 const PAGE_BYTES: usize = 4096;
-/// Suffixes of the notes about layers, and of the hidden files unpacked from layers (`unpacked`).
+/// The suffix of the small files that record the contents of a layer (see the module `unpacked`).
 pub(super) const LAYER_SUFFIX: &str = ".layer";
+/// The suffix of the hidden files that are unpacked from a layer.
 pub(super) const UNPACKED_SUFFIX: &str = ".unpacked";
 
 /// The open and locked state directory.
@@ -74,7 +78,8 @@ pub(super) struct StateDir {
     own_files: Arc<OwnFiles>,
     /// See [`ModelDir::data_suffix`].
     data_suffix: String,
-    /// Released when the last reference is dropped. `None` in [`Self::without_locks`].
+    /// The lock that reserves the directory. It is released when the last reference is dropped. `None` in a handle
+    /// that [`Self::without_locks`] returned.
     lock: Option<Arc<Lock>>,
     _usage: Option<UsageLock>,
 }
@@ -95,8 +100,8 @@ pub(super) struct Records {
 impl StateDir {
     /// Opens and locks the state directory of a model directory. Creates the state directory if it does not exist.
     ///
-    /// If another process holds the lock, this waits up to `timeout`. It does not wait if that process is a running
-    /// load, because a load holds the lock for a long time.
+    /// If another process holds the lock, this function waits up to `timeout`. It fails at once if that process is
+    /// loading a model, because a load holds the lock for a long time.
     pub(super) fn open(model: &ModelDir, timeout: Duration, rollback: &mut Rollback) -> Result<Self> {
         let path = model.path().join(STATE_DIR);
         let usage = UsageLock::acquire(model.root());
@@ -136,8 +141,8 @@ impl StateDir {
         Ok(Self { path, incoming, ready, access, own_files, data_suffix, lock: Some(lock), _usage: usage })
     }
 
-    /// Another handle of this directory that holds no locks. It is for a caller that changes nothing in the directory,
-    /// and must not keep the next load out.
+    /// Returns another handle of this directory that holds no locks. The handle is for a caller that changes nothing
+    /// in the directory, and that must not prevent the next load from locking it.
     pub(super) fn without_locks(&self) -> Self {
         Self {
             path: self.path.clone(),
@@ -164,14 +169,16 @@ impl StateDir {
         self.access.share().context("set the modes in", &self.path)
     }
 
-    /// Denies other users access to the directory, before a file is hidden in it. Keep the guard until the file is
-    /// hidden.
+    /// Denies other users access to the directory, before a file is hidden in it. Keep the returned guard until the
+    /// file is hidden, so that no other thread restores the access in between.
     pub(super) fn unshare(&self) -> Result<MutexGuard<'_, bool>> {
         self.access.unshare().context("set the modes in", &self.path)
     }
 
-    /// Makes a user the owner of the directory and its files. The directories are changed last, because their new owner
-    /// can add hard links to them.
+    /// Makes a user the owner of the directory and its files.
+    ///
+    /// Each directory is changed after its files. Once the user owns a directory, the user can put a hard link to
+    /// some other file in it, and that file must not be handed over as well.
     pub(super) fn give_to(&self, owner: Owner, is_team: bool) -> Result<()> {
         let chown_dir = |dir: &File| {
             for name in file_names(dir)? {
@@ -189,8 +196,10 @@ impl StateDir {
         Ok(())
     }
 
-    /// Reads the ready files. If a power loss damaged the ready file of an update, and the earlier version is still
-    /// visible, restores the ready file of that version.
+    /// Reads the ready files.
+    ///
+    /// A power loss during an update may damage the ready file of a new version while the earlier version is still
+    /// visible. In that case, the record of the earlier version becomes the current ready file again.
     pub(super) fn read_records(&self, model: &ModelDir) -> Result<Records> {
         let mut records = read_records(&self.ready, &self.path.join(READY_DIR), model)?;
         for (hash, record) in &records.earlier {
@@ -209,22 +218,23 @@ impl StateDir {
     /// old ready file then exchange their names, so the next write reuses the old file as its temporary file. Only
     /// the last write uses a plain rename.
     ///
-    /// A plain rename would make ext4 write the new file to the disk at once, with the directory locked
-    /// (`ext4_alloc_da_blocks` in `ext4_rename`). It would also free the blocks of the old file. On a disk that a
-    /// load keeps busy, each of these steps takes seconds, in which no other ready file could be written.
+    /// Plain renames are avoided because they are slow. A plain rename makes ext4 write the new file to the disk at
+    /// once, with the directory locked (`ext4_alloc_da_blocks` in `ext4_rename`). It also frees the blocks of the old
+    /// file. On a disk that a load keeps busy, each of these steps takes seconds, and no other ready file can be
+    /// written during that time.
     pub(super) fn write_record(&self, record: &ReadyRecord, sync: bool) -> Result<()> {
         let is_last = sync || record.completion.is_some_and(|completion| completion.durable);
         self.write_record_as(&record.name.hash(), record, sync, is_last)
     }
 
-    /// Records that a data file was synced. Its ready file must already be synced, too.
+    /// Records that a data file was synced. The previous contents of its ready file must already be synced, too.
     ///
     /// A small ready file is overwritten in place instead of being replaced. Replacing 10 000 ready files would free
     /// 10 000 disk blocks, which takes half a minute on a disk that is mounted with `discard`.
     ///
-    /// A power loss during the write may damage the ready file, so that the next run has to compare the data file by
-    /// its checksum. That is no worse than keeping the old ready file, which says that the data file is not synced
-    /// and so leads to the same comparison.
+    /// A power loss during the write may damage the ready file, so that the next run has to verify the data file by
+    /// its checksum. That risk costs nothing: the old ready file says that the data file is not synced, so it would
+    /// lead to the same verification.
     pub(super) fn write_synced_record(&self, record: &ReadyRecord) -> Result<()> {
         let hash = record.name.hash();
         let overwrite = || -> io::Result<bool> {
@@ -263,7 +273,7 @@ impl StateDir {
         }
     }
 
-    /// Keeps the checksums of a file that was read, so that no later start reads it again.
+    /// Stores the checksums that were computed by reading a file, so that no later load has to read that file again.
     pub(super) fn write_compared(&self, record: &ReadyRecord) -> Result<()> {
         self.write_record_as(
             &format!("{}{COMPARED_SUFFIX}", record.name.hash()),
@@ -273,7 +283,9 @@ impl StateDir {
         )
     }
 
-    /// Writes a ready file under any name. See [`Self::write_record`] for the meaning of `is_last`.
+    /// Writes a ready file under any name.
+    ///
+    /// `is_last` means that no further write is expected, so that a plain rename is used. See [`Self::write_record`].
     pub(super) fn write_record_as(
         &self,
         hash: &str,
@@ -297,13 +309,14 @@ impl StateDir {
 
     fn write_ready(&self, hash: &str, bytes: &[u8], sync: bool, is_last: bool) -> Result<()> {
         let attempt = || -> io::Result<()> {
-            // The temporary name includes the suffix of this cache epoch, because another node may write the same ready
-            // file.
+            // On a shared file system, another node may write the same ready file at the same time. `data_suffix`
+            // differs between nodes, so each node uses a temporary file of its own.
             let temporary = format!("{hash}{}{TEMPORARY_SUFFIX}", self.data_suffix);
             let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_NOFOLLOW;
             let mut out = create_in(&self.ready, &temporary, flags, FILE_MODE)?;
             self.access.open_up(&out)?;
             out.write_all(bytes)?;
+            // The temporary file may be a reused older ready file, so cut off whatever is left of its contents.
             out.set_len(bytes.len() as u64)?;
             if sync {
                 out.sync_data()?;
@@ -360,8 +373,9 @@ impl StateDir {
         name.hash() + &self.data_suffix
     }
 
-    /// Renames a hidden data file that is named by the hash alone, so that it has the suffix of this cache epoch. Some
-    /// releases create files without the suffix.
+    /// If the hidden data file of `name` lacks the suffix of this cache epoch, renames the file to add the suffix.
+    ///
+    /// Some releases name their hidden data files by the hash alone.
     pub(super) fn claim_data(&self, name: &ObjectPath) -> Result<()> {
         if self.data_suffix.is_empty() || self.find_data(name)?.is_some() {
             return Ok(());
@@ -379,7 +393,8 @@ impl StateDir {
         self.find_hidden(name, &self.data_name(name))
     }
 
-    /// The hidden data file that is called `hash` in `incoming/`, if there is one. `name` is the name of its object.
+    /// The hidden data file with the given file name in `incoming/`, if there is one. `name` is the name of its
+    /// object.
     pub(super) fn find_hidden(&self, name: &ObjectPath, hash: &str) -> Result<Option<Entry>> {
         Entry::find(&self.incoming, Path::new(hash), name, &self.own_files)
             .context("examine", &self.data_path(hash))
@@ -403,7 +418,8 @@ impl StateDir {
     /// Marks the earlier version of a name as kept aside, which means that it stays hidden after a finished update.
     /// Returns whether the version carries that mark afterwards.
     pub(super) fn keep_aside(&self, hash: &str) -> bool {
-        // The path length 0 is the most lenient value for the check of the recorded name's length.
+        // The length of the model directory's path is only used to reject a recorded name that would make a path too
+        // long. That check does not matter here, so pass 0, which rejects the fewest names.
         let Ok(record) = read_record(&self.ready, &earlier_name(hash), /* model_path_len */ 0) else {
             return false;
         };
@@ -468,7 +484,7 @@ impl StateDir {
         for name in names.into_iter().filter(|name| !name.ends_with(UNPACKED_SUFFIX)) {
             match open_path(&self.incoming, &name).and_then(|found| FileStat::of(&found)) {
                 Ok(stat) => files_with_sizes.push((name, stat.allocated)),
-                // The load of another node may have published it meanwhile.
+                // A load on another node may have moved the file to its visible name meanwhile.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(Error::io("examine", &self.data_path(&name))(error)),
             }
@@ -556,7 +572,7 @@ fn read_records(ready: &File, path: &Path, model: &ModelDir) -> Result<Records> 
             continue;
         }
         if let Some(name_hash) = hash.strip_suffix(COMPARED_SUFFIX) {
-            // A file without valid checksums is read again.
+            // Ignore a damaged record of checksums. The only consequence is that the data file is read again.
             if let Ok(record) = read_record(ready, &hash, model_path_len) {
                 records.compared.insert(name_hash.to_owned(), record);
             }
@@ -569,7 +585,8 @@ fn read_records(ready: &File, path: &Path, model: &ModelDir) -> Result<Records> 
             (Ok(record), Some(hash)) => {
                 records.earlier.insert(hash.to_owned(), record);
             }
-            // Ignore a damaged ready file of an earlier version, because that version is of no use without it.
+            // Ignore a damaged ready file of an earlier version. Without its ready file, that version cannot be used
+            // again, so there is nothing to repair.
             (Err(_), Some(_)) => {}
             (Err(reason), None) => records.damaged.push((path.join(hash), reason)),
         }
@@ -609,15 +626,15 @@ pub(super) fn hidden_path(model: &ModelDir, name: &ObjectPath) -> PathBuf {
     Path::new(STATE_DIR).join(INCOMING_DIR).join(name.hash() + model.data_suffix())
 }
 
-/// The hash in the name of a hidden data file of any version or cache epoch.
+/// Extracts the hash from the name of a hidden data file, by removing any suffix for a version or a cache epoch.
 pub(super) fn hash_of(data_name: &str) -> &str {
     data_name.split('.').next().unwrap_or(data_name)
 }
 
-/// Tells the next start that the file of `record` contains wrong bytes.
+/// Tells the next load that the file of `record` contains wrong bytes.
 ///
-/// `verify` holds no lock, so it cannot write ready files. Instead it creates a mark: a file beside the ready file,
-/// which contains the identity of the inode.
+/// The command `verify` holds no lock, so it must not write ready files. Instead it creates a mark: a file beside the
+/// ready file, which contains the identity of the inode.
 pub(super) fn mark_wrong(model: &ModelDir, record: &ReadyRecord) -> io::Result<()> {
     let ready = open_ready(model)?;
     let name = format!("{}{WRONG_SUFFIX}", record.name.hash());

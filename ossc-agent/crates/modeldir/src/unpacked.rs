@@ -1,11 +1,12 @@
 //! Stores the files that are unpacked from a registry's layers, until a start adopts them.
 //!
 //! The names and sizes of the files in a layer are known only when their bytes have arrived. So the files are first
-//! written to the directory of hidden files, under their ETags. `open` later adopts each file: it renames the file
-//! instead of creating a new data file.
+//! written to the directory of hidden files, under names that are derived from their ETags. `open` later adopts each
+//! file, which means that it renames the file instead of creating a new data file.
 //!
-//! The unpacked files are not synced, so they are valid only within one cache epoch. Their names contain that epoch.
-//! The index of each layer (the list of its files) is stored among the ready files, and outlives the unpacking.
+//! The unpacked files are not synced, so they are valid only within one cache epoch. Their names therefore contain a
+//! hash of that epoch. The index of each layer (the list of its files) is stored among the ready files, and stays
+//! after the files are adopted.
 //!
 //! Terms:
 //!
@@ -40,21 +41,21 @@ use ossc_base::{
 use ossc_sys::crc64::{Crc64, hex_id};
 use ossc_sys::file::{self, FileStat};
 
-/// The block size of an unpacked file. It is fixed, because the size of the model is still unknown when the file's
-/// checksums are computed.
+/// The block size of an unpacked file. Other files get a block size that depends on the size of the model, but that
+/// size is still unknown when an unpacked file's checksums are computed.
 pub(super) const BLOCK_SIZE: BlockSize = BlockSize::MAX;
-/// Maximum total size of the layers, as their manifest claims it. A limit is needed, because the state of each block
-/// takes memory before the first block arrives.
+/// The maximum total size of the layers, according to the image's manifest. A limit is needed because memory for the
+/// state of each block is allocated in advance, so a bogus size could exhaust the memory.
 const MAX_LAYER_BYTES: u64 = 16 << 40;
 
-/// The hidden files that belong to one ETag.
+/// The kinds of hidden file that can exist for one unpacked file.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Part {
     /// The bytes, before their layer is verified.
     Unverified,
     /// The bytes, after their layer is verified.
     Verified,
-    /// The CRC-64 of each block, if there are several.
+    /// The CRC-64 of each block. This exists only for a file with several blocks.
     Checksums,
 }
 
@@ -71,18 +72,19 @@ fn suffix_of(cache_epoch: &str) -> String {
 /// A locked model directory into which layers are unpacked.
 #[derive(Debug)]
 pub struct UnpackedFiles {
-    /// Removes a newly created directory again, unless a layer was kept in it.
+    /// Undoes the creation of the directories when this value is dropped, unless a layer was kept in them.
     rollback: Mutex<Rollback>,
     directories: Directories,
     cache_epoch: String,
     /// The total size of the files whose unpacking has begun.
     bytes: AtomicU64,
-    /// Free bytes before the first of these files.
+    /// The free bytes of the file system before the unpacking began.
     free_at_start: u64,
 }
 
 impl UnpackedFiles {
-    /// Creates and locks the directory. Removes what an interrupted unpacking left, except for its verified layers.
+    /// Creates and locks the directory. Removes the files that an interrupted unpacking left, except for those of
+    /// layers that were verified in this cache epoch.
     pub fn open(model_dir: &Path, gating: Gating) -> Result<Self> {
         let mut rollback = Rollback::default();
         let model = ModelDir::open(model_dir, None, gating == Gating::Ungated, &mut rollback)?;
@@ -105,8 +107,10 @@ impl UnpackedFiles {
         })
     }
 
-    /// Creates one streamed file for each layer, in the order of `layers`, with blocks of 2 MiB. A streamed file
-    /// passes its blocks to a decoder instead of storing them. The files do not keep the directory locked.
+    /// Creates one streamed file for each layer, in the order of `layers`, with blocks of 2 MiB.
+    ///
+    /// A streamed file passes its blocks to the code that unpacks the layer, instead of storing them. The streamed
+    /// files do not keep the directory locked.
     pub fn streams(&self, layers: Vec<Object>) -> Result<ModelFiles> {
         let path = self.directories.model.path();
         let model = ModelDir::open_existing(path)?;
@@ -193,7 +197,8 @@ impl UnpackedFiles {
         state.write_note(&format!("{id}{LAYER_SUFFIX}"), index, /* sync */ false)
     }
 
-    /// Records that these files were unpacked from a listing of layers of this `version`, for [`listed_version`].
+    /// Records the `version` of the listing of layers from which `objects` were unpacked. [`listed_version`] reads
+    /// it.
     pub fn record_version(&self, objects: &[Object], version: &str) -> Result<()> {
         let name = format!("{}{LAYER_SUFFIX}", version_of(objects));
         self.directories.state.write_note(&name, version.as_bytes(), /* sync */ true)
@@ -209,7 +214,9 @@ pub struct UnpackedFile<'a> {
     file: Option<File>,
     is_kept: bool,
     written: u64,
+    /// The running checksum of the current block.
     block: Crc64,
+    /// The checksums of the blocks before the current block.
     crcs: Vec<u64>,
 }
 
@@ -243,7 +250,7 @@ impl UnpackedFile<'_> {
 
         let path = self.files.directories.model.path();
         if let Some(file) = self.file.take() {
-            // A network file system reports a failed write when the file is closed.
+            // Close the file explicitly, because a network file system may report a failed write only then.
             nix::unistd::close(file).context("write to", path)?;
             if crcs.len() > 1 {
                 let bytes: Vec<u8> = crcs.iter().flat_map(|crc| crc.to_le_bytes()).collect();
@@ -308,7 +315,7 @@ pub(super) fn remove(state: &StateDir, should_remove: impl Fn(&str) -> bool) -> 
     Ok(())
 }
 
-/// The bytes of a small object that is unpacked, and that no start has adopted. Needs no lock.
+/// The bytes of a small object that is unpacked, and that no start has adopted yet. Needs no lock.
 #[must_use]
 pub fn read_unpacked(model_dir: &Path, object: &Object) -> Option<Vec<u8>> {
     let model = ModelDir::open_existing(model_dir).ok()?;
@@ -316,7 +323,8 @@ pub fn read_unpacked(model_dir: &Path, object: &Object) -> Option<Vec<u8>> {
     read(model.root(), &format!("{}/{}/{name}", super::object_path::STATE_DIR, state_dir::INCOMING_DIR)).ok()
 }
 
-/// The index that [`UnpackedFiles::keep_layer`] stored. A power loss may have damaged it. Needs no lock.
+/// The list of a layer's files, as [`UnpackedFiles::keep_layer`] stored it. A power loss may have damaged the list.
+/// Needs no lock.
 #[must_use]
 pub fn layer_index(model_dir: &Path, id: &str) -> Option<Vec<u8>> {
     state_dir::read_note(&ModelDir::open_existing(model_dir).ok()?, &format!("{id}{LAYER_SUFFIX}"))
@@ -324,8 +332,8 @@ pub fn layer_index(model_dir: &Path, id: &str) -> Option<Vec<u8>> {
 
 /// The version ([`version_of`]) of the listing from which a model directory loaded these objects.
 ///
-/// For unpacked objects, the source listed the layers, and not the files in them. The version then cannot be computed
-/// from `objects`, and is read from the state directory instead.
+/// For unpacked objects, the source listed the layers, and not the files in them. The listing's version then cannot
+/// be computed from `objects`, so it is read from the note that [`UnpackedFiles::record_version`] wrote.
 #[must_use]
 pub fn listed_version(model_dir: &Path, objects: &[Object]) -> String {
     let version = version_of(objects);

@@ -3,8 +3,8 @@
 //! Several threads read a file, because a single reader does not keep a fast disk busy. The exception is a digest that
 //! needs all bytes in order ([`Hasher`]).
 //!
-//! This module is used to compare existing files with their objects, before or during a load. It is also used by
-//! `verify`, and for files that are being loaded.
+//! The crate uses this module in three places: to compare existing files with their objects, to verify the files that
+//! are being loaded, and for the command `verify`.
 
 mod hasher;
 
@@ -28,18 +28,18 @@ use ossc_sys::file::{ALIGNMENT, AlignedBuffer};
 const READ_SIZE: usize = 1 << 20;
 /// Maximum number of threads for one file; a disk gains nothing from more.
 const MAX_THREADS: u32 = 8;
-/// Minimum number of consecutive pieces that one thread hashes. A piece at the boundary between two threads' ranges
-/// is read by both threads, so shorter ranges would waste more reads.
+/// The minimum number of consecutive pieces that one thread hashes for a digest. A piece at the boundary between two
+/// threads' ranges is read by both threads, so shorter ranges would waste more reads.
 const MIN_PIECES_IN_A_ROW: u64 = 16;
 /// Maximum number of files that are hashed at the same time.
 const MAX_FILES: usize = 32;
 /// The minimum size of a file whose hashing is timed. Smaller files say nothing about the speed of the disk.
 const MIN_MEASURED_FILE: u64 = 16 << 20;
 
-/// A range of a file, and the polynomial of the checksum that is wanted of it.
+/// A piece to read: a file, a range of that file, and the polynomial of the CRC-64 to compute for the range.
 pub(super) type Piece<'a> = (&'a File, ByteRange, Polynomial);
 
-/// Reads a whole file, and returns its digest of the kind of `expected`.
+/// Reads a whole file, and returns its digest, computed in the same way as `expected`.
 pub fn digest_of(file: &File, expected: &Digest) -> io::Result<Digest> {
     let size = file.metadata()?.len();
     let mut hasher = Hasher::new(expected, size);
@@ -49,11 +49,11 @@ pub fn digest_of(file: &File, expected: &Digest) -> io::Result<Digest> {
 
 /// Returns the checksum of each piece, in the same order.
 ///
-/// The pieces are also started in this order. `on_read` is called with the index and the checksum of each piece as soon
-/// as the checksum is known.
+/// The threads also begin to read the pieces in this order. `on_read` is called with the index and the checksum of
+/// each piece as soon as the checksum is known.
 ///
-/// If `expected` is given, the pieces must be all blocks of one file. The result then includes the file's digest of the
-/// same kind.
+/// If `expected` is given, the pieces must be all blocks of one file. The result then includes the file's digest,
+/// computed in the same way as `expected`.
 pub(super) fn compute(
     pieces: &[Piece<'_>],
     expected: Option<&Digest>,
@@ -69,7 +69,8 @@ pub(super) fn compute(
         let mut found = Vec::new();
         loop {
             let Some((indexes, mut hasher)) = lock(&tasks).next() else { return found };
-            // For the first piece, the index wraps around, so there is no piece before it.
+            // Look at the piece before this task's first piece. For the very first task, the subtraction wraps around
+            // to an index that does not exist, so `get` returns `None`.
             if let (Some(hasher), Some(previous)) = (&mut hasher, pieces.get(indexes.start.wrapping_sub(1)))
                 && hasher.missing().start() < previous.1.end()
             {
@@ -103,13 +104,16 @@ pub(super) fn compute(
     (found.into_iter().map(|(_, sum)| sum).collect(), digest)
 }
 
-/// Divides the pieces into tasks, each of which one thread reads in order. Without a digest, a task is a single piece.
-/// With a digest, a task is the pieces that begin in one hasher's range.
+/// Divides the pieces into tasks. One thread reads the pieces of a task in order.
+///
+/// Without a digest, a task is a single piece. With a digest, a task consists of one hasher and the pieces that begin
+/// in that hasher's range.
 fn tasks(pieces: &[Piece<'_>], expected: Option<&Digest>) -> Vec<(Range<usize>, Option<Hasher>)> {
     let Some(expected) = expected else {
         return (0..pieces.len()).map(|index| (index..index + 1, None)).collect();
     };
 
+    // The pieces are the blocks of one file, so the first ends at the block size, and the last at the file size.
     let block_bytes = pieces.first().map_or(0, |(_, range, _)| range.end());
     let size = pieces.last().map_or(0, |(_, range, _)| range.end());
 
@@ -120,7 +124,8 @@ fn tasks(pieces: &[Piece<'_>], expected: Option<&Digest>) -> Vec<(Range<usize>, 
     Hasher::split(expected, size, MIN_PIECES_IN_A_ROW * block_bytes).into_iter().map(task).collect()
 }
 
-/// The checksum of a piece, read through `buffer`. The hasher takes the bytes that it needs.
+/// Reads a piece through `buffer`, and returns its CRC-64. The bytes are also passed to `hasher`, which ignores those
+/// outside its own range.
 pub(super) fn piece_crc64(
     (file, range, polynomial): Piece<'_>,
     buffer: &mut [u8],
@@ -138,7 +143,7 @@ pub(super) fn piece_crc64(
     Ok(crc64.value())
 }
 
-/// Reads a range through `buffer`.
+/// Reads a range through `buffer`, and calls `use_bytes` with the bytes of each read.
 pub(super) fn read(
     file: &File,
     range: ByteRange,
@@ -175,8 +180,9 @@ enum Bottleneck {
 ///
 /// Hashing one file occupies one CPU, so keeping a fast disk busy takes several files at once. But on a slow disk,
 /// files that are read together all finish at the very end, and an interruption before that would lose all the work.
-/// So the number of concurrent files starts at one. It doubles while the CPUs are the bottleneck, and halves while
-/// the disk is.
+///
+/// So the number of concurrent files starts at one. After each file, the number doubles if the CPU was the bottleneck
+/// for that file, and halves if the disk was.
 pub(super) fn hash_files<T: Sync>(files: &[T], hash: impl Fn(&T) -> u64 + Sync) {
     let hash = &hash;
     let mut files = files.iter();

@@ -1,8 +1,8 @@
 //! A file in anonymous memory that stands in for a hidden file.
 //!
-//! An anonymous file is fetched and verified like any other file, but has no name, ready file or journal.
-//! [`File::save_blocks`] copies its blocks to the hidden file during the load, and [`File::write_behind`] completes the
-//! hidden file afterwards.
+//! Anonymous memory is memory that has no path in a file system. A file there is fetched and verified like any other
+//! file, but has no name, and no record of its progress on the disk. [`File::save_blocks`] copies its blocks to the
+//! hidden file during the load, and [`File::write_behind`] completes the hidden file afterwards.
 //!
 //! An anonymous file may also stand in for a complete file that would be slow to read from its disk. The preloaded
 //! library gives programs the descriptors that [`File::open_for_program`] returns.
@@ -33,9 +33,10 @@ use ossc_sys::file::{self, AlignedBuffer, FileStat};
 use ossc_sys::pages::PIECE_SIZE;
 use ossc_sys::{anonymous_file, procfs};
 
-/// The number of bytes at the end of a file that are copied to the hidden file only after verification. Until then,
-/// the hidden file therefore has a hole. The preloaded library relies on that hole: it would take a file without
-/// holes for a finished file on the disk, and would not ask for the file in memory.
+/// The number of bytes at the end of a file that are copied to the hidden file only after verification.
+///
+/// Until then, the hidden file therefore has a hole. The preloaded library relies on that hole. It would mistake a
+/// file without holes for a finished file on the disk, and would not ask for the file in memory.
 const UNSAVED_TAIL: u64 = 1 << 20;
 
 /// The state that is specific to an anonymous file.
@@ -43,17 +44,18 @@ const UNSAVED_TAIL: u64 = 1 << 20;
 pub(super) struct Anonymous {
     /// Whether huge pages have to be requested explicitly. The kernel calls that collapsing (`MADV_COLLAPSE`).
     collapses: AtomicBool,
-    /// The generations and offsets for which huge pages were requested.
+    /// The ranges for which huge pages were already requested, each as the file's generation and the range's offset.
     collapsed: Mutex<HashSet<(u32, u64)>>,
+    /// Whether a program has opened the file since the last call of [`File::take_use`].
     was_opened: AtomicBool,
-    /// Whether the descriptor has been switched to the published file on the disk.
+    /// Whether this file's descriptor has been redirected to the published file on the disk, which frees the memory.
     is_stored: AtomicBool,
     /// Whether the visible file on the disk is damaged, and is being overwritten with the bytes of this file.
     repairs_copy: AtomicBool,
 }
 
 impl File {
-    /// A new anonymous file for the same object.
+    /// Creates an anonymous file for the same object, which stands in for this file.
     pub(crate) fn stand_in(&self) -> Result<Self> {
         let create = || -> io::Result<_> {
             let handle = anonymous_file::create(self.name.as_str(), self.size())?;
@@ -84,7 +86,7 @@ impl File {
         Ok(file)
     }
 
-    /// Whether the file stands in for a hidden one.
+    /// Whether this is a file in anonymous memory, which stands in for a file on the disk.
     #[must_use]
     pub fn is_anonymous(&self) -> bool {
         self.anonymous.is_some()
@@ -112,8 +114,9 @@ impl File {
         self.anonymous.as_ref().is_some_and(|anonymous| anonymous.collapses.load(Ordering::Relaxed))
     }
 
-    /// Requests huge pages for the block that contains `offset`. Each request interrupts all CPUs, so one request
-    /// covers a whole block.
+    /// Requests huge pages for the block that contains `offset`.
+    ///
+    /// Each request interrupts all CPUs, so requests are kept rare: a single request covers the whole block.
     pub(super) fn collapse_at(&self, offset: u64) {
         let Some(anonymous) = &self.anonymous else { return };
         if !self.collapses() {
@@ -136,8 +139,10 @@ impl File {
         }
     }
 
-    /// Opens the file read-only for a program. An open file cannot be evicted, so the caller opens it first, and then
-    /// checks that its bytes are ready.
+    /// Opens the file read-only for a program.
+    ///
+    /// The caller must open the file first, and check only afterwards that its bytes are ready. An open file cannot
+    /// be evicted, so the result of the check then stays true.
     pub fn open_for_program(&self) -> io::Result<fs::File> {
         if let Some(anonymous) = &self.anonymous {
             anonymous.was_opened.store(true, Ordering::Relaxed);
@@ -145,7 +150,7 @@ impl File {
         fs::File::open(procfs::fd_path(self.kept()))
     }
 
-    /// Whether a program used this anonymous file since the last call.
+    /// Whether a program has opened this anonymous file since the last call, or still has it open.
     #[must_use]
     pub fn take_use(&self) -> bool {
         let was_opened = self
@@ -166,7 +171,7 @@ impl File {
 
         let mut bytes = 0;
         for block in self.layout.blocks().filter(is_unsaved) {
-            // A checksum mismatch may invalidate the block at any moment.
+            // Skip the block if a checksum mismatch has invalidated it since the filter ran.
             let Some(crc64) = self.block_crc64(block) else { continue };
             match hidden.copy_block(self.kept(), block, Some(crc64), buffer) {
                 Ok(()) => bytes += self.layout.range_of(block).len(),
@@ -181,14 +186,17 @@ impl File {
         if bytes > 0
             && let Err(error) = file::write_back(hidden.kept(), self.range())
         {
-            // Invalidate the blocks now, because the kernel reports a failed writeback only once.
+            // Invalidate the blocks now. The kernel reports a failed write to the disk only once, so no later check
+            // would notice the loss.
             hidden.invalidate();
             return Err(Error::io("write", &self.path)(error));
         }
         Ok(bytes)
     }
 
-    /// Invalidates the blocks of `hidden` that a checksum mismatch of this file has put in doubt.
+    /// Invalidates the blocks of `hidden` that may be wrong, after this file has failed its checksum.
+    ///
+    /// These are the saved blocks that this file no longer has, or now has with another checksum.
     pub(crate) fn revoke_saved_blocks(&self, hidden: &Self) {
         if self.generation() == 0 {
             return;
@@ -203,10 +211,10 @@ impl File {
         }
     }
 
-    /// Copies this complete file into `stored`, and publishes `stored`.
+    /// Copies this complete file into `stored`, which is its counterpart on the disk, and publishes `stored`.
     ///
     /// If `stored` is already complete, it is read into the page cache instead. The memory of this file is freed when
-    /// the last program closes it. After an error, the hidden file takes no space.
+    /// the last program closes it. After an error, the disk space of `stored` is freed.
     pub(crate) fn write_behind(&self, stored: &Self, is_cancelled: &AtomicBool) -> Result<()> {
         self.set_repairs_copy(stored.is_visible() && !stored.is_complete());
 
@@ -235,8 +243,8 @@ impl File {
     /// Publishes this file, which is the copy on the disk.
     ///
     /// Until now, a symbolic link has held the file's name. A program may have replaced that link with its own file,
-    /// as `sed -i` does. That file then stays, and this copy is discarded, as if the program had replaced the
-    /// published file.
+    /// as `sed -i` does. The program's file then stays, and this copy is discarded. The result is the same as if the
+    /// program had replaced the published file.
     fn publish_unless_edited(&self) -> Result<()> {
         let mut rollback = Rollback::default();
         match self.publish(&mut rollback) {
@@ -251,8 +259,8 @@ impl File {
         Ok(())
     }
 
-    /// Reads the file into the page cache, so that a later program finds it cached, as it was after the first load.
-    /// Read errors are ignored, because that program will report them.
+    /// Reads the file into the page cache, so that a later program finds it cached, as it would after a download.
+    /// Read errors are ignored, because that program will encounter and report them itself.
     fn read_ahead(&self, is_cancelled: &AtomicBool) {
         let mut buffer = vec![0; READ_SIZE];
         let mut offset = 0;
@@ -282,7 +290,8 @@ impl File {
                     error => Error::io("copy", &self.path)(io::Error::other(error)),
                 }
             })?;
-            // Flush in steps, because dirty pages would take memory, and would slow down the writes of other programs.
+            // Flush in steps. Unflushed pages would otherwise pile up in memory, and would slow down the writes of
+            // other programs.
             let end = self.layout.range_of(block).end();
             if end - flushed >= WRITEBACK_STEP as u64 || end == self.size() {
                 file::write_back(hidden.kept(), ByteRange::new(flushed, end)).context("write", &self.path)?;

@@ -1,7 +1,8 @@
 //! Resumes, publishes, records, syncs and evicts a model file.
 //!
-//! These are the rare disk operations of a file. They restore the state that an earlier run recorded, set the visible
-//! name, write the ready file, and sync the file so that it survives a power loss.
+//! These are the disk operations that a file needs only rarely, as opposed to the writes of its blocks. They restore
+//! the state that an earlier run recorded, set the visible name, write the ready file, and sync the file so that it
+//! survives a power loss.
 //!
 //! `ModelFiles` makes one call at a time for each file, and the lock on `DiskState` is held during the whole operation.
 //! If the disk reports that it lost bytes of a file, every block of that file is marked as not ready.
@@ -30,19 +31,19 @@ use crate::rollback::Rollback;
 use ossc_base::{BlockIndex, ByteRange, Object, SourceId, ignore_poison, lock};
 use ossc_sys::{file, lease};
 
-/// The number of bytes that `write_back` flushes from the page cache to the disk in one step. A slow disk needs some
+/// The number of bytes that `write_back` flushes from the page cache to the disk in one step. A slow disk needs a few
 /// hundred milliseconds for one step.
 pub(super) const WRITEBACK_STEP: usize = 32 << 20;
 
-/// How the ready file and the temporary files differ from the state in memory.
+/// The work that is still needed to bring a file's state on the disk up to date with its state in memory.
 #[derive(Debug)]
 pub(super) struct RecordState {
     /// The ready file is out of date.
     is_dirty: AtomicBool,
     /// The file is complete, and its journal or temporary files still exist.
     pub(super) needs_cleanup: AtomicBool,
-    /// Held while the ready file is written. A thread always locks `File::disk` first and this mutex second. It may
-    /// release `File::disk` before it writes.
+    /// A mutex that is held while the ready file is written. A thread always locks `File::disk` first and this mutex
+    /// second. The thread may release `File::disk` before it writes.
     writer: Mutex<()>,
 }
 
@@ -72,8 +73,8 @@ impl File {
                 "the disk lost bytes of a file from an earlier run; all its blocks are fetched again"
             );
             self.hide_incomplete()?;
-            // Empty the journal. The kernel reports a loss only once, so the next run would trust any journal entries
-            // of the lost blocks.
+            // Empty the journal, which is the log of committed blocks. The kernel reports a loss only once, so the
+            // next run would not learn of the loss, and would trust the journal's entries for the lost blocks.
             self.truncate_journal()?;
             return self.write_record(&self.lock(), /* sync */ false);
         }
@@ -87,13 +88,14 @@ impl File {
         disk.completion = record.completion;
         if let Some(completion) = &mut disk.completion {
             completion.verified = is_verified;
-            // Set the modification time again if it differs. Either the same version was uploaded again at another
-            // time, or another program has set the file's time.
+            // Set the modification time again if it differs from the object's time. There are two possible causes:
+            // the same version was uploaded again at another time, or another program has set the file's time.
             let expected = self.object.modified.into();
             if record.object.modified != self.object.modified || completion.modified != expected {
                 completion.modified = self.set_modified()?.into();
             }
-            // The earlier run removed the temporary files before it marked the file as durable.
+            // A file is durable once it is synced to the disk. The earlier run removed the temporary files before it
+            // marked the file as durable, so only a file that is not durable may still have temporary files.
             self.record.needs_cleanup.store(!completion.durable, Ordering::Release);
             self.complete.store(true, Ordering::Release);
         }
@@ -103,8 +105,9 @@ impl File {
             && current.loaded_from == record.loaded_from
             && current.completion == record.completion
             && !record.is_unlisted;
-        // Pass `is_last`, so that the ready file is replaced by a plain rename. On ext4, a power loss cannot leave
-        // such a file half written. If the write fails, the next `persist` retries it and reports the error.
+        // `is_last` makes `write_record_as` replace the ready file by a plain rename, instead of exchanging two
+        // names. On ext4, a power loss cannot leave a file half written after such a rename. If the write fails, the
+        // next `persist` retries it and reports the error.
         let save = || {
             self.directories.state.write_record_as(
                 &self.name.hash(),
@@ -125,6 +128,7 @@ impl File {
     /// Sets the owner mark on a complete file that another program made.
     pub(crate) fn ensure_owner_mark(&self) -> Result<()> {
         let own_files = self.directories.model.own_files();
+        // The file must stay exactly as it is, so remember its inode in memory instead of setting the attribute.
         if self.is_unchangeable {
             own_files.insert(&self.name, Identity::of(&self.stat));
             return Ok(());
@@ -144,7 +148,8 @@ impl File {
         }
 
         // A link count of 0 means that another process has removed or replaced this file. The hidden name may then
-        // refer to that process's file, which may be incomplete and must not be published.
+        // refer to that process's file, which may be incomplete and must not be published. A file that cannot be
+        // examined counts as displaced, too.
         let is_displaced =
             || self.open().and_then(|file| file.metadata()).map_or(true, |metadata| metadata.nlink() == 0);
         if self.directories.model.is_local() && is_displaced() {
@@ -168,7 +173,7 @@ impl File {
         self.lock().former
     }
 
-    /// Hides the [`Self::former`] file, long before this file is published.
+    /// Hides the [`Self::former`] file now, instead of at the moment when this file is published.
     pub(crate) fn withdraw_former(&self, rollback: &mut Rollback) -> Result<()> {
         let mut disk = self.lock();
         if let Some(former) = disk.former {
@@ -178,6 +183,8 @@ impl File {
         Ok(())
     }
 
+    /// Whether a load on another node has removed this hidden file, or has put another file under its visible name.
+    ///
     /// See [`ModelFiles::is_overtaken`](crate::ModelFiles::is_overtaken).
     pub(crate) fn is_overtaken(&self) -> bool {
         let former = self.former().map(|former| former.identity);
@@ -190,11 +197,14 @@ impl File {
 
     /// Hides the file, unless it is complete.
     pub(crate) fn hide_incomplete(&self) -> Result<()> {
-        // Check without the lock first, because the lock of a complete file is held for as long as the disk needs to
-        // store its ready file.
+        // Check without the lock first, to avoid a long wait. Another thread may hold the lock of a complete file for
+        // as long as the disk needs to store that file's ready file.
         if self.is_complete() { Ok(()) } else { self.hide(&self.lock()) }
     }
 
+    /// Moves the file back to its hidden name, unless it is complete or unproven.
+    ///
+    /// An unproven file is an existing file that is probably complete, but whose checksum is not compared yet.
     fn hide(&self, disk: &DiskState) -> Result<()> {
         if disk.completion.is_some() || self.is_unproven() {
             return Ok(());
@@ -237,7 +247,8 @@ impl File {
         self.flush_record()?;
 
         let mut disk = self.lock();
-        // Another thread may still be writing the record of a file that just became complete.
+        // Another thread may still be writing the ready file, because the file has just become complete. In that
+        // case, leave the cleanup below to a later call.
         let Ok(_recording) = self.record.writer.try_lock() else { return Ok(()) };
         let is_recorded = disk.completion.is_some() && !self.record.is_dirty.load(Ordering::Acquire);
         if !is_recorded {
@@ -265,8 +276,9 @@ impl File {
 
     /// Writes the ready file if it is out of date.
     ///
-    /// The write may wait for a virus scanner, which may itself be waiting for this file to become complete.
-    /// Completing the file needs the lock on `DiskState`, so that lock is released during the write.
+    /// The write may wait for a virus scanner, and the scanner may itself be waiting for this file to become
+    /// complete. Completing the file needs the lock on `DiskState`. Holding that lock during the write could
+    /// therefore deadlock, so the lock is released first.
     pub fn flush_record(&self) -> Result<()> {
         let disk = self.lock();
         let _recording = lock(&self.record.writer);
@@ -291,13 +303,17 @@ impl File {
 
     /// Waits until the ready file records that this file is complete. Does not wait for a sync of the file.
     pub fn flush_completion(&self) -> Result<()> {
+        // `needs_cleanup` is cleared only after the completion is recorded, so without that flag there is nothing to
+        // wait for.
         if self.record.needs_cleanup.load(Ordering::Acquire) { self.flush_record() } else { Ok(()) }
     }
 
     /// Syncs a complete file to the disk and records that, unless `is_cancelled` becomes true first.
     ///
-    /// If the disk lost bytes, the file is hidden and none of its blocks is ready. `synced` means that the caller
-    /// synced the whole file system after the file became complete, and will sync it again for the ready file.
+    /// If the disk lost bytes, the file is hidden and none of its blocks is ready.
+    ///
+    /// `synced` means that the caller synced the whole file system after the file became complete. The caller must
+    /// then sync the file system again afterwards, because this function does not sync the ready file in that case.
     pub(crate) fn make_durable(&self, synced: bool, is_cancelled: &AtomicBool) -> Result<()> {
         let (Some(completion), generation) = (self.lock().completion, self.generation()) else {
             return Ok(());
@@ -316,7 +332,8 @@ impl File {
         if let Err(source) = outcome {
             return Err(self.mark_lost(&mut disk, source));
         }
-        // If the generation has changed, blocks were invalidated during the sync, so the sync proves nothing.
+        // The generation is a counter that changes whenever blocks are invalidated. If that happened during the sync,
+        // the sync says nothing about the file's present bytes.
         if is_cancelled.load(Ordering::Relaxed) || generation != self.generation() {
             return Ok(());
         }
@@ -328,6 +345,8 @@ impl File {
 
         let record = self.to_record(disk.completion);
         let state = &self.directories.state;
+        // If the caller's sync has stored an up-to-date ready file, only its flag `durable` changes, and the ready
+        // file can be overwritten in place. Otherwise replace the ready file, and sync it unless the caller will.
         if was_up_to_date && synced {
             state.write_synced_record(&record)?;
         } else {
@@ -337,9 +356,10 @@ impl File {
         Ok(())
     }
 
-    /// Flushes the file from the page cache to the disk in steps, and stops early if `is_cancelled` becomes true. The
-    /// steps are small, because a process cannot exit during a step, and the I/O of other programs waits for the
-    /// step.
+    /// Flushes the file from the page cache to the disk in steps, and stops early if `is_cancelled` becomes true.
+    ///
+    /// The steps are small for two reasons: a process cannot exit during a step, and the I/O of other programs has to
+    /// wait until the step ends.
     fn write_back(&self, is_cancelled: &AtomicBool) -> io::Result<()> {
         let size = self.size();
         for start in (0..size).step_by(WRITEBACK_STEP) {
@@ -422,7 +442,8 @@ impl File {
     /// order, so each bit that it finds set has a valid checksum.
     pub(super) fn to_record(&self, completion: Option<Completion>) -> ReadyRecord {
         ReadyRecord {
-            // Do not record the source's index, because the next load may list its sources in another order.
+            // Do not record which source listed the object. A `SourceId` is a position in this load's list of
+            // sources, and the next load may list its sources in another order.
             object: Object {
                 digest: self.object_digest(),
                 source: SourceId::default(),
@@ -502,8 +523,10 @@ impl File {
         }
     }
 
-    /// Whether another process has the file open or mapped. This process must survive SIGIO, which it receives if the
-    /// file is opened during the check.
+    /// Whether another process has the file open or mapped.
+    ///
+    /// The check briefly takes a lease on the file (fcntl(2)). If the file is opened meanwhile, the kernel sends
+    /// SIGIO to this process, so the process must ignore or handle that signal.
     pub fn is_in_use(&self) -> Result<bool> {
         lease::is_open_elsewhere(self.kept().as_fd()).context("take a lease on", &self.path)
     }
@@ -556,21 +579,21 @@ impl File {
     /// 4. The bytes are freed.
     pub fn evict(&self) -> Result<EvictOutcome> {
         let mut disk = self.lock();
-        // Lock all blocks, because an abandoned request may still be writing.
+        // Lock all blocks, because a download request that was given up may still be writing to the file.
         let exclusive = self.blocks.lock_exclusive();
         let Some(completion) = disk.completion else { return Ok(EvictOutcome::NotEvictable) };
         if self.size() == 0 {
             return Ok(EvictOutcome::NotEvictable);
         }
 
-        // Empty the journal. An eviction changes neither the version nor the inode, so the journal would stay valid,
-        // and a restarted agent would treat the evicted blocks as ready.
+        // Empty the journal. A journal is valid as long as the object's version and the inode stay the same, and an
+        // eviction changes neither. So a restarted agent would otherwise treat the evicted blocks as ready.
         self.truncate_journal()?;
         self.complete.store(false, Ordering::Release);
         exclusive.invalidate(None);
 
-        // A file with another hard link counts as in use, because the ready file of that link would still list the
-        // evicted blocks.
+        // A file with another hard link counts as in use. The other link has a ready file of its own, which would
+        // still list the evicted blocks as ready.
         let in_use = self.is_in_use().map(|is_open| is_open || self.has_other_name());
         // Give up if the file is in use, and also if the check failed.
         if !matches!(in_use, Ok(false)) {
@@ -609,6 +632,7 @@ impl File {
 /// The log of the blocks that were committed, from which the next agent recovers them if this agent is killed.
 #[derive(Debug, Default)]
 pub(super) struct Journal {
+    /// The key with which the journal's entries are encoded. It is computed for the first entry.
     key: OnceLock<JournalKey>,
     /// The journal file, while it is needed. See [`File::open_journal`].
     file: RwLock<Option<fs::File>>,

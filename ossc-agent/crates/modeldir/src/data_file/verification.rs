@@ -1,8 +1,11 @@
 //! Verifies a file that is being loaded against the checksums of its object.
 //!
-//! The file's CRC-64 is combined from the CRCs of its blocks. Any other digest must be computed from the bytes, so
-//! `fetch` hashes them during the load ([`File::hash_next_block`]), while they are still in the page cache. Once a file
-//! has been verified, its CRC-64 identifies its bytes. They are not hashed again after an eviction, or in a copy.
+//! The file's CRC-64 is combined from the CRCs of its blocks. Any other digest, such as SHA-256, must be computed
+//! from the bytes. The crate `fetch` does that during the load ([`File::hash_next_block`]), while the bytes are still
+//! in the page cache.
+//!
+//! Once a file has been verified, its CRC-64 identifies its bytes. If the same bytes are later fetched again or
+//! copied, comparing that CRC-64 is enough, and the slower digest is not computed again.
 //!
 //! Terms:
 //!
@@ -26,7 +29,8 @@ use crate::verifier::{self, Hasher};
 use ossc_base::{Algorithm, BlockIndex, ByteRange, Digest, lock};
 use ossc_sys::file::FileStat;
 
-/// The size up to which [`File::finalize`] hashes a file itself. That takes about 2 ms with MD5.
+/// The file size up to which [`File::finalize`] computes the digest itself, instead of leaving that to the caller.
+/// Hashing that many bytes takes about 2 ms with MD5.
 const MAX_INLINE_HASH: u64 = 1 << 20;
 
 /// Result of [`File::finalize`].
@@ -36,8 +40,8 @@ pub enum FinalizeOutcome {
     Verified,
     /// The store gave no checksum for this object.
     Unverified,
-    /// Nothing is wrong so far, but [`File::hash_next_block`] has not reached the end of the file. The modification
-    /// time is already set.
+    /// The digest is not known yet, because [`File::hash_next_block`] has not reached the end of the file. No other
+    /// check has failed, and the modification time is already set.
     Unhashed,
     /// The checksum differs: the bytes are wrong somewhere.
     Mismatch {
@@ -48,23 +52,26 @@ pub enum FinalizeOutcome {
     },
 }
 
-/// What a file is compared with.
+/// The checksums that a file is expected to have, and the progress of computing them.
 #[derive(Debug, Default)]
 pub(super) struct Verification {
     /// The object's CRC-64, with the polynomial of the blocks.
     crc64: OnceLock<u64>,
     /// The object's digest of any other kind.
     digest: OnceLock<Digest>,
-    /// Takes the place of `digest`, if that is a checksum over the parts of an upload whose sizes were only inferred.
-    /// This digest has the actual sizes.
+    /// A replacement for `digest`, with the actual sizes of the upload's parts. It is needed if `digest` is the
+    /// checksum of a multipart upload, and its part sizes were only inferred.
     exact_digest: OnceLock<Digest>,
-    /// The CRC-64 of bytes that were verified.
+    /// The file's CRC-64 at the time when the file passed its verification.
     verified_crc64: OnceLock<u64>,
+    /// Whether the object's ETag looks like an MD5 digest, but is not one.
     ignores_md5: AtomicBool,
     progress: Mutex<Option<Box<Progress>>>,
 }
 
 /// The unfinished computation of a digest, over the blocks that were ready so far.
+///
+/// The checksum of a multipart upload can be split among several hashers, each for one range of the file.
 #[derive(Debug)]
 struct Progress {
     epoch: Epoch,
@@ -89,10 +96,12 @@ impl Verification {
         self.crc64.get().or(self.verified_crc64.get()).copied()
     }
 
+    /// Whether the MD5 comparison is disabled. That no longer applies once the file has been verified.
     pub(super) fn ignores_md5(&self) -> bool {
         self.ignores_md5.load(Ordering::Relaxed) && self.verified_crc64.get().is_none()
     }
 
+    /// The digest other than a CRC-64 with which to compare the file. An MD5 that is ignored does not count.
     fn digest(&self) -> Option<&Digest> {
         let digest = self.exact_digest.get().or(self.digest.get());
         digest.filter(|digest| digest.algorithm() != Algorithm::Md5 || !self.ignores_md5())
@@ -100,7 +109,9 @@ impl Verification {
 }
 
 impl File {
-    /// Sets a digest of the whole object, from its source. Only the first CRC-64 and the first other digest count.
+    /// Sets a digest that the source has reported for the whole object.
+    ///
+    /// The file keeps one CRC-64 and one digest of another kind. A later digest of the same category is ignored.
     pub fn set_object_digest(&self, digest: &Digest) {
         if let Some(crc64) = digest.crc64()
             && self.object.can_combine(digest)
@@ -111,8 +122,9 @@ impl File {
         }
     }
 
-    /// Replaces a checksum over the parts of an upload, whose sizes were only inferred, by a checksum with the actual
-    /// sizes. Only the first call counts.
+    /// Supplies the checksum of a multipart upload with the actual sizes of its parts.
+    ///
+    /// It replaces a checksum whose part sizes were only inferred. Only the first call has an effect.
     pub fn set_exact_digest(&self, digest: &Digest) {
         self.verification.exact_digest.get_or_init(|| digest.clone());
     }
@@ -182,7 +194,7 @@ impl File {
         is_verified
     }
 
-    /// Whether the file is complete, but was compared with no checksum of its source.
+    /// Whether the file is complete, but was not compared with any checksum from its source.
     #[must_use]
     pub fn is_unverified(&self) -> bool {
         self.is_complete() && self.verification.verified_crc64.get().is_none() && self.size() > 0
@@ -201,7 +213,7 @@ impl File {
         self.pending_digest().is_some() && self.size() > MAX_INLINE_HASH && !self.is_streamed()
     }
 
-    /// Whether several threads can be useful in [`Self::hash_next_block`].
+    /// Whether the digest can be split, so that several threads can call [`Self::hash_next_block`] at the same time.
     #[must_use]
     pub fn hashes_in_parallel(&self) -> bool {
         self.pending_digest().is_some_and(|digest| Hasher::is_divisible(digest, self.size()))
@@ -214,6 +226,7 @@ impl File {
         let Some((epoch, mut hasher, range)) = self.take_hasher() else { return Ok(false) };
         let read = self.hash_range(range, &mut hasher);
 
+        // Hand the hasher back. If the epoch has changed meanwhile, its state is worthless, and it is dropped.
         if let Some(progress) =
             lock(&self.verification.progress).as_mut().filter(|progress| progress.epoch == epoch)
         {
@@ -242,14 +255,15 @@ impl File {
     /// Takes a hasher whose next bytes are ready. Also returns the range of these bytes, up to the end of their block.
     fn take_hasher(&self) -> Option<(Epoch, Hasher, ByteRange)> {
         self.pending_digest()?;
-        // Keep other threads from invalidating blocks meanwhile, because an invalidation changes the generation and
-        // the ready blocks in two steps. An invalidation locks all blocks, so holding the lock of block 0 is enough.
+        // Keep other threads from invalidating blocks meanwhile. An invalidation changes the generation and the ready
+        // blocks in two steps, and this function must not see only one of them. An invalidation locks all blocks, so
+        // holding the lock of any block, here block 0, is enough.
         let _writing = self.blocks.lock_shared(BlockIndex(0));
 
         let mut known = lock(&self.verification.progress);
         let epoch = self.epoch();
         let expected = self.pending_digest()?;
-        // Discard the progress of an earlier epoch.
+        // Discard the progress of an earlier epoch. If there is no progress then, begin with new hashers.
         known.take_if(|progress| progress.epoch != epoch);
         let Progress { waiting, .. } = &mut **known.get_or_insert_with(|| {
             let waiting = VecDeque::from(Hasher::split(expected, self.size(), MAX_INLINE_HASH));
@@ -272,7 +286,7 @@ impl File {
         }
     }
 
-    /// The digest of all blocks, if it is calculated.
+    /// Takes the computed digest of the whole file. Returns `None` if some hasher has not finished yet.
     fn take_digest(&self) -> Option<Digest> {
         let is_finished = |progress: &mut Box<Progress>| {
             progress.epoch == self.epoch() && progress.finished.len() == progress.count
@@ -288,7 +302,8 @@ impl File {
     /// It opens no file, because open(2) may wait for a virus scanner that is itself waiting for this file. The ready
     /// file is written separately, by [`Self::flush_record`].
     pub fn finalize(&self) -> Result<FinalizeOutcome> {
-        // Hash a small file right here. The caller hashes a large file.
+        // Hash a small file right here. For a large file, `needs_hashing` is true and this loop does not run, because
+        // the caller hashes such a file.
         while !self.needs_hashing() {
             let has_hashed = self.hash_next_block()?;
             if !has_hashed {
@@ -314,8 +329,8 @@ impl File {
             return Err(Error::Incomplete { path: self.path.clone(), ready, blocks });
         }
 
-        // Lock all blocks. An abandoned request may still be writing a block that is ready, which would change the
-        // modification time.
+        // Lock all blocks. A download request that was given up may still be writing to a block that is ready, which
+        // would change the modification time after it is set below.
         let no_writes = self.blocks.lock_exclusive();
         let crc64 = combine_crcs(self.object.polynomial, self.layout, self.blocks.crcs());
         let expected_crc64 = self.verification.expected_crc64();
@@ -339,7 +354,8 @@ impl File {
         if verified {
             self.verification.verified_crc64.get_or_init(|| crc64);
         }
-        // An empty file is durable at once, because it has no bytes to lose.
+        // `durable` means that the file survives a power loss. That is true of an empty file at once, because it has
+        // no bytes to lose.
         disk.completion = Some(Completion { modified, verified, durable: self.size() == 0 });
         self.complete.store(true, Ordering::Release);
         self.parallel_writer.unmap();
@@ -350,7 +366,7 @@ impl File {
         Ok(outcome(verified))
     }
 
-    /// Marks the file as unproven: it has no missing bytes, but its bytes may differ from the object's.
+    /// Marks the file as unproven: it has no missing bytes, but they have not been compared with the object yet.
     pub(crate) fn set_unproven(&self, expected: UnprovenFile) {
         if let Some(record) = &expected.loaded {
             _ = self.restore_digests(record);
@@ -362,14 +378,14 @@ impl File {
 
     /// Whether the file still has to be compared with its object ([`Self::compare`]).
     ///
-    /// Until then, none of its blocks is ready. But the file is not written, hidden or truncated, because its bytes may
-    /// be the only copy.
+    /// Until then, none of its blocks counts as ready. But unlike other incomplete files, this file is not written,
+    /// hidden or truncated, because no other copy of its bytes may exist.
     #[must_use]
     pub fn is_unproven(&self) -> bool {
         self.comparison.expected().is_some()
     }
 
-    /// Whether bytes are missing, which would read as zeros.
+    /// Whether some bytes of the file are missing. A read of such bytes would return zeros.
     #[must_use]
     pub fn lacks_bytes(&self) -> bool {
         !self.is_complete() && !self.is_unproven()
@@ -398,7 +414,8 @@ impl File {
             let read = read.transpose().context("read", &self.path)?;
 
             let before = std::mem::replace(&mut stat, examine()?);
-            // Another program may still be writing to the file. If it was modified during the read, read it again.
+            // Another program may still be writing to the file. If the size has changed, the file is not the object.
+            // If only the modification time changed during the read, read the file again.
             if stat.size != expected.stat.size {
                 return Ok(false);
             }
@@ -420,8 +437,8 @@ impl File {
         }
         self.finalize_with(None)?;
 
-        // Set this flag last. Once it is set, other threads may record the file's state, and would hide the file if
-        // it were not complete yet.
+        // Set this flag last, because it ends the file's state as unproven. Other threads may then record the file's
+        // state, and they would hide the file if it were not complete yet.
         self.comparison.has_matched.store(true, Ordering::Release);
         self.flush_record()?;
         Ok(true)

@@ -1,8 +1,10 @@
 //! Writes fetched bytes into a file, and commits their blocks.
 //!
-//! A file's modification time should be that of its object. The kernel changes the time with each write, so this module
-//! sets it back. It does so at once while writes are rare, and otherwise with the next commit. The time of the last
-//! status change (ctime) cannot be set.
+//! To commit a block is to mark it as ready for readers, once all its bytes are written.
+//!
+//! A file's modification time should be that of its object. The kernel changes the time with each write, so this
+//! module sets it back. It does so after each write while writes are rare, and otherwise with the next commit. The
+//! time of the last status change (ctime) cannot be set back.
 //!
 //! Terms:
 //!
@@ -32,8 +34,8 @@ use ossc_sys::pages::PIECE_SIZE;
 
 /// The modification time is restored after each write only if the writes are, on average, at least this far apart.
 ///
-/// Restoring the time locks the inode once more, for about 10 µs while other threads write. Once a millisecond, that
-/// takes 1 % of a CPU.
+/// Restoring the time locks the inode once more, which takes about 10 µs while other threads write. At one write per
+/// millisecond, that costs 1 % of a CPU.
 const MIN_MEAN_INTERVAL: Duration = Duration::from_millis(1);
 /// How many writes may arrive in a burst and still count as rare. Several connections cause bursts even in a slow
 /// download.
@@ -83,8 +85,9 @@ pub enum CopyError {
 impl File {
     /// Fills a block from a local file, which holds the bytes at the same offsets and may be open with `O_DIRECT`.
     ///
-    /// The bytes must match the CRC-64 `expected`, if that is known. A connection may be fetching the same block, so
-    /// the whole block is read and checked before its first byte is written. `buffer` grows to the size of a block.
+    /// The bytes must match the CRC-64 `expected`, if that is known. A network connection may be fetching the same
+    /// block, and wrong bytes from `source` must not overwrite its bytes. So the whole block is read and checked
+    /// before its first byte is written. `buffer` grows to the size of a block.
     pub fn copy_block(
         &self,
         source: &fs::File,
@@ -123,8 +126,10 @@ impl File {
         self.write(offset, bytes)
     }
 
-    /// Writes and commits a whole block that another source is also fetching, unless it is ready already. No other
-    /// write of the block runs at the same time, and later bytes of the block from the other source are discarded.
+    /// Writes and commits a whole block, unless it is ready already.
+    ///
+    /// This is safe while another source, such as a second connection, is fetching the same block. No other write of
+    /// the block runs at the same time, and the other source's later bytes for the block are discarded.
     pub fn write_block_if_missing(&self, block: BlockIndex, bytes: &[u8], crc64: u64) -> Result<()> {
         let _alone = self.blocks.lock_block(block);
         if !self.blocks.ready.is_ready(block) {
@@ -134,7 +139,8 @@ impl File {
         Ok(())
     }
 
-    /// The block that contains this byte. Past the end of the file, that is a block that is never ready.
+    /// The block that contains the byte at `offset`. An offset past the end of the file may give the index of a block
+    /// that does not exist, which is never ready.
     pub(super) fn block_at(&self, offset: u64) -> BlockIndex {
         BlockIndex(u32::try_from(offset / self.layout.block_size().bytes()).unwrap_or(u32::MAX))
     }
@@ -180,7 +186,8 @@ impl File {
         self.blocks.generation()
     }
 
-    /// Commits a block whose first byte was written in `generation` or later.
+    /// Commits a block, unless its bytes may be wrong. `generation` is the file's generation from before the block's
+    /// first byte was written.
     ///
     /// Returns false if the block has to be fetched again, which happens in two cases. Either blocks were invalidated
     /// since, so some of the block's bytes may be missing. Or [`Self::write_part`] wrote different bytes over the
@@ -190,7 +197,8 @@ impl File {
         let _writing = self.blocks.lock_shared(block);
         let is_current = self.generation() == generation;
         if is_current && !self.blocks.ready.is_ready(block) {
-            // If a part has touched this block, read the block back to check that it still has the expected bytes.
+            // A part is a range of the block that was requested separately. If a part has written to this block, read
+            // the block back to check that it still has the expected bytes.
             if self.blocks.ready.slices(block).is_some() && self.read_crc64(block).ok() != Some(crc64) {
                 self.blocks.ready.clear_slices(block);
                 return false;
@@ -200,8 +208,10 @@ impl File {
         is_current
     }
 
-    /// Marks `block`, whose bytes are all written and have this CRC-64, as ready. Readers may access it from now on,
-    /// and the next agent in the same cache epoch keeps it.
+    /// Marks `block`, whose bytes are all written and have this CRC-64, as ready.
+    ///
+    /// Readers may access the block from now on. If this agent is killed, the next agent keeps the block, unless the
+    /// machine was rebooted or the disk was mounted again.
     pub fn commit(&self, block: BlockIndex, crc64: u64) {
         self.restore_time();
         self.mark_ready(block, crc64);
@@ -217,8 +227,8 @@ impl File {
     /// Readers may access each slice once it is fully written. If this call completes the block's last missing slice,
     /// it commits the block and returns true.
     ///
-    /// Parts arrive in any order, and may overlap each other or a request for the whole block. They are not recorded
-    /// on the disk.
+    /// Parts arrive in any order, and may overlap each other or a request for the whole block. The written slices are
+    /// not recorded on the disk, so a restarted agent fetches them again.
     pub fn write_part(&self, generation: u32, start: u64, offset: u64, bytes: &[u8]) -> Result<bool> {
         let layout = self.layout;
         let ready = &self.blocks.ready;
@@ -239,6 +249,7 @@ impl File {
         let end = offset + bytes.len() as u64;
         // Round down to a whole slice. Only the file's last slice may be shorter.
         let end = if end == layout.size() { end } else { end - end % Layout::SLICE_BYTES };
+        // The slices are a bit mask. Add the slices of this part, and commit the block only if the mask is then full.
         let slices = ready.slices(block).unwrap_or(0) | layout.slices_of(block, ByteRange::new(start, end));
         if slices != layout.slices_of(block, layout.range_of(block)) {
             ready.set_slices(block, slices);
@@ -249,8 +260,10 @@ impl File {
         Ok(true)
     }
 
-    /// Keeps the slices that a request for the whole block wrote before `end`, so that parts can complete the block.
-    /// Returns true if the block lacked no other slice.
+    /// Keeps the progress of a request for a whole block that stopped at the offset `end`.
+    ///
+    /// The slices before `end` are marked as written, so that parts can complete the block. Returns true if the block
+    /// lacked no other slice.
     pub fn keep_slices(&self, generation: u32, end: u64) -> Result<bool> {
         // Treat the bytes that are already written as a part that begins with the block, and add no further bytes.
         self.write_part(generation, self.layout.range_of(self.block_at(end)).start(), end, &[])
@@ -263,16 +276,19 @@ impl File {
         verifier::piece_crc64(piece, &mut vec![0; READ_SIZE], None)
     }
 
-    /// Whether the file is in memory with huge pages, so that [`Self::receive_at`] is the fastest way to fill it. With
-    /// small pages, the page faults cost more time than copying the bytes.
+    /// Whether the file is in memory with huge pages, so that [`Self::receive_at`] is the fastest way to fill it.
+    ///
+    /// That function receives bytes directly into a mapping of the file. With small pages, the page faults of the
+    /// mapping cost more time than the saved copy.
     #[must_use]
     pub fn takes_from_sockets(&self) -> bool {
         let has_huge_pages = self.stat.write_size >= PIECE_SIZE || self.collapses();
         self.has_parallel_writes() && has_huge_pages && self.size() >= PIECE_SIZE
     }
 
-    /// Receives at most `max` bytes of one block at this offset, without waiting. As with [`Self::write_at`], only
-    /// `commit` makes the block ready, and bytes of a ready block are discarded.
+    /// Receives at most `max` bytes of one block from the socket into the file at `offset`, without waiting.
+    ///
+    /// As with [`Self::write_at`], only `commit` makes the block ready, and bytes of a ready block are discarded.
     pub fn receive_at(&self, socket: BorrowedFd<'_>, offset: u64, max: usize) -> Result<usize, ReceiveError> {
         let block = self.block_at(offset);
         let _writing = self.blocks.lock_shared(block);
@@ -306,14 +322,14 @@ impl File {
     pub fn add_to_checksum(&self, offset: u64, len: usize, crc64: &mut Crc64) -> bool {
         let _writing = self.blocks.lock_shared(self.block_at(offset));
         if self.is_complete() {
-            // Another source was faster, so this checksum is not needed. Do not map the file again, because a mapping
-            // would prevent its eviction.
+            // Another source has completed the file, so this checksum is not needed. Do not map the file again,
+            // because a mapped file counts as in use and cannot be evicted.
             return true;
         }
         let mapping = self.parallel_writer.mapping(self.kept(), self.size());
         let was_added = mapping.is_some_and(|mapping| mapping.add_to_checksum(offset, len, crc64));
         if !was_added {
-            // The next call maps the file again.
+            // Drop the mapping, so that the next call maps the file anew.
             self.parallel_writer.unmap();
         }
         was_added
@@ -333,7 +349,7 @@ impl File {
     /// Fills this new file from a local file, whose ready file may be given as `record`.
     ///
     /// The copy must match the checksum in `record`, or the object's digest if there is no record. The copy is
-    /// normally read back for this check. That is skipped if the record proves that the source has not changed.
+    /// normally read back for this check. The check is skipped if the record proves that the source has not changed.
     pub(crate) fn fill(&self, mut source: &fs::File, record: Option<&ReadyRecord>) -> io::Result<()> {
         let object = &self.object;
         let layout = self.layout;
@@ -365,7 +381,8 @@ impl File {
             }
         };
 
-        // Discard a failed copy: its bytes may come from a file that the readers may not access.
+        // Discard the bytes of a failed copy, by truncating the file and extending it again. They may come from a
+        // file that the model's readers are not permitted to read.
         let crcs = match copy() {
             Ok(crcs) => crcs,
             Err(error) => {
@@ -381,7 +398,7 @@ impl File {
         }
         if let Some(record) = record {
             self.restore_digests(record);
-            // Ignore a failure, because `fetch` then finalizes the file.
+            // Ignore a failure, because the crate `fetch` later finalizes any file that is not complete.
             self.finalize().and_then(|_| self.persist()).ok();
         }
         Ok(())

@@ -42,7 +42,9 @@ use crate::unpacked::{self, Part};
 use ossc_base::{FileId, Layout, Object};
 use ossc_sys::file::{self, FileStat};
 
-/// The files that this start created from bytes unpacked from a layer, by their ETags.
+/// Maps an ETag to the first file that this start created from the unpacked bytes with that ETag.
+///
+/// To adopt unpacked bytes means to use the file that was unpacked from a layer as the object's data file.
 type Adopted = HashMap<String, AdoptedFile>;
 
 /// The first file that was created from the unpacked bytes with one ETag.
@@ -52,7 +54,9 @@ struct AdoptedFile {
 }
 
 impl Start {
-    /// Carries out `plan`, and creates the listed `folders`. On success the result takes over the steps of `rollback`.
+    /// Carries out `plan`, and creates the listed `folders`.
+    ///
+    /// On success, the undo steps move from `rollback` to the returned `ModelFiles`, which can still undo the start.
     pub(super) fn apply(
         &mut self,
         mut plan: StartPlan,
@@ -62,6 +66,7 @@ impl Start {
         let directories = Arc::clone(&self.directories);
         let Directories { model, state } = &*directories;
 
+        // Fail before any change if something other than a directory occupies the name of a listed folder.
         let mut obstacles = Vec::new();
         for name in &folders {
             if let Some(entry) = model.find(name)?
@@ -94,6 +99,7 @@ impl Start {
             report.other_url_files.sort();
         }
 
+        // Remove the leftover files that occupy hidden names which the new files need.
         parallel::for_each(&unused.in_place, |(hash, _)| state.remove_data(hash))?;
         for name in &folders {
             model.make_directories(name, /* itself */ true, rollback)?;
@@ -102,8 +108,11 @@ impl Start {
         let unused = plan.hidden_to_remove(self.options.gating, unused);
         self.record_moved(&plan.files)?;
         let files = self.open_files(plan.files, rollback)?;
+        // The load has adopted the unpacked files that it needs, so remove all that are left.
         unpacked::remove(state, |_| true)?;
 
+        // The folders of the files that are no longer listed may become empty. The set sorts each folder before its
+        // subfolders.
         let ancestors: BTreeSet<_> = plan.unlisted.iter().flat_map(|file| file.name.ancestors()).collect();
         let ancestors = ancestors.into_iter().filter_map(|name| model.parse_name(name));
         let folders: HashSet<_> = folders.into_iter().collect();
@@ -153,7 +162,8 @@ impl Start {
         Ok(files)
     }
 
-    /// Carries out any plan but [`FilePlan::KeepEdited`] for one object: opens or creates its file, and records it.
+    /// Opens or creates the file of one object as its plan says, and writes its ready file. The plan must not be
+    /// [`FilePlan::KeepEdited`].
     fn open_file(
         &mut self,
         id: FileId,
@@ -188,8 +198,9 @@ impl Start {
         let visible = plan.is_visible();
         let is_unchangeable = self.is_unchangeable(&name, &plan)?;
         let Directories { model, state } = &*self.directories;
-        // The outer `None` means that the plan has no existing file. `Some(Some(_))` is a descriptor that an earlier
-        // agent passed on. In all other cases, an existing file has to be opened.
+        // Get a descriptor of the file. The matched value has three cases. `None`: the plan uses no existing file.
+        // `Some(Some(_))`: an earlier agent has passed on a descriptor of the existing file. `Some(None)`, which the
+        // last four arms handle: the existing file has to be opened.
         let handle = match plan.inode().map(|ino| self.inherited.take(ino)) {
             None => match unpacked {
                 Some(handle) => handle,
@@ -207,9 +218,12 @@ impl Start {
 
         let path = model.path_of(&name);
         let stat = FileStat::of(&handle).context("examine", &path)?;
-        // Restore the mode if it differs. The umask or a chmod may have removed a permission. The keeper of an
-        // earlier agent (the process that kept its readers blocked) may have removed all permissions. The execute
-        // bits are not compared, so that a program stays executable.
+        // Restore the mode if it differs. The umask or a chmod may have removed a permission. The execute bits are
+        // not compared, so that a program stays executable.
+        //
+        // A hidden file with mode 0 is called revoked: the keeper of an earlier agent (the process that kept its
+        // readers blocked) has removed all permissions. The mode of a revoked file is restored even if `keeps_mode`
+        // is set.
         let has_other_mode = stat.mode & !0o111 != DATA_MODE.bits();
         let is_revoked = stat.mode == 0 && !visible;
         if has_other_mode && !is_unchangeable && (!keeps_mode || is_revoked) {
@@ -244,6 +258,7 @@ impl Start {
             FilePlan::KeepEdited => {}
         }
 
+        // A file that was unpacked from a layer already contains all its bytes, so complete it at once.
         if let Some(crcs) = crcs {
             for (block, crc64) in layout.blocks().zip(crcs) {
                 file.commit(block, crc64);
@@ -252,8 +267,8 @@ impl Start {
             file.persist()?;
         }
 
-        // The mark that `verify` left is no longer needed. Either the ready file now contains the finding, or the
-        // corrupt file was replaced.
+        // If the command `verify` found wrong bytes in this file, it left a mark, which is no longer needed. Either
+        // the ready file now records the wrong bytes, or the corrupt file was replaced.
         state.remove_wrong_mark(&file.name.hash())?;
         if file.lacks_bytes() {
             file.open_journal()?;
@@ -261,7 +276,7 @@ impl Start {
         Ok(file)
     }
 
-    /// Makes the earlier version of `name` its hidden data file again.
+    /// Renames the hidden earlier version of `name`, so that it becomes the current hidden data file of `name` again.
     fn reinstate_earlier(
         &self,
         name: &ObjectPath,
@@ -281,7 +296,7 @@ impl Start {
         Ok(())
     }
 
-    /// The location that listed an object.
+    /// The source location (bucket and URL) whose listing contained this object.
     fn location(&self, object: &Object) -> Option<&Location> {
         match self.options.objects_from {
             ObjectsFrom::Listing => self.options.locations.get(usize::from(object.source.0)),
@@ -302,7 +317,7 @@ impl Start {
         }
     }
 
-    /// Whether the plan keeps a complete file that this user may only read.
+    /// Whether the plan keeps a complete file that this process must not change, such as a file of another user.
     fn is_unchangeable(&self, name: &ObjectPath, plan: &FilePlan) -> Result<bool> {
         let Directories { model, state } = &*self.directories;
         let kept = match (self.options.gating, plan) {
@@ -343,6 +358,7 @@ impl Start {
         rollback: &mut Rollback,
     ) -> Result<Option<(std::fs::File, Vec<u64>)>> {
         let Directories { model, state } = &*self.directories;
+        // Another name with the same contents has already taken the unpacked file, so link to that file or copy it.
         if let Some(AdoptedFile { name: first, block_crcs: crcs }) = adopted.get(object.etag.as_str()) {
             if let Some(handle) = self.link_data_file(first, name, rollback)? {
                 return Ok(Some((handle, crcs.clone())));
@@ -379,8 +395,9 @@ impl Start {
         let handle = state.open_data(first)?;
         let identity = Identity::of(&FileStat::of(&handle).context("examine", &model.path_of(first))?);
 
-        // The owner mark can hold only one name. An agent recognizes the other hard links by their ready files, which
-        // works only if the ready files contain the inode's birth time.
+        // The owner mark contains only one name. An agent must therefore recognize the inode's other hard links by
+        // their ready files. A ready file proves the inode's identity only if it contains the birth time. A load
+        // without a gate accepts the inode number alone.
         let is_provable = identity.born.is_some() || self.options.gating == Gating::Ungated;
         let from = state.data_name(first);
         let to = state.data_name(name);
@@ -399,14 +416,16 @@ impl Start {
         state.open_data(name).map(Some)
     }
 
+    /// Sets the owner mark on a file.
     fn mark(&self, handle: &std::fs::File, name: &ObjectPath) -> Result<()> {
         let model = &self.directories.model;
         let marked = model.own_files().mark(handle, name);
         marked.context("set the attribute trusted.ossc (needs CAP_SYS_ADMIN) on", &model.path_of(name))
     }
 
-    /// For each file that is kept but now comes from another URL, also writes a ready file for the earlier version.
-    /// Such a file belongs to both versions until the update is complete.
+    /// Writes a ready file for the earlier version of each kept file that now comes from another URL.
+    ///
+    /// Such a file is the same in both versions, so it belongs to both until the update is complete.
     fn record_moved(&self, planned: &[PlannedFile]) -> Result<()> {
         if self.options.role != DirectoryRole::Model {
             return Ok(());
@@ -417,9 +436,11 @@ impl Start {
             if let FilePlan::Keep { record, .. } = plan
                 && self.has_moved(record, object)
             {
-                // Sync the record of the earlier version. Otherwise a power loss could damage it while the new record
-                // survives, and the next update would not ask for the file. Syncs are slow, so after the first
-                // `MAX_SINGLE_SYNCS` files only the records of weights are synced.
+                // Sync the record of the earlier version. Without the sync, a power loss could damage that record
+                // while the new record survives. The next update would then not know that the file was part of the
+                // earlier version.
+                //
+                // Syncs are slow, so after the first `MAX_SINGLE_SYNCS` files only the records of weights are synced.
                 let sync = position < MAX_SINGLE_SYNCS || is_weights(&object.name, object.size);
                 moved.push((record, sync));
             }
@@ -429,7 +450,7 @@ impl Start {
         parallel::for_each(&moved, |(record, sync)| {
             let earlier = earlier_name(&record.name.hash());
             if state_dir::read_note(model, &earlier).is_none() {
-                // Ignore a failure here. A full disk is reported later.
+                // Ignore a failure here. If the disk is full, a later write reports that.
                 state.write_record_as(&earlier, record, *sync, /* is_last */ true).ok();
             }
             Ok(())
@@ -439,6 +460,7 @@ impl Start {
     /// Whether an object's key or URL differs from the key or URL from which its file was loaded.
     fn has_moved(&self, record: &ReadyRecord, object: &Object) -> bool {
         let is_other_url = |location: &Location| {
+            // The ready files of some releases record no URL. `needs_url` says whether that counts as a difference.
             record.loaded_from.url.as_ref().map_or(location.needs_url, |url| *url != location.url)
         };
         record.object.key != object.key || self.location(object).is_some_and(is_other_url)
@@ -466,19 +488,23 @@ impl Start {
         rollback: &mut Rollback,
     ) -> Result<()> {
         let state = &self.directories.state;
-        // Turn the current record into the record of the earlier version. If there is no earlier record yet, do so
-        // even if the former file has another inode than the loaded file, as it may after an edit.
+        // The current record describes the complete file that is being replaced, so it becomes the record of the
+        // earlier version. If no earlier record exists, that happens even if the visible file has another inode than
+        // the record names, as it may after an edit.
         //
-        // Keep an existing earlier record of the same inode, unless the file has wrong bytes. That record names the
-        // prefix from which the file was loaded, while the current record names the prefix of an unfinished update.
+        // If an earlier record exists, it is overwritten only if the current record describes the visible inode. Even
+        // then, an earlier record of that same inode stays, unless the file has wrong bytes. The reason is that the
+        // earlier record names the URL from which the file was really loaded, while the current record names the URL
+        // of an update that did not finish.
         if let (Some(record), Some(former)) = (&known.current, former)
             && record.completion.is_some()
             && known.earlier.as_ref().is_none_or(|earlier| {
                 former.identity == record.identity && (record.is_wrong || earlier.identity != record.identity)
             })
         {
-            // Normally rename the record, because a newly written copy would not survive a power loss. But only a copy
-            // can contain the finding of `verify` that the file has wrong bytes.
+            // Prefer to rename the record, because a newly written copy would not survive a power loss. But a rename
+            // would lose the flag `is_wrong`, which `verify` reported in a separate file. So write a copy in that
+            // case.
             if record.is_wrong {
                 state.write_earlier(record)?;
             } else {

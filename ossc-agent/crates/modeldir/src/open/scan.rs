@@ -3,8 +3,9 @@
 //! `open` calls this module. Each finding goes to the [`Planner`], which decides what to do, or asks for a comparison
 //! by checksum.
 //!
-//! The scan removes no complete file. It hides incomplete files that no gate guards, marks the ready files of excluded
-//! files, and records the checksums that it computes.
+//! The scan removes no complete file, and makes only three kinds of change. It hides incomplete files that no gate
+//! guards. It marks the ready files of the files that the user's patterns exclude. And it records the checksums that
+//! it computes.
 //!
 //! Terms:
 //!
@@ -33,10 +34,13 @@ use ossc_base::Object;
 use ossc_sys::file::FileStat;
 
 impl Start {
-    /// Scans and plans all names. Fails with one error that lists all obstacles.
+    /// Scans and plans all names.
     ///
-    /// The names that are not in `files` come first, then the names in `files`, and last the files that only their
-    /// checksums can identify.
+    /// An obstacle is an entry that has the name of a listed object and must not be replaced. If there are obstacles,
+    /// one error lists them all.
+    ///
+    /// The names that are not in `files` are handled first, then the names in `files`, and last the files that only
+    /// their checksums can identify.
     pub(super) fn scan_and_plan(
         &self,
         files: Vec<(ObjectPath, Object)>,
@@ -63,9 +67,10 @@ impl Start {
             files.into_iter().map(|(name, object)| (take_records(&name.hash()), name, object)).collect();
 
         let mut unidentified = Vec::new();
+        // The records of the listed names were taken out above, so the remaining records belong to unlisted names.
         for (hash, record) in records.by_hash {
-            // The file system ignores case, and the listing has this name in another case. The file is examined under
-            // the listed name, so this record is stale.
+            // The file system ignores case, and the listing has this name with other capitalization. The same file is
+            // examined under the listed name, so this record is stale.
             if case_folded.contains_key(&record.name.as_str().to_lowercase()) && record.completion.is_some() {
                 planner.plan.stale_records.push(hash);
                 continue;
@@ -117,8 +122,8 @@ impl Start {
         for file in &mut plan.files {
             self.reuse_hidden(file)?;
         }
-        // In the cache of a hub's client, an excluded file may have been moved to its place in the cache. Its ready
-        // file is not stale, although the file is no longer in this directory.
+        // In the cache of a model hub's client, complete files are moved out of this directory. So an excluded file
+        // may be missing here although it still exists, and its ready file must stay.
         if options.role == DirectoryRole::Staging {
             let names = self.excluded_keys.keys().filter_map(|name| directories.model.parse_name(name));
             let moved: HashSet<String> = names.map(|name| name.hash()).collect();
@@ -127,8 +132,8 @@ impl Start {
         Ok(plan)
     }
 
-    /// The keys of `files` by their names in lower case; empty unless the file system ignores case. Fails if two names
-    /// lead to the same file.
+    /// Maps each name of `files`, in lower case, to its key. The map is empty unless the file system ignores case.
+    /// Fails if two names differ only in case, because they would lead to the same file.
     fn case_folded_keys(&self, files: &[(ObjectPath, Object)]) -> Result<HashMap<String, String>> {
         let mut keys = HashMap::new();
         if self.directories.model.ignores_case() {
@@ -158,10 +163,12 @@ impl Start {
         Ok(UnlistedName { hash, name, known, visible, stays_excluded })
     }
 
-    /// Handles an object that patterns exclude. Returns whether an earlier load left bytes of it that a later load
-    /// without these patterns can use.
+    /// Handles an object that the user's patterns exclude. Returns whether its file should stay, which it should if a
+    /// later load without these patterns can use its bytes.
     ///
-    /// The ready file of a hidden file is marked as unlisted, because an offline start must not wait for that object.
+    /// The ready file of a hidden file is marked as unlisted. A start without access to the source takes its list of
+    /// objects from the ready files, and must not wait for that object.
+    ///
     /// A visible file that was not synced when the machine went down does not count as usable.
     fn keep_excluded(
         &self,
@@ -196,7 +203,7 @@ impl Start {
             {
                 return Ok(Found::Held { record: record.clone(), missing: unallocated_bytes(&stat) });
             }
-            // If the lookup failed, it fails again below.
+            // Ignore an error of the lookup here, because the lookup is repeated below.
             _ => {}
         }
 
@@ -210,8 +217,9 @@ impl Start {
             return Ok(Found::Unknown(entry));
         };
 
-        // If the kernel cannot write bytes to the disk, it drops them. It reports that only while the inode is still
-        // in its cache, so the error may be lost by now. Therefore check an unsynced file for holes.
+        // If the kernel cannot write bytes to the disk, it drops them, which leaves a hole in the file. The kernel
+        // reports that failure only while the inode is still in its cache, so the error may be lost by now. Therefore
+        // check an unsynced file for holes.
         let is_unsynced =
             model.is_on_disk() && record.completion.is_some_and(|completion| !completion.durable);
         if !entry.is_ours || (is_unsynced && recover::has_hole(directories, name, &entry.stat, inherited)?) {
@@ -251,8 +259,8 @@ impl Start {
             && let Some(Entry { stat, is_ours: true, .. }) = state.find_earlier(name)?
             && is_complete(record, &stat)
         {
-            // Setting `is_unlisted` makes the record look outdated, which forces it to be written as the current ready
-            // file.
+            // The earlier record must be written as the current ready file. Setting `is_unlisted` achieves that,
+            // because `File::restore` rewrites every record with this flag.
             let record = ReadyRecord { is_unlisted: true, ..record.clone() };
             *plan = FilePlan::Keep { record, location: FileLocation::Earlier, former };
         }

@@ -5,8 +5,8 @@
 //! error. The permission is removed again before a file is hidden.
 //!
 //! A readable state directory reveals nothing secret. Its ready files describe files that everybody may read. It also
-//! contains the lock file, and sockets, to which other users still cannot connect. The members of a team always have
-//! access, so that each member can take over from another.
+//! contains the lock file and some sockets, but other users still cannot connect to the sockets. The members of a
+//! team always have access, so that each member can continue another member's load.
 //!
 //! A ready file is the per-file record of which blocks are downloaded. A team is a Unix group whose members share a
 //! model directory and may replace each other's files.
@@ -28,23 +28,23 @@ use crate::model_dir::{ModelDir, TEAM_DIRECTORY_MODE};
 use ossc_base::lock;
 use ossc_sys::procfs::fd_path;
 
-/// The directories whose modes change.
+/// The state directory and its two subdirectories, whose modes this module changes.
 #[derive(Debug)]
 pub(super) struct Access {
     dir: Arc<File>,
     incoming: Arc<File>,
     ready: Arc<File>,
     is_team: bool,
-    /// Whether a refused chmod is an error. It is not an error on a file system that may take all modes from its
-    /// mount options, or in a team's directory, where another member may own the entries.
+    /// Whether a refused chmod is an error. It is not an error in two cases. On a file system that is not known to be
+    /// local, the mount options may dictate all modes. In a team's directory, another member may own the entries.
     can_change_modes: bool,
     /// Whether other users may read everything. The mutex is held while a file is being hidden.
     is_shared: Mutex<bool>,
 }
 
 impl Access {
-    /// Takes the state directory, which the caller has locked, and its two subdirectories. If the model directory
-    /// belongs to a team, gives the team access to all three.
+    /// Creates the value from the state directory, which the caller has locked, and its two subdirectories. If the
+    /// model directory belongs to a team, this also gives the team access to all three.
     pub(super) fn new(
         model: &ModelDir,
         dir: Arc<File>,
@@ -53,6 +53,7 @@ impl Access {
     ) -> io::Result<Self> {
         let is_team = model.is_team();
         let can_change_modes = model.is_local() && !is_team;
+        // In a team's directory, the group always has access, so only the bits for all other users count.
         let outsider_bits = if is_team { 0o007 } else { 0o077 };
         let is_shared = dir.metadata()?.mode() & outsider_bits != 0;
 
@@ -77,13 +78,15 @@ impl Access {
         Ok(())
     }
 
-    /// Whether other users may read new files.
+    /// Whether other users may read the state directory at present.
     pub(super) fn is_shared(&self) -> bool {
         *lock(&self.is_shared)
     }
 
-    /// Lets other users read everything, unless a file is hidden here. Files of an earlier version that stay here after
-    /// an update do not count, because they are complete and were visible before.
+    /// Lets other users read everything, unless the directory contains a hidden file.
+    ///
+    /// Files of an earlier version that stay here after an update do not count as hidden files, because they are
+    /// complete and were visible before.
     pub(super) fn share(&self) -> io::Result<()> {
         let mut is_shared = lock(&self.is_shared);
         if *is_shared {
@@ -103,8 +106,10 @@ impl Access {
         self.set_modes(/* is_shared */ true)
     }
 
-    /// Denies other users access to the directories, for at least as long as the caller keeps the guard. Even a process
-    /// that already has one of the directories open can then open no file in it.
+    /// Denies other users access to the directories, for at least as long as the caller keeps the guard.
+    ///
+    /// The subdirectories lose their permissions too, so that a process that already has one of them open cannot open
+    /// files in it.
     pub(super) fn unshare(&self) -> io::Result<MutexGuard<'_, bool>> {
         let mut is_shared = lock(&self.is_shared);
         if *is_shared {
@@ -154,8 +159,10 @@ pub struct Owner {
 }
 
 impl Owner {
-    /// Makes this user the owner of an entry that belongs to root. The entry must be a directory, or a file with
-    /// exactly `link_count` hard links.
+    /// Makes this user the owner of an entry that belongs to root.
+    ///
+    /// The entry must be a directory, or a file with exactly `link_count` hard links. Any other entry is skipped,
+    /// because a file with a further link may be somebody else's file.
     ///
     /// The entry's group changes only if it is root's group. With `is_team`, the group also receives the owner's
     /// permissions. An `O_PATH` descriptor is enough.

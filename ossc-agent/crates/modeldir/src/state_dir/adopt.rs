@@ -1,7 +1,8 @@
 //! Takes over a state directory that other users own or can write.
 //!
-//! These users could change any entry of the directory at any time. With hard links, they could redirect root's writes
-//! to other files. So this module moves the files into a new directory, which belongs to this process.
+//! These users could change any entry of the directory at any time. For example, by putting a hard link in place of a
+//! file, they could redirect root's writes to another file. So this module moves the files into a new directory,
+//! which belongs to this process.
 //!
 //! The moved ready files are trusted afterwards, although these users may have written them. That is acceptable only if
 //! the same users can already replace every file of the model directory. A forged ready file then gives them no
@@ -40,8 +41,8 @@ const WRITABLE_BY_GROUP: u32 = 0o020;
 
 /// Whether this process may take the state directory over.
 ///
-/// Two conditions must hold. This process must be able to empty the state directory. And every user who can write in
-/// the state directory must also be able to replace every file of the model directory.
+/// Two conditions must hold. First, this process must be able to empty the state directory. Second, every user who
+/// can write in the state directory must also be able to replace every file of the model directory.
 pub(super) fn is_allowed(model: &ModelDir, state: &File) -> io::Result<bool> {
     let model = model.root().metadata()?;
     let state = state.metadata()?;
@@ -55,7 +56,8 @@ pub(super) fn is_allowed(model: &ModelDir, state: &File) -> io::Result<bool> {
     Ok(match state.mode() & WRITABLE_BY_GROUP_OR_OTHERS {
         // Only this user can write in the state directory.
         0 if state.uid() == geteuid().as_raw() => true,
-        // Only its owner, who is another user, can write in it. Emptying it takes root.
+        // Only its owner, who is another user, can write in it. Only root can then empty it, and that owner must be
+        // able to replace the model's files.
         0 => geteuid().is_root() && (model.uid() == state.uid() || non_owners_may_replace),
         // Its group can write in it, so the same group must be able to replace the model's files.
         WRITABLE_BY_GROUP => group_may_replace && model.gid() == state.gid(),
@@ -64,17 +66,19 @@ pub(super) fn is_allowed(model: &ModelDir, state: &File) -> io::Result<bool> {
     })
 }
 
-/// Whether the lock file belongs to root, so that this unprivileged user cannot lock the state directory. An agent of
-/// release 0.1.0 leaves this state, because it changed the owner of the directories but not of the files.
+/// Whether the lock file belongs to root, so that this unprivileged user cannot lock the state directory.
+///
+/// An agent of release 0.1.0 leaves such a lock file, because it changed the owner of the directories but not of the
+/// files.
 pub(super) fn has_files_of_root(state: &File) -> bool {
     let lock = open_path(state, LOCK_FILE);
     !geteuid().is_root() && lock.and_then(|lock| lock.metadata()).is_ok_and(|lock| lock.uid() == 0)
 }
 
-/// Whether the group is denied writing to the lock file. The group then cannot write to the ready files either.
+/// Whether the lock file is not writable for its group. The ready files then are not writable for the group either.
 ///
-/// Root leaves the files in this state in the cache of a model hub's client, and earlier releases do so too. An empty
-/// lock file does not count, because its creator has not yet finished setting it up, or was killed first.
+/// Root leaves such files in the cache of a model hub's client, and earlier releases leave them too. An empty lock
+/// file does not count, because its creator has not set its mode yet, or was killed before doing so.
 pub(super) fn has_closed_lock(state: &File) -> bool {
     let lock = open_path(state, LOCK_FILE);
     lock.and_then(|lock| lock.metadata())
@@ -105,7 +109,8 @@ pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc
         });
     }
 
-    // Setting the group is best effort, here and below: this user can use the new directories with any group.
+    // Ignore a failure to pass the model directory's group on, here and below. This user can use the new directories
+    // with any group.
     model.pass_group_on(&new).ok();
 
     for name in [READY_DIR, INCOMING_DIR] {
@@ -127,8 +132,8 @@ pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc
 
     marker::copy_all(old, &new);
 
-    // The files are moved, so keep the new directory. If this process is interrupted from here on, the next run
-    // continues with that directory.
+    // The files are now in the new directory, so a failure must no longer remove that directory. If this process is
+    // interrupted from here on, the next run continues with the new directory.
     rollback.disarm();
 
     let root = &**model.root();
@@ -161,7 +166,8 @@ pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc
     Ok(new)
 }
 
-/// Empties the `old` state directory. This user's sockets move to the `new` one, because a keeper may still listen.
+/// Empties the `old` state directory. This user's sockets are moved to the `new` directory, because a keeper may
+/// still be listening on them.
 fn empty_old(old: &File, new: &File) -> io::Result<()> {
     for name in file_names(old)? {
         let metadata = open_path(old, &name).and_then(|found| found.metadata());
@@ -180,8 +186,9 @@ fn empty_old(old: &File, new: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// Moves the entries of one directory into another. Removes each entry that is not a regular file, or that has other
-/// hard links.
+/// Moves the entries of one directory into another.
+///
+/// An entry that is not a regular file, or that has other hard links, is removed, because it could redirect a write.
 fn move_files(from: &File, to: &File) -> io::Result<()> {
     for name in file_names(from)? {
         renameat(from, name.as_str(), to, name.as_str())?;
@@ -196,8 +203,8 @@ fn move_files(from: &File, to: &File) -> io::Result<()> {
 
 /// Makes this user the owner of all ready files.
 ///
-/// Even root needs to own them, because its fetch threads have no capabilities. If the owner of a file cannot be
-/// changed, the file is replaced by a copy. A file that cannot be read for copying is removed.
+/// Even root needs to own them, because the threads that download the model drop their capabilities. If the owner of
+/// a file cannot be changed, the file is replaced by a copy. A file that cannot be read for copying is removed.
 fn copy_files_of_others(ready: &File) -> io::Result<()> {
     for name in file_names(ready)? {
         let owner = open_path(ready, &name)?.metadata()?.uid();
@@ -220,8 +227,10 @@ fn copy_files_of_others(ready: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes this user the owner of the incomplete data files, because only the owner may set their times while they are
-/// filled. If this process may not change a file's owner, the file is removed and fetched again.
+/// Makes this user the owner of the incomplete data files.
+///
+/// The load sets a file's modification time while it fills the file, and only the owner may do that. If this process
+/// may not change a file's owner, the file is removed and fetched again.
 fn change_owner(incoming: &File) -> io::Result<()> {
     for name in file_names(incoming)? {
         let flags = AtFlags::AT_SYMLINK_NOFOLLOW;

@@ -3,9 +3,10 @@
 //! The file is locked with flock(2). A process that loads a model writes its pid into the file. The pid appears in
 //! messages, and lets another process fail at once while the loading process is alive.
 //!
-//! If the file holds no pid of a running load, the lock will be released soon, so the next process waits for it. The
-//! holder may be checking or cleaning the directory, as a keeper does after an agent is killed. The holder may also
-//! be a child of a killed agent, which still has the agent's descriptor between its fork and its exec.
+//! If the file holds no pid of a running load, the lock will be released soon, so the next process waits for it.
+//! There are two such holders. One is a process that checks or cleans the directory, as a keeper does after an agent
+//! is killed. The other is a child of a killed agent, which still has the agent's descriptor between its fork and its
+//! exec.
 //!
 //! The keeper is the process that keeps readers blocked while the agent restarts.
 
@@ -29,19 +30,21 @@ use ossc_sys::file::FileStat;
 
 /// The kernel's table of all file locks, with the processes that hold them.
 const LOCK_TABLE: &str = "/proc/locks";
-/// How long a starting agent waits for the lock of an agent that has exited. A child of that agent may keep the lock
-/// between its fork and its exec. The timeout is a thousand times as long as a fork takes.
+/// How long a starting agent waits for the lock of an agent that has exited.
+///
+/// A child of that agent may keep the lock between its fork and its exec. The timeout is a thousand times as long as
+/// a fork takes.
 pub const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between two attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
-/// The pid that a holder writes if it is not loading a model. The file is not left empty, because an empty file means
-/// that its creator was killed.
+/// The value that a process writes instead of its pid if it holds the lock without loading a model. The process must
+/// write something, because an empty file means that its creator was killed.
 const NO_PID: u32 = 0;
 /// Bytes that are read from the lock file, which contains a pid and a newline.
 const MAX_PID_BYTES: usize = 16;
 
-/// The locked file. It is unlocked explicitly on drop. Closing it would not be enough, because a child between fork and
-/// exec also has a descriptor of it.
+/// The locked file. It is unlocked explicitly on drop. Closing it would not be enough, because the lock lasts while
+/// any copy of the descriptor is open, and a child between fork and exec has such a copy.
 #[derive(Debug)]
 pub(super) struct Lock(File);
 
@@ -60,8 +63,9 @@ impl Drop for Lock {
 impl Lock {
     /// Locks the state directory at `path`, and writes [`NO_PID`] into the lock file.
     ///
-    /// `has_other_users` means that several users share the directory on purpose. In a directory that is not shared,
-    /// no other user may hold the lock, so a lock file that another user has locked is replaced.
+    /// `has_other_users` means that several users share the directory on purpose. If the directory is not shared,
+    /// another user must not be able to keep this process out by holding the lock. So a lock file that another user
+    /// has locked is replaced by a new file.
     pub(super) fn acquire(
         dir: &Arc<File>,
         path: &Path,
@@ -75,7 +79,8 @@ impl Lock {
             || fstatat(&**dir, LOCK_FILE, AtFlags::AT_SYMLINK_NOFOLLOW).is_ok_and(|stat| stat.st_size == 0);
         let open = || {
             let lock = match open_once() {
-                // The file's creator was killed before it could give the other users access, so replace the file.
+                // An empty file that this user may not open was left by a process that was killed before it could
+                // give the other users access. Replace the file.
                 Err(error)
                     if has_other_users && error.kind() == io::ErrorKind::PermissionDenied && is_empty() =>
                 {
@@ -105,7 +110,8 @@ impl Lock {
                 Err(fs::TryLockError::Error(error)) => return Err(failed(error)),
             }
 
-            // An agent whose start failed may have removed the file between our open and our lock.
+            // An agent whose start failed may have removed the file after this process opened it. A lock on a removed
+            // file keeps nobody out, so check that the name still leads to the locked file, and otherwise retry.
             let current = open()?;
             if stat(&current)?.ino == stat(&lock)?.ino {
                 break;
@@ -115,7 +121,8 @@ impl Lock {
 
         let is_new = stat(&lock)?.size == 0;
         let lock = Arc::new(Self(lock));
-        // The undo step keeps the lock held, so that no other agent starts during the rollback.
+        // The undo step removes the lock file if this call created it. The step also owns a reference to the lock, so
+        // that no other agent starts during the rollback.
         let dir = Arc::clone(dir);
         let held = Arc::clone(&lock);
         rollback.push(move || {
@@ -134,7 +141,8 @@ impl Lock {
     }
 }
 
-/// The error for a locked file in the state directory at `path`. It names the pid of a load that is alive.
+/// The error for a lock file that another process holds, in the state directory at `path`. The error includes that
+/// process's pid if it is a running load.
 pub(super) fn busy(lock: &File, path: &Path) -> Error {
     let pid = owner_pid(lock).filter(|pid| *pid != NO_PID && has_open(*pid, lock));
     Error::Busy { path: path.parent().unwrap_or(path).to_owned(), pid }
@@ -173,12 +181,14 @@ pub fn is_locked(model_dir: &Path) -> bool {
     lock.is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(fs::TryLockError::WouldBlock)))
 }
 
-/// Whether a process of another user holds the lock. Any process can lock a file that it can read (`access`).
+/// Whether a process of another user holds the lock. That is possible because flock(2) needs only read access, which
+/// other users may have (see the module `access`).
 fn is_locked_by_other_user(lock: &File) -> bool {
     let (Ok(own), Ok(locks)) = (lock.metadata(), fs::read_to_string(LOCK_TABLE)) else { return false };
     let holder = holder_in(&locks, own.dev(), own.ino(), |pid| has_open(pid, lock));
 
-    // Read the user from the status file, because /proc/PID may belong to root even for a process of another user.
+    // Read the user from the status file. The owner of /proc/PID is not reliable, because it may be root even for a
+    // process of another user.
     let status = holder.and_then(|pid| fs::read_to_string(format!("/proc/{pid}/status")).ok());
     let uids = status.as_deref().and_then(|text| text.lines().find_map(|line| line.strip_prefix("Uid:")));
     let real_uid: Option<u32> = uids.and_then(|uids| uids.split_whitespace().next()?.parse().ok());
@@ -189,8 +199,8 @@ fn is_locked_by_other_user(lock: &File) -> bool {
 /// (proc_locks(5)).
 ///
 /// The device should match too, because files on other file systems may have the same inode number. But on btrfs,
-/// stat(2) reports a different device than these lines do. So if no line has the right device, this takes a process
-/// that has the file open (`has_open`).
+/// stat(2) reports a different device than these lines do. So if no line has the right device, this function picks a
+/// line with the right inode number whose process has the file open (`has_open`).
 fn holder_in(locks: &str, device: u64, ino: u64, has_open: impl Fn(u32) -> bool) -> Option<u32> {
     let device = format!("{:02x}:{:02x}", major(device), minor(device));
 
@@ -208,7 +218,7 @@ fn holder_in(locks: &str, device: u64, ino: u64, has_open: impl Fn(u32) -> bool)
     exact.or_else(|| holders.clone().find(|(pid, _)| has_open(*pid))).map(|(pid, _)| pid)
 }
 
-/// The pid in the lock file; `None` in the moment before it is written.
+/// The pid in the lock file. Returns `None` if the holder has not written it yet.
 fn owner_pid(lock: &File) -> Option<u32> {
     let mut bytes = [0; MAX_PID_BYTES];
     let length = lock.read_at(&mut bytes, 0).ok()?;
@@ -217,16 +227,16 @@ fn owner_pid(lock: &File) -> Option<u32> {
 
 /// Whether the process `pid` has this lock file open.
 ///
-/// If it does not, the pid in the lock file is that of an exited agent, and an unrelated process has reused it. In a
-/// container, that process may even be this one. If the kernel denies the check, an existing process counts as having
-/// the file open.
+/// If it does not, the pid in the lock file is that of an exited agent, and an unrelated process may have reused the
+/// pid. In a container, where pids repeat, that may even be this process. If the kernel denies the check, an existing
+/// process counts as having the file open.
 fn has_open(pid: u32, lock: &File) -> bool {
     let Ok(ours) = lock.metadata() else { return true };
     // If `pid` is this process, do not count the descriptor `lock` itself.
     let own_descriptors = usize::from(pid == std::process::id());
     match fs::read_dir(format!("/proc/{pid}/fd")) {
         Ok(descriptors) => {
-            // A descriptor may be closed during the check.
+            // Skip a descriptor that cannot be examined, because the process may have closed it meanwhile.
             let files = descriptors.flatten().filter_map(|descriptor| fs::metadata(descriptor.path()).ok());
             let same = files.filter(|theirs| (theirs.dev(), theirs.ino()) == (ours.dev(), ours.ino()));
             same.count() > own_descriptors
@@ -239,9 +249,11 @@ const FLAGS: OFlag = OFlag::O_RDONLY.union(OFlag::O_DIRECTORY).union(OFlag::O_CL
 
 /// A read lock on the model directory, which shows every user that an agent, download or keeper manages it.
 ///
-/// The state directory cannot show this, because other users have no access to it during a load. No process can block
-/// this lock, because a conflicting write lock needs a descriptor that is open for writing (fcntl(2)), and a directory
-/// cannot be opened that way. The lock lasts until it is dropped or its process exits.
+/// The lock in the state directory cannot serve this purpose, because other users have no access to that directory
+/// during a load.
+///
+/// No process can block this lock. A conflicting write lock needs a descriptor that is open for writing (fcntl(2)),
+/// and a directory cannot be opened that way. The lock lasts until it is dropped or its process exits.
 #[derive(Debug)]
 pub struct UsageLock {
     _directory: File,
@@ -259,6 +271,7 @@ impl UsageLock {
     /// Whether any process holds the lock.
     #[must_use]
     pub fn is_held(model_dir: &Path) -> bool {
+        // Ask which lock would block a write lock. The kernel sets the type to `F_UNLCK` if there is none.
         let mut conflict = whole_file(libc::F_WRLCK);
         nix::fcntl::open(model_dir, FLAGS, Mode::empty())
             .and_then(|directory| fcntl(directory, FcntlArg::F_OFD_GETLK(&mut conflict)))
@@ -266,6 +279,7 @@ impl UsageLock {
     }
 }
 
+/// Describes a lock of this kind on a whole file. The length 0 means up to the end of the file.
 #[expect(clippy::cast_possible_truncation, reason = "the types of locks are 0 to 2")]
 fn whole_file(kind: libc::c_int) -> libc::flock {
     libc::flock { l_type: kind as libc::c_short, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 }

@@ -3,9 +3,9 @@
 //! A file is divided into segments. The bytes of each segment must be hashed in order, but several threads can hash
 //! different segments ([`Hasher::split`]).
 //!
-//! For a composite checksum (S3's digest of the digests of an upload's parts), the segments are those parts. For a
-//! CRC32, they are ranges of a fixed size, whose CRCs can be combined. For any other digest, the whole file is one
-//! segment.
+//! An S3 object that was uploaded in parts may have a composite checksum, which is the digest of the parts' digests.
+//! The segments then are those parts. For a CRC32, the segments are ranges of a fixed size, because their CRCs can be
+//! combined. For any other digest, the whole file is one segment.
 
 use std::fmt;
 use std::ops::Range;
@@ -19,8 +19,8 @@ use ossc_base::{Algorithm, ByteRange, Digest};
 use ossc_sys::crc64::Crc64;
 use ossc_sys::sha256::Sha256;
 
-/// The size of a segment for a CRC32. It is large, because combining two segments takes as long as hashing some
-/// megabytes.
+/// The size of a segment for a CRC32. It is large to keep the segments few, because combining the CRCs of two
+/// segments takes as long as hashing a few megabytes.
 const CRC32_SEGMENT: u64 = 64 << 20;
 
 /// The unfinished calculation of a digest, or of some adjacent segments of a digest.
@@ -32,17 +32,20 @@ pub struct Hasher {
     position: u64,
     /// The state of the current segment, once it has bytes.
     state: Option<Box<State>>,
-    /// The values of the finished segments.
+    /// The digests of the finished segments.
     values: Vec<Vec<u8>>,
 }
 
-/// The division of a file for a digest.
+/// How a file is divided into segments for one kind of digest.
 struct Segments {
+    /// The digest with which the result is compared. It determines the algorithm.
     expected: Digest,
+    /// The offset of each segment.
     starts: Vec<u64>,
     size: u64,
 }
 
+/// The running state of one hash algorithm.
 enum State {
     Crc32(crc_fast::Digest),
     Crc64(Crc64),
@@ -102,15 +105,17 @@ impl Segments {
         state
     }
 
-    /// The digest of the file, from the values of all segments.
+    /// Combines the digests of all segments into the digest of the file.
     fn combine(&self, values: &[Vec<u8>]) -> Digest {
         // The CRC32 of the whole file, combined from the CRCs of the segments. `None` for any other algorithm.
         let whole_crc32 = || {
             let algorithm = crc32_algorithm(self.expected.algorithm())?;
             let append = |crc, (index, value): (usize, &Vec<u8>)| {
+                // Convert the segment's CRC from big-endian bytes to a number.
                 let value = value.iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte));
                 crc_fast::checksum_combine(algorithm, crc, value, self.start(index + 1) - self.start(index))
             };
+            // The result is a `u64`, of which the CRC32 is the last four bytes.
             Some(values.iter().enumerate().fold(0, append).to_be_bytes()[size_of::<u32>()..].to_vec())
         };
 
@@ -122,7 +127,8 @@ impl Segments {
             let composite = parts.finish();
             let expected = self.expected.value();
 
-            // Some servers do not say whether a CRC is composite, so also accept the CRC of the whole file.
+            // Some servers do not say whether the CRC of a multipart upload is composite or covers the whole file. So
+            // if the composite CRC does not match, also accept the CRC of the whole file.
             if composite != expected
                 && let Some(whole) = whole_crc32()
                 && whole == expected
@@ -148,7 +154,7 @@ fn crc32_algorithm(algorithm: Algorithm) -> Option<CrcAlgorithm> {
 }
 
 impl Hasher {
-    /// Begins a digest of the kind of `expected`, for a file of `size` bytes.
+    /// Begins to compute a digest with the same algorithm and parts as `expected`, for a file of `size` bytes.
     #[must_use]
     pub fn new(expected: &Digest, size: u64) -> Self {
         let starts = if expected.is_composite() || !Self::is_divisible(expected, size) {
@@ -164,13 +170,15 @@ impl Hasher {
         Self { position: segments.start(todo.start), segments, todo, state: None, values: Vec::new() }
     }
 
-    /// Whether such a digest of `size` bytes may have several segments.
+    /// Whether a file of `size` bytes may have several segments for a digest like `expected`.
     pub(crate) fn is_divisible(expected: &Digest, size: u64) -> bool {
         expected.is_composite() || (crc32_algorithm(expected.algorithm()).is_some() && size > CRC32_SEGMENT)
     }
 
-    /// Begins a digest, and splits the work into hashers for adjacent ranges. Each hasher but the last covers at least
-    /// `min_bytes`. No hasher's range is empty unless the file is empty.
+    /// Begins a digest, and splits the work among hashers for adjacent ranges of the file.
+    ///
+    /// Each hasher but the last covers at least `min_bytes`. A hasher's range is empty only if the whole file is
+    /// empty.
     pub(crate) fn split(expected: &Digest, size: u64, min_bytes: u64) -> Vec<Self> {
         let Self { segments, todo: all, .. } = Self::new(expected, size);
         let mut hashers = Vec::new();
@@ -216,8 +224,10 @@ impl Hasher {
         }
     }
 
-    /// Adds `bytes`, which begin at `offset` in the file. Bytes before the hasher's position are skipped. If the bytes
-    /// begin after that position, nothing is added.
+    /// Adds `bytes`, which begin at `offset` in the file.
+    ///
+    /// Bytes before the hasher's position were already hashed, and are skipped. If `bytes` begins after that
+    /// position, there would be a gap, so nothing is added.
     pub(crate) fn update_at(&mut self, offset: u64, bytes: &[u8]) {
         let hashed_length = self.position.checked_sub(offset).and_then(|length| usize::try_from(length).ok());
         let new_bytes = hashed_length.and_then(|length| bytes.get(length..));
