@@ -4,8 +4,9 @@
 //! `.locks/models--ORG--NAME/ID.lock` with flock(2) before it fetches a blob. If the blob exists by the time the client
 //! obtains the lock, the client uses it (`_hf_hub_download_to_cache_dir` in its `file_download.py`).
 //!
-//! If this process exits before the load is complete, the kernel releases the locks, and the client fetches the
-//! remaining files. By watching which locks the client polls, the load learns which files the client needs next.
+//! The load holds the same locks, so the client waits for each blob instead of downloading it. If this process exits
+//! before the load is complete, the kernel releases the locks, and the client fetches the remaining files. By
+//! watching which locks the client polls, the load learns which files the client needs next.
 
 use std::collections::HashMap;
 use std::fs::{self, File, Permissions, TryLockError};
@@ -27,7 +28,8 @@ use ossc_spec::HubCache;
 /// How long a client counts as waiting after it last polled a lock. The client polls every 50 ms, so this is 40
 /// polls.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The longest time between two polls of a client that polls without a pause. This is two of its poll intervals.
+/// How long after its last poll a client still counts as actively polling. The client polls every 50 ms, so this time
+/// is exceeded once it has missed a poll.
 const TRY_TIMEOUT: Duration = Duration::from_millis(100);
 /// The mode of a lock file, regardless of the umask. The group may write, because all users of a shared cache open the
 /// file for writing (the client's `WeakFileLock`).
@@ -41,8 +43,11 @@ pub struct BlobLocks {
     pub commit: String,
     /// The held locks, by the name of the lock file.
     held: HashMap<String, Lock>,
-    /// The folder of the lock files, or the error from creating it. This field is dropped after `held`, so that the
-    /// locks of the blobs are free by the time the next download reserves the folder.
+    /// The folder of the lock files, or the error from creating it.
+    ///
+    /// A download also locks this folder itself, to keep a second download of the model out ([`Self::try_reserve`]).
+    /// Fields are dropped in order, so this field must follow `held`: the next download must find the locks of the
+    /// blobs free as soon as it obtains the lock of the folder.
     folder: io::Result<LockFolder>,
     /// An inotify watch that reports which files a client asks for. A waiting client opens the lock file of its blob
     /// 20 times a second.
@@ -51,21 +56,27 @@ pub struct BlobLocks {
     last_wait: Option<Instant>,
 }
 
+/// The lock of one blob, which is held until this value is dropped.
 #[derive(Debug)]
 struct Lock {
     _file: File,
-    /// The name of the model's file, as long as no client has asked for it. `None` afterwards.
-    undemanded: Option<String>,
-    /// The object, if its blob is complete but the lock is kept until the client asks for the file.
+    /// The name of the model file that the blob stores, until a client first polls this lock.
     ///
-    /// When the client asks, the blob is first linked into the snapshot. A client that uses no symbolic links would
-    /// otherwise copy the blob.
+    /// [`BlobLocks::new_demands`] then takes the name out, so that it reports each file only once.
+    undemanded: Option<String>,
+    /// The object whose blob is complete but is not linked into the snapshot (the folder that programs read) yet.
+    ///
+    /// This is set only for a client that uses no symbolic links. Such a client would copy the blob into the
+    /// snapshot. To prevent the copy, the lock is kept until the client asks for the file, and the blob is then
+    /// linked for it.
     unlinked: Option<Object>,
 }
 
 impl BlobLocks {
-    /// Creates an empty set of locks. If the cache is not writable, only [`Self::take`] fails, so that a load can still
-    /// detect whether the model is complete.
+    /// Creates an empty set of locks.
+    ///
+    /// This succeeds even if the cache is not writable, so that a load can still find that the model is complete. The
+    /// error is returned by [`Self::take`] instead.
     pub fn new(cache: &HubCache) -> Self {
         Self {
             cache: cache.clone(),
@@ -77,7 +88,8 @@ impl BlobLocks {
         }
     }
 
-    /// Reserves the model for this process. Returns false if another process reserved it.
+    /// Reserves the model for this process, by locking the folder of the lock files. Returns false if another process
+    /// has reserved the model.
     pub fn try_reserve(&self) -> bool {
         let Ok(folder) = &self.folder else { return true };
         // Some file systems cannot lock folders, so an error counts as a successful reservation.
@@ -110,6 +122,7 @@ impl BlobLocks {
         Ok(format!("{}.lock", paths::blob_of(&self.cache, object)?))
     }
 
+    /// Takes the lock of one object. Returns whether the load must fetch the object.
     fn take_one(&mut self, object: &Object) -> io::Result<bool> {
         let name = self.lock_name(object)?;
         if self.held.contains_key(&name) {
@@ -131,11 +144,15 @@ impl BlobLocks {
     }
 
     /// Lets the client use the blob of this object. The blob must already exist.
+    ///
+    /// The lock is usually released at once, but see the field `unlinked` of `Lock` for an exception.
     pub fn release(&mut self, object: &Object) {
         let name = self.lock_name(object).unwrap_or_default();
         let Some(lock) = self.held.get_mut(&name) else { return };
         partial_files::remove_partial_files(&self.cache, object, BlobLock::Held);
 
+        // Keep the lock if three things hold: the client would copy the blob, it has not asked for the file yet, and
+        // the inotify watch will report when it does. `new_demands` then links the blob and releases the lock.
         if self.cache.has_no_symlinks && lock.undemanded.is_some() && self.demands.is_some() {
             lock.unlinked = Some(object.clone());
         } else {
@@ -143,8 +160,10 @@ impl BlobLocks {
         }
     }
 
-    /// Turns a complete, visible file of an agent into a blob, and releases its lock. The lock is released even after
-    /// an error, so that the client then fetches the file itself.
+    /// Turns a file that the load has completed into a blob, and releases the blob's lock.
+    ///
+    /// The file must already have its final name in the model directory. The lock is released even after an error, so
+    /// that the client then fetches the file itself.
     pub fn release_file(&mut self, file: &ossc_modeldir::File) -> Result<()> {
         let shown = placement::show_complete(&self.cache, file);
         self.release(file.object());
@@ -152,6 +171,8 @@ impl BlobLocks {
     }
 
     /// Names of the files whose locks a client began to poll since the last call.
+    ///
+    /// This also releases each lock that [`Self::release`] kept until the client would ask for the file.
     pub fn new_demands(&mut self) -> Vec<String> {
         let next_batch = || self.demands.as_ref()?.read_events().ok();
         let events = std::iter::from_fn(next_batch).flatten();
@@ -164,6 +185,7 @@ impl BlobLocks {
             if let Some(object) = &lock.unlinked {
                 // If the link cannot be created, the client copies the blob, so the error does not matter.
                 links::link_snapshot(&self.cache, &self.commit, [object]).ok();
+                // Removing the entry closes the lock file, which releases the lock.
                 return self.held.remove(&name)?.undemanded.take();
             }
             lock.undemanded.take()
@@ -177,7 +199,8 @@ impl BlobLocks {
         self.last_wait.is_some_and(|time| time.elapsed() < WAIT_TIMEOUT)
     }
 
-    /// Like [`Self::is_awaited`], but false as soon as the client misses a poll.
+    /// Whether a client is polling a lock right now. Unlike [`Self::is_awaited`], this becomes false as soon as the
+    /// client misses a poll.
     pub fn is_tried(&self) -> bool {
         self.last_wait.is_some_and(|time| time.elapsed() < TRY_TIMEOUT)
     }
@@ -192,7 +215,7 @@ impl BlobLocks {
 #[derive(Debug)]
 struct LockFolder {
     folder: Folder,
-    /// Locked by the process that downloads the model.
+    /// A descriptor of the folder itself. The process that downloads the model locks this descriptor.
     handle: File,
 }
 
@@ -202,8 +225,10 @@ impl LockFolder {
         cache.folder.with_file_name(".locks").join(cache.folder.file_name().unwrap_or_default())
     }
 
-    /// Creates the folder. Fails on a file system without flock(2), where clients before 1.0 treat the mere existence
-    /// of the file as the lock.
+    /// Creates the folder, and tests that flock(2) works in it.
+    ///
+    /// Fails on a file system without flock(2). There, versions of huggingface_hub before 1.0 treat a lock as held
+    /// whenever its lock file exists, so the lock files of this load would block them.
     fn create(cache: &HubCache) -> io::Result<Self> {
         let folder = Folder::create(&HubCache { folder: Self::path_in(cache), ..cache.clone() })?;
 
@@ -230,6 +255,8 @@ impl LockFolder {
             Ok(file) => {
                 // Some file systems do not support modes.
                 file.set_permissions(Permissions::from_mode(LOCK_MODE)).ok();
+                // Make the cache's user the owner of the file. If other users may write in the folder, let them read
+                // and write the file, too.
                 self.folder.give(&file, self.folder.team_bits(0o060)?)?;
                 file
             }

@@ -1,8 +1,11 @@
 //! Finds the files of a commit that are already cached.
 //!
-//! For Hugging Face, this module follows the rule of its client: an entry in the snapshot or a blob counts as the file,
-//! even if the user has edited it. If an earlier load left a ready file (the per-file record of which blocks are
-//! downloaded) for the same inode, that record also tells whether the file is incomplete or damaged.
+//! The cache is that of a model hub's client library. It stores the contents of each file as a *blob*, and a
+//! *snapshot* is a folder that links the blobs of one commit under their file names.
+//!
+//! For Hugging Face, this module follows the rule of its client: an entry in the snapshot or a blob counts as the
+//! file, even if the user has edited it. If an earlier load left a ready file (the per-file record of which blocks
+//! are downloaded) for the same inode, that record also tells whether the file is incomplete or damaged.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
@@ -24,10 +27,13 @@ use ossc_sys::user_path;
 pub struct Contents<'a> {
     cache: &'a HubCache,
     commit: &'a str,
-    /// The ready files, by the version of their object. Identical files have the same version.
+    /// The ready files, by the ETag of their object. One ETag can have several ready files, because identical files
+    /// have the same ETag.
     records: HashMap<String, Vec<FileRecord>>,
-    /// Canonical path of the model directory, if it exists.
+    /// The canonical path of the model directory, if it exists. That is the folder that holds files while they are
+    /// loaded.
     model_dir: Option<PathBuf>,
+    /// Whether a file system in memory is mounted on the model directory.
     is_mounted: bool,
     /// The list of cached files that older ModelScope clients keep in place of snapshots.
     index: Index,
@@ -56,7 +62,7 @@ impl<'a> Contents<'a> {
         self.records.values().flatten()
     }
 
-    /// The ready files of the version of an object.
+    /// The ready files that have the same ETag as this object.
     fn records_of(&self, object: &Object) -> impl Iterator<Item = &FileRecord> {
         self.records.get(object.etag.as_str()).into_iter().flatten()
     }
@@ -94,12 +100,13 @@ impl<'a> Contents<'a> {
         if let Some(model_dir) = &self.model_dir
             && let Ok(name) = real_path.strip_prefix(model_dir)
         {
-            // The file has not been moved from the model directory to its place in the cache. The files of a model in
-            // memory are never moved.
+            // The file is still in the model directory, and has not been moved to its place in the cache. It counts
+            // as cached if it is complete, except in a model directory in memory, whose files are never moved.
             return !self.is_mounted && was_loaded(name);
         }
 
-        // An editor may have replaced the file that the last load wrote. The edited file counts as cached.
+        // If the last load wrote this file for this commit, the file counts as cached, even if an editor has replaced
+        // it since.
         let is_from_this_commit = || {
             was_loaded(object.name.as_ref())
                 && loaded_commit(self.cache).is_some_and(|loaded| loaded == self.commit)
@@ -118,11 +125,11 @@ impl<'a> Contents<'a> {
 
     /// Returns the path of an object's blob if a power loss has destroyed the blob's bytes.
     ///
-    /// The same power loss has also destroyed the ready file that would report the damage. So this function looks for
-    /// a hole in the blob, and then confirms the damage with the digest.
+    /// The same power loss may also have destroyed the ready file that would report the damage. So for a blob without
+    /// a ready file, this function looks for a hole, and then confirms the damage with the digest.
     ///
-    /// Once a program has read a hole, the zeros in the page cache make it look like data. So eight leading zeros
-    /// also count as a hole, because no file format begins that way.
+    /// Once a program has read a hole, the page cache holds zeros for it, and the kernel no longer reports a hole
+    /// there. So eight zero bytes at the start also count as a hole, because no file format begins that way.
     pub(super) fn lost_blob(&self, object: &Object) -> Option<PathBuf> {
         let blob = paths::destination(self.cache, object).ok()?;
         if !blob.starts_with(paths::BLOBS) {
@@ -147,6 +154,7 @@ impl<'a> Contents<'a> {
         if is_lost { Some(blob) } else { None }
     }
 
+    /// Reads the cached file of an object, and returns whether it has the object's digest.
     fn has_digest(&self, object: &Object) -> bool {
         let Ok(file) = user_path::open(&path(self.cache, self.commit, object)) else { return false };
         let Some(expected) = &object.digest else { return false };
@@ -156,8 +164,10 @@ impl<'a> Contents<'a> {
     }
 }
 
-/// Names of the blobs that other repositories keep in the shared store of huggingface_hub 2. The client links such a
-/// blob instead of downloading it (its `utils/_shared_blobs.py`).
+/// Names of the blobs that other repositories keep in the shared store of huggingface_hub 2.
+///
+/// That store is a folder `blobs` at the root of the cache. The client links a blob from there instead of downloading
+/// it (its `utils/_shared_blobs.py`).
 pub(crate) fn shared_blobs(cache: &HubCache) -> HashSet<String> {
     let mut shared = HashSet::new();
     let Some(root) = cache.folder.parent().filter(|root| root.join(paths::BLOBS).is_dir()) else {
@@ -182,10 +192,11 @@ pub(crate) fn shared_blobs(cache: &HubCache) -> HashSet<String> {
     shared
 }
 
-/// Makes the blob of a large file a hard link to the blob of another repository. Returns whether it did.
+/// Makes the blob of a large file a hard link to an identical blob of another repository. Returns whether it
+/// succeeded.
 ///
-/// The other blob must have the same owner and the right digest. huggingface_hub 2 avoids such duplicates with a shared
-/// store, but that store does not contain the blobs that ossc has loaded.
+/// The other blob must have the right digest, and the same owner as this model's folder. huggingface_hub 2 avoids
+/// such duplicates with a shared store, but that store does not contain the blobs that ossc has loaded.
 pub fn link_from_other_repository(cache: &HubCache, object: &Object) -> bool {
     let Some(expected) = object.digest.as_ref().filter(|digest| digest.algorithm() == Algorithm::Sha256)
     else {
@@ -224,6 +235,7 @@ pub fn copy_cached_files(cache: &HubCache, model: &ModelFiles) {
     let staging = fs::canonicalize(cache.model_dir()).ok();
 
     for file in model.files().iter().filter(|file| file.lacks_bytes()) {
+        // The cache knows the file by its path in the repository, which is the object's key.
         let object = Object { name: file.object().key.clone(), ..file.object().clone() };
         let try_copy = || {
             let found = locate(cache, &cache.revision, &object)?;

@@ -1,12 +1,16 @@
 //! Chooses the files of a hub's repository that a load needs.
 //!
-//! A hub is Hugging Face or ModelScope, and its client is the library through which an inference engine downloads
-//! models into a cache. The module `choice` leaves out the files that the engine does not read. Cached files are not
-//! loaded again, and identical files are loaded once. Called by `listing`, `verify`, `download` and the doctor.
+//! A hub is Hugging Face or ModelScope. Its client is the library through which an inference engine downloads models
+//! into a cache. The module `choice` leaves out the files that the engine does not read. Cached files are not loaded
+//! again, and identical files are loaded once. The listing of a model, `verify`, `download` and `doctor` use this
+//! module.
 //!
-//! The cache stores the contents of each file as a *blob*. A *snapshot* is a folder that links the blobs of one commit
-//! under their file names. To *show* a file is to create the entries by which the hub's client finds it. A *ready file*
-//! is the per-file record of which blocks are downloaded.
+//! The cache stores the contents of each file as a *blob*. A *snapshot* is a folder that links the blobs of one
+//! commit under their file names. A *revision* is the branch, tag or commit that the user asked for. To *show* a file
+//! is to create the entries by which the hub's client finds it.
+//!
+//! The *model directory* is a folder inside the cache that holds the files while they are being loaded. A *ready
+//! file* is the per-file record of which blocks are downloaded.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -43,15 +47,17 @@ pub struct HubFiles {
     pub duplicates: Vec<Object>,
     /// Files of the model that the client fetches or links itself.
     pub left_to_client: Vec<Object>,
-    /// Files of the cache that were linked into the model directory again.
+    /// Cached files that were hard-linked into the model directory again, and so are part of this load.
     linked: Vec<Object>,
-    /// Files that earlier loads wrote, and that the hub no longer lists. They are removed together with their version.
+    /// Names of files that earlier loads wrote, and that the hub no longer lists. These files are removed when the
+    /// new version replaces the old one.
     stale: BTreeSet<String>,
     /// The commit that last changed each file. Empty unless the client keeps an index of these commits.
     last_commits: Index,
-    /// The hub client that the program of `run` uses. It determines when the snapshot and the branch are updated.
+    /// How the program that `run` starts uses the hub's client. This determines when the snapshot and the branch are
+    /// updated.
     client: HubClient,
-    /// The chosen files include no weights, so the snapshot is not a model.
+    /// Whether the chosen files include no weights. The snapshot then is not a usable model.
     lacks_weights: bool,
 }
 
@@ -67,7 +73,9 @@ impl HubFiles {
         Self::select_missing(spec, client, listing).await
     }
 
-    /// The first half of [`Self::select`]: excludes the objects that the program does not read. May read an index.
+    /// The first half of [`Self::select`]: excludes the objects that the program does not read.
+    ///
+    /// To decide that, it may download an index, which is the file that lists the shards of the weights.
     pub async fn exclude_unread(
         spec: &LoadSpec,
         client: &ossc_origin::Client,
@@ -100,8 +108,8 @@ impl HubFiles {
         hub.exclude_downloaded(&mut listing.objects, &mut listing.excluded);
 
         if program_client.is_online() {
-            // Like the client, stamp files with the time of the download, because scratch disks and cleanup jobs remove
-            // old files.
+            // Give the files the time of the download as their modification time, as the client does. With the hub's
+            // older time, a cleanup job that removes old files could remove them at once.
             for object in &mut listing.objects {
                 object.modified = SystemTime::now();
             }
@@ -109,7 +117,8 @@ impl HubFiles {
 
         if spec.weights.is_some() && program_client != HubClient::Offline && !listing.objects.is_empty() {
             let shared = contents::shared_blobs(cache);
-            // Leave a file to the client if its blob is among the shared blobs (see `contents::shared_blobs`).
+            // Leave a file to the client if the cache already stores its blob for other models (see
+            // `contents::shared_blobs`).
             let is_shared =
                 |object: &Object| paths::blob_of(cache, object).is_ok_and(|blob| shared.contains(&blob));
             hub.left_to_client = exclude(&mut listing.objects, &mut listing.excluded, is_shared);
@@ -147,8 +156,9 @@ impl HubFiles {
     /// Selects files without asking the hub. `objects` come from the ready files of earlier loads, and the commit is
     /// the one that the cache has for the revision.
     ///
-    /// The returned flag says whether the ready files describe that commit. If they do not, a client downloaded the
-    /// commit. Returns `None` if the cache contains no such commit, or only a part of the commit.
+    /// The returned flag says whether the ready files describe that commit. If they do not, the caller cannot rely on
+    /// them, for example because a client downloaded the commit. Returns `None` if the cache contains no such commit,
+    /// or only a part of the commit.
     pub fn select_recorded(
         cache: &HubCache,
         objects: &mut Vec<Object>,
@@ -181,9 +191,11 @@ impl HubFiles {
         self.downloaded.extend(exclude(objects, excluded, is_cached));
     }
 
+    /// Moves each object that has the same blob as an earlier object from `objects` to `excluded`.
     fn exclude_duplicates(&mut self, spec: &LoadSpec, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) {
-        // A load can start from a copy of the model on a disk (`copy_dir`). That copy has only the files that were
-        // loaded, so it would lack any excluded duplicates. With a `copy_dir`, duplicates are therefore loaded too.
+        // With a `copy_dir`, the loaded files are also kept as a copy on a disk, from which a later load can start.
+        // That copy has only the files that were loaded, so it would lack any excluded duplicates. With a `copy_dir`,
+        // duplicates are therefore loaded too.
         let shares_blobs = self.client == HubClient::Locking || !self.cache.has_no_symlinks;
         if self.cache.hub == Hub::HuggingFace && spec.copy_dir.is_none() && shares_blobs {
             let mut seen_blobs = HashSet::new();
@@ -197,8 +209,10 @@ impl HubFiles {
         }
     }
 
-    /// Adds `.gitattributes` and similar files of tools to the load, unless patterns exclude them. Without these files,
-    /// an offline client considers the snapshot incomplete.
+    /// Adds the tool files to the load, unless the user's patterns exclude them.
+    ///
+    /// Tool files are `.gitattributes` and similar files, which a load skips by default. Without these files, an
+    /// offline client considers the snapshot incomplete.
     pub fn add_tool_files(&mut self, spec: &LoadSpec, objects: &mut Vec<Object>, excluded: &mut Vec<Object>) {
         let Some(source) = spec.sources.first().filter(|source| source.include.is_empty()) else { return };
         let is_added = |object: &mut Object| {
@@ -211,8 +225,8 @@ impl HubFiles {
         let mut added: Vec<_> = excluded.extract_if(.., is_added).collect();
         self.exclude_downloaded(&mut added, excluded);
 
-        // If only the tool files are missing, and the model directory is not writable or is locked, skip them. They
-        // are not worth failing or waiting for.
+        // If only the tool files are missing, and the model directory is not writable or is locked, skip them. These
+        // files are not important enough to make the load fail or wait.
         if objects.is_empty() && !added.is_empty() && !model_dir::is_free(&self.cache) {
             excluded.extend(added);
             return;
@@ -236,7 +250,8 @@ impl HubFiles {
         self.exclude_downloaded(&mut others, excluded);
 
         // A load records its commit only after it has created a ready file for each of its files. So if the commit is
-        // recorded, `is_expected` decides about the missing objects too.
+        // recorded, a missing object without a ready file was left out on purpose. In that case, let `is_expected`
+        // decide about the missing objects too.
         if paths::loaded_commit(&cache).is_some_and(|loaded| loaded == commit) {
             others.append(objects);
         }
@@ -250,8 +265,9 @@ impl HubFiles {
 
     /// Prepares the model directory (see [`placement::prepare`]), and returns whether the directory changed.
     ///
-    /// That step may link cached files into the directory. The objects of those files become part of the load again.
-    /// `is_listed` means that the objects come from the hub, and not from earlier records.
+    /// That step may link cached files into the directory, if `wanted` accepts their condition. The objects of those
+    /// files become part of the load again. `is_listed` means that the objects come from the hub's listing, and not
+    /// from the ready files of earlier loads.
     pub fn prepare(
         &mut self,
         objects: &mut Vec<Object>,
@@ -280,8 +296,10 @@ impl HubFiles {
         Ok(true)
     }
 
-    /// Records what an update of ModelScope's snapshot needs later. If no file is missing, removes the stale files at
-    /// once.
+    /// Prepares an update of ModelScope's snapshot, which is changed in place.
+    ///
+    /// This finds the stale files, and records the update and its files. If no file is missing, there is nothing to
+    /// wait for, so the stale files are removed at once.
     fn prepare_snapshot(&mut self, missing: &[Object], excluded: &[Object]) -> Result<()> {
         let loaded = LoadedFiles::read(&self.cache);
         self.stale = loaded.stale(missing.iter().chain(excluded));
@@ -312,12 +330,13 @@ impl HubFiles {
         links::withdraw(&self.cache, &self.commit, model.files().iter().map(|file| file.object()))
     }
 
-    /// Whether the snapshot still contains files that the hub dropped.
+    /// Whether the snapshot still contains files that the hub no longer lists.
     pub fn has_stale_files(&self) -> bool {
         self.stale.iter().any(|name| self.snapshot_dir().join(name).exists())
     }
 
-    /// Whether the cache currently gives programs a version of the revision that differs from this listing.
+    /// Whether this listing would replace another version, which programs currently find in the cache under the same
+    /// revision.
     pub fn replaces_version(&self, objects: &[Object], excluded: &[Object]) -> bool {
         let Self { cache, commit, .. } = self;
         let Some(cached) = paths::cached_commit(cache) else { return false };
@@ -351,8 +370,9 @@ impl HubFiles {
         !names.is_empty() && has_all_shards
     }
 
-    /// Names of the files in the snapshot that belong to an earlier version. ModelScope uses one snapshot for all
-    /// commits of a branch.
+    /// Names of the files in the snapshot that belong to an earlier version.
+    ///
+    /// Such files exist because ModelScope uses one snapshot for all commits of a branch.
     pub fn outdated<'a>(&'a self, model: &'a ModelFiles) -> Vec<&'a String> {
         let snapshot = self.snapshot_dir();
         let is_replaced = |file: &&Arc<File>| {
@@ -378,7 +398,8 @@ impl HubFiles {
             return Ok(());
         }
 
-        // Remove the configuration first and the index last, so that no engine takes the rest for a model.
+        // Remove the configuration first and the index last, so that no engine mistakes the remaining files for a
+        // whole model.
         names.sort_by_key(|name| Reverse(FileRole::of(name)));
         let snapshot = paths::snapshot(&self.cache, &self.commit);
 
@@ -392,8 +413,10 @@ impl HubFiles {
         })
     }
 
-    /// Shows all files of the load in the cache. With `holds_locks`, this takes and returns the locks that the client
-    /// itself takes before it downloads a file, so that the client waits for the incomplete files.
+    /// Shows all files of the load in the cache.
+    ///
+    /// With `holds_locks`, this function also takes the client's own download locks of the incomplete files, and
+    /// returns them. The client then waits for those files instead of downloading them.
     ///
     /// A program cannot read an incomplete file too early, for one of three reasons: the file's name is a placeholder
     /// (a link that cannot be opened), the gate (a fanotify listener) blocks the read, or this process holds the
@@ -435,7 +458,8 @@ impl HubFiles {
     fn lock_incomplete(&self, model: &ModelFiles) -> Option<BlobLocks> {
         let mut locks = BlobLocks::new(&self.cache);
         self.commit.clone_into(&mut locks.commit);
-        // The reservation makes the downloader of a second `run` wait until this load ends.
+        // Reserve the model, so that a second `run` does not download it too, but waits until this load ends. If
+        // another process already has the reservation, continue without it.
         locks.try_reserve();
 
         let incomplete = model.files().iter().filter(|file| !file.is_complete());
@@ -443,7 +467,7 @@ impl HubFiles {
         Some(locks)
     }
 
-    /// Shows one complete file of a download in the cache, under all of its names.
+    /// Shows one complete file of a download in the cache, under its own name and the names of its duplicates.
     pub fn show_file(&self, file: &File) -> Result<()> {
         let object = file.object();
         if placement::place_file(&self.cache, file)? {
@@ -456,9 +480,10 @@ impl HubFiles {
         self.link_snapshot(duplicates.chain([object]))
     }
 
-    /// Links these objects into the snapshot. Does nothing for a client that waits for this load's locks. That
-    /// client, huggingface_hub, links the blobs that it asks for, and [`Self::link_whole_model`] links the remaining
-    /// blobs.
+    /// Links these objects into the snapshot.
+    ///
+    /// Does nothing if the client is huggingface_hub and waits for this load's locks. That client itself links the
+    /// blobs that it asks for, and [`Self::link_whole_model`] links the remaining blobs.
     fn link_snapshot<'a>(&self, objects: impl Iterator<Item = &'a Object>) -> Result<()> {
         if self.client == HubClient::Locking {
             Ok(())
@@ -467,10 +492,11 @@ impl HubFiles {
         }
     }
 
-    /// Links the blobs that huggingface_hub did not ask for into the snapshot, if the model is whole.
+    /// Links the blobs that huggingface_hub did not ask for into the snapshot, but only if all files are complete.
     ///
-    /// A partial snapshot would mislead programs. SGLang assumes that the weights in a snapshot are all the weights. A
-    /// program that is given a commit, and finds the commit's snapshot, assumes the same.
+    /// A partial snapshot would mislead programs. The engine SGLang assumes that the weights in a snapshot are all
+    /// the weights. Any program that asks for a specific commit also assumes that an existing snapshot of that commit
+    /// is complete.
     fn link_whole_model(&self, loaded: &[Arc<File>]) {
         if !is_complete(loaded) {
             return;
@@ -528,8 +554,8 @@ impl HubFiles {
             links::remove_broken_links(folder)
         });
         match updated {
-            // Nothing was loaded, so the error is not fatal. The client also continues if it cannot write the
-            // reference.
+            // All files were already cached, so a failure to write is not fatal. The client also continues if it
+            // cannot write the reference.
             Err(error) if loaded.is_empty() => {
                 tracing::debug!(
                     event = "hub_cache_not_updated",
@@ -549,7 +575,9 @@ impl HubFiles {
         Ok(())
     }
 
-    /// Removes the partial downloads of the cached files, warns about edited files, and logs how many cached files are
+    /// Takes the cached files into use.
+    ///
+    /// This removes their leftover partial downloads, warns about edited files, and logs how many cached files are
     /// used.
     fn adopt_downloaded(&self) {
         let Self { cache, commit, downloaded, .. } = self;

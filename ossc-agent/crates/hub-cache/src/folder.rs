@@ -1,7 +1,10 @@
-//! Changes a folder of a cache that may belong to another user.
+//! Changes a folder in a model hub's cache, which may belong to another user.
 //!
-//! New entries receive the owner, group and mode that the hub's client would give them. No symbolic link inside the
-//! model's folder is followed. A user's link to that folder is followed only if the user may write at its target.
+//! New entries receive the owner, group and mode that the hub's client library would give them.
+//!
+//! This process may run as root, so a user's symbolic link must not redirect its writes. No symbolic link inside the
+//! model's folder is followed. A user's link to that folder is followed only if the user may write at the link's
+//! target.
 
 use std::ffi::CString;
 use std::fs::{self, File, Permissions};
@@ -31,22 +34,26 @@ const OWNER_WRITE: u32 = 0o200;
 const GROUP_WRITE: u32 = 0o020;
 const OTHERS_WRITE: u32 = 0o002;
 const PERMISSIONS: u32 = 0o7777;
-/// The minimum modes of the folders and files that root creates. Root's umask must not lock out the engine's user.
+/// The minimum modes of the folders and files that root creates. They apply regardless of root's umask, which could
+/// otherwise deny access to the user who runs the inference engine.
 const FOLDER_MODE: u32 = 0o755;
 const FILE_MODE: u32 = 0o644;
 /// The size limit in bytes of a file that contains a commit or a revision (PATH_MAX, limits.h).
 const MAX_TEXT_BYTES: u64 = 4096;
-/// The maximum depth of a walk. Each level takes stack space and descriptors, and the user may nest folders without
-/// limit.
+/// The maximum depth to which [`Folder::walk`] descends. Each level takes stack space and descriptors, and the user
+/// may nest folders without limit.
 const MAX_DEPTH: usize = 64;
 
-/// An open folder of the cache. It is accessed through its descriptor, even if its name leads elsewhere meanwhile.
+/// An open folder of the cache.
+///
+/// All access goes through the descriptor, so it reaches the same folder even if the folder is renamed or replaced
+/// meanwhile.
 #[derive(Debug)]
 pub(super) struct Folder {
     file: File,
-    /// See [`HubCache::has_user_umask`].
+    /// Whether this process already has the umask of the cache's user. See [`HubCache::has_user_umask`].
     has_user_umask: bool,
-    /// See [`HubCache::caller`].
+    /// The user who ran this process through sudo, if any. See [`HubCache::caller`].
     caller: Option<Owner>,
 }
 
@@ -66,7 +73,7 @@ impl Folder {
         Ok(Self { file, has_user_umask: false, caller: None })
     }
 
-    /// Opens the folder of a model, for changes.
+    /// Opens the cache's folder for the model, in order to change it.
     pub(super) fn enter(cache: &HubCache) -> io::Result<Self> {
         Self::enter_at(cache, &cache.folder)
     }
@@ -90,7 +97,7 @@ impl Folder {
         Ok(folder)
     }
 
-    /// Enters the folder of a model, and creates it if it does not exist.
+    /// Opens the cache's folder for the model in order to change it, and creates the folder if it does not exist.
     pub(super) fn create(cache: &HubCache) -> io::Result<Self> {
         let path = std::path::absolute(&cache.folder)?;
         let existing = nearest_folder(&path);
@@ -108,8 +115,10 @@ impl Folder {
         self.path().join(name.file_name().unwrap_or_default())
     }
 
-    /// Returns the target of the symbolic link `name`, without its leading `..` components. For a link that climbs up
-    /// to this folder and descends from there, the result is relative to this folder.
+    /// Returns the target of the symbolic link `name`, without its leading `..` components.
+    ///
+    /// For example, the target `../../blobs/1a` of the link `snapshots/C/config.json` becomes `blobs/1a`, which is
+    /// relative to this folder.
     pub(super) fn target_of(&self, name: &Path) -> Option<PathBuf> {
         let target = fs::read_link(self.path().join(name)).ok()?;
         Some(target.components().skip_while(|part| *part == Component::ParentDir).collect())
@@ -133,12 +142,12 @@ impl Folder {
         Ok(File::from(openat2(&self.file, name, how)?))
     }
 
-    /// An `O_PATH` descriptor of an entry below this folder, which may be a link.
+    /// Opens an entry below this folder with `O_PATH`. If the entry is a symbolic link, the link itself is opened.
     pub(super) fn entry(&self, below: &Path) -> io::Result<File> {
         file::open_beneath(self.file.as_fd(), below, OFlag::O_PATH | OFlag::O_NOFOLLOW, Mode::empty())
     }
 
-    /// Opens a folder below this one, and creates what is missing of its path.
+    /// Opens a folder below this one, and creates the missing folders on its path.
     pub(super) fn child(&self, below: &Path) -> io::Result<Self> {
         let mut folder = Self { file: self.file.try_clone()?, ..*self };
         for part in below.components().filter(|part| matches!(part, Component::Normal(_))) {
@@ -158,8 +167,10 @@ impl Folder {
         Ok(folder)
     }
 
-    /// Creates a subfolder. Root creates it under a temporary name and sets the owner before the rename, so that a kill
-    /// cannot leave a folder that the user may not write in.
+    /// Creates a subfolder.
+    ///
+    /// Root creates the subfolder under a temporary name, sets its owner, and only then renames it. So even if this
+    /// process is killed, it never leaves a folder under the final name that the user may not write in.
     fn create_folder(&self, name: &Path) -> io::Result<()> {
         if !is_privileged() || self.entry(name).is_ok() {
             return fs::create_dir(self.path_of(name));
@@ -189,8 +200,10 @@ impl Folder {
         Ok((folder, path))
     }
 
-    /// The permission bits that root adds to the mode of a new entry. These are `mode`, plus the group permissions
-    /// `team` if the folder is shared. No bits are added if the process already has the user's umask.
+    /// The permission bits that root adds to the mode of a new entry.
+    ///
+    /// These are `mode`, plus `group_bits` if several users may write in this folder (see [`Self::team_bits`]). No
+    /// bits are added if the process already has the user's umask.
     fn added_bits(&self, mode: u32, team: u32) -> io::Result<u32> {
         if self.has_user_umask {
             return Ok(0);
@@ -200,8 +213,9 @@ impl Folder {
 
     /// Returns the permission bits that a new entry needs in a shared folder.
     ///
-    /// The result includes the group permissions `bits` if the group may write in this folder. It includes the same
-    /// permissions for others if all users may write here. A sticky folder does not count as shared.
+    /// `bits` are permissions of the group, such as `0o060`. The result includes them if the group may write in this
+    /// folder. It includes the same permissions for others if all users may write here. A folder with the sticky bit
+    /// does not count as shared, because users cannot replace each other's entries in it.
     pub(super) fn team_bits(&self, bits: u32) -> io::Result<u32> {
         let mode = self.file.metadata()?.mode();
         let is_shared = |write_bit| mode & (STICKY | write_bit) == write_bit;
@@ -212,9 +226,10 @@ impl Folder {
         Ok(for_group | for_others)
     }
 
-    /// The user and the group that should own a new entry. `None` stands for the user or group of this process. If
-    /// the process is root, the owner is the user who ran sudo, provided that this user may write here. Otherwise it
-    /// is the owner of the folder.
+    /// The user and the group that should own a new entry. `None` stands for the user or group of this process.
+    ///
+    /// An unprivileged process keeps its own user. A privileged process chooses the user who ran sudo, provided that
+    /// this user may write here, and otherwise the owner of the folder.
     fn owner_of_new(&self) -> io::Result<(Option<Uid>, Option<Gid>)> {
         let metadata = self.file.metadata()?;
         let folder_group = Gid::from_raw(metadata.gid());
@@ -233,7 +248,8 @@ impl Folder {
         Ok((Some(Uid::from_raw(metadata.uid())), Some(folder_group)))
     }
 
-    /// Adds these mode bits to an entry, and changes its owner to [`Self::owner_of_new`], as far as this process may.
+    /// Adds these mode bits to an entry, and changes its owner to [`Self::owner_of_new`]. A change that this process
+    /// is not permitted to make is skipped.
     ///
     /// The entry is passed as a descriptor, because the user may meanwhile have put another entry under the same name.
     pub(super) fn give(&self, entry: &File, bits: u32) -> io::Result<()> {
@@ -256,11 +272,12 @@ impl Folder {
 
     /// Gives a loaded file the owner and the mode that a new file in this folder would have.
     ///
-    /// To find the mode, this creates a test file. The test file is created in the folder of the `model`, so that a
-    /// kill cannot leave it in a snapshot.
+    /// To find the mode, this creates a test file in `model`, which is the model's top folder. If this process is
+    /// killed, the test file therefore never remains in a snapshot, where programs would take it for a file of the
+    /// model.
     pub(super) fn give_file(&self, entry: &File, model: &Self) -> io::Result<()> {
-        // The mode depends on the umask and on the default ACL, so it has to be tried out. The hub's client does the
-        // same.
+        // The mode of a new file depends on the umask and on the default ACL, so the simplest way to learn it is to
+        // create a file. The hub's client does the same.
         let (test_file, path) = model.new_file()?;
         fs::remove_file(path)?;
 
@@ -300,7 +317,8 @@ impl Folder {
         String::from_utf8(self.read_bytes(name, MAX_TEXT_BYTES)?).ok()
     }
 
-    /// Writes a small file atomically. Needs no permission if the file already contains these bytes.
+    /// Writes a small file atomically. If the file already contains these bytes, nothing is written, so the call then
+    /// succeeds even in a read-only cache.
     pub(super) fn write(&self, name: &Path, bytes: &[u8]) -> io::Result<()> {
         // Read one byte more than needed, so that a longer file with the same beginning does not count as equal.
         let is_unchanged = self.read_bytes(name, bytes.len() as u64 + 1).is_some_and(|found| found == bytes);
@@ -350,6 +368,7 @@ impl Folder {
     /// Makes `name`, which is below this folder, a hard link to an open file.
     pub(super) fn hard_link(&self, name: &Path, file: &File, existing: Existing) -> io::Result<()> {
         let (_parent, path) = self.parent_of(name)?;
+        // Linking the descriptor's path in /proc, with `AT_SYMLINK_FOLLOW`, links the open file itself (link(2)).
         let link = |to: &Path| linkat(AT_FDCWD, &fd_path(file), AT_FDCWD, to, AtFlags::AT_SYMLINK_FOLLOW);
 
         match existing {
@@ -372,8 +391,9 @@ impl Folder {
         file::ignore_missing(removed)
     }
 
-    /// Removes the empty parent folders of `name`, up to the folder `root`. A file of another version may need the name
-    /// of such a folder.
+    /// Removes the empty parent folders of `name`, up to the folder `root`.
+    ///
+    /// An empty folder must not stay, because another version of the model may have a file with that folder's name.
     pub(super) fn remove_empty_parents(&self, root: &Path, name: &str) {
         for ancestor in Path::new(name).ancestors().skip(1) {
             let Some(parent) = ancestor.parent() else { return };
@@ -392,8 +412,9 @@ impl Folder {
         self.file.sync_all()
     }
 
-    /// Calls `visit` with the parent folder, the name and the type of each entry below this folder. Names begin with
-    /// `above`, the name of this folder.
+    /// Calls `visit` with the parent folder, the path and the type of each entry below this folder.
+    ///
+    /// Each path begins with `prefix`, which stands for this folder.
     ///
     /// The contents of a folder are visited before the folder. Mounts and inaccessible folders are not entered.
     pub(super) fn walk(
@@ -423,7 +444,7 @@ impl Folder {
 /// Renames an entry, unless the new name is taken.
 pub(super) fn rename_to_new(from: &Path, to: &Path) -> io::Result<()> {
     match renameat2(AT_FDCWD, from, AT_FDCWD, to, RenameFlags::RENAME_NOREPLACE) {
-        // NFS and some other file systems support no flags for a rename.
+        // NFS and some other file systems support no flags for a rename. Fall back to a plain rename there.
         Err(Errno::EINVAL) => fs::rename(from, to),
         renamed => Ok(renamed?),
     }
@@ -455,12 +476,13 @@ fn change_owner(entry: &File, user: Option<Uid>, group: Option<Gid>) -> io::Resu
 }
 
 fn change_mode(entry: &File, mode: u32) -> io::Result<()> {
-    // fchmod(2) takes no `O_PATH` descriptor.
+    // fchmod(2) does not accept an `O_PATH` descriptor, so use the descriptor's path in /proc.
     ignore_refusal(fs::set_permissions(fd_path(entry), Permissions::from_mode(mode)))
 }
 
-/// Ignores the errors of file systems without owners or modes, and of an id that the user namespace does not map
-/// (`EINVAL`, chown(2)).
+/// Ignores the errors by which a chown or chmod is refused.
+///
+/// A file system may not support owners or modes, and a user namespace may not map the id (`EINVAL`, chown(2)).
 fn ignore_refusal(result: io::Result<()>) -> io::Result<()> {
     use io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
     match result {

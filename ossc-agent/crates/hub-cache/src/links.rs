@@ -1,4 +1,4 @@
-//! Creates, removes and replaces links in the folder of a model.
+//! Creates, removes and replaces links in a model's folder of a hub's cache.
 //!
 //! A *blob* stores the contents of a file, and a *snapshot* links the blobs of one commit under their file names. The
 //! model directory is the subfolder that holds the files while they are being loaded.
@@ -23,10 +23,11 @@ pub(super) fn remove_broken_links(folder: &Folder) -> io::Result<()> {
     })
 }
 
-/// Whether a path leads to a file, or to a placeholder (the link that has a file's name until the file is complete).
+/// Whether a path leads to a file, or to a placeholder (a symbolic link that occupies a file's name until the file is
+/// complete).
 ///
-/// A placeholder may be a link that loops. Release 0.6 creates looping placeholders, and so does the keeper (the
-/// process that keeps readers blocked while the agent restarts).
+/// A placeholder may be a link that leads to itself, which gives `ELOOP`. Release 0.6 creates such placeholders, and
+/// so does the keeper (the process that keeps readers blocked while the agent restarts).
 fn leads_to_file(path: &Path) -> bool {
     match path.metadata() {
         Ok(_) => true,
@@ -35,8 +36,8 @@ fn leads_to_file(path: &Path) -> bool {
     }
 }
 
-/// Removes the symbolic links that `is_unwanted` selects. It receives a link's name, its target, and whether the link
-/// is broken.
+/// Removes the symbolic links that `is_unwanted` selects. That function receives a link's name, the link's target,
+/// and whether the link is broken.
 fn remove_links(folder: &Folder, is_unwanted: impl Fn(&Path, &Path, bool) -> bool) -> io::Result<()> {
     folder.walk(Path::new(""), &mut |parent, name, kind| {
         let path = parent.path_of(name);
@@ -50,8 +51,8 @@ fn remove_links(folder: &Folder, is_unwanted: impl Fn(&Path, &Path, bool) -> boo
     })
 }
 
-/// Hard-links a blob into a snapshot, in place of any symbolic link. Falls back to moving the blob on a file system
-/// that supports neither kind of link.
+/// Hard-links a blob into a snapshot, in place of any symbolic link. If the file system supports no hard links, the
+/// blob is moved into the snapshot instead.
 pub(super) fn link_without_symlink(folder: &Folder, name: &Path, blob: &Path) -> io::Result<()> {
     // `parent_of` returns the open parent folder and the entry's path. The path is valid only while the folder is open.
     let (_snapshot, to) = folder.parent_of(name)?;
@@ -79,11 +80,12 @@ pub(crate) fn withdraw<'a>(
     }
 
     change(cache, |folder| {
-        // `LOADED` names the commit that the ready files (the records of downloaded blocks) describe, and from now on
-        // they describe `commit`.
+        // The file `LOADED` names the commit that the ready files (the records of downloaded blocks) describe. From
+        // now on they describe `commit`, so the old contents of `LOADED` must go.
         //
-        // If the branch still names another commit, write `LOADED` now. That commit keeps all its files, and `LOADED`
-        // shows that the ready files are not about it. Otherwise remove `LOADED` until the new files are shown.
+        // If the branch still names another commit, write the new commit into `LOADED` now. Programs continue to use
+        // the other commit, which keeps all its files, and `LOADED` shows that the ready files do not describe that
+        // commit. Otherwise remove `LOADED` until clients can find the new files.
         let has_other_commit = cached_commit(cache).is_some_and(|cached| cached != commit);
         if has_other_commit {
             folder.write(LOADED.as_ref(), commit.as_bytes())?;
@@ -91,15 +93,16 @@ pub(crate) fn withdraw<'a>(
             folder.remove(LOADED.as_ref())?;
         }
 
-        // Create the snapshot folder now: `hf cache rm` finds a model by its snapshots, even before any file is
-        // complete. Do not create it if the revision is a commit, because a client that is given a commit would mistake
-        // the empty snapshot for the whole model.
+        // Create the snapshot folder now, so that the user can remove the model even before any file is complete: `hf
+        // cache rm` finds a model by its snapshots. Do not create the folder if the requested revision is a commit,
+        // because a client that is given a commit would mistake the empty snapshot for the whole model.
         if !is_commit(&cache.revision) {
             folder.child(&paths::snapshot(cache, commit))?;
         }
 
         remove_links(folder, |name, target, is_broken| {
-            // Each version has its own blob, so a link with another name stands for another version of the file.
+            // Each version of a file has its own blob. So if the link is not at the new version's destination, it
+            // belongs to another version, and must not lead to the new bytes.
             let is_other_version =
                 new_destinations.get(target).is_some_and(|destination| destination != name);
             target.starts_with(HubCache::MODEL_DIR) && (is_broken || is_other_version)
@@ -129,8 +132,8 @@ pub(crate) fn link_staged(cache: &HubCache, object: &Object) -> Result<()> {
     })
 }
 
-/// Links the names of these objects in the snapshot to their blobs, if the blobs exist. Keeps an entry that a client or
-/// an editor created.
+/// Links the names of these objects in the snapshot to their blobs, if the blobs exist. An existing entry that a
+/// client or an editor created is left as it is.
 ///
 /// # Errors
 /// If the folder of the model cannot be changed.
@@ -158,6 +161,7 @@ fn link_snapshot_entry(folder: &Folder, cache: &HubCache, commit: &str, object: 
         return Ok(());
     }
 
+    // ModelScope's snapshot is shared by all commits, so an existing link there may be of an earlier version.
     let is_outdated = cache.hub == Hub::ModelScope && folder.target_of(&name).is_some();
     let is_up_to_date = !is_outdated && leads_to_file(&path);
     if is_up_to_date || !leads_to_file(&folder.path().join(&blob)) {

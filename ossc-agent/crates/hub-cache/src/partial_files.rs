@@ -1,11 +1,13 @@
 //! Exchanges partially downloaded files with hub clients that can resume a download.
 //!
-//! Before 1.18, huggingface_hub appends to `blobs/ID.incomplete` (`_download_to_tmp_and_move` in its
-//! `file_download.py`), and llama.cpp appends to `blobs/ID.downloadInProgress` (`common/download.cpp`). A load writes
-//! its blocks out of order, so it cannot write to such a partial file directly.
+//! A model hub's client stores each file in its cache as a *blob*, and downloads it into a *partial file* first.
+//! Before version 1.18, huggingface_hub appends to `blobs/ID.incomplete` (`_download_to_tmp_and_move` in its
+//! `file_download.py`). llama.cpp appends to `blobs/ID.downloadInProgress` (`common/download.cpp`). A load writes its
+//! blocks out of order, so it cannot write to such a partial file directly.
 //!
-//! Instead, a load copies the partial file into its own hidden file when it starts. It removes the partial file when
-//! the blob is complete, and extends the partial file if the load ends early.
+//! Instead, a load copies the partial file into its own incomplete file, the *hidden file*, when it starts. It
+//! removes the partial file when the blob is complete. If the load ends early, it extends the partial file with its
+//! own blocks.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -29,10 +31,10 @@ use ossc_sys::procfs::fd_path;
 
 const HUGGINGFACE_HUB_SUFFIX: &str = "incomplete";
 const LLAMA_CPP_SUFFIX: &str = "downloadInProgress";
-/// Suffix of a partial file while a load writes it. Since 1.18, huggingface_hub leaves similar names when it is
-/// killed.
+/// The suffix that a partial file has while a load writes it. If the load is killed, the leftover file resembles
+/// those that huggingface_hub leaves since version 1.18.
 const TEMPORARY_SUFFIX: &str = "ossc.incomplete";
-/// How long writing the partial files may delay the exit of a `run` that the user is waiting for.
+/// The time limit for writing the partial files when `run` exits, because the user is waiting for that exit.
 const COPY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Whether this process holds the client's lock of a blob.
@@ -48,7 +50,8 @@ fn name_of(cache: &HubCache, object: &Object, suffix: &str) -> Option<PathBuf> {
     if cache.hub == Hub::HuggingFace { Some(blob.with_extension(suffix)) } else { None }
 }
 
-/// Opens a partial file. Refuses links, because the user may have put a link to a file of root in its place.
+/// Opens a partial file. Refuses symbolic links and files with several hard links, because the user may have linked a
+/// file that only root can read.
 fn open(folder: &Folder, name: &Path) -> Option<fs::File> {
     let entry = folder.entry(name).ok()?;
     let metadata = entry.metadata().ok()?;
@@ -58,14 +61,17 @@ fn open(folder: &Folder, name: &Path) -> Option<fs::File> {
     fs::File::open(fd_path(&entry)).ok()
 }
 
-/// Whether no client is writing a partial file.
+/// Whether it is certain that no client is writing a partial file. That is so if this process holds the blob's lock,
+/// or if no other process has the file open.
 fn is_idle(partial: &fs::File, lock: BlobLock) -> bool {
     lock == BlobLock::Held
         || ossc_sys::lease::is_open_elsewhere(partial.as_fd()).is_ok_and(|is_open| !is_open)
 }
 
-/// How many bytes of a partial file can be used, for an object of `size` bytes. Returns 0 if the file has a hole or
-/// already has the full size. Both are signs that it was written out of order, as hf_transfer and hf_xet do.
+/// How many bytes of a partial file can be used, for an object of `size` bytes.
+///
+/// Returns 0 if the file has a hole or already has the full size. Both are signs that it was written out of order, as
+/// the downloaders hf_transfer and hf_xet do.
 fn valid_length(partial: &fs::File, size: u64) -> io::Result<u64> {
     let length = partial.metadata()?.len();
     if length >= size || ossc_sys::file::has_hole(partial)? {
@@ -85,8 +91,9 @@ pub fn partial_length(cache: &HubCache, object: &Object) -> u64 {
     [HUGGINGFACE_HUB_SUFFIX, LLAMA_CPP_SUFFIX].into_iter().filter_map(length_of).max().unwrap_or(0)
 }
 
-/// Copies the whole blocks of the clients' partial files into the hidden files of a load. The object's digest verifies
-/// them.
+/// Copies the whole blocks of the clients' partial files into the hidden files of a load.
+///
+/// Only objects with a digest are resumed, because the digest later verifies the copied bytes.
 pub fn resume_partial_files(cache: &HubCache, model: &ModelFiles) {
     let Ok(folder) = Folder::enter(cache) else { return };
     let may_resume =
@@ -122,8 +129,8 @@ fn copy_blocks(partial: &fs::File, file: &File) -> io::Result<u64> {
     let ready_before = file.ready().bytes();
     let mut buffer = AlignedBuffer::default();
 
-    // Pass the size plus one, so that a partial file of the full size is accepted too. A client leaves such a file if
-    // it is killed just before its rename.
+    // Pass the size plus one, so that `valid_length` accepts a partial file of the full size too. A client leaves
+    // such a file if it is killed just before it renames the file to the blob.
     let length = valid_length(partial, layout.size().saturating_add(1))?;
     for block in layout.blocks() {
         if layout.range_of(block).end() <= length && !file.ready().is_ready(block) {
@@ -141,7 +148,7 @@ pub(crate) fn remove_partial_files(cache: &HubCache, object: &Object, lock: Blob
         if let Ok(folder) = Folder::enter(cache)
             && open(&folder, name).is_some_and(|partial| is_idle(&partial, lock))
         {
-            // The cache may be read-only.
+            // Ignore a failure, because the cache may be read-only.
             folder.remove(name).ok();
         }
     }
@@ -149,9 +156,11 @@ pub(crate) fn remove_partial_files(cache: &HubCache, object: &Object, lock: Blob
 
 /// Writes the beginning of each incomplete file as a partial file, from which the hub's client can resume.
 ///
-/// Call this after the load has ended. The load's own incomplete file is then removed, unless most of its downloaded
-/// blocks are not in the partial file. The load's file is always removed if the client needs the space, or if
-/// `is_next` says that the client is about to download the files.
+/// Call this after the load has ended. The load's own incomplete file is then removed if the partial file has at
+/// least half of its downloaded bytes. It is always removed if the client needs the space.
+///
+/// `is_next` says that the client is about to download the files. The load's files are then always removed, too, and
+/// writing the partial files has no time limit.
 ///
 /// # Errors
 /// If a file cannot be removed.
@@ -164,8 +173,8 @@ pub fn write_partial_files(cache: &HubCache, model: &ModelFiles, is_next: bool) 
     free_missing_blocks(model);
 
     let incomplete: Vec<_> = model.files().iter().filter(|file| !file.is_complete()).collect();
-    // If blocks of a file were invalidated, its partial file may contain wrong bytes. Clients do not verify a partial
-    // file, so remove it.
+    // A generation above 0 means that blocks of the file were found to be wrong. They may have come from the partial
+    // file. Clients do not verify a partial file, so remove it.
     for file in incomplete.iter().filter(|file| file.generation() > 0) {
         remove_partial_files(cache, file.object(), BlobLock::NotHeld);
     }
@@ -221,8 +230,9 @@ fn discard(cache: &HubCache, staging: &Staging, is_needless: impl Fn(&Object) ->
     let records = staging.records()?;
     let needless = records.iter().filter(|record| !record.is_complete() && is_needless(record.object()));
 
-    // If an object updates a file of the snapshot, discard only its data. Its ready file (the record of downloaded
-    // blocks) is needed to tell which files of the snapshot are stale after the next commit.
+    // ModelScope updates the files of its snapshot in place. For an object that updates such a file, discard only the
+    // data and keep the ready file (the record of downloaded blocks). A later load needs the ready file to tell which
+    // files of the snapshot are stale.
     let snapshot = paths::snapshot_dir(cache, &cache.revision);
     let is_update =
         |record: &&FileRecord| cache.hub == Hub::ModelScope && snapshot.join(&record.object().name).exists();
@@ -232,7 +242,7 @@ fn discard(cache: &HubCache, staging: &Staging, is_needless: impl Fn(&Object) ->
     Ok(staging.discard(others)?)
 }
 
-/// Frees the space that an agent reserved for the blocks that its files lack.
+/// Frees the disk space that was preallocated for the blocks that have not been downloaded.
 pub fn free_missing_blocks(model: &ModelFiles) {
     for file in model.files().iter().filter(|file| !file.is_complete()) {
         let Ok(opened) = file.open() else { continue };
@@ -259,7 +269,8 @@ fn write_partial(cache: &HubCache, file: &File, deadline: Option<Instant>) -> io
     let suffix = if cache.has_own_client { LLAMA_CPP_SUFFIX } else { HUGGINGFACE_HUB_SUFFIX };
     let names = name_of(cache, file.object(), suffix).zip(name_of(cache, file.object(), TEMPORARY_SUFFIX));
     let layout = file.layout();
-    // A client refuses to continue a file that is already complete, so leave out the last block.
+    // Count the blocks before the first missing block. If no block is missing, leave out the last block, because a
+    // client refuses to continue a file that already has the full size.
     let leading_blocks = file.ready().first_missing(0).unwrap_or(layout.block_count().saturating_sub(1));
     let Some((name, temporary)) = names else { return Ok(0) };
     if leading_blocks == 0 {
@@ -295,7 +306,7 @@ fn write_partial(cache: &HubCache, file: &File, deadline: Option<Instant>) -> io
         }
     };
 
-    // Write under the temporary name, because a client may begin to append at any moment.
+    // Write under the temporary name, because a client may begin to append to the real name at any moment.
     fs::rename(path, &hidden)?;
     let mut bytes = Vec::new();
     let is_in_time = |_: &u32| deadline.is_none_or(|deadline| Instant::now() < deadline);
@@ -310,8 +321,8 @@ fn write_partial(cache: &HubCache, file: &File, deadline: Option<Instant>) -> io
     });
     drop(copy);
 
-    // Publish the copy even after an error. The exception is that a client has meanwhile created its own partial file,
-    // and that file is in use or longer than the copy.
+    // Give the copy the real name even after an error, because its bytes so far are valid. But do not replace a
+    // partial file that a client has created meanwhile, if that file is in use or longer than the copy.
     let is_in_use_or_longer = |other: &fs::File| {
         !is_idle(other, BlobLock::NotHeld) || valid_length(other, layout.size()).unwrap_or(0) > length
     };

@@ -1,11 +1,15 @@
 //! Moves files between the model directory and their places in the cache.
 //!
-//! The model directory holds the files while they are being loaded. A complete file is *handed over*: it is hard-linked
-//! into its place in the cache (its *destination*), and then its name in the model directory is removed. The inode
-//! stays the same, so readers, peers and the page cache are not affected.
+//! The cache is that of a model hub's client library, such as huggingface_hub. It stores the contents of each file as
+//! a *blob*. The model directory is a folder inside the cache that holds the files while they are being loaded.
 //!
-//! When the next agent starts, it links the file into the model directory again. That agent can then serve the file to
-//! peers, observe its readers and evict it, as in any other load.
+//! A complete file is *handed over*: it is hard-linked into its place in the cache (its *destination*), and then its
+//! name in the model directory is removed. The inode stays the same, so the hand-over does not affect readers, the
+//! other nodes that fetch blocks from this node (peers), or the page cache.
+//!
+//! When the next agent (the process that loads the model) starts, it links the file into the model directory again.
+//! That agent can then serve the file to peers, observe its readers and evict it (free its bytes), as in any other
+//! load.
 //!
 //! A *record*, or *ready file*, says which blocks of a file are downloaded. A file is *staged* while it has a name in
 //! the model directory.
@@ -37,14 +41,17 @@ use ossc_spec::{Hub, HubCache};
 const OWNER_WRITE: u32 = 0o200;
 const OTHERS_READ: u32 = 0o004;
 
-/// Hands a complete, visible file of a load over to its place in the cache. Returns false for a model in memory, whose
-/// files stay in the model directory.
+/// Hands a complete file over to its place in the cache. The file must already have its final name in the model
+/// directory.
+///
+/// Returns false for a model in memory, whose files stay in the model directory.
 pub fn place_file(cache: &HubCache, file: &ossc_modeldir::File) -> Result<bool> {
     if is_mounted(cache) {
         return Ok(false);
     }
 
-    // Flush the record first. Otherwise a kill could leave a blob with an incomplete record, which counts as damaged.
+    // Write the record first. If this process were killed between the two steps, the cache would otherwise have a
+    // blob whose record says that it is incomplete, and the next load would treat that blob as damaged.
     file.flush_record()?;
 
     change(cache, |folder| {
@@ -68,8 +75,8 @@ pub fn place_file(cache: &HubCache, file: &ossc_modeldir::File) -> Result<bool> 
 
 /// Removes the name of a handed-over file from the model directory.
 ///
-/// The name stays as long as a symbolic link leads to it. If the load opens the file by that name, the name stays until
-/// [`release_cache`].
+/// The name stays as long as a symbolic link leads to it. It also stays if the load keeps no open descriptor of the
+/// file, because the load then needs the name to open the file. [`release_cache`] removes the name later.
 pub fn unstage(cache: &HubCache, file: &ossc_modeldir::File) -> Result<()> {
     if !file.keeps_descriptor() {
         return Ok(());
@@ -95,13 +102,15 @@ fn place(folder: &Folder, cache: &HubCache, object: &Object, file: &File) -> io:
     let is_link_to_model_dir =
         folder.target_of(&destination).is_some_and(|target| target.starts_with(HubCache::MODEL_DIR));
     let is_taken = !is_link_to_model_dir && path.exists();
+    // Hugging Face names a blob by a hash of its contents, so an existing blob is the right file. For ModelScope, an
+    // existing file may be of another version, and stays only if it is this very file.
     if is_taken && (cache.hub == Hub::HuggingFace || is_at(folder, &destination, file)) {
         return Ok(());
     }
 
     let metadata = file.metadata()?;
-    // Change the owner only of a file with one name that everybody can read, because the user may have put a different
-    // file into the model directory.
+    // The user may have put a different file into the model directory, such as a hard link to somebody else's file.
+    // So change the owner only if the file has a single name and everybody can already read it.
     let is_world_readable = metadata.mode() & OTHERS_READ != 0;
     if metadata.nlink() == 1 && is_world_readable {
         parent.give_file(file, folder)?;
@@ -124,7 +133,7 @@ fn is_at(folder: &Folder, name: &Path, file: &File) -> bool {
     is_same_inode(folder.entry(name).and_then(|found| found.metadata()), file.metadata())
 }
 
-/// Whether two entries exist, and are one inode.
+/// Whether both entries exist and are the same inode.
 fn is_same_inode(one: io::Result<fs::Metadata>, other: io::Result<fs::Metadata>) -> bool {
     match (one, other) {
         (Ok(one), Ok(other)) => one.dev() == other.dev() && one.ino() == other.ino(),
@@ -134,8 +143,9 @@ fn is_same_inode(one: io::Result<fs::Metadata>, other: io::Result<fs::Metadata>)
 
 /// Moves a file back to the model directory before its eviction, and leaves a symbolic link at its destination.
 ///
-/// Otherwise a client would mistake the emptied blob for the complete file. Fails if the eviction would destroy the
-/// user's edits or hard links.
+/// An eviction frees the file's bytes but keeps its size. If the file stayed at its destination, a client would
+/// mistake it for the complete file. Fails if the eviction would destroy the user's edits, or empty a hard link that
+/// the user has made.
 pub fn take_back(cache: &HubCache, file: &ossc_modeldir::File) -> Result<()> {
     // The files of a model in memory never leave the model directory.
     if is_mounted(cache) {
@@ -163,6 +173,7 @@ fn move_to_model_dir(cache: &HubCache, file: &ossc_modeldir::File) -> io::Result
     if is_staged && !is_placed {
         return Ok(());
     }
+    // The file should have its name at the destination, and possibly a second name in the model directory.
     let expected_links = if is_staged { 2 } else { 1 };
     if !is_placed || metadata.nlink() != expected_links {
         return Err(io::Error::other("another program has changed the hard links of the file"));
@@ -182,8 +193,10 @@ fn move_to_model_dir(cache: &HubCache, file: &ossc_modeldir::File) -> io::Result
     destination_parent.sync()
 }
 
-/// Removes the destinations of the `linked` files that `ModelFiles` found to be damaged, and that the load fetches
-/// again.
+/// Removes each damaged file from its place in the cache.
+///
+/// `linked` are the cached files that were linked into the model directory again. If `model` lacks the bytes of such
+/// a file, then the file was found to be damaged, and the load fetches it again.
 pub(crate) fn remove_replaced(cache: &HubCache, model: &ModelFiles, linked: &[Object]) -> Result<()> {
     change(cache, |folder| {
         for object in linked {
@@ -202,6 +215,7 @@ pub(crate) fn remove_replaced(cache: &HubCache, model: &ModelFiles, linked: &[Ob
 pub(crate) struct Listed<'a> {
     /// The objects that the load must fetch.
     pub(crate) missing: &'a [Object],
+    /// The other listed objects, which are cached or not needed.
     pub(crate) excluded: &'a [Object],
 }
 
@@ -223,8 +237,9 @@ impl<'a> Versions<'a> {
 /// Prepares the model directory for a new load.
 ///
 /// This hands over the files that earlier loads left in the directory, and discards the files that no load needs. It
-/// then links the cached files whose condition is `wanted` into the directory, and returns their names. Returns `None`
-/// if there was nothing to do, in which case nothing was written.
+/// then links cached files into the directory, and returns their names. The caller chooses these files through
+/// `wanted`, which receives each file's condition (complete, damaged and so on). Returns `None` if there was nothing
+/// to do, in which case nothing was written.
 ///
 /// `cached` are the cached files of the commit, and `duplicates` are the files that are identical to other files.
 /// `listed` holds the remaining objects, if the hub was asked.
@@ -270,6 +285,7 @@ pub(crate) fn prepare(
             return None;
         }
         let condition = record.condition_of(&file);
+        // An unsynced file is not linked on overlayfs, where the link might copy the whole file.
         let may_be_copied = condition == Condition::Unsynced && is_on_overlay;
         if wanted(condition) && !may_be_copied && is_exclusive(&file) { Some(file) } else { None }
     };
@@ -329,6 +345,7 @@ fn remove_rolled_back(folder: &Folder, record: &FileRecord) -> io::Result<()> {
     Ok(())
 }
 
+/// Opens whatever is at the record's destination in the cache, without following a symbolic link.
 fn destination_of(folder: &Folder, cache: &HubCache, record: &FileRecord) -> Option<File> {
     folder.entry(&paths::destination(cache, record.object()).ok()?).ok()
 }
@@ -343,7 +360,7 @@ fn is_damaged(folder: &Folder, cache: &HubCache, record: &FileRecord) -> bool {
 struct StagedFile {
     staged: PathBuf,
     destination: PathBuf,
-    /// Whether the file's condition is `Complete` or `Unsynced`.
+    /// Whether the file is complete, either as recorded or apart from a missing sync to the disk.
     is_intact: bool,
     /// Whether the file was handed over before. Handing a file over makes it writable.
     was_placed: bool,
@@ -351,8 +368,8 @@ struct StagedFile {
 
 /// Removes damaged files from the cache, and moves complete files out of the model directory.
 ///
-/// Afterwards, the model directory has no file that the cache contains or links to. This also converts the caches of
-/// ossc 0.1.0, in which all blobs are symbolic links.
+/// Afterwards, the model directory has no file that the cache contains or links to. This also converts a cache that
+/// ossc 0.1.0 wrote, in which all blobs are symbolic links into the model directory.
 fn settle(folder: &Folder, cache: &HubCache, records: &[FileRecord]) -> io::Result<()> {
     let mut staged_files = Vec::new();
     for record in records {
@@ -361,7 +378,8 @@ fn settle(folder: &Folder, cache: &HubCache, records: &[FileRecord]) -> io::Resu
         }
     }
 
-    // This needs a second pass: identical files share a blob, which is in place only after the first pass.
+    // A second pass is needed because identical files share one blob. A file can be removed only once its blob is in
+    // place, and another file of the first pass may be the one that provides that blob.
     for file in staged_files {
         unstage_settled(folder, &file)?;
     }
@@ -391,9 +409,9 @@ fn settle_record(folder: &Folder, cache: &HubCache, record: &FileRecord) -> io::
 
     let is_complete = matches!(condition, Condition::Complete { .. });
     let was_placed = file.metadata()?.mode() & OWNER_WRITE != 0;
-    // Usually a symbolic link at the destination shows that a file has to be handed over. But no such link exists if
-    // the client was waiting for this load's locks. A file that became complete just as such a load ended must be
-    // handed over too.
+    // Usually, a file that still has to be handed over has a symbolic link at its destination. But a load creates no
+    // such link if it makes the client wait by holding the client's download locks. If such a load ended just after
+    // it completed a file, that file must be handed over too.
     let awaits_placing = cache.hub == Hub::HuggingFace && is_complete && !was_placed;
     if awaits_placing || folder.target_of(&destination).as_ref() == Some(&staged) {
         place(folder, cache, object, &file)?;
@@ -404,7 +422,8 @@ fn settle_record(folder: &Folder, cache: &HubCache, record: &FileRecord) -> io::
     Ok(Some(StagedFile { staged, destination, is_intact, was_placed }))
 }
 
-/// Removes a file from the model directory, if it was handed over or an identical file is its blob.
+/// Removes a file from the model directory, if the file was handed over or if an identical file already serves as its
+/// blob.
 fn unstage_settled(folder: &Folder, file: &StagedFile) -> io::Result<()> {
     let StagedFile { staged, destination, is_intact, was_placed } = file;
     let Ok(opened) = folder.entry(staged) else { return Ok(()) };
@@ -426,8 +445,11 @@ fn unstage_settled(folder: &Folder, file: &StagedFile) -> io::Result<()> {
 
 /// Returns the cache to its user when a load ends.
 ///
-/// Complete files are handed over, links to hidden files are removed, and the user can remove the rest with the hub's
-/// tools. Without the `model` of a load, this does nothing while an agent holds the lock of the model directory.
+/// Complete files are handed over, and links to incomplete files are removed. The remaining files are given to the
+/// user, who can then remove them with the hub's tools.
+///
+/// `model` holds the files of the load that ends. If it is `None` and an agent holds the lock of the model directory,
+/// this function does nothing.
 pub fn release_cache(cache: &HubCache, model: Option<&ModelFiles>) {
     if let Err(error) = try_release_cache(cache, model) {
         tracing::warn!(
@@ -442,15 +464,17 @@ pub fn release_cache(cache: &HubCache, model: Option<&ModelFiles>) {
 fn try_release_cache(cache: &HubCache, model: Option<&ModelFiles>) -> Result<()> {
     let Ok(folder) = Folder::enter(cache) else { return Ok(()) };
     let model_dir = Path::new(HubCache::MODEL_DIR);
-    // This also fails if a tmpfs is mounted there, which the agent unmounts.
+    // Without a state directory, there is nothing to hand over. The lookup also fails if a tmpfs is mounted on the
+    // model directory, and the agent unmounts that tmpfs itself.
     if folder.find(&model_dir.join(STATE_DIR)).is_err() {
         return remove_broken_links(&folder).map_err(failed(cache));
     }
 
     let staging = match model {
         Some(model) => {
-            // The last save may have changed a file's modification time. Record that time, or else the file would
-            // count as edited. Ignore a failure, because that save has already reported any error.
+            // When the load last saved its state, it may have changed a file's modification time. Record that time,
+            // or else the file would count as edited. Ignore a failure, because the earlier save has already reported
+            // any error.
             model.flush_records().unwrap_or_default();
             model.staging()
         }
@@ -474,7 +498,8 @@ fn try_release_cache(cache: &HubCache, model: Option<&ModelFiles>) -> Result<()>
     let unlinked = remove_broken_links(&folder);
 
     staging.share()?;
-    // Remove the model directory's link, because it would now lead to a directory without files.
+    // Remove the symbolic link that points to the model directory (see `model_link`), because the directory now has
+    // no files.
     ossc_modeldir::model_link::remove(&cache.model_dir());
     let chowned = folder.find(model_dir).and_then(|model_dir| chown_contents(&model_dir));
 
@@ -484,9 +509,10 @@ fn try_release_cache(cache: &HubCache, model: Option<&ModelFiles>) -> Result<()>
     concluded.and(settled).and(unlinked).and(chowned).map_err(failed(cache))
 }
 
-/// Removes the empty folders of a model directory, and gives the other folders and the state to the users of the cache.
-/// The next load takes the state over again.
+/// Removes the empty folders of a model directory, and changes the owner of the other folders and of the state files
+/// to the cache's user. The next load makes itself the owner of the state again.
 fn chown_contents(model_dir: &Folder) -> io::Result<()> {
+    // If the directory's group may write in it, the subfolders get all group permissions, too.
     let group_bits = model_dir.team_bits(0o070)? & 0o070;
     let is_own = |metadata: &fs::Metadata| metadata.uid() == geteuid().as_raw();
     let is_own_state = is_own(&model_dir.entry(STATE_DIR.as_ref())?.metadata()?);
@@ -507,8 +533,8 @@ fn chown_contents(model_dir: &Folder) -> io::Result<()> {
         if metadata.is_dir() {
             model_dir.give(&entry, group_bits)?;
         } else if is_state && is_own_state && metadata.is_file() && metadata.nlink() == 1 {
-            // `walk` visits a folder after its contents, so this file's folder has not been given away yet. No other
-            // user can have put the file there.
+            // `walk` visits a folder after its contents, so this file's folder still belongs to this process. No
+            // other user can have put the file there, so it is safe to change its owner.
             model_dir.give(&entry, 0)?;
         }
         Ok(())
@@ -525,15 +551,17 @@ pub(crate) fn show_complete(cache: &HubCache, file: &ossc_modeldir::File) -> Res
 
 /// Returns a cache to its user, if it contains the model directory of an agent that died.
 ///
-/// `path` is the model directory as this process sees it, and `name` is its path as the agent saw it. The two differ in
-/// the keeper service (which keeps readers blocked while an agent restarts), because that service sees other mounts. It
-/// can reach the cache only by going up from the model directory.
+/// `path` is the model directory as this process sees it, and `name` is its path as the agent saw it.
+///
+/// The two paths differ if the caller is the keeper service (which keeps readers blocked while an agent restarts),
+/// because that service has other mounts than the agent. The service can reach the cache only as the parent of
+/// `path`.
 pub fn release_abandoned_cache(path: &Path, name: &Path) {
     let Ok(folder) = Folder::open(&path.join("..")) else { return };
     let Some(cache) = from_folder(&folder.path(), name) else { return };
 
-    // Wait for the lock, because the kernel may close a killed agent's connection to the keeper before it releases that
-    // agent's lock.
+    // Wait for the agent's lock to be released. When an agent is killed, the kernel may close its connection to the
+    // keeper first, so the keeper may get here while the lock is still held.
     if is_same_inode(path.metadata(), cache.model_dir().metadata())
         && ossc_modeldir::check_unlocked(path, ossc_modeldir::LOCK_TIMEOUT).is_ok()
     {

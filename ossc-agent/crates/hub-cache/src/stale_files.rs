@@ -1,10 +1,12 @@
 //! Finds the files in a ModelScope snapshot that the hub no longer lists.
 //!
-//! ModelScope uses one snapshot for all commits of a branch, so stale files stay there. They do harm: transformers
-//! prefers a stale `model.safetensors` to the shards of a later commit.
+//! A snapshot is the folder of the cache in which programs find a model's files. ModelScope uses one snapshot for all
+//! commits of a branch, so a file that a later commit has removed stays there. Such stale files do harm: the library
+//! transformers prefers a stale `model.safetensors` to the shards of a later commit.
 //!
-//! The ready files (the per-file records of downloaded blocks) describe only the last version of each name. Therefore
-//! this module keeps a list of all files that loads may have put into the snapshot.
+//! The ready files (the per-file records of downloaded blocks) describe only the last version of each name, so they
+//! cannot identify every stale file. Therefore this module keeps a list of all files that loads may have put into the
+//! snapshot.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -23,7 +25,8 @@ use ossc_spec::{Hub, HubCache};
 
 /// The name of the list of loaded files, in the folder of the model.
 const LIST: &str = ".ossc-files";
-/// Largest list that is read. ModelScope lists at most 3,000 files, and a cache holds a few revisions.
+/// The size limit for reading the list. It is ample, because ModelScope lists at most 3,000 files for a model, and a
+/// cache holds only a few revisions.
 const MAX_LIST_BYTES: u64 = 64 << 20;
 /// The folder that holds the state of an unfinished update. Release 0.3.0 also keeps the replaced files there.
 const UPDATE: &str = ".ossc-previous";
@@ -31,7 +34,7 @@ const UPDATE: &str = ".ossc-previous";
 /// until the snapshot switches to the new version.
 const UPDATE_MARK: &str = ".ossc-previous/update.json";
 
-/// The state in which a load left a file.
+/// One entry of the list, which describes a file as a load left it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct LoadedFile {
     /// The path, relative to the folder of the model.
@@ -53,8 +56,9 @@ fn seconds(time: SystemTime) -> u64 {
 }
 
 impl<'a> LoadedFiles<'a> {
-    /// Reads the list, and adds the files that the ready files describe, because the caches of earlier releases contain
-    /// no list. The result is empty for Hugging Face.
+    /// Reads the list. The result is empty for Hugging Face.
+    ///
+    /// The files that the ready files describe are added, because the caches of earlier releases contain no list.
     pub(crate) fn read(cache: &'a HubCache) -> Self {
         let records = match cache.hub {
             Hub::ModelScope => ossc_modeldir::file_records(&cache.model_dir()).unwrap_or_default(),
@@ -79,15 +83,16 @@ impl<'a> LoadedFiles<'a> {
         loaded
     }
 
-    /// The entry of the list for a ready file. Returns `None` if the cache lacks its file.
+    /// Converts a ready file to an entry of the list. Returns `None` if the file that it describes is not in the
+    /// cache.
     fn entry_from_record(&self, record: &FileRecord) -> Option<LoadedFile> {
         let entry = self.entry_for(record.object());
         let found = paths::locate(self.cache, &self.cache.revision, record.object())?;
 
-        // Record the file's actual modification time only if the file is known to be unedited. Otherwise keep the
-        // object's time, so that an edited file does not count as unchanged.
+        // Use the file's actual modification time only if the file is known to be unedited. Otherwise keep the
+        // object's time. An edited file has another time than that, so `is_unchanged` will recognize the edit.
         match record.condition_of(&found) {
-            // The condition is unknown in a copy of the cache, whose inodes differ.
+            // `Unknown` occurs in a copy of the cache, where the files have other inodes than the ready files name.
             Condition::Edited | Condition::Unknown => Some(entry),
             _ => {
                 let modified = found.metadata().ok()?.modified().ok()?;
@@ -162,6 +167,9 @@ pub(crate) fn has_version_before_update(cache: &HubCache) -> bool {
 }
 
 /// Records whether the snapshot holds a whole version that a load is about to replace.
+///
+/// `is_update` says that the load replaces or removes files. The snapshot is whole if it was whole before an
+/// interrupted update, if only the hub's client has filled it, or if the last load completed all files.
 pub(crate) fn begin_update(cache: &HubCache, is_update: bool) -> Result<()> {
     let is_loaded = || {
         let records = ossc_modeldir::file_records(&cache.model_dir());
@@ -178,12 +186,12 @@ pub(crate) fn begin_update(cache: &HubCache, is_update: bool) -> Result<()> {
     Folder::create(cache).and_then(update_mark).map_err(failed(cache))
 }
 
-/// Removes the record of an update.
+/// Removes the folder with the state of an update, including its marker file.
 pub(crate) fn end_update(folder: &Folder) -> io::Result<()> {
     ossc_sys::file::ignore_missing(fs::remove_dir_all(folder.path().join(UPDATE)))
 }
 
-/// Names of the files in a snapshot that an update would take away from programs if the next version lacks them.
+/// Names of the files in a snapshot that programs would lose in an update, unless the next version also has them.
 pub fn replaceable_files(cache: &HubCache, snapshot: &std::path::Path) -> BTreeSet<String> {
     match cache.hub {
         Hub::HuggingFace => ossc_modeldir::all_files(snapshot).collect(),
@@ -191,7 +199,7 @@ pub fn replaceable_files(cache: &HubCache, snapshot: &std::path::Path) -> BTreeS
     }
 }
 
-/// Whether a file matches the size of its object, and its time to the second.
+/// Whether a file has the size of its object, and the object's modification time in whole seconds.
 pub(crate) fn is_unedited(file: &File, object: &Object) -> bool {
     let Ok(metadata) = file.metadata() else { return false };
     metadata.len() == object.size

@@ -1,4 +1,6 @@
-//! Finds the weights of an engine among the files of a repository.
+//! Finds the weights that an inference engine reads among the files of a model's repository.
+//!
+//! Large weights are split into several files, the *shards*. An *index* is a JSON file that lists these shards.
 //!
 //! The rules are those of vLLM's `model_loader/default_loader.py`, transformers' `modeling_utils.py` and diffusers'
 //! `pipelines/pipeline_loading_utils.py`.
@@ -17,7 +19,7 @@ use ossc_modeldir::{extension_of, split_folder};
 use ossc_origin::Client;
 use ossc_spec::Weights;
 
-/// The largest index that is read. It is also the largest file without weights that is loaded for a program. For
+/// The size limit for an index that is read, and for any file other than weights that is loaded for a program. For
 /// comparison, the index of DeepSeek-V3 is 9 MB, and the `tokenizer.json` of Gemma 3 is 33 MB.
 pub(super) const MAX_DOCUMENT_BYTES: u64 = 40 << 20;
 /// Suffixes of the files with settings, vocabularies, templates and code.
@@ -25,16 +27,18 @@ const SETTINGS: [&str; 6] = [".json", ".txt", ".model", ".tiktoken", ".jinja", "
 /// Prefixes of the files that training leaves beside a model.
 const TRAINING: [&str; 7] =
     ["trainer_state", "training_args", "optimizer", "scheduler.", "scaler", "rng_state", "all_results"];
-/// The names of the weights for transformers and for diffusers. `SAFETENSORS` is the preferred format, and `PICKLES`
-/// is PyTorch's own format.
+/// The file names of the weights in the preferred format, for transformers and for diffusers.
 const SAFETENSORS: [&str; 2] = ["model.safetensors", "diffusion_pytorch_model.safetensors"];
+/// The file names of the weights in PyTorch's own format, for transformers and for diffusers.
 const PICKLES: [&str; 2] = ["pytorch_model.bin", "diffusion_pytorch_model.bin"];
 /// Suffix that turns the name of the weights into the name of their index.
 const INDEX: &str = ".index.json";
 /// The index of the weights in Mistral's own format, whose files are named `consolidated*.safetensors`.
 pub(super) const CONSOLIDATED_INDEX: &str = "consolidated.safetensors.index.json";
-/// The maximum number of a pipeline's components that are examined, because each may cost a request. Pipelines of
-/// diffusers consist of about ten components.
+/// The maximum number of components that are examined in a pipeline of diffusers.
+///
+/// A pipeline is a model that consists of several smaller models, usually about ten, each in its own folder. The
+/// limit is needed because each component may cost a request.
 const MAX_COMPONENTS: usize = 64;
 
 #[derive(Deserialize)]
@@ -50,7 +54,7 @@ pub(super) type Names = BTreeSet<String>;
 pub(super) struct Repository<'a, R> {
     files: BTreeMap<&'a str, &'a Object>,
     reader: R,
-    /// The folder in which the engine looks before it asks the hub.
+    /// The folder of the cache in which the engine looks for the files before it asks the hub.
     snapshot: Option<PathBuf>,
 }
 
@@ -119,7 +123,8 @@ impl<'a, R: Reader> Repository<'a, R> {
     /// Returns the files for [`Weights::Gguf`]. `names` are the paths of all files.
     fn gguf_files(&self, names: &[&str], tag: Option<&str>, has_projector: bool) -> Names {
         let Some(model) = gguf::model(names, tag) else { return Names::new() };
-        // If `preset.ini` exists, llama.cpp reads no other file of this repository, because that file names the models.
+        // If `preset.ini` exists, llama.cpp loads the models that this file names, and reads no other file of this
+        // repository.
         if self.has("preset.ini") {
             return Names::new();
         }
@@ -148,7 +153,8 @@ impl<'a, R: Reader> Repository<'a, R> {
         names.filter(|(_, name)| !name.contains('/') && !name.starts_with('.'))
     }
 
-    /// Reads a JSON file. Returns `None` if it is missing, too large, not a valid `T`, or inside a compressed layer.
+    /// Reads a JSON file. Returns `None` if it is missing, too large, not a valid `T`, or inside a compressed layer
+    /// of a container image.
     async fn document<T: serde::de::DeserializeOwned>(&self, path: &str) -> Result<Option<T>> {
         let Some(object) = self.files.get(path).filter(|object| !object.is_unpacked()) else {
             return Ok(None);
@@ -190,7 +196,9 @@ impl<'a, R: Reader> Repository<'a, R> {
         self.files.keys().any(|path| is_consolidated(split_folder(path).1))
     }
 
-    /// The index of these weights and the files that it names; None if there is no index.
+    /// The index of the weights at the path `weights`, and the shards that the index names.
+    ///
+    /// Returns `None` if there is no index, and an empty set if the index cannot be parsed.
     async fn index_and_shards(&self, weights: &str) -> Result<Option<Names>> {
         let path = format!("{weights}{INDEX}");
         if !self.has(&path) {
@@ -211,7 +219,8 @@ impl<'a, R: Reader> Repository<'a, R> {
         Ok(Some(shards.chain([path]).collect()))
     }
 
-    /// Returns the files for [`Weights::Indexed`].
+    /// Returns the files for [`Weights::Indexed`]: the shards that the index names, or else all files of the best
+    /// format.
     async fn indexed(&self) -> Result<Names> {
         if let Some(names) = self.index_and_shards("model.safetensors").await? {
             return Ok(names);
@@ -240,7 +249,7 @@ impl<'a, R: Reader> Repository<'a, R> {
         Ok(needed.union(&self.in_root(is_read)).cloned().collect())
     }
 
-    /// The path of the first of these `names` for which the folder contains the file or its index.
+    /// The path of the first of these `names` for which the folder contains either the file itself or its index.
     fn find(&self, folder: &str, names: &[&str]) -> Option<String> {
         names
             .iter()
@@ -248,8 +257,10 @@ impl<'a, R: Reader> Repository<'a, R> {
             .find(|path| self.has(path) || self.has(&format!("{path}{INDEX}")))
     }
 
-    /// The weight files that `from_pretrained` reads. Empty if the folder contains a variant, such as
-    /// `model.fp16.safetensors`, which the program may ask for instead.
+    /// The weight files that the function `from_pretrained` of transformers or diffusers reads.
+    ///
+    /// Returns an empty set if the folder contains a variant, such as `model.fp16.safetensors`, because the program
+    /// may ask for that variant instead.
     async fn pretrained_files(&self, weights: &str) -> Result<Names> {
         let (folder, _) = split_folder(weights);
         if self.in_folder(folder).any(|(_, name)| is_variant(name)) {
@@ -262,21 +273,27 @@ impl<'a, R: Reader> Repository<'a, R> {
         Ok(self.index_and_shards(weights).await?.unwrap_or_default())
     }
 
-    /// Returns the weights that both vLLM and transformers would read. If the weights have no standard name, returns
-    /// them only if the repository contains a single model.
+    /// Returns the weights to load for an unknown program, which are those that both vLLM and transformers would
+    /// read.
+    ///
+    /// If the weights have no standard name, they are returned only if the repository contains a single model.
     async fn weights_for_any_program(&self) -> Result<Names> {
         if let Some(weights) = self.find("", &[SAFETENSORS, PICKLES].concat()) {
+            // The engines may disagree if Mistral's format is also present, or if a single file exists beside an
+            // index.
             let is_ambiguous =
                 self.has_consolidated() || (self.has(&weights) && self.has(&format!("{weights}{INDEX}")));
             let chosen = if is_ambiguous { Names::new() } else { self.pretrained_files(&weights).await? };
 
-            // A script may start SGLang, which fetches no further weights once the snapshot contains the shards.
+            // The program may be a script that starts SGLang. SGLang fetches no further weights once the snapshot
+            // contains the shards, so load everything that it would read.
             let has_shards = chosen.contains("model.safetensors.index.json");
             return if has_shards { self.all_safetensors().await } else { Ok(chosen) };
         }
 
         let candidates = self
             .in_root(|name| name.ends_with(".safetensors") || name.ends_with(".bin") || gguf::is_model(name));
+        // The candidates form one model if their names differ only in the number of the shard.
         let stem_and_extension =
             |name: &'_ String| (without_part(name).to_owned(), name.rsplit('.').next().map(str::to_owned));
         let is_one_model = candidates
@@ -285,11 +302,13 @@ impl<'a, R: Reader> Repository<'a, R> {
         Ok(if is_one_model { candidates } else { Names::new() })
     }
 
-    /// The files of the components that `model_index.json` names. Diffusers uses safetensors only if every component
-    /// with weights offers them.
+    /// The files of the components that a diffusers pipeline names in `model_index.json`.
+    ///
+    /// Diffusers uses safetensors only if every component with weights offers that format.
     async fn pipeline_files(&self) -> Result<Names> {
         let index: BTreeMap<String, Value> = self.document("model_index.json").await?.unwrap_or_default();
-        // A component looks like `"vae": ["diffusers", "AutoencoderKL"]`. An unused one is `[null, null]`.
+        // A component's entry looks like `"vae": ["diffusers", "AutoencoderKL"]`. For an unused component, the value
+        // is `[null, null]`.
         let components = index.iter().filter(|(_, class)| class.get(1).is_some_and(Value::is_string));
         let folders: Vec<_> = components.take(MAX_COMPONENTS).map(|(name, _)| format!("{name}/")).collect();
 
