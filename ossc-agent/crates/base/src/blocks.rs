@@ -1,17 +1,18 @@
 //! Ranges and blocks of files.
 //!
-//! A block is the unit of loading, of checksums and of exchange between nodes.
+//! A file is divided into blocks of equal size. Each block is downloaded, checksummed and exchanged between nodes as
+//! a unit.
 
 use std::fmt;
 use std::ops::Range;
 
-/// Index of a file in the catalog, which lists the files of the model being loaded. The index is stable while the agent
-/// runs.
+/// The index of a file in the list of the files of the model that is being loaded. The index stays the same while the
+/// process runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct FileId(pub u32);
 
 impl FileId {
-    /// The index as a slice index.
+    /// The index as a `usize`, for indexing a list.
     #[must_use]
     pub fn index(self) -> usize {
         self.0 as usize
@@ -24,9 +25,10 @@ pub struct BlockIndex(pub u32);
 
 /// Size of a block in bytes.
 ///
-/// The size is a power of two. It is also a multiple of 64 KiB, which is how much the kernel maps around a page fault
-/// (`mm/memory.c`, `fault_around_bytes`). Blocks that are smaller than a huge page (2 MiB) are meant only for small
-/// models on slow links.
+/// The size is a power of two. It is also a multiple of 64 KiB. On a page fault, the kernel maps that many bytes
+/// around the faulting address (`mm/memory.c`, `fault_around_bytes`), and these bytes then never span two blocks.
+///
+/// Blocks that are smaller than a huge page (2 MiB) are meant only for small models on slow network links.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct BlockSize(u32);
 
@@ -35,8 +37,8 @@ impl BlockSize {
     pub const MIN_AUTOMATIC: Self = Self(2 << 20);
     /// 128 KiB: the smallest size that a user may set.
     pub const MIN_ALLOWED: Self = Self(128 << 10);
-    /// 16 MiB: the largest size. With it, a model of 664 GB has fewer than 42,000 blocks, and a block takes about 1 ms
-    /// on a 100 Gbit/s link.
+    /// 16 MiB: the largest size. With this size, a model of 664 GB has fewer than 42,000 blocks, and downloading one
+    /// block takes about 1 ms on a 100 Gbit/s link.
     pub const MAX: Self = Self(16 << 20);
 
     /// Returns `None` unless `bytes` is a power of two between [`Self::MIN_ALLOWED`] and [`Self::MAX`].
@@ -71,8 +73,10 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// Size of a slice in bytes. A slice is the smallest part of a block that a reader can use before the rest of the
-    /// block has arrived. A block has at most 128 slices.
+    /// The size of a slice in bytes.
+    ///
+    /// A slice is the smallest part of a block that a reader can use before the rest of the block has arrived. A
+    /// block has at most 128 slices, so a set of slices fits in a `u128`.
     pub const SLICE_BYTES: u64 = BlockSize::MIN_ALLOWED.0 as u64;
 
     /// Creates the layout. Returns `None` if the file has more than `u32::MAX` blocks (8 PiB with blocks of 2 MiB).
@@ -144,8 +148,9 @@ impl Layout {
         }
 
         let slice_at = |offset: u64| (offset - whole.start()) / Self::SLICE_BYTES;
-        // One mask has the bits from the first slice upwards, and the other has the bits up to the last slice. For
-        // slices 1 to 2, these are `...1110` and `0111`, which gives `0110`.
+        // Intersect two masks. One has the bits from the first overlapping slice upwards, and the other has the bits
+        // up to the last overlapping slice. For slices 1 to 2, the masks are `...1110` and `0111`, which gives
+        // `0110`.
         let from_first = u128::MAX << slice_at(start);
         let up_to_last = u128::MAX >> (u64::from(u128::BITS) - 1 - slice_at(end - 1));
         from_first & up_to_last
@@ -165,7 +170,7 @@ impl Layout {
 pub struct Extent {
     /// The file.
     pub file: FileId,
-    /// Its blocks.
+    /// The indices of the blocks.
     pub blocks: Range<u32>,
 }
 

@@ -13,8 +13,8 @@ use super::text::hex;
 /// How a digest is calculated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Algorithm {
-    /// A CRC-64, which can be combined from the checksums of the blocks. All other algorithms must process the bytes in
-    /// order.
+    /// A CRC-64. Files are downloaded in blocks, in any order, and a file's CRC-64 can be computed from the CRCs of
+    /// its blocks. All other algorithms must process the file's bytes in order.
     Crc64(Polynomial),
     /// CRC-32/ISO-HDLC, as in zlib.
     Crc32,
@@ -73,11 +73,11 @@ pub struct Digest {
 pub enum Certainty {
     /// The sizes are known, so a mismatch proves that the bytes are wrong.
     Known,
-    /// The sizes of the first and the last part suggest that all parts except the last have the same size. The store
-    /// can be asked for the actual sizes.
+    /// The sizes of the first and the last part suggest that all parts except the last have the same size. This may
+    /// be wrong, so after a mismatch the object store can be asked for the actual sizes.
     Inferred,
-    /// The store does not report the sizes, and several sizes fit the number of parts. A match proves that the bytes
-    /// are right, but a mismatch proves nothing.
+    /// The object store does not report the sizes, and more than one part size would give the object's number of
+    /// parts. A match proves that the bytes are right, but a mismatch proves nothing.
     Guessed,
 }
 
@@ -99,6 +99,7 @@ impl PartialEq for Parts {
 enum PartSizes {
     /// All parts have this size, except that the last part may be shorter.
     Equal(NonZeroU64),
+    /// The size of each part, in order.
     Unequal(Box<[u64]>),
 }
 
@@ -147,13 +148,13 @@ impl Digest {
         Self { parts: Some(Box::new(parts)), ..self }
     }
 
-    /// A digest of the same kind, with another value that the same algorithm produced.
+    /// Replaces the value, and keeps the algorithm and the parts. The same algorithm must have produced `value`.
     #[must_use]
     pub fn with_value(self, value: Vec<u8>) -> Self {
         Self { value: value.into(), ..self }
     }
 
-    /// Whether the same bytes would give both digests the same value.
+    /// Whether both digests use the same algorithm and the same parts, so that equal bytes give equal values.
     #[must_use]
     pub fn is_comparable(&self, other: &Self) -> bool {
         self.algorithm == other.algorithm && self.parts == other.parts
@@ -183,7 +184,7 @@ impl Digest {
         self.parts.as_ref().map_or(Certainty::Known, |parts| parts.certainty)
     }
 
-    /// The size of the parts of a composite checksum, if all but the last are equal.
+    /// The size of the parts of a composite checksum, if all parts except the last have the same size.
     #[must_use]
     pub fn part_size(&self) -> Option<NonZeroU64> {
         match self.parts.as_ref()?.sizes {
@@ -223,7 +224,8 @@ impl Digest {
     }
 }
 
-/// The size that all parts share. Only the last part may be shorter, and no part may be empty.
+/// The size that all parts share, except that the last part may be shorter. Returns `None` if the sizes differ in
+/// another way, or if a part is empty.
 fn common_part_size(sizes: &[u64]) -> Option<NonZeroU64> {
     let first = NonZeroU64::new(*sizes.first()?)?;
     let (last, others) = sizes.split_last()?;
@@ -245,8 +247,8 @@ impl fmt::Display for Digest {
 /// start and at the end.
 ///
 /// A checksum is the remainder of a division of polynomials whose coefficients are bits. That makes it possible to
-/// combine checksums: if B has N bytes, then `crc(A + B) = multiply(crc(A), power(8 * N)) ^ crc(B)`. The initial and
-/// the final inversions cancel out in this formula, as in zlib's `crc32_combine`.
+/// combine checksums. If the bytes A are followed by the N bytes B, then `crc(A + B) = multiply(crc(A), power(8 * N))
+/// ^ crc(B)`. The initial and the final inversions cancel out in this formula, as in zlib's `crc32_combine`.
 ///
 /// The crate `sys` computes checksums, and the crate `modeldir` combines the checksums of blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
@@ -259,7 +261,7 @@ pub enum Polynomial {
 }
 
 impl Polynomial {
-    /// The number 1 as a remainder, which is x^0. It is the highest bit, because the bits are in reverse order.
+    /// The polynomial 1, which is x^0. It is stored in the highest bit, because the bits are in reverse order.
     pub const ONE: u64 = 1 << 63;
 
     /// The polynomial itself, reflected (<https://reveng.sourceforge.io/crc-catalogue/17plus.htm>).
@@ -270,19 +272,21 @@ impl Polynomial {
         }
     }
 
-    /// The product of two remainders.
+    /// Multiplies two remainders, modulo this polynomial.
     #[must_use]
     pub const fn multiply(self, a: u64, b: u64) -> u64 {
-        // Long multiplication: for each power of x that `a` contains, add `b` times that power. `shifted` is `b`
-        // times the current power. A shift to the right multiplies it by x, and an overflow is reduced by the
-        // polynomial.
+        // Long multiplication: for each power of x that `a` contains, add `b` times that power. Addition is XOR.
+        //
+        // `shifted` is `b` times the current power. Because the bits are in reverse order, a shift to the right
+        // multiplies `shifted` by x. If a set bit is shifted out, adding the polynomial reduces the result to 64
+        // bits.
         let mut product = 0;
         let mut shifted = b;
         let mut bit = u64::BITS;
         while bit > 0 {
             bit -= 1;
-            // `0 - bit` is a mask of all ones or all zeros. The masks avoid branches, because the bits are random and a
-            // mispredicted branch costs more than the whole step.
+            // Subtracting a single bit from 0 gives a mask of all ones (for 1) or all zeros (for 0). The masks avoid
+            // branches, because the bits are random and a mispredicted branch costs more than the whole step.
             let term_mask = 0_u64.wrapping_sub((a >> bit) & 1);
             product ^= shifted & term_mask;
             let overflow_mask = 0_u64.wrapping_sub(shifted & 1);
@@ -291,7 +295,8 @@ impl Polynomial {
         product
     }
 
-    /// Returns x^`exponent`. Appending N bytes multiplies a remainder by the power with the exponent 8 N.
+    /// Returns x^`exponent`, modulo this polynomial. Appending N bytes to the data multiplies its remainder by x^(8
+    /// N).
     #[must_use]
     pub const fn power(self, exponent: u64) -> u64 {
         // Exponentiation by squaring. `square` starts as x^1, and becomes x^2, x^4 and so on.

@@ -3,10 +3,10 @@
 //! Users set the variables that are declared at the top level of this module. Their names therefore never change, and
 //! docs/reference describes each of them. The variables in [`internal`] pass values between ossc's own processes.
 //!
-//! `cargo xtask lint` reports a name that is written as a literal elsewhere, and a public variable that the reference
-//! does not mention.
+//! `cargo xtask lint` reports two mistakes: a name that is written as a string literal in another file, and a public
+//! variable that the reference does not mention.
 //!
-//! The preloaded library includes this file by its path, so it may use only `core`.
+//! The `LD_PRELOAD` library includes this source file by its path, so this file may use only `core`.
 
 use core::ffi::CStr;
 
@@ -42,7 +42,7 @@ pub const OSSC_REQUEST_PAYER: &str = "OSSC_REQUEST_PAYER";
 /// The network interfaces to connect through, separated by commas. Same as `--nic`.
 pub const OSSC_NIC: &str = "OSSC_NIC";
 
-/// The HTTP proxy for requests to the store. Unlike `--origin-proxy`, it may contain a password.
+/// The HTTP proxy for requests to the store. Unlike the flag `--origin-proxy`, the variable may contain a password.
 pub const OSSC_ORIGIN_PROXY: &str = to_str(secret::OSSC_ORIGIN_PROXY);
 
 /// Overrides the address of Alibaba Cloud's metadata service.
@@ -56,7 +56,8 @@ pub const OSSC_STS_ENDPOINT: &str = "OSSC_STS_ENDPOINT";
 /// Overrides the location of the cache for models from stores.
 pub const OSSC_CACHE_DIR: &str = "OSSC_CACHE_DIR";
 
-/// The directory for learned read orders and other state. Same as `--state-dir`.
+/// The directory for state that outlives a run, such as the order in which a program read its files. Same as
+/// `--state-dir`.
 pub const OSSC_STATE_DIR: &str = "OSSC_STATE_DIR";
 
 /// Keeps files that were edited after they were loaded. Same as `--keep-edited`.
@@ -80,7 +81,7 @@ pub const OSSC_WARM: &str = "OSSC_WARM";
 /// Flushes all complete files to the disk before ossc exits. Same as `--fsync`.
 pub const OSSC_FSYNC: &str = "OSSC_FSYNC";
 
-/// The path of the lock file through which a sidecar hands its load over to `run` in the same pod.
+/// The path of a lock file, through which a sidecar container hands its load over to `run` in the same pod.
 pub const OSSC_SIDECAR_LOCK: &str = "OSSC_SIDECAR_LOCK";
 
 // Monitoring.
@@ -99,7 +100,7 @@ pub const OSSC_READY_COMMAND: &str = "OSSC_READY_COMMAND";
 /// The addresses of other nodes. Same as `--peers`.
 pub const OSSC_PEERS: &str = "OSSC_PEERS";
 
-/// The key that all nodes share. Setting it enables sharing.
+/// The secret key that all nodes have in common. Setting it enables the exchange of blocks between nodes.
 pub const OSSC_PEERS_KEY: &str = to_str(secret::OSSC_PEERS_KEY);
 
 /// The path of a file that contains the shared key. Same as `--peers-psk-file`.
@@ -124,13 +125,14 @@ pub const OSSC_PEERS_ZONE: &str = "OSSC_PEERS_ZONE";
 pub mod internal {
     // Between the processes of `run`.
 
-    /// `NAME:PID`: the role of a process that `run` or its library has started, and the id of its program.
+    /// `NAME:PID`: the role of a helper process that `run` or the preloaded library has started, and the process id
+    /// of the user's program.
     pub const OSSC_RUN_ROLE: &str = "OSSC_RUN_ROLE";
 
     /// The program's command line.
     pub const OSSC_RUN_COMMAND: &str = "OSSC_RUN_COMMAND";
 
-    /// The descriptor of a file that contains the source's listing. The launcher passes it to an agent that it starts
+    /// The descriptor of a file that contains the source's listing. `run` passes it to an agent that it starts
     /// through sudo.
     pub const OSSC_RUN_LISTING: &str = "OSSC_RUN_LISTING";
 
@@ -145,10 +147,12 @@ pub mod internal {
     /// The program's process id, which all its descendants inherit.
     pub const OSSC_RUN_PID: &str = "OSSC_RUN_PID";
 
-    /// Set if the program maps or reads its weights through the C library, so that open(2) need not wait for them.
+    /// Set if the program maps or reads its weights through the C library. The preloaded library can then wait for
+    /// the bytes in those calls, so open(2) need not wait for the whole file.
     pub const OSSC_LAZY_OPEN: &str = "OSSC_LAZY_OPEN";
 
-    /// Names a process tree in Connector mode: the id of its first process, a hyphen, and a secret random number.
+    /// Identifies a process tree in Connector mode. The value is the id of the tree's first process, a hyphen, and a
+    /// secret random number.
     pub const OSSC_TREE: &str = "OSSC_TREE";
 
     // Across an execve(2) of ossc itself.
@@ -156,7 +160,8 @@ pub mod internal {
     /// Set when the agent restarts itself. The value is the program's process id, or 0 if there is no program.
     pub const OSSC_RESTARTED: &str = "OSSC_RESTARTED";
 
-    /// The original arguments as a JSON list, after Azure's signatures were removed from the command line.
+    /// The original arguments as a JSON list. It is set when ossc restarts itself to remove the secret signatures of
+    /// Azure's URLs from its command line.
     pub const OSSC_SIGNED_URLS: &str = super::to_str(super::secret::OSSC_SIGNED_URLS);
 
     // From the CSI driver to the agent of a volume.
@@ -182,7 +187,8 @@ pub mod internal {
 
     // Test hooks. Release builds ignore them.
 
-    /// `off` disables the gate, to prove that a test can fail.
+    /// The value `off` disables the gate, which blocks readers until their bytes have arrived. Tests use this to
+    /// prove that they can fail.
     pub const OSSC_TEST_GATE: &str = "OSSC_TEST_GATE";
 
     /// Changes how a node serves its peers: `owners-only`, or `lies` for wrong checksums.
@@ -206,7 +212,7 @@ pub mod secret {
     pub const OSSC_SIGNED_URLS: &CStr = c"OSSC_SIGNED_URLS";
 }
 
-/// Runs at compile time, so it cannot panic in the program.
+/// Converts a name to a `&str`. It is called only for constants, so its panic would be a compile error.
 const fn to_str(name: &CStr) -> &str {
     match name.to_str() {
         Ok(name) => name,

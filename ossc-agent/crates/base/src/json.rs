@@ -4,8 +4,10 @@
 //! spaces, so that an error still reports the right line and column.
 //!
 //! The names of ossc's settings may be spelled in several ways, such as `modelDir` and `model_dir`. A configuration
-//! file of ossc therefore must not contain two spellings of one key. In the files of other tools, some keys are data,
-//! such as host names, so their keys are compared exactly.
+//! file of ossc therefore must not contain two spellings of one key.
+//!
+//! ossc also reads the configuration files of other tools. Some keys in those files are data, such as host names, so
+//! the keys of those files are compared exactly.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -17,7 +19,8 @@ use zeroize::Zeroizing;
 
 use super::text::normalize_key;
 
-/// A JSON value. Strings are wiped when dropped, because some are secret.
+/// A JSON value. The memory of a string is overwritten with zeros when it is dropped, because some strings are
+/// secrets.
 #[derive(Clone, PartialEq)]
 pub enum Json {
     /// `null`
@@ -37,7 +40,7 @@ pub enum Json {
 impl Json {
     /// Parses a document whose keys are all settings of ossc. Two spellings of one key are an error.
     ///
-    /// An error states the line, the column and the cause. It never quotes a value.
+    /// An error states the line, the column and the cause. It never quotes a value, which may be a secret.
     pub fn parse(text: &str) -> Result<Self, serde_json::Error> {
         Self::parse_with(text, Keys::Settings)
     }
@@ -57,7 +60,8 @@ impl Json {
         Ok(json)
     }
 
-    /// The value of a key of an object, however the key is spelled.
+    /// Looks up a key in an object, ignoring case, `_`, `-` and spaces. Returns `None` if this value is not an
+    /// object.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&Self> {
         let Self::Object(entries) = self else { return None };
@@ -65,7 +69,7 @@ impl Json {
         entries.iter().find(|(key, _)| normalize_key(key) == name).map(|(_, value)| value)
     }
 
-    /// The string, if the value is one.
+    /// The text of this value, if the value is a string.
     #[must_use]
     pub fn as_str(&self) -> Option<&str> {
         match self {
@@ -75,10 +79,11 @@ impl Json {
     }
 }
 
-/// Replaces comments (`//`, `#`, `/* */`) and commas before a closing bracket by blanks.
+/// Replaces comments (`//`, `#`, `/* */`) and trailing commas with spaces.
 fn to_strict_json(text: &str) -> Zeroizing<String> {
     let mut strict = Zeroizing::new(String::with_capacity(text.len()));
-    // Position of the last comma, as long as only white space and comments have followed it.
+    // The position of the last comma in `strict`, as long as only white space and comments have followed it. If a
+    // closing bracket comes next, that comma is a trailing comma.
     let mut trailing_comma = None;
     let mut rest = text;
 
@@ -116,6 +121,7 @@ fn to_strict_json(text: &str) -> Zeroizing<String> {
 
 /// Length of the string literal at the start of `text`, in bytes and with its quotes.
 fn string_length(text: &str) -> usize {
+    // Whether the previous byte was a backslash that escapes the current byte.
     let mut escaped = false;
     let end = text.bytes().skip(1).position(|byte| {
         let is_closing_quote = byte == b'"' && !escaped;
@@ -135,6 +141,7 @@ enum Keys {
     Foreign,
 }
 
+/// Builds a [`Json`] from the parser's events, and handles duplicate keys as `keys` requires.
 #[derive(Clone, Copy)]
 struct JsonVisitor {
     keys: Keys,
@@ -189,6 +196,7 @@ impl<'de> Visitor<'de> for JsonVisitor {
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Json, A::Error> {
         let mut object: Vec<(String, Json)> = Vec::new();
+        // Maps each key, in the form in which keys are compared, to its index in `object`.
         let mut positions = HashMap::new();
 
         while let Some(key) = entries.next_key::<String>()? {

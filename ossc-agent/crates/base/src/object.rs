@@ -12,8 +12,8 @@ use super::digest::{Algorithm, Digest, Polynomial};
 pub struct Object {
     /// Full key in the bucket, decoded UTF-8.
     pub key: String,
-    /// The file's path relative to `MODEL_DIR`: the key without the prefix of `OSS_PATH`. The crate `modeldir`
-    /// validates it.
+    /// The file's path relative to the model directory (`MODEL_DIR`). This is the key without the prefix that the
+    /// source's URL (`OSS_PATH`) names. The crate `modeldir` validates the path.
     pub name: String,
     /// Size in bytes.
     pub size: u64,
@@ -24,8 +24,8 @@ pub struct Object {
     pub modified: SystemTime,
     /// Checksum or hash of the whole object, if known.
     ///
-    /// A model hub includes it in its listing. A bucket sends it in response to a HEAD, and OSS also sends it with each
-    /// GET. Some objects have no digest, and cannot be verified.
+    /// A model hub includes the digest in its listing. An object store sends it in response to a HEAD request, and
+    /// Alibaba Cloud OSS also sends it with each GET. Some objects have no digest, and cannot be verified.
     pub digest: Option<Digest>,
     /// The variant of CRC-64 that is used for the checksums of the object's blocks.
     pub polynomial: Polynomial,
@@ -38,10 +38,11 @@ impl Object {
     ///
     /// A larger size can only come from a broken response, and the tables for so many blocks could exhaust the memory.
     pub const MAX_SIZE: u64 = 50_000 << 30;
-    /// Suffix of the ETag of a layer (an archive in a container image) that must be unpacked. The listing contains the
-    /// layer instead of its files, because only unpacking reveals them.
+    /// The suffix that marks an ETag as that of a layer (an archive in a container image) that must be unpacked.
+    ///
+    /// The listing contains the layer instead of its files, because the files are known only after unpacking.
     pub const LAYER_MARK: &str = "_layer";
-    /// A text that the ETag of each file in such a layer contains.
+    /// The text that marks an ETag as that of a file that is unpacked from a layer.
     pub const UNPACKED_MARK: &str = "_unpacked_";
 
     /// Whether this object is a layer of a container image that must be unpacked. The layer itself never becomes a
@@ -79,18 +80,20 @@ impl Object {
     /// Whether the same store computed the ETags of both objects in the same way. If so, either both ETags are MD5
     /// hashes or neither is.
     ///
-    /// The ETag of a multipart upload ends in `-` and the number of parts. Several stores differ from AWS only in how
-    /// they compute such multipart ETags (`useMultipartEtag` in rclone's S3 backend).
+    /// Multipart uploads are told apart from other uploads, because several stores compute ETags as AWS does except
+    /// for multipart uploads (`useMultipartEtag` in rclone's S3 backend). The ETag of a multipart upload ends in `-`
+    /// and the number of parts.
     #[must_use]
     pub fn has_etag_like(&self, other: &Self) -> bool {
-        // The form consists of the source, whether the ETag is a multipart ETag, and whether it ends in `-1`. The
-        // suffix `-1` counts as a form of its own, because MinIO also appends it to random ETags.
+        // Two ETags have the same form if they agree in three things: the source, whether they are multipart ETags,
+        // and whether they end in `-1`. That suffix is compared separately, because MinIO appends it not only to
+        // uploads of one part, but also to ETags that are random.
         let form =
             |object: &Self| (object.source, object.etag.0.contains('-'), object.etag.0.ends_with("-1\""));
         form(self) == form(other)
     }
 
-    /// A CRC-64 with the polynomial of the blocks, as a digest.
+    /// Wraps a CRC-64 value in a digest that has this object's polynomial.
     #[must_use]
     pub fn digest_of(&self, crc64: u64) -> Digest {
         Digest::from_crc64(self.polynomial, crc64)
@@ -102,8 +105,9 @@ pub fn total_size<'a>(objects: impl IntoIterator<Item = &'a Object>) -> u64 {
     objects.into_iter().fold(0, |sum, object| sum.saturating_add(object.size))
 }
 
-/// Returns a hash of the keys, sizes and ETags of the files. The CSI driver stores this hash, so the way it is computed
-/// must never change.
+/// Returns a hash of the keys, sizes and ETags of the files, which identifies a version of a model.
+///
+/// The Kubernetes CSI driver stores this hash, so the way it is computed must never change.
 #[must_use]
 pub fn version_of(objects: &[Object]) -> String {
     let files = objects.iter().filter(|object| !object.name.ends_with('/'));
@@ -112,6 +116,7 @@ pub fn version_of(objects: &[Object]) -> String {
 
     let mut hasher = blake3::Hasher::new();
     for (key, size, etag) in files {
+        // The lengths make the text unambiguous, even if a key or an ETag contains spaces.
         hasher.update(format!("{} {key} {size} {} {etag}", key.len(), etag.len()).as_bytes());
     }
     hasher.finalize().to_hex().to_string()
@@ -135,10 +140,11 @@ impl ETag {
     /// A wildcard for the modification time in the tag of a local file.
     ///
     /// A local file has no real ETag, so ossc builds a tag that includes the file's modification time. If that time
-    /// is to be ignored, this wildcard takes its place. All tags that release 0.3.0 recorded contain the actual time.
+    /// is to be ignored, this wildcard takes its place. Release 0.3.0 always recorded the actual time, and the
+    /// wildcard matches those tags, too.
     pub const ANY_TIME: &str = "*.*";
 
-    /// Takes the tag as received; adds the quotes that some listings leave out.
+    /// Creates a tag from the text that the store sent, and adds the quotes that some listings leave out.
     #[must_use]
     pub fn new(raw: &str) -> Self {
         if raw.starts_with('"') || raw.starts_with("W/") {
@@ -148,7 +154,7 @@ impl ETag {
         }
     }
 
-    /// The tag with its quotes, as `If-Match` wants it.
+    /// The tag with its quotes, as the header `If-Match` requires.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -192,16 +198,16 @@ const NAME_MAX: usize = 255;
 /// Why the name of an object cannot be a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidObjectName {
-    /// The prefix names this object itself.
+    /// The name is empty, because the prefix of the source's URL is the object's whole key.
     #[error("its key equals the prefix, so no file name is left")]
     Empty,
     /// Starts with a slash.
     #[error("its name begins with '/'")]
     Absolute,
-    /// `a//b`.
+    /// The name has two slashes in a row, as in `a//b`.
     #[error("its name has an empty component ('//')")]
     EmptyComponent,
-    /// `.` or `..`.
+    /// A component of the name is `.` or `..`.
     #[error("its name has a component '.' or '..'")]
     Dots,
     /// The name contains a NUL byte, which no path can contain.
@@ -213,16 +219,18 @@ pub enum InvalidObjectName {
     /// The path would be longer than the kernel takes.
     #[error("its path would be longer than 4095 bytes")]
     LongPath,
-    /// `.ossc…`.
+    /// The name begins with `.ossc`, which is the name of the agent's state directory.
     #[error("names that begin with '.ossc' are reserved for the state of ossc-agent")]
     Reserved,
-    /// A name that ends in a slash, with bytes in it.
+    /// The name ends in a slash, but the object is not empty.
     #[error("its name ends in '/', which makes it a directory, but it has contents")]
     DirectoryWithContents,
 }
 
-/// Checks that an object's name can be used as a relative path, in whichever directory. The name must not end in a
-/// slash.
+/// Checks that an object's name can be used as a relative path.
+///
+/// These are only the checks that do not depend on the directory in which the path is used. A name that ends in a
+/// slash is rejected.
 ///
 /// # Errors
 /// Why the name cannot be a path.

@@ -27,7 +27,8 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextDecodeError> {
     match bytes {
         [0xFF, 0xFE, rest @ ..] => decode_utf_16(rest, u16::from_le_bytes).map(Cow::Owned),
         [0xFE, 0xFF, rest @ ..] => decode_utf_16(rest, u16::from_be_bytes).map(Cow::Owned),
-        // There is no byte-order mark, but the file begins with two ASCII characters in UTF-16.
+        // There is no byte-order mark, but every second byte at the start is zero. That is how two ASCII characters
+        // look in UTF-16: little-endian in the first pattern, big-endian in the second.
         [1..=255, 0, 1..=255, 0, ..] => decode_utf_16(bytes, u16::from_le_bytes).map(Cow::Owned),
         [0, 1..=255, 0, 1..=255, ..] => decode_utf_16(bytes, u16::from_be_bytes).map(Cow::Owned),
         _ => {
@@ -86,6 +87,7 @@ pub fn unquote(text: &str) -> &str {
     loop {
         let inside = QUOTES.iter().find_map(|(open, close)| {
             let inside = rest.strip_prefix(*open)?.strip_suffix(*close)?;
+            // In a text such as `'a' 'b'`, the first and the last quote are not a pair, so they stay.
             let has_inner_quote = inside.contains([*open, *close]);
             if has_inner_quote { None } else { Some(inside) }
         });
@@ -116,8 +118,10 @@ pub fn escape_control(text: &str) -> String {
     text.chars().map(escaped).collect()
 }
 
-/// Replaces control characters with `?`. Names come from stores and from programs, and their control characters could
-/// manipulate a terminal.
+/// Replaces control characters with `?`.
+///
+/// This is for printing names that come from object stores or from other programs, because control characters in such
+/// a name could manipulate a terminal.
 #[must_use]
 pub fn printable(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { '?' } else { c }).collect()
@@ -141,8 +145,9 @@ pub fn normalize_key(name: &str) -> String {
 
 /// Joins the messages of an error and of its causes with colons, and moves all their hints to the end.
 ///
-/// A cause is left out if the preceding message already ends with the cause's text. This happens with the errors of the
-/// crate aya (`#[error("map error: {0}")]` on a `#[from]` field).
+/// A cause is left out if the preceding message already ends with the cause's text. For example, the errors of the
+/// crate aya both print their cause and return it as their source (`#[error("map error: {0}")]` on a `#[from]`
+/// field).
 #[must_use]
 pub fn error_chain(error: &dyn Error) -> String {
     let mut message = Message::parse(&error.to_string());
@@ -178,6 +183,7 @@ pub fn natural_order(a: &str, b: &str) -> Ordering {
             // Without leading zeros, the longer number is the larger one.
             (left_number.len(), left_number).cmp(&(right_number.len(), right_number))
         } else {
+            // Consume one byte of each name, and compare the two bytes.
             left.split_off_first().cmp(&right.split_off_first())
         };
         if order.is_ne() {
@@ -185,8 +191,8 @@ pub fn natural_order(a: &str, b: &str) -> Ordering {
         }
     }
 
-    // One name has ended, so the shorter name comes first. Names that differ only in leading zeros are compared as
-    // text.
+    // At least one name has ended, and the name with nothing left comes first. If both have ended, the names can
+    // differ only in leading zeros, so compare them as plain text.
     left.len().cmp(&right.len()).then_with(|| a.cmp(b))
 }
 
