@@ -120,12 +120,12 @@ fn compare_batch(
 ) -> Result<Vec<(UnidentifiedFile, CompareOutcome)>> {
     let model = &directories.model;
     // Only the files for which no earlier start has recorded checksums need to be opened and read.
-    let known: Vec<Option<FileChecksums>> =
+    let recorded: Vec<Option<FileChecksums>> =
         unidentified.iter().map(|found| found.recorded_checksums(cache_epoch, compared)).collect();
     let mut opened = Vec::new();
-    for (index, (found, known)) in unidentified.iter().zip(&known).enumerate() {
+    for (index, (found, recorded)) in unidentified.iter().zip(&recorded).enumerate() {
         if let Some(layout) = found.layout()
-            && known.is_none()
+            && recorded.is_none()
         {
             let file = inherited.open_read_only(model, &found.name, found.entry.stat.ino)?;
             opened.push((index, found, layout, file));
@@ -147,10 +147,10 @@ fn compare_batch(
         opened.iter().zip(sums).filter_map(|((index, ..), sums)| Some((*index, sums.ok()?))).collect();
 
     let mut outcomes = Vec::with_capacity(unidentified.len());
-    for ((index, found), known) in unidentified.into_iter().enumerate().zip(known) {
+    for ((index, found), recorded) in unidentified.into_iter().enumerate().zip(recorded) {
         let known_links = link_counts.get(&found.entry.stat.ino).copied().unwrap_or(1);
         let is_linked_elsewhere = found.links(directories) > known_links;
-        let checksums = known.or_else(|| checksums_by_index.remove(&index));
+        let checksums = recorded.or_else(|| checksums_by_index.remove(&index));
         let outcome = found.classify(checksums, is_linked_elsewhere, cache_epoch);
         outcomes.push((found, outcome));
     }
@@ -231,7 +231,7 @@ impl FileChecksums {
         let blocks = self.layout.block_count();
         // The bitmap of ready blocks has one bit for each block, in words of 64 bits. All blocks are ready, so each
         // word is all ones, except that the last word has only as many ones as blocks remain.
-        let full_word = |word: u32| match blocks - word * u64::BITS {
+        let bitmap_word = |word: u32| match blocks - word * u64::BITS {
             left if left < u64::BITS => (1u64 << left) - 1,
             _ => u64::MAX,
         };
@@ -248,7 +248,7 @@ impl FileChecksums {
             is_unlisted: false,
             is_wrong: false,
             ignores_md5: false,
-            bits: (0..blocks.div_ceil(u64::BITS)).map(full_word).collect(),
+            bits: (0..blocks.div_ceil(u64::BITS)).map(bitmap_word).collect(),
             crcs: self.block_crcs.clone(),
         }
     }
@@ -287,8 +287,9 @@ impl UnidentifiedFile {
     fn wanted_digest(&self) -> Option<&Digest> {
         let stat = &self.entry.stat;
         let object = self.object.as_ref().filter(|object| object.size == stat.size)?;
-        let is_loaded = self.known.complete_records(stat).any(|record| is_same_version(record, object));
-        object.digest_in_order().filter(|_| !is_loaded)
+        let was_loaded_before =
+            self.known.complete_records(stat).any(|record| is_same_version(record, object));
+        object.digest_in_order().filter(|_| !was_loaded_before)
     }
 
     /// The checksums that an earlier start has recorded, if the file has not changed since.
@@ -364,7 +365,7 @@ impl UnidentifiedFile {
         cache_epoch: &str,
     ) -> CompareOutcome {
         let Self { object, known, entry, .. } = self;
-        let loaded = || known.complete_records(&entry.stat);
+        let complete_records = || known.complete_records(&entry.stat);
         if let Some(sums) = sums {
             let has_recorded_bytes = |record: &&ReadyRecord| {
                 record.object.size == entry.stat.size && record.file_crc64() == sums.file_crc64
@@ -372,8 +373,8 @@ impl UnidentifiedFile {
             // The file is the listed object if it matches either the object's digest or the checksums that were
             // recorded when this version of the object was loaded.
             if let Some(object) = object.as_ref().filter(|object| object.size == entry.stat.size) {
-                let same_version =
-                    loaded().find(|record| is_same_version(record, object) && has_recorded_bytes(record));
+                let same_version = complete_records()
+                    .find(|record| is_same_version(record, object) && has_recorded_bytes(record));
                 let matches_digest = object.crc64() == Some(sums.file_crc64)
                     || (object.digest.is_some() && object.digest == sums.digest);
                 if same_version.is_some() || matches_digest || object.size == 0 {
@@ -396,7 +397,7 @@ impl UnidentifiedFile {
                 record.object.polynomial != sums.polynomial
                     && validate(record, &entry.stat, cache_epoch) == Validity::Complete
             };
-            if loaded().any(|record| has_recorded_bytes(&record) || is_untouched(&record)) {
+            if complete_records().any(|record| has_recorded_bytes(&record) || is_untouched(&record)) {
                 return CompareOutcome::EarlierVersion;
             }
         }
@@ -412,7 +413,7 @@ impl UnidentifiedFile {
             }
             None => entry.is_ours && known.current.is_none(),
         };
-        if loaded().next().is_some() && !is_damaged {
+        if complete_records().next().is_some() && !is_damaged {
             return CompareOutcome::Edited;
         }
         // A damaged file is treated like an earlier version, so that the load replaces it.
@@ -592,9 +593,9 @@ impl<'a> Reading<'a> {
         // costly: if the comparison has already run for a whole interval, or if the file is large.
         let is_due = progress.recorded_at.elapsed() >= RECORD_INTERVAL;
         let is_slow = self.started.elapsed() >= RECORD_INTERVAL;
-        let is_last = progress.missing == 0 && (is_slow || size >= LARGE_FILE);
+        let is_worth_final_record = progress.missing == 0 && (is_slow || size >= LARGE_FILE);
         let is_recordable = size >= MIN_RECORDED_FILE && file.digest.is_none();
-        let should_record = is_recordable && (is_due || is_last);
+        let should_record = is_recordable && (is_due || is_worth_final_record);
         if !should_record {
             return;
         }

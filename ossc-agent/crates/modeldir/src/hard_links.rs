@@ -40,7 +40,7 @@ pub fn link_equal_files(model_dir: &Path, objects: &[Object], others: &[PathBuf]
             }
 
             let mut folders = Rollback::default();
-            model.make_directories(name, /* itself */ false, &mut folders)?;
+            model.make_directories(name, /* includes_name */ false, &mut folders)?;
             // Skip the file if linking fails, because some file systems have no hard links.
             let linked = fs::hard_link(other.path_of(name), model.path_of(name));
             if linked.is_ok() {
@@ -77,7 +77,7 @@ pub fn copy_equal_files(model_dir: &Path, objects: &[Object], other: &Path) -> R
         }
 
         let mut folders = Rollback::default();
-        model.make_directories(name, /* itself */ false, &mut folders)?;
+        model.make_directories(name, /* includes_name */ false, &mut folders)?;
         let copied = fs::copy(other.path_of(name), model.path_of(name));
         if copied.is_err() {
             // Remove the partial copy. The load fetches the file instead, and reports the error if it occurs again.

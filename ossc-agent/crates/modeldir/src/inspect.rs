@@ -171,10 +171,11 @@ fn inspect_file(
     };
 
     let hidden = state_dir::find_data_unlocked(model, name)?;
-    let candidates = [(visible, name.as_path().to_owned()), (hidden, state_dir::hidden_path(model, name))];
+    let possible_places =
+        [(visible, name.as_path().to_owned()), (hidden, state_dir::hidden_path(model, name))];
     let mut reason = foreign_file(model, name)?.unwrap_or(InvalidReason::FileMissing);
 
-    for (entry, relative_path) in candidates {
+    for (entry, relative_path) in possible_places {
         let Some(entry) = entry.filter(|entry| entry.is_ours) else { continue };
         let state = match validate(&record, &entry.stat, cache_epoch) {
             Validity::Complete | Validity::Partial if record.is_wrong => {

@@ -157,12 +157,12 @@ impl ModelDir {
 
         let is_member =
             || geteuid().is_root() || getegid() == group || getgroups().is_ok_and(|own| own.contains(&group));
-        let is_inherited = mode.contains(Mode::S_ISGID)
+        let new_entries_get_group = mode.contains(Mode::S_ISGID)
             || (metadata.gid() != metadata.uid() && self.is_local() && is_member());
         // The group needs write permission, and the sticky bit must be clear, because it protects other users' files.
         let members_may_replace = mode & (Mode::S_IWGRP | Mode::S_ISVTX) == Mode::S_IWGRP;
 
-        if members_may_replace && is_inherited { Some(metadata.gid()) } else { None }
+        if members_may_replace && new_entries_get_group { Some(metadata.gid()) } else { None }
     }
 
     /// Gives a new directory the group of the team, if there is one.
@@ -298,9 +298,9 @@ impl ModelDir {
     fn find_obstacle(&self, name: &ObjectPath) -> Error {
         let mut path = self.path_of(name);
         for directory in name.ancestors() {
-            let here = self.path.join(directory);
-            if !fs::symlink_metadata(&here).is_ok_and(|meta| meta.is_dir()) {
-                path = here;
+            let ancestor_path = self.path.join(directory);
+            if !fs::symlink_metadata(&ancestor_path).is_ok_and(|meta| meta.is_dir()) {
+                path = ancestor_path;
                 break;
             }
         }
@@ -331,15 +331,15 @@ impl ModelDir {
         open_read_write(&self.root, name.as_path()).context("open", &self.path_of(name))
     }
 
-    /// Creates the missing directories above `name`. If `itself` is true, also creates `name` as a directory.
+    /// Creates the missing directories above `name`. If `includes_name` is true, also creates `name` as a directory.
     pub(super) fn make_directories(
         &self,
         name: &ObjectPath,
-        itself: bool,
+        includes_name: bool,
         rollback: &mut Rollback,
     ) -> Result<()> {
         let mut parent = Arc::clone(&self.root);
-        for directory in name.ancestors().chain(itself.then_some(name.as_str())) {
+        for directory in name.ancestors().chain(includes_name.then_some(name.as_str())) {
             let path = self.path.join(directory);
             let leaf = directory.rsplit('/').next().unwrap_or(directory).to_owned();
             let is_new = match mkdirat(&*parent, leaf.as_str(), DIRECTORY_MODE) {
@@ -377,9 +377,9 @@ impl ModelDir {
         };
         // Skip a folder or an entry that cannot be read.
         for entry in fs::read_dir(fd_path(&folder)).into_iter().flatten().flatten() {
-            let below = format!("{}/{}", name.as_str(), entry.file_name().to_string_lossy());
-            if let Some(below) = self.parse_name(&below) {
-                self.remove_empty_folders(&below);
+            let child = format!("{}/{}", name.as_str(), entry.file_name().to_string_lossy());
+            if let Some(child) = self.parse_name(&child) {
+                self.remove_empty_folders(&child);
             }
         }
 
@@ -478,11 +478,11 @@ impl OwnFiles {
         let identity = Identity::of(stat);
         // A recorded inode number proves the file's identity only together with a birth time, because another file
         // may have reused the number. A download has no owner mark to rely on, so it accepts the number alone.
-        let is_proof = self.is_ungated || identity.born.is_some();
+        let is_identity_reliable = self.is_ungated || identity.born.is_some();
         let is_recorded =
             || lock(&self.recorded).get(&name.hash()).is_some_and(|own| own.contains(&identity));
         let has_owner_mark = file::owner_xattr(file)? == Some(owner_mark(name, stat.ino));
-        Ok(has_owner_mark || (is_proof && is_recorded()))
+        Ok(has_owner_mark || (is_identity_reliable && is_recorded()))
     }
 
     /// Sets the owner mark on a file that lacks it. If a download cannot set the mark, the inode is remembered

@@ -237,7 +237,7 @@ impl ModelFiles {
         let Directories { model, state } = &*self.directories;
         placeholder::retain(model, |name| self.find(name).is_some());
 
-        let mut shown = HashMap::new();
+        let mut ids_by_hidden_name = HashMap::new();
         // Work in two rounds, with the indexes in the second round. An inference engine notices missing shards only
         // if an index lists them, so the old index stays until all other files have placeholders.
         for roles in [&[FileRole::Configuration, FileRole::Data][..], &[FileRole::Index]] {
@@ -250,11 +250,11 @@ impl ModelFiles {
                 let parent = model.parent_of(&file.name).map_err(io::Error::other)?;
                 let hidden = state.data_name(&file.name);
                 placeholder::create_for_library(&parent, &file.name, &hidden, kind)?;
-                shown.insert(hidden.into(), file.id());
+                ids_by_hidden_name.insert(hidden.into(), file.id());
             }
         }
 
-        Ok(shown)
+        Ok(ids_by_hidden_name)
     }
 
     /// Hides the files with this role that the load replaces or removes. They are kept for a rollback.
@@ -553,7 +553,7 @@ impl ModelFiles {
         let link_counts = count_names(self.files.iter().map(|file| file.inode().ino));
         for file in &self.files {
             let link_count = link_counts.get(&file.inode().ino).copied().unwrap_or(1);
-            let give = || {
+            let chown_file_and_folders = || {
                 for directory in file.name.ancestors() {
                     // Skip a directory that the user has removed.
                     if let Ok(entry) = open_path(model.root(), directory)
@@ -565,7 +565,7 @@ impl ModelFiles {
                 // Skip an incomplete file, because programs may still have it open.
                 if file.is_complete() { owner.chown(&*file.open()?, link_count, is_team) } else { Ok(()) }
             };
-            give().context("change the owner of", file.path())?;
+            chown_file_and_folders().context("change the owner of", file.path())?;
         }
 
         state.give_to(owner, is_team)

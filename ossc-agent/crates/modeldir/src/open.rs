@@ -236,13 +236,13 @@ impl Start {
     ) -> Result<()> {
         let objects: HashMap<_, _> = tree.files.iter().map(|(name, object)| (name, object)).collect();
         let scope = self.options.scope(records, tree);
-        let is_removed = |record: &ReadyRecord| {
+        let will_be_removed = |record: &ReadyRecord| {
             let is_excluded = self.excluded_keys.contains_key(record.name.as_str());
             !record.is_unlisted && !is_excluded && scope.contains(&record.name)
         };
         let changes = |record: &ReadyRecord| match objects.get(&record.name) {
             Some(object) => !recover::is_same_version(record, object),
-            None => is_removed(record),
+            None => will_be_removed(record),
         };
 
         let directories = &self.directories;

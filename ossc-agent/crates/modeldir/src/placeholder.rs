@@ -36,7 +36,7 @@ use super::state_dir::INCOMING_DIR;
 use ossc_sys::procfs::fd_path;
 
 /// The name of an empty file in the state directory. Placeholders are enabled if this file exists.
-const SWITCH: &str = "placeholders";
+const ENABLED_MARKER: &str = "placeholders";
 
 /// The maximum number of symbolic links that are followed from a file in a hub's cache to its placeholder.
 const MAX_LINKS: usize = 8;
@@ -57,9 +57,9 @@ pub enum PlaceholderKind {
 pub fn enable_placeholders(model_dir: &Path) -> io::Result<()> {
     let state = state_dir(model_dir)?;
     let flags = OFlag::O_WRONLY | OFlag::O_CREAT;
-    let switch = create_in(&state, SWITCH, flags, Mode::S_IWUSR)?;
+    let marker = create_in(&state, ENABLED_MARKER, flags, Mode::S_IWUSR)?;
     // Make the file readable, because other users may copy the directory of a complete model.
-    switch.set_permissions(Permissions::from_mode(0o644))
+    marker.set_permissions(Permissions::from_mode(0o644))
 }
 
 /// Gives a group enough access that its processes can wait for the files of this user's download.
@@ -95,7 +95,7 @@ fn state_has(model: &ModelDir, name: &str) -> bool {
 
 /// Puts a placeholder at the name of a file that was just hidden, if placeholders are enabled.
 pub(super) fn create(model: &ModelDir, parent: &File, name: &ObjectPath) {
-    if state_has(model, SWITCH)
+    if state_has(model, ENABLED_MARKER)
         && let Err(error) =
             symlinkat(format!("{}{PLACEHOLDER_SUFFIX}", name.file_name()).as_str(), parent, name.file_name())
     {
@@ -151,7 +151,7 @@ pub(super) fn remove(parent: &File, name: &str) -> bool {
 pub(super) fn remove_all(model: &ModelDir) {
     // Avoid a search of the whole directory if possible. An agent creates placeholders only if the marker file
     // exists, and a download's socket exists for as long as its placeholders do. So without either, there are none.
-    if state_has(model, SWITCH) || state_has(model, ControlSocket::READERS.name()) {
+    if state_has(model, ENABLED_MARKER) || state_has(model, ControlSocket::READERS.name()) {
         retain(model, |_| false);
         ControlSocket::READERS.unlink(model.path()).ok();
     }

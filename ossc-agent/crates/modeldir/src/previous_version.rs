@@ -68,19 +68,19 @@ fn whole_version(Directories { model, state }: &Directories, records: &Records) 
         return None;
     }
 
-    let file = |record: &ReadyRecord| {
+    let to_previous_file = |record: &ReadyRecord| {
         // The file must be complete. During an update, it must also be synced, or have been written since the last
         // reboot or mount. It must not be waiting under its hidden name. If one file fails these tests, `collect`
         // below returns `None`.
-        let is_stored = record.completion?.durable || !is_update || record.cache_epoch == *cache_epoch;
-        let is_shown = is_stored && state.find_data(&record.name).ok()?.is_none();
+        let has_intact_bytes = record.completion?.durable || !is_update || record.cache_epoch == *cache_epoch;
+        let is_shown = has_intact_bytes && state.find_data(&record.name).ok()?.is_none();
         let identity = model.identity_of(&record.name)?;
         if !is_shown {
             return None;
         }
         Some(PreviousFile { name: record.name.as_str().to_owned(), key: record.object.key.clone(), identity })
     };
-    records.by_hash.values().filter(|record| !record.is_unlisted).map(file).collect()
+    records.by_hash.values().filter(|record| !record.is_unlisted).map(to_previous_file).collect()
 }
 
 /// The recorded files of the previous version. Empty if the list is missing or damaged.
@@ -161,7 +161,8 @@ pub(super) fn prepare(
         // replace some of its complete files. Hide these files now. Otherwise they would be kept as the earlier
         // version when they are replaced, which would overwrite the hidden files of the previous version.
         None => {
-            let mut new = available(directories).map_or(Inodes::new(), |old| new_files(model, records, &old));
+            let mut new =
+                restorable_version(directories).map_or(Inodes::new(), |old| new_files(model, records, &old));
             let is_replaced = |record: &ReadyRecord| record.completion.is_some() && changes(record);
             new.retain(|name, _| records.by_hash.get(&name.hash()).is_some_and(is_replaced));
             hide(directories, &new, &[FileRole::Configuration, FileRole::Data, FileRole::Index])?;
@@ -171,7 +172,7 @@ pub(super) fn prepare(
 }
 
 /// The previous version, if all of its files exist, visible or hidden.
-fn available(directories: &Directories) -> Option<Inodes> {
+fn restorable_version(directories: &Directories) -> Option<Inodes> {
     let model = &directories.model;
     let previous = identities(model);
     let exists = |(name, identity): (_, &Identity)| {
@@ -226,7 +227,7 @@ fn hide(directories: &Directories, new: &Inodes, roles: &[FileRole]) -> Result<(
 /// Returns whether any file was restored.
 fn restore(directories: &Directories) -> Result<bool> {
     let Directories { model, state } = directories;
-    let Some(mut old) = available(directories) else { return Ok(false) };
+    let Some(mut old) = restorable_version(directories) else { return Ok(false) };
 
     let records = &state.read_records(model)?;
     let new = new_files(model, records, &old);
@@ -331,7 +332,7 @@ const READERS: &str = "readers.old";
 
 /// The line for a running process in [`READERS`]. The start time and boot id distinguish the process from all others
 /// that had its pid.
-fn line_of(pid: u32) -> Option<String> {
+fn process_line(pid: u32) -> Option<String> {
     let started = procfs::start_time(pid).ok()?;
     if !procfs::is_alive(pid) {
         return None;
@@ -347,7 +348,7 @@ fn living_readers(model: &ModelDir) -> Vec<u32> {
 
     let living_pid = |line: &str| {
         let pid: u32 = line.split(' ').next()?.parse().ok()?;
-        let is_same_process = line_of(pid).as_deref() == Some(line);
+        let is_same_process = process_line(pid).as_deref() == Some(line);
         is_same_process.then_some(pid)
     };
     text.lines().filter_map(living_pid).collect()
@@ -366,7 +367,7 @@ impl ModelFiles {
     /// version.
     #[must_use]
     pub fn has_previous_version(&self) -> bool {
-        available(&self.directories).is_some()
+        restorable_version(&self.directories).is_some()
     }
 
     /// Rolls this load back if it is an unfinished update. This must be the last step of the load: the ready files must
@@ -410,7 +411,7 @@ impl ModelFiles {
         }
 
         let pids = living_readers(&self.directories.model).into_iter().chain(pids.iter().copied());
-        let lines = Vec::from_iter(pids.filter_map(line_of).collect::<HashSet<_>>());
+        let lines = Vec::from_iter(pids.filter_map(process_line).collect::<HashSet<_>>());
         self.directories.state.write_note(READERS, lines.join("\n").as_bytes(), /* sync */ false)
     }
 }

@@ -389,16 +389,16 @@ impl ReadyRecord {
         let layout = Layout::new(header.size, BlockSize::new(header.block_size)?)?;
         let blocks = usize::try_from(layout.block_count()).ok()?;
         let (words, rest) = words.as_chunks::<WORD_BYTES>();
-        let bit_words = blocks.div_ceil(WORD_BYTES * 8);
-        if !rest.is_empty() || words.len() != bit_words.checked_add(blocks)? {
+        let bitmap_word_count = blocks.div_ceil(WORD_BYTES * 8);
+        if !rest.is_empty() || words.len() != bitmap_word_count.checked_add(blocks)? {
             return None;
         }
 
-        let numbers =
+        let decode_words =
             |words: &[[u8; WORD_BYTES]]| words.iter().map(|word| u64::from_le_bytes(*word)).collect();
-        let (bits, crcs) = words.split_at(bit_words);
-        let bits: Vec<u64> = numbers(bits);
-        let crcs: Vec<u64> = numbers(crcs);
+        let (bits, crcs) = words.split_at(bitmap_word_count);
+        let bits: Vec<u64> = decode_words(bits);
+        let crcs: Vec<u64> = decode_words(crcs);
 
         let ready_count: usize = bits.iter().map(|word| word.count_ones() as usize).sum();
         // If the last word is only partly used, its unused high bits must be zero.
@@ -451,12 +451,12 @@ pub(super) fn combine_crcs(
     }
 
     // The factor for a block of n bytes is x to the power of 8n, modulo the CRC's polynomial.
-    let power = |bytes| polynomial.power(8 * bytes);
-    let full_block_factor = power(layout.block_size().bytes());
+    let factor_for = |bytes| polynomial.power(8 * bytes);
+    let full_block_factor = factor_for(layout.block_size().bytes());
     let last_block_factor = match layout.size() % layout.block_size().bytes() {
         // The size is a multiple of the block size, so the last block is a full one.
         0 => full_block_factor,
-        remainder => power(remainder),
+        remainder => factor_for(remainder),
     };
 
     let mut crc = 0;

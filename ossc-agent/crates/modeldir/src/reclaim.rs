@@ -160,8 +160,8 @@ pub(super) fn free_space(
 
     // If removing the hidden files is not enough, make sure that removing the old version would be, before anything
     // is removed.
-    let has_enough = needed.check(space, model.path()).is_ok();
-    if !has_enough {
+    let fits_beside_old_version = needed.check(space, model.path()).is_ok();
+    if !fits_beside_old_version {
         check_without_old_version(model, start_plan, needed, space, inherited)?;
     }
 
@@ -172,7 +172,7 @@ pub(super) fn free_space(
     let hidden: Vec<_> = unused.other_objects.drain(..).chain(unused.earlier.drain(..)).collect();
     parallel::for_each(&hidden, |(name, _)| directories.state.remove_data(name))?;
 
-    if !has_enough {
+    if !fits_beside_old_version {
         remove_old_version(model, start_plan)?;
     }
     Ok(())
@@ -267,8 +267,8 @@ pub(super) fn files_to_keep_aside(
     let replaced = replaced_files(start_plan);
     // This load is not an update, so the files that an earlier update kept aside stay.
     if replaced.is_empty() {
-        let aside = unused.earlier.iter().filter(|(name, _)| state.is_aside(name));
-        return aside.map(|(name, _)| state_dir::hash_of(name).to_owned()).collect();
+        let already_aside = unused.earlier.iter().filter(|(name, _)| state.is_aside(name));
+        return already_aside.map(|(name, _)| state_dir::hash_of(name).to_owned()).collect();
     }
 
     let old_files = start_plan.names().filter_map(|name| model.find(name).ok()?);

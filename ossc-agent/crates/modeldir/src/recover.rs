@@ -159,7 +159,7 @@ pub(super) fn validate(record: &ReadyRecord, stat: &FileStat, cache_epoch: &str)
 /// Whether a ready file describes this version of the object, and there is no evidence that the file has other bytes.
 pub(super) fn is_same_version(record: &ReadyRecord, object: &Object) -> bool {
     let known = &record.object;
-    let is_other_digest = match (&known.digest, &object.digest) {
+    let digests_differ = match (&known.digest, &object.digest) {
         (Some(recorded), Some(listed)) => recorded.is_comparable(listed) && recorded != listed,
         _ => false,
     };
@@ -169,7 +169,7 @@ pub(super) fn is_same_version(record: &ReadyRecord, object: &Object) -> bool {
         && !record.is_wrong
         // If the record cannot tell whether the file has the object's digest, accept the record, unless its recorded
         // digest contradicts the listed digest.
-        && record.has_digest_of(object).unwrap_or(!is_other_digest)
+        && record.has_digest_of(object).unwrap_or(!digests_differ)
 }
 
 /// Whether a ready file proves that the file has the object's bytes, whatever the object's key and ETag are. This

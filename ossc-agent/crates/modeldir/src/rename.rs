@@ -176,12 +176,12 @@ impl Directories {
             return if is_visible() { self.model.remove(name) } else { Ok(()) };
         }
 
-        let leaf = earlier_name(&name.hash());
-        self.state.remove_data(&leaf)?;
-        let was_moved = self.move_aside(name, &leaf, |entry| entry.identity() == former.identity)?;
+        let backup_name = earlier_name(&name.hash());
+        self.state.remove_data(&backup_name)?;
+        let was_moved = self.move_aside(name, &backup_name, |entry| entry.identity() == former.identity)?;
         if was_moved {
             self.add_undo(rollback, name, move |directories, name| {
-                directories.show_backup(name, &leaf, /* may_replace */ false)
+                directories.show_backup(name, &backup_name, /* may_replace */ false)
             });
         }
         Ok(())
@@ -233,9 +233,9 @@ impl Directories {
 
         let is_backup = |leaf: &String| {
             let path = Path::new(name.parent()).join(leaf);
-            let beside = self.model.parse_name(&path.to_string_lossy());
+            let sibling = self.model.parse_name(&path.to_string_lossy());
             leaf.contains(EDITED)
-                && beside.is_some_and(|beside| self.model.identity_of(&beside) == Some(identity))
+                && sibling.is_some_and(|sibling| self.model.identity_of(&sibling) == Some(identity))
         };
         file_names(&*self.model.parent_of(name).ok()?).ok()?.into_iter().find(is_backup)
     }
@@ -243,19 +243,21 @@ impl Directories {
     /// Moves the backup with the file name `backup_name` back to the visible `name`.
     ///
     /// If `may_replace` is true and another file has that name, the other file becomes the hidden file of `name`.
-    pub(super) fn show_backup(&self, name: &ObjectPath, leaf: &str, may_replace: bool) -> Result<()> {
+    pub(super) fn show_backup(&self, name: &ObjectPath, backup_name: &str, may_replace: bool) -> Result<()> {
         let mut created = Rollback::default();
         self.model.remove_empty_folders(name);
-        self.model.make_directories(name, /* itself */ false, &mut created)?;
+        self.model.make_directories(name, /* includes_name */ false, &mut created)?;
         created.disarm();
 
         let parent = self.model.parent_of(name)?;
         let incoming = self.state.incoming();
-        let folder = if is_earlier(leaf) { incoming } else { &parent };
-        let shown = match self.move_to((folder, leaf), (&parent, name.file_name())) {
+        let folder = if is_earlier(backup_name) { incoming } else { &parent };
+        let shown = match self.move_to((folder, backup_name), (&parent, name.file_name())) {
             Err(Errno::EEXIST) if may_replace => {
-                renameat2(folder, leaf, &*parent, name.file_name(), RenameFlags::RENAME_EXCHANGE)
-                    .and_then(|()| self.move_to((folder, leaf), (incoming, &self.state.data_name(name))))
+                renameat2(folder, backup_name, &*parent, name.file_name(), RenameFlags::RENAME_EXCHANGE)
+                    .and_then(|()| {
+                        self.move_to((folder, backup_name), (incoming, &self.state.data_name(name)))
+                    })
             }
             moved => moved,
         };
@@ -282,7 +284,12 @@ impl Directories {
 
     /// Moves a visible file to the free name `hidden_name` among the hidden files. Returns whether the moved file was
     /// the expected file. If it was not, the file is moved back.
-    fn move_aside(&self, name: &ObjectPath, leaf: &str, is_expected: impl Fn(Entry) -> bool) -> Result<bool> {
+    fn move_aside(
+        &self,
+        name: &ObjectPath,
+        hidden_name: &str,
+        is_expected: impl Fn(Entry) -> bool,
+    ) -> Result<bool> {
         // Deny other users access to the state directory before the file arrives there.
         let _unshared = self.state.unshare()?;
         let parent = self.model.parent_of(name)?;
@@ -293,12 +300,12 @@ impl Directories {
         // On a file system that is not known to be local, a rename may accept no flags. It may also change the inode
         // number, so the check after the rename is skipped there.
         let flags = if is_local { RenameFlags::RENAME_NOREPLACE } else { RenameFlags::empty() };
-        renameat2(&*parent, name.file_name(), incoming, leaf, flags).context("hide", &path)?;
+        renameat2(&*parent, name.file_name(), incoming, hidden_name, flags).context("hide", &path)?;
 
-        if !is_local || self.state.find_hidden(name, leaf)?.is_some_and(is_expected) {
+        if !is_local || self.state.find_hidden(name, hidden_name)?.is_some_and(is_expected) {
             return Ok(true);
         }
-        self.move_to((incoming, leaf), (&parent, name.file_name())).context("move back", &path)?;
+        self.move_to((incoming, hidden_name), (&parent, name.file_name())).context("move back", &path)?;
         Ok(false)
     }
 }

@@ -109,15 +109,15 @@ impl LocalFiles {
 
     /// Fills the hidden files that have no bytes yet from identical local files, on several threads.
     pub(super) fn fill(&self, model: &ModelDir, files: &[Arc<File>]) {
-        let new: Vec<_> = files.iter().filter(|file| file.is_new()).collect();
-        let sizes = new.iter().map(|file| file.size()).collect();
+        let new_files: Vec<_> = files.iter().filter(|file| file.is_new()).collect();
+        let sizes = new_files.iter().map(|file| file.size()).collect();
         let lookup = Lookup::new(&self.0, &sizes);
 
         let threads = ossc_sys::processors::scaled(THREADS) as usize;
         thread::scope(|scope| {
             // With N threads, each thread takes every Nth file.
-            for first in 0..threads.min(new.len()) {
-                let share = new.iter().skip(first).step_by(threads);
+            for first in 0..threads.min(new_files.len()) {
+                let share = new_files.iter().skip(first).step_by(threads);
                 scope.spawn(|| share.for_each(|file| self.copy(&lookup, model, file)));
             }
         });
@@ -128,8 +128,8 @@ impl LocalFiles {
         let object = file.object();
         let name = file.name.as_str();
 
-        for (record, other) in lookup.candidates(object).map(|position| &self.0[position]) {
-            let is_equal = match other {
+        for (record, other_directory) in lookup.candidates(object).map(|position| &self.0[position]) {
+            let is_equal = match other_directory {
                 Some(_) => is_same_version(record, object),
                 // Skip the file of the same name. If it had been identical, the load would have kept it.
                 None if record.name == file.name => false,
@@ -138,7 +138,7 @@ impl LocalFiles {
                     (is_same_bucket && is_same_version(record, object)) || has_same_digest(record, object)
                 }
             };
-            let directory = other.as_deref().unwrap_or(model);
+            let directory = other_directory.as_deref().unwrap_or(model);
             if !is_equal || directory.identity_of(&record.name).is_none() {
                 continue;
             }
@@ -176,9 +176,9 @@ impl LocalFiles {
 /// A 32-bit CRC detects damage, but among many files, two different files may have the same CRC by chance. So with
 /// such a CRC, the ETags must match, too.
 fn has_same_digest(record: &ReadyRecord, object: &Object) -> bool {
-    let is_short = object
+    let is_32_bit_crc = object
         .digest
         .as_ref()
         .is_some_and(|digest| matches!(digest.algorithm(), Algorithm::Crc32 | Algorithm::Crc32c));
-    (!is_short || record.object.etag == object.etag) && has_same_checksum(record, object)
+    (!is_32_bit_crc || record.object.etag == object.etag) && has_same_checksum(record, object)
 }

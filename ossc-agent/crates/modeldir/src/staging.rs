@@ -161,7 +161,7 @@ impl Staging {
         let model = &self.0.model;
         let name = &record.record.name;
         let mut rollback = Rollback::default();
-        model.make_directories(name, /* itself */ false, &mut rollback)?;
+        model.make_directories(name, /* includes_name */ false, &mut rollback)?;
 
         let parent = model.parent_of(name)?;
         linkat(AT_FDCWD, &fd_path(file), &*parent, name.file_name(), AtFlags::AT_SYMLINK_FOLLOW)

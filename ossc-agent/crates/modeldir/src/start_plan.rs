@@ -101,11 +101,12 @@ impl StartPlan {
         unused: impl Iterator<Item = String>,
     ) -> Vec<String> {
         let excluded: HashSet<_> = self.excluded.iter().map(ObjectPath::hash).collect();
-        let own: HashSet<_> = self.names().map(ObjectPath::hash).chain(self.stale_records.clone()).collect();
+        let own_hashes: HashSet<_> =
+            self.names().map(ObjectPath::hash).chain(self.stale_records.clone()).collect();
 
         let is_removed = |name: &String| match gating {
             Gating::Gated => !excluded.contains(hash_of(name)),
-            Gating::Ungated => own.contains(hash_of(name)),
+            Gating::Ungated => own_hashes.contains(hash_of(name)),
         };
         unused.filter(is_removed).collect()
     }
@@ -158,12 +159,12 @@ impl Planner<'_> {
         // A load may have created the file even if no ready file names its inode. Inode numbers change when the
         // directory is copied, and on exFAT with each mount. So a file that has the size of a recorded version is
         // compared by checksum, if the scope lists its name explicitly.
-        let may_be_loaded = |Entry { stat, .. }: &Entry| {
+        let may_come_from_load = |Entry { stat, .. }: &Entry| {
             matches!(self.scope, Scope::Only(_))
                 && stat.is_file
                 && known.complete_records(stat).any(|record| record.object.size == stat.size)
         };
-        let Some(entry) = visible.filter(|entry| entry.is_ours || may_be_loaded(entry)) else {
+        let Some(entry) = visible.filter(|entry| entry.is_ours || may_come_from_load(entry)) else {
             plan.stale_records.push(hash);
             return None;
         };

@@ -241,11 +241,11 @@ impl StateDir {
             let bytes = record.encode()?;
             let flags = OFlag::O_WRONLY | OFlag::O_NOFOLLOW;
             let out = open_in(&self.ready, &hash, flags)?;
-            let is_same_size = bytes.len() <= PAGE_BYTES && out.metadata()?.len() == bytes.len() as u64;
-            if is_same_size {
+            let fits_in_place = bytes.len() <= PAGE_BYTES && out.metadata()?.len() == bytes.len() as u64;
+            if fits_in_place {
                 out.write_all_at(&bytes, 0)?;
             }
-            Ok(is_same_size)
+            Ok(fits_in_place)
         };
 
         // If the overwrite was not possible or failed, replace the file instead. That write reports its own errors.
@@ -288,13 +288,13 @@ impl StateDir {
     /// `is_last` means that no further write is expected, so that a plain rename is used. See [`Self::write_record`].
     pub(super) fn write_record_as(
         &self,
-        hash: &str,
+        file_name: &str,
         record: &ReadyRecord,
         sync: bool,
         is_last: bool,
     ) -> Result<()> {
-        let bytes = record.encode().context("write ready file", &self.ready_path(hash))?;
-        self.write_ready(hash, &bytes, sync, is_last)
+        let bytes = record.encode().context("write ready file", &self.ready_path(file_name))?;
+        self.write_ready(file_name, &bytes, sync, is_last)
     }
 
     /// Stores a note, which is a small file of any format, among the ready files. With `sync`, it survives a power
@@ -395,9 +395,9 @@ impl StateDir {
 
     /// The hidden data file with the given file name in `incoming/`, if there is one. `name` is the name of its
     /// object.
-    pub(super) fn find_hidden(&self, name: &ObjectPath, hash: &str) -> Result<Option<Entry>> {
-        Entry::find(&self.incoming, Path::new(hash), name, &self.own_files)
-            .context("examine", &self.data_path(hash))
+    pub(super) fn find_hidden(&self, name: &ObjectPath, file_name: &str) -> Result<Option<Entry>> {
+        Entry::find(&self.incoming, Path::new(file_name), name, &self.own_files)
+            .context("examine", &self.data_path(file_name))
     }
 
     /// The hidden data file of an earlier version.
@@ -438,43 +438,43 @@ impl StateDir {
     /// Removes the earlier versions of all names whose hashes are not in `kept`. Returns how many data files it
     /// removed.
     pub(super) fn remove_all_earlier(&self, kept: &HashSet<String>) -> Result<usize> {
-        let list = |dir| {
+        let list_removable = |dir| {
             let names = file_names(dir).context("list", &self.path)?.into_iter();
             Ok(Vec::from_iter(names.filter(|name| is_earlier(name) && !kept.contains(hash_of(name)))))
         };
 
-        let data = list(&self.incoming)?;
+        let data = list_removable(&self.incoming)?;
         parallel::for_each(&data, |name| self.remove_data(name))?;
-        parallel::for_each(&list(&self.ready)?, |name| self.remove_ready(name))?;
+        parallel::for_each(&list_removable(&self.ready)?, |name| self.remove_ready(name))?;
         Ok(data.len())
     }
 
     /// Opens the hidden data file of a name for reading and writing.
     pub(super) fn open_data(&self, name: &ObjectPath) -> Result<File> {
-        let hash = self.data_name(name);
-        open_read_write(&self.incoming, Path::new(&hash)).context("open", &self.data_path(&hash))
+        let file_name = self.data_name(name);
+        open_read_write(&self.incoming, Path::new(&file_name)).context("open", &self.data_path(&file_name))
     }
 
     /// Opens the hidden data file of a name for reading.
     pub(super) fn open_data_read_only(&self, name: &ObjectPath) -> Result<File> {
-        let hash = self.data_name(name);
-        open_for_reading(&self.incoming, &hash).context("open", &self.data_path(&hash))
+        let file_name = self.data_name(name);
+        open_for_reading(&self.incoming, &file_name).context("open", &self.data_path(&file_name))
     }
 
     /// Creates the hidden data file of a name, which must not exist. The file is empty and read-only for its readers.
     pub(super) fn create_data(&self, name: &ObjectPath, rollback: &mut Rollback) -> Result<File> {
-        let hash = self.data_name(name);
+        let file_name = self.data_name(name);
         let flags = OFlag::O_RDWR | OFlag::O_CREAT | OFlag::O_EXCL;
-        let file =
-            create_in(&self.incoming, &hash, flags, DATA_MODE).context("create", &self.data_path(&hash))?;
+        let file = create_in(&self.incoming, &file_name, flags, DATA_MODE)
+            .context("create", &self.data_path(&file_name))?;
         let incoming = Arc::clone(&self.incoming);
-        rollback.push(move || remove_if_exists(&incoming, &hash));
+        rollback.push(move || remove_if_exists(&incoming, &file_name));
         Ok(file)
     }
 
     /// Removes a hidden data file, if there is one.
-    pub(super) fn remove_data(&self, hash: &str) -> Result<()> {
-        remove_if_exists(&self.incoming, hash).context("remove", &self.data_path(hash))
+    pub(super) fn remove_data(&self, file_name: &str) -> Result<()> {
+        remove_if_exists(&self.incoming, file_name).context("remove", &self.data_path(file_name))
     }
 
     /// Every hidden data file: its file name and the bytes it occupies.
@@ -498,8 +498,8 @@ impl StateDir {
     }
 
     /// The path of a hidden data file, for messages.
-    pub(super) fn data_path(&self, hash: &str) -> PathBuf {
-        self.path.join(INCOMING_DIR).join(hash)
+    pub(super) fn data_path(&self, file_name: &str) -> PathBuf {
+        self.path.join(INCOMING_DIR).join(file_name)
     }
 
     /// Removes the mark that [`mark_wrong`] set on an object, if there is one.

@@ -118,14 +118,14 @@ impl UnpackedFiles {
         let directories = Arc::new(Directories { model, state });
         let pool = Arc::default();
 
-        let fits = total_size(&layers) <= MAX_LAYER_BYTES;
+        let is_within_limit = total_size(&layers) <= MAX_LAYER_BYTES;
         let too_large = || io::Error::other(format!("they have more than {}", ByteSize(MAX_LAYER_BYTES)));
         let stream = |(id, object): (u32, Object)| -> io::Result<_> {
             Ok(Arc::new(data_file::File::new(Parts {
                 id: FileId(id),
                 name: ObjectPath::new(&object.name, 0).map_err(io::Error::other)?,
                 layout: Layout::new(object.size, BlockSize::MIN_AUTOMATIC)
-                    .filter(|_| fits)
+                    .filter(|_| is_within_limit)
                     .ok_or_else(too_large)?,
                 object,
                 loaded_from: LoadedFrom::default(),

@@ -90,9 +90,9 @@ pub(super) fn compute(
     };
 
     let mut found = std::thread::scope(|scope| {
-        let others: Vec<_> = (1..threads).map(|_| scope.spawn(work)).collect();
+        let other_threads: Vec<_> = (1..threads).map(|_| scope.spawn(work)).collect();
         let mut found = work();
-        for other in others {
+        for other in other_threads {
             // A thread that panicked has not read all its ranges, so the panic is propagated.
             found.extend(other.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
         }
@@ -117,9 +117,9 @@ fn tasks(pieces: &[Piece<'_>], expected: Option<&Digest>) -> Vec<(Range<usize>, 
     let block_bytes = pieces.first().map_or(0, |(_, range, _)| range.end());
     let size = pieces.last().map_or(0, |(_, range, _)| range.end());
 
-    let first_from = |offset| pieces.partition_point(|(_, range, _)| range.start() < offset);
+    let first_piece_from = |offset| pieces.partition_point(|(_, range, _)| range.start() < offset);
     let task = |hasher: Hasher| {
-        (first_from(hasher.missing().start())..first_from(hasher.missing().end()), Some(hasher))
+        (first_piece_from(hasher.missing().start())..first_piece_from(hasher.missing().end()), Some(hasher))
     };
     Hasher::split(expected, size, MIN_PIECES_IN_A_ROW * block_bytes).into_iter().map(task).collect()
 }

@@ -189,9 +189,10 @@ impl File {
     pub(crate) fn is_overtaken(&self) -> bool {
         let former = self.former().map(|former| former.identity);
         let directories = &self.directories;
-        let is_other = |found: Entry| found.stat.is_file && Some(found.identity()) != former;
+        let is_unexpected_file = |found: Entry| found.stat.is_file && Some(found.identity()) != former;
         let lost_hidden_file = || matches!(directories.state.find_data(&self.name), Ok(None));
-        let shows_other_file = || directories.model.find(&self.name).ok().flatten().is_some_and(is_other);
+        let shows_other_file =
+            || directories.model.find(&self.name).ok().flatten().is_some_and(is_unexpected_file);
         !self.is_visible() && (lost_hidden_file() || shows_other_file())
     }
 
@@ -580,7 +581,7 @@ impl File {
     pub fn evict(&self) -> Result<EvictOutcome> {
         let mut disk = self.lock();
         // Lock all blocks, because a download request that was given up may still be writing to the file.
-        let exclusive = self.blocks.lock_exclusive();
+        let all_blocks_lock = self.blocks.lock_exclusive();
         let Some(completion) = disk.completion else { return Ok(EvictOutcome::NotEvictable) };
         if self.size() == 0 {
             return Ok(EvictOutcome::NotEvictable);
@@ -590,7 +591,7 @@ impl File {
         // eviction changes neither. So a restarted agent would otherwise treat the evicted blocks as ready.
         self.truncate_journal()?;
         self.complete.store(false, Ordering::Release);
-        exclusive.invalidate(None);
+        all_blocks_lock.invalidate(None);
 
         // A file with another hard link counts as in use. The other link has a ready file of its own, which would
         // still list the evicted blocks as ready.

@@ -203,8 +203,8 @@ impl File {
     /// The digest that has to be calculated before the file is complete.
     fn pending_digest(&self) -> Option<&Digest> {
         let digest = self.verification.digest()?;
-        let is_known = self.verification.verified_crc64.get().is_some() || self.size() == 0;
-        if is_known || self.is_complete() { None } else { Some(digest) }
+        let needs_no_digest = self.verification.verified_crc64.get().is_some() || self.size() == 0;
+        if needs_no_digest || self.is_complete() { None } else { Some(digest) }
     }
 
     /// Whether the caller must compute the digest with [`Self::hash_next_block`], because [`Self::finalize`] does not.
@@ -258,14 +258,14 @@ impl File {
         // Keep other threads from invalidating blocks meanwhile. An invalidation changes the generation and the ready
         // blocks in two steps, and this function must not see only one of them. An invalidation locks all blocks, so
         // holding the lock of any block, here block 0, is enough.
-        let _writing = self.blocks.lock_shared(BlockIndex(0));
+        let _no_invalidation = self.blocks.lock_shared(BlockIndex(0));
 
-        let mut known = lock(&self.verification.progress);
+        let mut current_progress = lock(&self.verification.progress);
         let epoch = self.epoch();
         let expected = self.pending_digest()?;
         // Discard the progress of an earlier epoch. If there is no progress then, begin with new hashers.
-        known.take_if(|progress| progress.epoch != epoch);
-        let Progress { waiting, .. } = &mut **known.get_or_insert_with(|| {
+        current_progress.take_if(|progress| progress.epoch != epoch);
+        let Progress { waiting, .. } = &mut **current_progress.get_or_insert_with(|| {
             let waiting = VecDeque::from(Hasher::split(expected, self.size(), MAX_INLINE_HASH));
             Box::new(Progress { epoch, count: waiting.len(), waiting, finished: Vec::new() })
         });
@@ -401,7 +401,7 @@ impl File {
         let examine = || FileStat::of(self.kept()).context("examine", &self.path);
         let mut stat = examine()?;
 
-        let sums = loop {
+        let checksums = loop {
             let file = FileToRead {
                 file: self.kept(),
                 name: &self.name,
@@ -419,20 +419,20 @@ impl File {
             if stat.size != expected.stat.size {
                 return Ok(false);
             }
-            if let Some(sums) = read
+            if let Some(checksums) = read
                 && stat.modified == before.modified
             {
-                break sums;
+                break checksums;
             }
         };
 
-        if sums.file_crc64 != expected.crc64 {
+        if checksums.file_crc64 != expected.crc64 {
             return Ok(false);
         }
 
         self.ensure_owner_mark()?;
         fchmod(self.kept(), DATA_MODE).context("set the mode of", &self.path)?;
-        for (block, crc64) in self.layout.blocks().zip(&sums.block_crcs) {
+        for (block, crc64) in self.layout.blocks().zip(&checksums.block_crcs) {
             self.mark_ready(block, *crc64);
         }
         self.finalize_with(None)?;

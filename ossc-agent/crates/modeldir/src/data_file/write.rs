@@ -99,13 +99,13 @@ impl File {
         let length = usize::try_from(range.len()).map_err(io::Error::other)?;
 
         // Read whole sectors, even at the end of the file, because `O_DIRECT` requires that.
-        let room = length.next_multiple_of(ALIGNMENT);
-        if buffer.len() < room {
-            *buffer = AlignedBuffer::new(room);
+        let aligned_length = length.next_multiple_of(ALIGNMENT);
+        if buffer.len() < aligned_length {
+            *buffer = AlignedBuffer::new(aligned_length);
         }
         let mut filled = 0;
         while filled < length {
-            match source.read_at(&mut buffer[filled..room], range.start() + filled as u64)? {
+            match source.read_at(&mut buffer[filled..aligned_length], range.start() + filled as u64)? {
                 0 => return Err(CopyError::Checksum),
                 count => filled += count,
             }
@@ -131,7 +131,7 @@ impl File {
     /// This is safe while another source, such as a second connection, is fetching the same block. No other write of
     /// the block runs at the same time, and the other source's later bytes for the block are discarded.
     pub fn write_block_if_missing(&self, block: BlockIndex, bytes: &[u8], crc64: u64) -> Result<()> {
-        let _alone = self.blocks.lock_block(block);
+        let _exclusive = self.blocks.lock_block(block);
         if !self.blocks.ready.is_ready(block) {
             self.write(self.layout.range_of(block).start(), bytes)?;
             self.commit(block, crc64);
@@ -234,7 +234,7 @@ impl File {
         let ready = &self.blocks.ready;
         let block = self.block_at(start);
 
-        let _alone = self.blocks.lock_block(block);
+        let _exclusive = self.blocks.lock_block(block);
         if self.generation() != generation || !self.lacks_bytes() || ready.is_ready(block) {
             return Ok(false);
         }

@@ -102,11 +102,11 @@ impl Start {
         // Remove the leftover files that occupy hidden names which the new files need.
         parallel::for_each(&unused.in_place, |(hash, _)| state.remove_data(hash))?;
         for name in &folders {
-            model.make_directories(name, /* itself */ true, rollback)?;
+            model.make_directories(name, /* includes_name */ true, rollback)?;
         }
         let unused = unused.other_objects.into_iter().map(|(name, _)| name);
         let unused = plan.hidden_to_remove(self.options.gating, unused);
-        self.record_moved(&plan.files)?;
+        self.record_earlier_of_moved(&plan.files)?;
         let files = self.open_files(plan.files, rollback)?;
         // The load has adopted the unpacked files that it needs, so remove all that are left.
         unpacked::remove(state, |_| true)?;
@@ -172,7 +172,7 @@ impl Start {
         adopted: &mut Adopted,
         rollback: &mut Rollback,
     ) -> Result<File> {
-        let (unpacked, crcs) = match plan {
+        let (unpacked, unpacked_crcs) = match plan {
             FilePlan::New { .. } => self.adopt_unpacked(&name, &object, adopted, rollback)?.unzip(),
             _ => (None, None),
         };
@@ -213,7 +213,7 @@ impl Start {
             _ => state.open_data(&name)?,
         };
         if !visible {
-            model.make_directories(&name, /* itself */ false, rollback)?;
+            model.make_directories(&name, /* includes_name */ false, rollback)?;
         }
 
         let path = model.path_of(&name);
@@ -259,8 +259,8 @@ impl Start {
         }
 
         // A file that was unpacked from a layer already contains all its bytes, so complete it at once.
-        if let Some(crcs) = crcs {
-            for (block, crc64) in layout.blocks().zip(crcs) {
+        if let Some(unpacked_crcs) = unpacked_crcs {
+            for (block, crc64) in layout.blocks().zip(unpacked_crcs) {
                 file.commit(block, crc64);
             }
             file.finalize()?;
@@ -398,11 +398,11 @@ impl Start {
         // The owner mark contains only one name. An agent must therefore recognize the inode's other hard links by
         // their ready files. A ready file proves the inode's identity only if it contains the birth time. A load
         // without a gate accepts the inode number alone.
-        let is_provable = identity.born.is_some() || self.options.gating == Gating::Ungated;
+        let can_recognize_link = identity.born.is_some() || self.options.gating == Gating::Ungated;
         let from = state.data_name(first);
         let to = state.data_name(name);
         let incoming = state.incoming();
-        if !is_provable {
+        if !can_recognize_link {
             return Ok(None);
         }
 
@@ -426,7 +426,7 @@ impl Start {
     /// Writes a ready file for the earlier version of each kept file that now comes from another URL.
     ///
     /// Such a file is the same in both versions, so it belongs to both until the update is complete.
-    fn record_moved(&self, planned: &[PlannedFile]) -> Result<()> {
+    fn record_earlier_of_moved(&self, planned: &[PlannedFile]) -> Result<()> {
         if self.options.role != DirectoryRole::Model {
             return Ok(());
         }

@@ -121,9 +121,9 @@ pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc
         };
         move_files(&from, &to).map_err(failed())?;
         if name == INCOMING_DIR {
-            change_owner(&to).map_err(failed())?;
+            take_over_data_files(&to).map_err(failed())?;
         } else {
-            copy_files_of_others(&to).map_err(failed())?;
+            take_over_ready_files(&to).map_err(failed())?;
         }
 
         // If this fails, the removal of the old state directory below fails too, and reports it.
@@ -193,8 +193,8 @@ fn move_files(from: &File, to: &File) -> io::Result<()> {
     for name in file_names(from)? {
         renameat(from, name.as_str(), to, name.as_str())?;
         let moved = open_path(to, &name)?;
-        let stat = moved.metadata()?;
-        if !stat.is_file() || stat.nlink() != 1 {
+        let metadata = moved.metadata()?;
+        if !metadata.is_file() || metadata.nlink() != 1 {
             remove_if_exists(to, &name)?;
         }
     }
@@ -205,7 +205,7 @@ fn move_files(from: &File, to: &File) -> io::Result<()> {
 ///
 /// Even root needs to own them, because the threads that download the model drop their capabilities. If the owner of
 /// a file cannot be changed, the file is replaced by a copy. A file that cannot be read for copying is removed.
-fn copy_files_of_others(ready: &File) -> io::Result<()> {
+fn take_over_ready_files(ready: &File) -> io::Result<()> {
     for name in file_names(ready)? {
         let owner = open_path(ready, &name)?.metadata()?.uid();
         if owner == geteuid().as_raw() {
@@ -231,7 +231,7 @@ fn copy_files_of_others(ready: &File) -> io::Result<()> {
 ///
 /// The load sets a file's modification time while it fills the file, and only the owner may do that. If this process
 /// may not change a file's owner, the file is removed and fetched again.
-fn change_owner(incoming: &File) -> io::Result<()> {
+fn take_over_data_files(incoming: &File) -> io::Result<()> {
     for name in file_names(incoming)? {
         let flags = AtFlags::AT_SYMLINK_NOFOLLOW;
         let chowned = fchownat(incoming, name.as_str(), Some(geteuid()), None, flags);

@@ -238,14 +238,14 @@ fn has_open(pid: u32, lock: &File) -> bool {
         Ok(descriptors) => {
             // Skip a descriptor that cannot be examined, because the process may have closed it meanwhile.
             let files = descriptors.flatten().filter_map(|descriptor| fs::metadata(descriptor.path()).ok());
-            let same = files.filter(|theirs| (theirs.dev(), theirs.ino()) == (ours.dev(), ours.ino()));
-            same.count() > own_descriptors
+            let same_file = files.filter(|theirs| (theirs.dev(), theirs.ino()) == (ours.dev(), ours.ino()));
+            same_file.count() > own_descriptors
         }
         Err(error) => error.kind() != io::ErrorKind::NotFound,
     }
 }
 
-const FLAGS: OFlag = OFlag::O_RDONLY.union(OFlag::O_DIRECTORY).union(OFlag::O_CLOEXEC);
+const DIRECTORY_FLAGS: OFlag = OFlag::O_RDONLY.union(OFlag::O_DIRECTORY).union(OFlag::O_CLOEXEC);
 
 /// A read lock on the model directory, which shows every user that an agent, download or keeper manages it.
 ///
@@ -263,7 +263,7 @@ impl UsageLock {
     /// Locks an open model directory. Returns `None` if its file system has no locks. No agent blocks readers on such a
     /// file system anyway.
     pub fn acquire(model_dir: impl AsFd) -> Option<Self> {
-        let directory = File::from(openat(model_dir, ".", FLAGS, Mode::empty()).ok()?);
+        let directory = File::from(openat(model_dir, ".", DIRECTORY_FLAGS, Mode::empty()).ok()?);
         fcntl(&directory, FcntlArg::F_OFD_SETLK(&whole_file(libc::F_RDLCK))).ok()?;
         Some(Self { _directory: directory })
     }
@@ -273,7 +273,7 @@ impl UsageLock {
     pub fn is_held(model_dir: &Path) -> bool {
         // Ask which lock would block a write lock. The kernel sets the type to `F_UNLCK` if there is none.
         let mut conflict = whole_file(libc::F_WRLCK);
-        nix::fcntl::open(model_dir, FLAGS, Mode::empty())
+        nix::fcntl::open(model_dir, DIRECTORY_FLAGS, Mode::empty())
             .and_then(|directory| fcntl(directory, FcntlArg::F_OFD_GETLK(&mut conflict)))
             .is_ok_and(|_| libc::c_int::from(conflict.l_type) != libc::F_UNLCK)
     }

@@ -120,11 +120,11 @@ impl Segments {
         };
 
         let value = if self.expected.is_composite() {
-            let mut parts = State::new(self.expected.algorithm());
+            let mut composite_state = State::new(self.expected.algorithm());
             for value in values {
-                parts.update(value);
+                composite_state.update(value);
             }
-            let composite = parts.finish();
+            let composite = composite_state.finish();
             let expected = self.expected.value();
 
             // Some servers do not say whether the CRC of a multipart upload is composite or covers the whole file. So
