@@ -30,7 +30,7 @@ use ossc_spec::HubCache;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long after its last poll a client still counts as actively polling. The client polls every 50 ms, so this time
 /// is exceeded once it has missed a poll.
-const TRY_TIMEOUT: Duration = Duration::from_millis(100);
+const ACTIVE_POLL_TIMEOUT: Duration = Duration::from_millis(100);
 /// The mode of a lock file, regardless of the umask. The group may write, because all users of a shared cache open the
 /// file for writing (the client's `WeakFileLock`).
 const LOCK_MODE: u32 = 0o664;
@@ -124,14 +124,14 @@ impl BlobLocks {
 
     /// Takes the lock of one object. Returns whether the load must fetch the object.
     fn take_one(&mut self, object: &Object) -> io::Result<bool> {
-        let name = self.lock_name(object)?;
-        if self.held.contains_key(&name) {
+        let lock_name = self.lock_name(object)?;
+        if self.held.contains_key(&lock_name) {
             return Ok(true);
         }
 
         let blob = self.cache.folder.join(paths::destination(&self.cache, object)?);
         let folder = self.folder.as_ref().map_err(|error| io::Error::new(error.kind(), error.to_string()))?;
-        let Some(file) = folder.try_take(&name)? else { return Ok(false) };
+        let Some(file) = folder.try_take(&lock_name)? else { return Ok(false) };
 
         // The client may have completed the blob since the listing.
         let is_downloaded = fs::symlink_metadata(&blob).is_ok_and(|metadata| metadata.is_file());
@@ -139,7 +139,8 @@ impl BlobLocks {
             return Ok(false);
         }
 
-        self.held.insert(name, Lock { _file: file, undemanded: Some(object.name.clone()), unlinked: None });
+        self.held
+            .insert(lock_name, Lock { _file: file, undemanded: Some(object.name.clone()), unlinked: None });
         Ok(true)
     }
 
@@ -176,7 +177,7 @@ impl BlobLocks {
     pub fn new_demands(&mut self) -> Vec<String> {
         let next_batch = || self.demands.as_ref()?.read_events().ok();
         let events = std::iter::from_fn(next_batch).flatten();
-        let names = events.filter_map(|event| event.name?.into_string().ok());
+        let polled_lock_names = events.filter_map(|event| event.name?.into_string().ok());
 
         let demanded_file = |name| {
             let lock = self.held.get_mut(&name)?;
@@ -191,7 +192,7 @@ impl BlobLocks {
             lock.undemanded.take()
         };
 
-        names.filter_map(demanded_file).collect()
+        polled_lock_names.filter_map(demanded_file).collect()
     }
 
     /// Whether a client waits at a lock, as far as [`Self::new_demands`] has seen.
@@ -202,7 +203,7 @@ impl BlobLocks {
     /// Whether a client is polling a lock right now. Unlike [`Self::is_awaited`], this becomes false as soon as the
     /// client misses a poll.
     pub fn is_tried(&self) -> bool {
-        self.last_wait.is_some_and(|time| time.elapsed() < TRY_TIMEOUT)
+        self.last_wait.is_some_and(|time| time.elapsed() < ACTIVE_POLL_TIMEOUT)
     }
 
     /// Whether no lock of a blob is held.

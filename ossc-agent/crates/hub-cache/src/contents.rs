@@ -232,7 +232,7 @@ pub fn link_from_other_repository(cache: &HubCache, object: &Object) -> bool {
 
 /// Fills the new files of a model directory by copying identical files from the cache of the hub's clients.
 pub fn copy_cached_files(cache: &HubCache, model: &ModelFiles) {
-    let staging = fs::canonicalize(cache.model_dir()).ok();
+    let cache_model_dir = fs::canonicalize(cache.model_dir()).ok();
 
     for file in model.files().iter().filter(|file| file.lacks_bytes()) {
         // The cache knows the file by its path in the repository, which is the object's key.
@@ -246,7 +246,8 @@ pub fn copy_cached_files(cache: &HubCache, model: &ModelFiles) {
             // Skip a file that is still being loaded, because the gate (the fanotify listener that blocks readers until
             // their bytes have arrived) could block the open.
             let real_path = fs::read_link(fd_path(&found)).ok()?;
-            if staging.as_ref().is_some_and(|staging| real_path.starts_with(staging)) {
+            if cache_model_dir.as_ref().is_some_and(|cache_model_dir| real_path.starts_with(cache_model_dir))
+            {
                 return None;
             }
 

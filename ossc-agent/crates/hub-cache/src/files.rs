@@ -119,9 +119,9 @@ impl HubFiles {
             let shared = contents::shared_blobs(cache);
             // Leave a file to the client if the cache already stores its blob for other models (see
             // `contents::shared_blobs`).
-            let is_shared =
+            let has_shared_blob =
                 |object: &Object| paths::blob_of(cache, object).is_ok_and(|blob| shared.contains(&blob));
-            hub.left_to_client = exclude(&mut listing.objects, &mut listing.excluded, is_shared);
+            hub.left_to_client = exclude(&mut listing.objects, &mut listing.excluded, has_shared_blob);
         }
 
         hub.exclude_duplicates(spec, &mut listing.objects, &mut listing.excluded);
@@ -246,20 +246,21 @@ impl HubFiles {
         let contents = Contents::read(&cache, &commit);
 
         let downloaded_names: HashSet<&String> = self.downloaded.iter().map(|object| &object.name).collect();
-        let mut others = excluded.extract_if(.., |object| !downloaded_names.contains(&object.name)).collect();
-        self.exclude_downloaded(&mut others, excluded);
+        let mut undecided =
+            excluded.extract_if(.., |object| !downloaded_names.contains(&object.name)).collect();
+        self.exclude_downloaded(&mut undecided, excluded);
 
         // A load records its commit only after it has created a ready file for each of its files. So if the commit is
         // recorded, a missing object without a ready file was left out on purpose. In that case, let `is_expected`
         // decide about the missing objects too.
         if paths::loaded_commit(&cache).is_some_and(|loaded| loaded == commit) {
-            others.append(objects);
+            undecided.append(objects);
         }
-        objects.extend(others.extract_if(.., |object| contents.is_expected(object)));
+        objects.extend(undecided.extract_if(.., |object| contents.is_expected(object)));
 
-        let mut names: Vec<_> = others.iter().map(|object| object.name.clone()).collect();
+        let mut names: Vec<_> = undecided.iter().map(|object| object.name.clone()).collect();
         names.sort();
-        excluded.append(&mut others);
+        excluded.append(&mut undecided);
         names
     }
 

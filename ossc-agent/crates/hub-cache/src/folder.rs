@@ -204,11 +204,11 @@ impl Folder {
     ///
     /// These are `mode`, plus `group_bits` if several users may write in this folder (see [`Self::team_bits`]). No
     /// bits are added if the process already has the user's umask.
-    fn added_bits(&self, mode: u32, team: u32) -> io::Result<u32> {
+    fn added_bits(&self, mode: u32, group_bits: u32) -> io::Result<u32> {
         if self.has_user_umask {
             return Ok(0);
         }
-        Ok(mode | self.team_bits(team)?)
+        Ok(mode | self.team_bits(group_bits)?)
     }
 
     /// Returns the permission bits that a new entry needs in a shared folder.
@@ -326,7 +326,7 @@ impl Folder {
             return Ok(());
         }
 
-        let (_parent, path) = self.parent_of(name)?;
+        let (_open_parent, path) = self.parent_of(name)?;
         let (mut file, temporary) = self.new_file()?;
         file.write_all(bytes)?;
         fs::rename(temporary, path)
@@ -367,7 +367,7 @@ impl Folder {
 
     /// Makes `name`, which is below this folder, a hard link to an open file.
     pub(super) fn hard_link(&self, name: &Path, file: &File, existing: Existing) -> io::Result<()> {
-        let (_parent, path) = self.parent_of(name)?;
+        let (_open_parent, path) = self.parent_of(name)?;
         // Linking the descriptor's path in /proc, with `AT_SYMLINK_FOLLOW`, links the open file itself (link(2)).
         let link = |to: &Path| linkat(AT_FDCWD, &fd_path(file), AT_FDCWD, to, AtFlags::AT_SYMLINK_FOLLOW);
 
@@ -419,12 +419,12 @@ impl Folder {
     /// The contents of a folder are visited before the folder. Mounts and inaccessible folders are not entered.
     pub(super) fn walk(
         &self,
-        above: &Path,
+        prefix: &Path,
         visit: &mut impl FnMut(&Self, &Path, fs::FileType) -> io::Result<()>,
     ) -> io::Result<()> {
         for entry in fs::read_dir(self.path())? {
             let entry = entry?;
-            let name = above.join(entry.file_name());
+            let name = prefix.join(entry.file_name());
             let kind = entry.file_type()?;
 
             if kind.is_dir()

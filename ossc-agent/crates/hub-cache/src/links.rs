@@ -55,8 +55,8 @@ fn remove_links(folder: &Folder, is_unwanted: impl Fn(&Path, &Path, bool) -> boo
 /// blob is moved into the snapshot instead.
 pub(super) fn link_without_symlink(folder: &Folder, name: &Path, blob: &Path) -> io::Result<()> {
     // `parent_of` returns the open parent folder and the entry's path. The path is valid only while the folder is open.
-    let (_snapshot, to) = folder.parent_of(name)?;
-    let (_blobs, from) = folder.parent_of(blob)?;
+    let (_open_snapshot, to) = folder.parent_of(name)?;
+    let (_open_blobs, from) = folder.parent_of(blob)?;
     let file = folder.entry(blob)?;
 
     let existing = if to.is_symlink() { Existing::Replace } else { Existing::Keep };

@@ -159,12 +159,12 @@ pub(crate) fn remove_partial_files(cache: &HubCache, object: &Object, lock: Blob
 /// Call this after the load has ended. The load's own incomplete file is then removed if the partial file has at
 /// least half of its downloaded bytes. It is always removed if the client needs the space.
 ///
-/// `is_next` says that the client is about to download the files. The load's files are then always removed, too, and
-/// writing the partial files has no time limit.
+/// `client_downloads_next` says that the client is about to download the files. The load's files are then always
+/// removed, too, and writing the partial files has no time limit.
 ///
 /// # Errors
 /// If a file cannot be removed.
-pub fn write_partial_files(cache: &HubCache, model: &ModelFiles, is_next: bool) -> Result<()> {
+pub fn write_partial_files(cache: &HubCache, model: &ModelFiles, client_downloads_next: bool) -> Result<()> {
     if paths::is_mounted(cache) {
         return Ok(());
     }
@@ -188,7 +188,7 @@ pub fn write_partial_files(cache: &HubCache, model: &ModelFiles, is_next: bool) 
     let ready_bytes = sum_of_incomplete(|file| file.ready().bytes());
     let has_room = spare_bytes.is_some_and(|spare_bytes| spare_bytes >= ready_bytes);
 
-    let deadline = if is_next { None } else { Some(Instant::now() + COPY_TIMEOUT) };
+    let deadline = if client_downloads_next { None } else { Some(Instant::now() + COPY_TIMEOUT) };
     let mut handed_over = Vec::new();
     if has_room {
         for file in &incomplete {
@@ -209,8 +209,9 @@ pub fn write_partial_files(cache: &HubCache, model: &ModelFiles, is_next: bool) 
         }
     }
 
-    let is_needless =
-        |object: &Object| is_next || spare_bytes.is_none() || handed_over.contains(&&object.name);
+    let is_needless = |object: &Object| {
+        client_downloads_next || spare_bytes.is_none() || handed_over.contains(&&object.name)
+    };
     let discarded = discard(cache, &model.staging(), is_needless);
     park_hidden_files(cache, Some(model));
     discarded
@@ -290,8 +291,8 @@ fn write_partial(cache: &HubCache, file: &File, deadline: Option<Instant>) -> io
 
     // Append to the earlier partial file if possible. Start a new file if there is none, or if the earlier file
     // cannot be opened for writing, for example because it belongs to another user.
-    let (blobs, hidden) = folder.parent_of(&temporary)?;
-    let (_blobs, visible) = folder.parent_of(&name)?;
+    let (blobs, temporary_path) = folder.parent_of(&temporary)?;
+    let (_blobs, final_path) = folder.parent_of(&name)?;
     let reopen = |partial: fs::File| {
         if earlier_length == 0 {
             return None;
@@ -299,7 +300,7 @@ fn write_partial(cache: &HubCache, file: &File, deadline: Option<Instant>) -> io
         fs::File::options().append(true).open(fd_path(&partial)).ok()
     };
     let (mut copy, path, mut length) = match earlier.and_then(reopen) {
-        Some(partial) => (partial, visible.clone(), earlier_length),
+        Some(partial) => (partial, final_path.clone(), earlier_length),
         None => {
             let (new, path) = blobs.new_file()?;
             (new, path, 0)
@@ -307,7 +308,7 @@ fn write_partial(cache: &HubCache, file: &File, deadline: Option<Instant>) -> io
     };
 
     // Write under the temporary name, because a client may begin to append to the real name at any moment.
-    fs::rename(path, &hidden)?;
+    fs::rename(path, &temporary_path)?;
     let mut bytes = Vec::new();
     let is_in_time = |_: &u32| deadline.is_none_or(|deadline| Instant::now() < deadline);
     let appended = (0..leading_blocks).take_while(is_in_time).try_for_each(|block| -> io::Result<()> {
@@ -327,7 +328,7 @@ fn write_partial(cache: &HubCache, file: &File, deadline: Option<Instant>) -> io
         !is_idle(other, BlobLock::NotHeld) || valid_length(other, layout.size()).unwrap_or(0) > length
     };
     if !open(&folder, &name).as_ref().is_some_and(is_in_use_or_longer) {
-        fs::rename(&hidden, &visible)?;
+        fs::rename(&temporary_path, &final_path)?;
     }
     folder.remove(&temporary)?;
 

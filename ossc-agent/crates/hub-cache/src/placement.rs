@@ -134,9 +134,9 @@ fn is_at(folder: &Folder, name: &Path, file: &File) -> bool {
 }
 
 /// Whether both entries exist and are the same inode.
-fn is_same_inode(one: io::Result<fs::Metadata>, other: io::Result<fs::Metadata>) -> bool {
-    match (one, other) {
-        (Ok(one), Ok(other)) => one.dev() == other.dev() && one.ino() == other.ino(),
+fn is_same_inode(first: io::Result<fs::Metadata>, second: io::Result<fs::Metadata>) -> bool {
+    match (first, second) {
+        (Ok(first), Ok(second)) => first.dev() == second.dev() && first.ino() == second.ino(),
         _ => false,
     }
 }
@@ -259,7 +259,7 @@ pub(crate) fn prepare(
     // On overlayfs, a hard link to a file of a lower layer copies the whole file, so avoid needless links there.
     let is_on_overlay = folder.is_on_overlay();
     let missing = listed.map(|listed| listed.missing).unwrap_or_default();
-    let may_link = !is_on_overlay || !missing.is_empty();
+    let may_hand_over = !is_on_overlay || !missing.is_empty();
 
     let contents = Contents::read(cache, commit);
     for object in missing {
@@ -287,14 +287,16 @@ pub(crate) fn prepare(
         let condition = record.condition_of(&file);
         // An unsynced file is not linked on overlayfs, where the link might copy the whole file.
         let may_be_copied = condition == Condition::Unsynced && is_on_overlay;
-        if wanted(condition) && !may_be_copied && is_exclusive(&file) { Some(file) } else { None }
+        if wanted(condition) && !may_be_copied && is_safe_to_link(&file) { Some(file) } else { None }
     };
 
     // Take the lock only if there is something to do.
     let needs_work = |record: &FileRecord| {
         is_needless(record)
             || is_damaged(&folder, cache, record)
-            || (may_link && record.is_complete() && folder.entry(&paths::staged(record.object())).is_ok())
+            || (may_hand_over
+                && record.is_complete()
+                && folder.entry(&paths::staged(record.object())).is_ok())
             || file_to_link(record).is_some()
     };
     if !contents.records().any(needs_work) {
@@ -328,7 +330,7 @@ pub(crate) fn prepare(
 /// Whether a cached file has a single name, and this process owns the file or is privileged. Ownership matters
 /// because `ModelFiles` opens the file for writing. A single name matters because an eviction would empty the file
 /// under all of its names.
-fn is_exclusive(file: &File) -> bool {
+fn is_safe_to_link(file: &File) -> bool {
     let Ok(metadata) = file.metadata() else { return false };
     metadata.nlink() == 1 && (is_privileged() || metadata.uid() == geteuid().as_raw())
 }

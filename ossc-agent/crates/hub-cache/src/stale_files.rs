@@ -24,12 +24,12 @@ use ossc_modeldir::{Condition, FileRecord, STATE_DIR};
 use ossc_spec::{Hub, HubCache};
 
 /// The name of the list of loaded files, in the folder of the model.
-const LIST: &str = ".ossc-files";
+const LIST_FILE: &str = ".ossc-files";
 /// The size limit for reading the list. It is ample, because ModelScope lists at most 3,000 files for a model, and a
 /// cache holds only a few revisions.
 const MAX_LIST_BYTES: u64 = 64 << 20;
 /// The folder that holds the state of an unfinished update. Release 0.3.0 also keeps the replaced files there.
-const UPDATE: &str = ".ossc-previous";
+const UPDATE_DIR: &str = ".ossc-previous";
 /// A marker file that says that the snapshot still holds a whole earlier version. It exists from the start of an update
 /// until the snapshot switches to the new version.
 const UPDATE_MARK: &str = ".ossc-previous/update.json";
@@ -75,7 +75,7 @@ impl<'a> LoadedFiles<'a> {
             return loaded;
         }
 
-        let stored = folder.read_bytes(LIST.as_ref(), MAX_LIST_BYTES);
+        let stored = folder.read_bytes(LIST_FILE.as_ref(), MAX_LIST_BYTES);
         loaded.files = stored.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
 
         let recorded: Vec<_> = records.iter().filter_map(|record| loaded.entry_from_record(record)).collect();
@@ -155,7 +155,7 @@ impl<'a> LoadedFiles<'a> {
         let known = self.files.iter().filter(|file| self.is_unchanged(file)).cloned();
         let files: BTreeSet<_> = known.chain(objects.map(|object| self.entry_for(object))).collect();
 
-        let write = |folder: Folder| folder.write(LIST.as_ref(), &serde_json::to_vec(&files)?);
+        let write = |folder: Folder| folder.write(LIST_FILE.as_ref(), &serde_json::to_vec(&files)?);
         Folder::create(self.cache).and_then(write).map_err(failed(self.cache))
     }
 }
@@ -171,14 +171,14 @@ pub(crate) fn has_version_before_update(cache: &HubCache) -> bool {
 /// `is_update` says that the load replaces or removes files. The snapshot is whole if it was whole before an
 /// interrupted update, if only the hub's client has filled it, or if the last load completed all files.
 pub(crate) fn begin_update(cache: &HubCache, is_update: bool) -> Result<()> {
-    let is_loaded = || {
+    let is_last_load_complete = || {
         let records = ossc_modeldir::file_records(&cache.model_dir());
         paths::loaded_commit(cache).is_some()
             && records.is_ok_and(|all| all.iter().all(FileRecord::is_complete))
     };
     let is_filled_by_client = !cache.model_dir().join(STATE_DIR).exists();
     let replaces_whole_version =
-        is_update && (has_version_before_update(cache) || is_filled_by_client || is_loaded());
+        is_update && (has_version_before_update(cache) || is_filled_by_client || is_last_load_complete());
 
     let mark = UPDATE_MARK.as_ref();
     let update_mark =
@@ -188,7 +188,7 @@ pub(crate) fn begin_update(cache: &HubCache, is_update: bool) -> Result<()> {
 
 /// Removes the folder with the state of an update, including its marker file.
 pub(crate) fn end_update(folder: &Folder) -> io::Result<()> {
-    ossc_sys::file::ignore_missing(fs::remove_dir_all(folder.path().join(UPDATE)))
+    ossc_sys::file::ignore_missing(fs::remove_dir_all(folder.path().join(UPDATE_DIR)))
 }
 
 /// Names of the files in a snapshot that programs would lose in an update, unless the next version also has them.

@@ -23,9 +23,9 @@ use ossc_spec::Weights;
 /// comparison, the index of DeepSeek-V3 is 9 MB, and the `tokenizer.json` of Gemma 3 is 33 MB.
 pub(super) const MAX_DOCUMENT_BYTES: u64 = 40 << 20;
 /// Suffixes of the files with settings, vocabularies, templates and code.
-const SETTINGS: [&str; 6] = [".json", ".txt", ".model", ".tiktoken", ".jinja", ".py"];
+const SETTING_SUFFIXES: [&str; 6] = [".json", ".txt", ".model", ".tiktoken", ".jinja", ".py"];
 /// Prefixes of the files that training leaves beside a model.
-const TRAINING: [&str; 7] =
+const TRAINING_PREFIXES: [&str; 7] =
     ["trainer_state", "training_args", "optimizer", "scheduler.", "scaler", "rng_state", "all_results"];
 /// The file names of the weights in the preferred format, for transformers and for diffusers.
 const SAFETENSORS: [&str; 2] = ["model.safetensors", "diffusion_pytorch_model.safetensors"];
@@ -70,11 +70,11 @@ impl Reader for &Client {
 }
 
 pub(crate) fn is_setting(name: &str) -> bool {
-    SETTINGS.iter().any(|end| name.ends_with(end))
+    SETTING_SUFFIXES.iter().any(|end| name.ends_with(end))
 }
 
 pub(super) fn is_training_file(name: &str) -> bool {
-    TRAINING.iter().any(|start| name.starts_with(start))
+    TRAINING_PREFIXES.iter().any(|start| name.starts_with(start))
 }
 
 pub(super) fn is_consolidated(name: &str) -> bool {
