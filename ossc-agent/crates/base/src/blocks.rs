@@ -140,14 +140,14 @@ impl Layout {
     /// Returns a bit mask of the slices of `block` that overlap `range`. Bit 0 stands for the first slice.
     #[must_use]
     pub fn slices_of(self, block: BlockIndex, range: ByteRange) -> u128 {
-        let whole = self.range_of(block);
-        let start = range.start().max(whole.start());
-        let end = range.end().min(whole.end());
+        let block_range = self.range_of(block);
+        let start = range.start().max(block_range.start());
+        let end = range.end().min(block_range.end());
         if start >= end {
             return 0;
         }
 
-        let slice_at = |offset: u64| (offset - whole.start()) / Self::SLICE_BYTES;
+        let slice_at = |offset: u64| (offset - block_range.start()) / Self::SLICE_BYTES;
         // Intersect two masks. One has the bits from the first overlapping slice upwards, and the other has the bits
         // up to the last overlapping slice. For slices 1 to 2, the masks are `...1110` and `0111`, which gives
         // `0110`.
@@ -159,8 +159,9 @@ impl Layout {
     /// The bytes of adjacent slices of a block.
     #[must_use]
     pub fn range_of_slices(self, block: BlockIndex, slices: Range<u32>) -> ByteRange {
-        let whole = self.range_of(block);
-        let start_of = |slice: u32| (whole.start() + u64::from(slice) * Self::SLICE_BYTES).min(whole.end());
+        let block_range = self.range_of(block);
+        let start_of =
+            |slice: u32| (block_range.start() + u64::from(slice) * Self::SLICE_BYTES).min(block_range.end());
         ByteRange::new(start_of(slices.start), start_of(slices.end))
     }
 }

@@ -199,16 +199,16 @@ impl Digest {
     pub fn part_starts(&self, size: u64) -> Vec<u64> {
         match self.parts.as_ref().map(|parts| &parts.sizes) {
             None => vec![0],
-            Some(PartSizes::Equal(part)) => {
-                let part_count = size.div_ceil(part.get()).max(1);
-                (0..part_count).map(|index| index * part.get()).collect()
+            Some(PartSizes::Equal(part_size)) => {
+                let part_count = size.div_ceil(part_size.get()).max(1);
+                (0..part_count).map(|index| index * part_size.get()).collect()
             }
             Some(PartSizes::Unequal(sizes)) => {
                 let mut starts = Vec::new();
                 let mut start = 0_u64;
-                for part in sizes {
+                for part_size in sizes {
                     starts.push(start);
-                    start = start.saturating_add(*part).min(size);
+                    start = start.saturating_add(*part_size).min(size);
                 }
                 starts
             }
@@ -302,13 +302,13 @@ impl Polynomial {
         // Exponentiation by squaring. `square` starts as x^1, and becomes x^2, x^4 and so on.
         let mut result = Self::ONE;
         let mut square = Self::ONE >> 1;
-        let mut left = exponent;
-        while left > 0 {
-            if left & 1 == 1 {
+        let mut remaining_bits = exponent;
+        while remaining_bits > 0 {
+            if remaining_bits & 1 == 1 {
                 result = self.multiply(result, square);
             }
             square = self.multiply(square, square);
-            left >>= 1;
+            remaining_bits >>= 1;
         }
         result
     }

@@ -200,12 +200,12 @@ impl<'de> Visitor<'de> for JsonVisitor {
         let mut positions = HashMap::new();
 
         while let Some(key) = entries.next_key::<String>()? {
-            let compared = match self.keys {
+            let comparable_key = match self.keys {
                 Keys::Settings => normalize_key(&key),
                 Keys::Foreign => key.clone(),
             };
 
-            match (positions.entry(compared), self.keys) {
+            match (positions.entry(comparable_key), self.keys) {
                 (Entry::Vacant(position), _) => {
                     position.insert(object.len());
                     object.push((key, entries.next_value_seed(self)?));

@@ -53,12 +53,12 @@ pub fn to_utf_8(bytes: &[u8]) -> Cow<'_, [u8]> {
     }
 }
 
-fn decode_utf_16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, TextDecodeError> {
+fn decode_utf_16(bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16) -> Result<String, TextDecodeError> {
     let (pairs, rest) = bytes.as_chunks::<2>();
     let mut text = String::with_capacity(pairs.len());
     let error_after = |text: &str| TextDecodeError { line: 1 + text.matches('\n').count() };
 
-    for decoded in char::decode_utf16(pairs.iter().map(|pair| unit(*pair))) {
+    for decoded in char::decode_utf16(pairs.iter().map(|pair| to_code_unit(*pair))) {
         match decoded {
             Ok(c) => text.push(c),
             Err(_) => return Err(error_after(&text)),
@@ -176,8 +176,8 @@ pub fn natural_order(a: &str, b: &str) -> Ordering {
     let mut left = a.as_bytes();
     let mut right = b.as_bytes();
 
-    while let (Some(first), Some(second)) = (left.first(), right.first()) {
-        let order = if first.is_ascii_digit() && second.is_ascii_digit() {
+    while let (Some(left_byte), Some(right_byte)) = (left.first(), right.first()) {
+        let order = if left_byte.is_ascii_digit() && right_byte.is_ascii_digit() {
             let left_number = take_number(&mut left);
             let right_number = take_number(&mut right);
             // Without leading zeros, the longer number is the larger one.
