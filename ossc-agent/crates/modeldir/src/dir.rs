@@ -1,7 +1,7 @@
 //! Opens, lists and removes the entries of a directory, by its descriptor.
 //!
-//! No lookup follows a symlink, leaves the directory, or crosses a mount, even if another process creates one at the
-//! same time (openat2(2)).
+//! No lookup follows a symlink, leaves the directory, or crosses a mount, even if another process creates a symlink
+//! or a mount at the same time (openat2(2)).
 //!
 //! A placeholder is a symbolic link that stands where an incomplete file will appear. Every access through the link
 //! fails. The keeper is the process that keeps readers blocked while the agent restarts.
@@ -23,8 +23,8 @@ use super::object_path::STATE_DIR;
 use ossc_sys::file::{self, FileStat};
 use ossc_sys::procfs::fd_path;
 
-/// The suffix of a placeholder's target. The target is the placeholder's own name followed by this suffix. The link
-/// therefore points through itself, and every lookup fails with ELOOP.
+/// The suffix of a placeholder's target. The target is the placeholder's own name followed by this suffix. To resolve
+/// the target, the kernel must first resolve the link itself, so every lookup fails with ELOOP.
 pub(super) const PLACEHOLDER_SUFFIX: &str = "/ossc-load-was-interrupted";
 
 /// Opens an entry that exists.
@@ -41,7 +41,8 @@ pub(super) fn open_dir(dir: &File, path: impl AsRef<Path>) -> io::Result<File> {
     open_in(dir, path, OFlag::O_RDONLY | OFlag::O_DIRECTORY)
 }
 
-/// Opens an entry of any kind only to examine it, which causes no fanotify event.
+/// Opens an entry of any kind with `O_PATH`, which allows only examining it. Such an open causes no fanotify event,
+/// so it never blocks.
 pub(super) fn open_path(dir: &File, path: impl AsRef<Path>) -> io::Result<File> {
     open_in(dir, path, OFlag::O_PATH | OFlag::O_NOFOLLOW)
 }
@@ -68,8 +69,10 @@ pub(super) fn is_placeholder(at: &File, name: &str) -> bool {
         .is_ok_and(|target| suffixes.iter().any(|suffix| target.as_bytes().ends_with(suffix.as_bytes())))
 }
 
-/// Opens a data file for reading and writing. Data files are read-only, so even their owner cannot do that without
-/// privileges. In that case, this function makes the file writable for a moment.
+/// Opens a data file for reading and writing.
+///
+/// Data files have a read-only mode, so even their owner cannot open them for writing without privileges. In that
+/// case, this function makes the file writable for a moment.
 pub(super) fn open_read_write(dir: &File, path: &Path) -> io::Result<File> {
     let open = |flags| open_in(dir, path, flags | OFlag::O_NOFOLLOW);
     match open(OFlag::O_RDWR) {
@@ -93,8 +96,9 @@ pub(super) fn open_read_write(dir: &File, path: &Path) -> io::Result<File> {
     }
 }
 
-/// Ignores a refused change of mode, unless the change `is_required`. A network share or a Windows file system may take
-/// all modes from its mount options, and refuse to change them.
+/// Ignores a refused change of mode, unless `is_required` is true.
+///
+/// A network share or a Windows file system may take all modes from its mount options, and refuse to change them.
 pub(super) fn ignore_refused_chmod(result: nix::Result<()>, is_required: bool) -> io::Result<()> {
     match result {
         Err(error) if !is_required && is_unsupported(error) => Ok(()),
@@ -107,8 +111,9 @@ pub(super) fn is_unsupported(error: Errno) -> bool {
     matches!(error, Errno::EPERM | Errno::EACCES | Errno::EOPNOTSUPP | Errno::ENOSYS)
 }
 
-/// Names in a directory, without `.` and `..`.
+/// The names in a directory, without `.` and `..`. Names that are not UTF-8 are skipped.
 pub(super) fn file_names(dir: &File) -> io::Result<Vec<String>> {
+    // Open the directory again, so that listing it does not move the position of the shared descriptor.
     let reopened = open_dir(dir, ".")?;
     let mut names = Vec::new();
     for entry in Dir::from_fd(reopened.into())?.iter() {
@@ -140,8 +145,10 @@ pub(super) fn find_foreign(root: &Path, is_listed: impl Fn(&str) -> bool) -> Vec
     found
 }
 
-/// Names of all files below `root`, directory by directory. Unreadable directories are skipped.
+/// The relative paths of all files below `root`, except those in the state directory. Unreadable directories are
+/// skipped.
 pub fn all_files(root: &Path) -> impl Iterator<Item = String> {
+    // A stack of the directories that remain. Each call of the closure lists one of them.
     let mut directories = vec![String::new()];
     let next_directory = move || {
         let directory = directories.pop()?;

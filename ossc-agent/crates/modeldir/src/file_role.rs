@@ -1,12 +1,14 @@
-//! Derives the role of a file in a checkpoint from its name.
+//! Derives the role of a model's file from its name.
+//!
+//! Large weights are split into several files, the shards. An index is a JSON file that lists these shards.
 //!
 //! Inference engines, such as vLLM, read the configuration first, and take the names of the shards from the index. An
-//! update orders its renames by these roles. Until the model is whole, an engine then misses either the configuration
-//! or a shard that the index names. So the engine fails instead of mistaking the visible files for the model.
+//! update orders its renames by these roles. Until the model is whole, either the configuration or a shard that the
+//! index names is therefore missing. So an engine fails instead of mistaking the visible files for the model.
 //!
-//! `model.safetensors`, `model.safetensors.index.json` and `model-00001-of-00002.safetensors` all stand for
-//! `model.safetensors`. If a folder contains both forms, transformers reads the single file, and vLLM the shards of
-//! the index.
+//! `model.safetensors`, `model.safetensors.index.json` and `model-00001-of-00002.safetensors` all belong to the same
+//! weights, whose unsharded name is `model.safetensors`. If a folder contains both the single file and the shards,
+//! the library transformers reads the single file, while vLLM reads the shards that the index lists.
 
 /// The files that transformers, diffusers, Mistral's programs and `torch.distributed.checkpoint` read first.
 const CONFIGURATIONS: [&str; 4] = ["config.json", "model_index.json", "params.json", ".metadata"];
@@ -14,7 +16,7 @@ const CONFIGURATIONS: [&str; 4] = ["config.json", "model_index.json", "params.js
 /// The role of a file. Files are made visible in the order of these variants, and are hidden in the reverse order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FileRole {
-    /// Names the shards, as `model.safetensors.index.json` does.
+    /// A file that lists the shards, such as `model.safetensors.index.json`.
     Index,
     /// Weights, and all other files.
     Data,
@@ -53,17 +55,18 @@ const WEIGHTS: [&str; 16] = [
     "tflite",
     "engine",
 ];
-/// Parts of the names under which trainers save their own state beside the weights.
+/// Texts that occur in the names of the files in which training programs save their own state beside the weights.
 const TRAINING_STATE: [&str; 3] = ["optimizer", "rng_state", "training_args"];
-/// The size from which a file of any other format counts as weights. The largest tokenizers are half as large.
+/// The size from which a file counts as weights even if its extension is not known. The largest tokenizer files are
+/// only half as large.
 const MIN_UNKNOWN_WEIGHT_BYTES: u64 = 64 << 20;
 
-/// The folder of a path with its last slash, and the name of the file.
+/// Splits a path into its folder, including the last slash, and its file name.
 pub fn split_folder(name: &str) -> (&str, &str) {
     name.split_at(name.rfind('/').map_or(0, |at| at + 1))
 }
 
-/// The part of a file's name after its last dot.
+/// The part of a file's name after its last dot. A name without a dot is returned whole, without its folder.
 #[must_use]
 pub fn extension_of(name: &str) -> &str {
     name.rsplit(['.', '/']).next().unwrap_or(name)
@@ -75,19 +78,19 @@ pub fn is_weights(name: &str, size: u64) -> bool {
     (WEIGHTS.contains(&extension_of(name)) || size >= MIN_UNKNOWN_WEIGHT_BYTES) && !is_training_state(name)
 }
 
-/// Whether a trainer saves its own state under this name.
+/// Whether a file of this name holds the state of a training program, such as that of its optimizer.
 #[must_use]
 pub fn is_training_state(name: &str) -> bool {
     TRAINING_STATE.iter().any(|part| split_folder(name).1.contains(part))
 }
 
-/// Whether a file of this name and size makes up the model: weights, an index or a configuration.
+/// Whether a file of this name and size is an essential part of the model: weights, an index or a configuration.
 #[must_use]
 pub fn is_essential(name: &str, size: u64) -> bool {
     is_weights(name, size) || FileRole::of(name) != FileRole::Data
 }
 
-/// The name of the unsharded file that a shard or an index stands for. Any other name stands for itself.
+/// The name of the unsharded file that a shard or an index stands for. Any other name is returned unchanged.
 #[must_use]
 pub fn unsharded_name(name: &str) -> String {
     match (name.strip_suffix(".index.json"), series_of(name)) {

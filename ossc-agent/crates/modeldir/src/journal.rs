@@ -1,7 +1,8 @@
 //! Append-only journal of the blocks committed since a ready file was written.
 //!
-//! Each block takes one small append, so an agent that is killed loses only the blocks in flight. An entry of
-//! `MODEL_DIR/.ossc/ready/<hash of the name>.journal` has this format:
+//! A block is committed when all its bytes are in the file. Each such block takes one small append, so an agent that
+//! is killed loses only the blocks that it was still downloading. An entry of `MODEL_DIR/.ossc/ready/<hash of the
+//! name>.journal` has this format:
 //!
 //! ```text
 //! u64 LE   index of the block
@@ -9,12 +10,13 @@
 //! u64 LE   CRC-64/XZ of the journal key and the 16 bytes before
 //! ```
 //!
-//! The key ([`JournalKey`]) is computed from these contents of the ready file: object, version, inode, cache epoch and
-//! block size. An entry that has another key, or that is torn or damaged, does not match its checksum and is ignored.
-//! So the journal of another file or version does no harm, and parsing cannot fail.
+//! The key ([`JournalKey`]) is computed from these contents of the ready file: object, version, inode, cache epoch
+//! and block size. The key is not stored, but it is part of each entry's checksum. So an entry that was written with
+//! another key fails its checksum, just as a torn or damaged entry does, and is ignored. The journal of another file
+//! or version therefore does no harm, and parsing cannot fail.
 //!
-//! The journal is never synced. If the page cache is lost, the next cache epoch has another key, so the old entries are
-//! ignored. This module does no I/O. `state_dir` reads and writes the file.
+//! The journal is never synced. If the page cache is lost, a new cache epoch begins, which changes the key, so the
+//! old entries are ignored. This module does no I/O. The module `state_dir` reads and writes the file.
 //!
 //! A ready file is the per-file record of which blocks are downloaded. A cache epoch lasts until the next reboot or
 //! the next mount of the disk. Unsynced bytes may be lost then.
@@ -24,11 +26,11 @@ use crc_fast::{CrcAlgorithm, checksum};
 use super::ready_file::ReadyRecord;
 use ossc_base::BlockIndex;
 
-/// Bytes of each number.
+/// The size in bytes of each of the three numbers in an entry.
 const WORD_BYTES: usize = size_of::<u64>();
 pub(super) const ENTRY_BYTES: usize = 3 * WORD_BYTES;
 
-/// Identifies the file, version and cache epoch of an entry.
+/// A hash that ties journal entries to one file, one version of its object, and one cache epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct JournalKey(u64);
 

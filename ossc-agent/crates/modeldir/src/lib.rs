@@ -1,7 +1,8 @@
 //! Stores the model files in `MODEL_DIR`, and tracks which blocks are ready.
 //!
-//! A block is ready once its bytes are in the file. The map of ready blocks is kept in memory, and on disk in one ready
-//! file per model file.
+//! A model is loaded from a source such as a bucket, and each of its objects becomes one file. Files are downloaded
+//! in blocks. A block is ready once its bytes are in the file. The map of ready blocks is kept in memory, and on disk
+//! in one ready file per model file.
 //!
 //! A load goes through these steps:
 //!
@@ -11,9 +12,10 @@
 //! 4. Workers write and commit blocks, while the gate queries the map of ready blocks.
 //! 5. A file with all its blocks is finalized: its checksum is compared with the object's. It is then complete.
 //!
-//! `persist` is called periodically and at the end, and saves to disk what the next run needs. Between these calls, a
-//! journal records each committed block, so an agent that is killed loses only the blocks in flight. The state is in
-//! `MODEL_DIR/.ossc`, where `incoming/` holds the hidden files, and `ready/` holds the ready files and journals.
+//! `ModelFiles::persist` is called periodically and at the end, and saves to disk what the next run needs. Between
+//! these calls, a journal records each committed block, so an agent that is killed loses only the blocks that it was
+//! still downloading. The state is in `MODEL_DIR/.ossc`, where `incoming/` holds the hidden files, and `ready/` holds
+//! the ready files and journals.
 //!
 //! Invariants:
 //!

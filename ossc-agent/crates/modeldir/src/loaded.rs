@@ -1,6 +1,6 @@
-//! Reports which files a model directory shows, and where they were loaded from.
+//! Reports which files a model directory contains, and where they were loaded from.
 //!
-//! A directory may contain the files of several URLs. `scope` decides which of them a load may remove.
+//! A directory may contain the files of several URLs. The module `scope` decides which of them a load may remove.
 //!
 //! A ready file is the per-file record of which blocks are downloaded. The gate is the fanotify listener that blocks
 //! readers until their bytes have arrived.
@@ -40,8 +40,8 @@ impl Location {
 
     /// Whether a load from this location, at any revision, created the file of a record.
     ///
-    /// If the record names no bucket, a matching folder name is proof enough. An empty prefix proves nothing, because
-    /// all repositories of a model hub have an empty prefix.
+    /// The ready files of some releases name no bucket. For such a record, a matching folder name is proof enough. An
+    /// empty prefix proves nothing, because all repositories of a model hub have an empty prefix.
     pub(super) fn has_made(&self, record: &ReadyRecord) -> bool {
         let bucket = record.loaded_from.bucket.as_ref();
         let accepts_bucket = match bucket {
@@ -64,8 +64,8 @@ impl Location {
 
 /// The objects that the ready files of a model directory describe, in name order.
 ///
-/// This is for a load that cannot reach the store. The caller then requires each file to be complete. Objects that
-/// the last listing lacked are omitted.
+/// This is for a load that cannot reach the store, and so has no listing. The caller then requires each file to be
+/// complete. Objects that the last listing did not contain are omitted.
 ///
 /// Fails if a ready file is damaged, because a model that lacks a file is worse than no model.
 pub fn recorded_objects(model_dir: &Path) -> Result<Vec<Object>> {
@@ -82,7 +82,7 @@ pub fn objects_loaded_from(model_dir: &Path, locations: &[Location]) -> Result<V
     Ok(listed_records(model_dir)?.into_iter().filter_map(with_source).collect())
 }
 
-/// The ETags of the objects that were loaded completely, whether their files are visible, hidden or kept aside.
+/// The ETags of the objects that were loaded completely. This includes hidden files and files of earlier versions.
 pub fn complete_etags(model_dir: &Path) -> Result<HashSet<String>> {
     let records = state_dir::read_unlocked(&ModelDir::open_existing(model_dir)?)?;
     let complete = records.all().filter(|record| record.completion.is_some());
@@ -102,8 +102,10 @@ fn listed_records(model_dir: &Path) -> Result<Vec<ReadyRecord>> {
 
 /// Compares the visible files with their objects, without a lock and without a write.
 ///
-/// Reads each file whose contents no valid ready file confirms. Returns the number of files that were not compared with
-/// a checksum of their source, or `None` if a file is missing or differs.
+/// A file is read only if no valid ready file confirms its contents.
+///
+/// Returns `None` if a file is missing or differs. Otherwise returns the number of unverified files, which are those
+/// that were never compared with a checksum from their source.
 #[must_use]
 pub fn compare_read_only(model_dir: &Path, objects: &[Object]) -> Option<usize> {
     let model = ModelDir::open_existing(model_dir).ok()?;
@@ -117,11 +119,12 @@ pub fn compare_read_only(model_dir: &Path, objects: &[Object]) -> Option<usize> 
         let stat = entry.stat;
         let record = records.by_hash.get(&name.hash());
 
-        // Do not open an incomplete file, because a gate may block this process.
+        // Do not open an incomplete file, because a gate may block the open.
         let is_incomplete = record.is_some_and(|record| record.completion.is_none());
         if !stat.is_file || stat.size != object.size || is_incomplete {
             return None;
         }
+        // Without a ready file of this version, only the object's digest can confirm the file.
         let Some(record) = record.filter(|record| is_same_version(record, object)) else {
             if object.size > 0 {
                 let expected = object.digest.as_ref()?;
@@ -133,6 +136,7 @@ pub fn compare_read_only(model_dir: &Path, objects: &[Object]) -> Option<usize> 
             return Some(false);
         };
 
+        // If the file's metadata is not as recorded, compare each block with its recorded checksum.
         if validate(record, &stat, &cache_epoch) != Validity::Complete {
             let file = model.open_read_only(&name).ok()?;
             let piece = |(block, _)| (&file, record.layout.range_of(block), object.polynomial);
@@ -148,5 +152,6 @@ pub fn compare_read_only(model_dir: &Path, objects: &[Object]) -> Option<usize> 
     };
 
     let files = objects.iter().filter(|object| !object.name.ends_with('/'));
+    // The sum of `Option`s is `None` as soon as one of them is `None`.
     files.map(|object| is_unverified(object).map(usize::from)).sum()
 }

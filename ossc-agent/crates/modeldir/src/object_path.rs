@@ -4,7 +4,8 @@
 //! conflict with another name. One invalid name fails the whole load, with an error that names the key, because a model
 //! that lacks a file is worse than no model.
 //!
-//! Symbolic links that appear on the disk are a separate danger. `model_dir` guards against them with openat2.
+//! Symbolic links that appear on the disk are a separate danger. The module `model_dir` guards against them with
+//! openat2(2).
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -24,7 +25,7 @@ const PATH_MAX: usize = 4096;
 /// How many bytes of a name's SHA-256 appear in the names of its state files. A collision in 128 bits is infeasible.
 const HASH_BYTES: usize = 16;
 
-/// A file's name below the model directory, checked.
+/// A file's path below the model directory, which has passed the checks of this module.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(super) struct ObjectPath {
     name: String,
@@ -32,7 +33,8 @@ pub(super) struct ObjectPath {
 }
 
 impl ObjectPath {
-    /// Checks one name, without a slash at its end, for a model directory whose path has `model_path_len` bytes.
+    /// Checks one name, which must not end in a slash. `model_path_len` is the length of the model directory's path
+    /// in bytes, and is used to reject a name whose full path would be too long.
     pub(super) fn new(name: &str, model_path_len: usize) -> Result<Self, InvalidObjectName> {
         validate_object_name(name)?;
         if name.starts_with(STATE_DIR) {
@@ -57,7 +59,7 @@ impl ObjectPath {
         Path::new(&self.name)
     }
 
-    /// The directory it is in, relative; empty for the model directory itself.
+    /// The directory that contains the file, relative to the model directory. Empty for the model directory itself.
     pub(super) fn parent(&self) -> &str {
         self.name.rsplit_once('/').map_or("", |(parent, _)| parent)
     }
@@ -77,8 +79,8 @@ impl ObjectPath {
         self.name.match_indices('/').filter_map(|(at, _)| self.name.get(..at))
     }
 
-    /// The hash of the name. It is the file name of the hidden data file, and of the ready file that records the
-    /// downloaded blocks.
+    /// The hash of the name, by which the state directory names the files of this object. These are the hidden data
+    /// file, and the ready file that records the downloaded blocks.
     pub(super) fn hash(&self) -> String {
         hex(&self.hash)
     }
@@ -89,12 +91,12 @@ impl ObjectPath {
 pub(super) struct FileTree {
     /// The files, in natural order of their names, without duplicate names.
     pub(super) files: Vec<(ObjectPath, Object)>,
-    /// Directories that exist as objects of their own: key and name.
+    /// The directories that the listing contains as objects of their own, each with its key and its name.
     pub(super) directories: Vec<(String, ObjectPath)>,
 }
 
-/// Checks all names, each by itself and against the others, for a model directory whose path has `model_path_len`
-/// bytes.
+/// Checks each name by itself, and checks that no two names conflict. `model_path_len` is the length of the model
+/// directory's path in bytes.
 pub(super) fn check(objects: Vec<Object>, model_path_len: usize) -> Result<FileTree> {
     let mut tree = FileTree::default();
     for object in objects {
@@ -125,6 +127,7 @@ impl FileTree {
         self.files.iter().map(|(_, object)| object)
     }
 
+    /// Fails if two files have the same name, or if one object needs a directory where another object is a file.
     fn check_conflicts(&self) -> Result<()> {
         let conflict = |first: &str, second: &str| {
             Err(Error::Conflict { first: first.to_owned(), second: second.to_owned() })
@@ -136,7 +139,8 @@ impl FileTree {
             }
         }
 
-        // Collect every name that must be a directory, with the key of the object that needs it. None may be a file.
+        // Collect every name that must be a directory, with the key of the object that needs it. No file may have
+        // such a name.
         let above_files = self
             .files
             .iter()

@@ -1,10 +1,11 @@
 //! Bitmap of the ready blocks of one file, in memory.
 //!
-//! `File::commit` sets a block's bit with Release ordering, after the block's bytes are in the file. A thread that
-//! sees the bit with Acquire ordering may therefore let readers access the bytes. The gate calls `covers` for each
-//! blocked system call, so that function finds ready blocks without taking a lock.
+//! A block is ready once its bytes are in the file. `File::commit` sets a block's bit with Release ordering, after it
+//! has written the bytes. A thread that sees the bit with Acquire ordering may therefore let readers access the
+//! bytes. The gate calls `covers` for each system call that it intercepts, so that function is fast: it takes no lock
+//! if the blocks are ready.
 //!
-//! `ready_file` stores this map on disk, but omits the slices of blocks that are not ready.
+//! The module `ready_file` stores this map on disk, but without the slices.
 //!
 //! The gate is the fanotify listener that blocks readers until their bytes have arrived. A slice is a small piece of a
 //! block, which readers may access before the rest of the block arrives.
@@ -12,7 +13,8 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-// The atomics come from the parent module, so that `tests/interleaving` can compile this file with loom's atomics.
+// The atomics come from the parent module, so that `tests/interleaving` can substitute those of loom, a tool that
+// tests all interleavings of threads.
 use super::atomic::{AtomicU32, AtomicU64, Ordering};
 use ossc_base::{BlockIndex, ByteRange, Layout, lock};
 
@@ -23,7 +25,8 @@ const WORD_BITS: u32 = u64::BITS;
 pub struct ReadyMap {
     layout: Layout,
     words: Box<[AtomicU64]>,
-    /// The number of set bits. It is incremented after a bit is set, so a full count means that every bit is set.
+    /// The number of set bits. It is incremented only after a bit is set, so if it equals the number of blocks, every
+    /// bit is set.
     count: AtomicU32,
     /// For each block that is not ready, a bit mask of the slices that are already in the file.
     slices: Mutex<BTreeMap<BlockIndex, u128>>,
@@ -58,7 +61,7 @@ impl ReadyMap {
         is_new
     }
 
-    /// Marks slices of a block that is not ready as present.
+    /// Marks slices as present, in a block that is not ready yet. `slices` is a bit mask.
     pub(super) fn set_slices(&self, block: BlockIndex, slices: u128) {
         *lock(&self.slices).entry(block).or_default() |= slices;
     }
@@ -75,7 +78,7 @@ impl ReadyMap {
         lock(&self.slices).get(&block).copied()
     }
 
-    /// Whether any block is present in part.
+    /// Whether some block that is not ready has slices that were written separately.
     #[must_use]
     pub fn has_slices(&self) -> bool {
         !lock(&self.slices).is_empty()
@@ -85,7 +88,8 @@ impl ReadyMap {
     pub(super) fn unset(&self, block: BlockIndex) {
         let (word, bit) = word_and_bit(block.0);
         let Some(word) = self.words.get(word) else { return };
-        // Decrement the count before clearing the bit, because the count must never be full while a block is not ready.
+        // Decrement the count before clearing the bit. In the other order, `is_full` could be true while a block is
+        // not ready.
         if word.load(Ordering::Acquire) & bit != 0 {
             self.count.fetch_sub(1, Ordering::AcqRel);
             word.fetch_and(!bit, Ordering::AcqRel);
@@ -101,7 +105,8 @@ impl ReadyMap {
         }
     }
 
-    /// A copy of the words; block 0 is the lowest bit of the first one. `peer` announces it to other nodes.
+    /// A copy of the bitmap, in which block 0 is the lowest bit of the first word. The crate `peer` announces this
+    /// bitmap to other nodes.
     #[must_use]
     pub fn snapshot(&self) -> Vec<u64> {
         self.words.iter().map(|word| word.load(Ordering::Acquire)).collect()
@@ -118,12 +123,14 @@ impl ReadyMap {
     #[must_use]
     pub fn covers(&self, range: ByteRange) -> bool {
         let blocks = self.layout.blocks_of(range);
+        // Visit each block of the range that is not ready. Such a block is enough if it has all the needed slices.
         let mut from = blocks.start;
         while !self.is_full()
             && let Some(block) = self.first_missing(from).filter(|block| *block < blocks.end).map(BlockIndex)
         {
             let absent = self.layout.slices_of(block, range) & !self.slices(block).unwrap_or(0);
-            // Check the block's bit again, because the slices of a block are forgotten when it becomes ready.
+            // Check the block's bit again. The block may have become ready since `first_missing` ran, which clears
+            // its slices and makes them look absent.
             if absent != 0 && !self.is_ready(block) {
                 return false;
             }
@@ -160,7 +167,8 @@ impl ReadyMap {
     #[must_use]
     pub fn first_missing(&self, from: u32) -> Option<u32> {
         let (first, bit) = word_and_bit(from);
-        // Bits below `from` in its own word are ignored.
+        // `bit - 1` is a mask of the blocks before `from` in the same word. They are ignored in the first word, and
+        // no bit is ignored in later words.
         let mut below = bit - 1;
         for (index, word) in self.words.iter().enumerate().skip(first) {
             let missing = !word.load(Ordering::Acquire) & !below;

@@ -1,8 +1,7 @@
-//! Options of a start, and the files of earlier loads that they let it remove.
+//! Options of a start, and the rule for which old files it may remove.
 //!
 //! [`Gating`], [`DirectoryRole`] and [`ObjectsFrom`] together describe the mode of a start. They are independent of
-//! each other. For example, an ungated load may fill the staging directory of a model hub's cache while offline. This
-//! module does no I/O.
+//! each other, so any combination is possible. This module does no I/O.
 //!
 //! Terms:
 //!
@@ -28,9 +27,9 @@ pub enum Gating {
     /// complete model, and only while the directory has room for them.
     #[default]
     Gated,
-    /// Only complete files become visible, so no reader waits for bytes. Any user may load this way, on any file
-    /// system. Files from places other than [`StartOptions::locations`] stay, unless they belong to another version of
-    /// the model.
+    /// Only complete files become visible, so no reader has to be blocked. Any user may load this way, on any file
+    /// system. Files from places other than [`StartOptions::locations`] stay, unless they belong to another version
+    /// of the model.
     Ungated,
 }
 
@@ -43,18 +42,19 @@ pub enum DirectoryRole {
     /// The directory only holds files while they are loaded. Complete files move to another place, such as the cache
     /// of a hub's client ([`Staging`](crate::Staging)).
     ///
-    /// A moved file that was linked back into the directory keeps its mode. The other moved files are among
-    /// [`StartOptions::excluded`], and keep their ready files.
+    /// A moved file that the caller has linked back into the directory keeps its mode. The caller passes the other
+    /// moved files in [`StartOptions::excluded`], so that they keep their ready files.
     Staging,
 }
 
-/// How the objects of a start are known.
+/// Where a start gets its list of objects from.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum ObjectsFrom {
     /// The source listed them.
     #[default]
     Listing,
-    /// The ready files of earlier loads describe them, so no file counts as unlisted.
+    /// The ready files of earlier loads describe them. There is no new listing, so no file is removed for being
+    /// unlisted.
     Records,
 }
 
@@ -65,32 +65,34 @@ pub struct StartOptions {
     pub gating: Gating,
     /// What the model directory is for.
     pub role: DirectoryRole,
-    /// How the objects are known.
+    /// Where the list of objects comes from.
     pub objects_from: ObjectsFrom,
-    /// An open descriptor of the model directory. Pass it if another user could redirect the directory's path.
+    /// An open descriptor of the model directory. Pass it if another user could make the directory's path lead
+    /// elsewhere, for example with a symbolic link.
     pub directory: Option<std::fs::File>,
-    /// The data files that a keeper has guarded since an agent died.
+    /// Descriptors of the data files whose readers a keeper has blocked since an agent died.
     ///
     /// If such a file can be resumed, it keeps its visible name. The load accesses it through the descriptor in this
     /// list, which was opened before any fanotify mark and so never blocks. `ModelFiles::files` shows which files
     /// were used.
     pub inherited: Vec<OwnedFd>,
-    /// Leaves edited files as they are, outside of the load.
+    /// Whether edited files stay as they are. Such files are then not part of the load.
     pub keep_edited: bool,
     /// Listed objects that patterns exclude from the load. Any bytes that were already loaded for them stay as they
     /// are.
     pub excluded: Vec<Object>,
-    /// Where the objects are, by their `SourceId`. Empty if that is not known.
+    /// The location of each source, indexed by the objects' `SourceId`. Empty if the locations are not known.
     pub locations: Vec<Location>,
     /// Whether large files may be compared later, by [`File::compare`](crate::File::compare), so that the start does
     /// not wait. This applies to files that are most likely complete, but were created or changed by another program.
     pub may_compare_later: bool,
-    /// Maximum number of files that stay open, for a download that is short of descriptors. The largest files stay
-    /// open. `None` keeps all files open.
+    /// The maximum number of files that stay open, for a load that could otherwise exceed its limit of descriptors.
+    /// The largest files stay open. `None` keeps all files open.
     pub descriptors: Option<usize>,
     /// The user on whose behalf root loads the model ([`ModelFiles::give_to_owner`]).
     pub owner: Option<Owner>,
-    /// Model directories with other versions from the same source, whose equal files are copied.
+    /// Model directories with other versions from the same source. Identical files are copied from there instead of
+    /// being fetched.
     pub other_copies: Vec<PathBuf>,
     /// Whether new files are created without reserving their space, because another program needs the space if this
     /// load ends early.
@@ -101,7 +103,8 @@ pub struct StartOptions {
 }
 
 impl StartOptions {
-    /// Whether the start can be an update, which protects the previous version until the new one is on the disk.
+    /// Whether the start can be an update. An update protects the previous version until the new version is on the
+    /// disk.
     pub(super) fn may_update(&self) -> bool {
         self.role == DirectoryRole::Model && self.objects_from == ObjectsFrom::Listing
     }

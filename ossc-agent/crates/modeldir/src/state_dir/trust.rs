@@ -1,8 +1,8 @@
 //! Decides whether a state directory is used as it is, taken over, or refused.
 //!
 //! An agent trusts only a state directory that no other user can write. A download must also work in two places where
-//! no such directory can exist. One is the directory of a team. The other is a file system that dictates the owner or
-//! the mode of all files, such as NFS with `root_squash`, SMB or exFAT.
+//! no such directory can exist. One is the directory of a team. The other is a file system that gives all files a
+//! fixed owner or mode, such as NFS with `root_squash`, SMB or exFAT.
 //!
 //! Terms:
 //!
@@ -39,6 +39,7 @@ pub(super) fn establish(model: &ModelDir, dir: Arc<File>, path: &Path) -> Result
     let has_team_group =
         model.is_team() && metadata.gid() == model.root().metadata().map_err(failed())?.gid();
 
+    // Outsiders are all users except the owner and, in a team's directory, the team's members.
     let other_writers = if has_team_group { Mode::S_IWOTH } else { Mode::S_IWGRP | Mode::S_IWOTH };
     let excludes_outsiders = metadata.mode() & other_writers.bits() == 0;
     let is_open_to_team =
@@ -50,12 +51,13 @@ pub(super) fn establish(model: &ModelDir, dir: Arc<File>, path: &Path) -> Result
         return Ok((dir, has_team_group));
     }
 
-    // Accept the directory if the file system dictates its owner or mode, because a new directory would look the
-    // same. No agent loads into such a file system.
+    // Accept the directory if the file system forces an owner or a mode on all files, because a new directory would
+    // look the same. Only a download can get here, since no agent loads into such a file system.
     //
-    // To find out, create a private test file. The file system dictates if that file has a wider mode than was
-    // requested, or another owner. The directory must have the same owner as the test file. If the file system
-    // honours modes, the directory must also deny writing to outsiders.
+    // To find out, create a test file with a private mode. The file system forces modes if that file has a wider mode
+    // than was requested, and it forces owners if the file does not belong to this user. The directory must have the
+    // same owner as the test file. If the file system does not force modes, the directory must also deny writing to
+    // outsiders.
     if !model.is_local()
         && let Ok(new) = probe(model)
         && let honours_modes = new.mode() & 0o777 & !FILE_MODE.bits() == 0
@@ -78,10 +80,11 @@ pub(super) fn establish(model: &ModelDir, dir: Arc<File>, path: &Path) -> Result
     })
 }
 
-/// Opens or creates a directory of a team's state.
+/// Opens or creates the state directory of a team, or one of its subdirectories.
 ///
-/// A new directory is private at first, and is opened up to the team while it is still empty. If its creator is
-/// killed in between, another member cannot open the directory, but can remove it and create it again.
+/// A new directory is private at first, and is made accessible to the team while it is still empty. If its creator is
+/// killed in between, another member cannot open the directory. But since the directory is empty, that member can
+/// remove it and create it again.
 pub(super) fn open_team_directory(
     model: &ModelDir,
     parent: &Arc<File>,
@@ -101,8 +104,8 @@ pub(super) fn open_team_directory(
     Ok(dir)
 }
 
-/// Removes the journals and temporary ready files of other members of the team, because only their owner could continue
-/// them.
+/// Removes the journals and temporary ready files of other members of the team. Only the owner of such a file can
+/// write to it, so this load could not continue it.
 pub(super) fn remove_work_of_others(ready: &File) -> io::Result<()> {
     let is_temporary = |name: &String| {
         name.ends_with(JOURNAL_SUFFIX) || (name.ends_with(TEMPORARY_SUFFIX) && !name.ends_with(WRONG_SUFFIX))
@@ -115,8 +118,10 @@ pub(super) fn remove_work_of_others(ready: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// The metadata that the file system gives to a new private file. The probe is a file, and is examined through its
-/// descriptor, so that no other process can substitute another entry.
+/// Creates a private test file, and returns the metadata that the file system gave it.
+///
+/// The test uses a file and not a directory, because creating a file returns its descriptor. No other process can
+/// then substitute another entry before it is examined.
 fn probe(model: &ModelDir) -> io::Result<std::fs::Metadata> {
     let name = format!(".ossc-probe-{:016x}", RandomState::new().hash_one(std::process::id()));
     let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL;
