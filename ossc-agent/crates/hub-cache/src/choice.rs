@@ -1,12 +1,13 @@
-//! Excludes the files of a hub's repository that the engine does not read.
+//! Excludes the files of a hub's repository that the inference engine does not read.
 //!
 //! The crate `config` has a table of known engines, which says what kind of [`Weights`] each engine reads. This
-//! module finds those weights in the listing. Called by `files`.
+//! module finds those weights in the listing. The module `files` calls it.
 //!
-//! - For a PROGRAM that reads the cache, a load includes only the files that the engine surely reads. The hub's client
-//!   fetches any other file when the engine asks for it.
-//! - A copy of a bucket has no such client behind it. It leaves out only the files that the engine never reads.
-//! - Other loads include all files, but only one GGUF model.
+//! - If PROGRAM reads the hub's cache, a load includes only the files that the engine is certain to read. The hub's
+//!   client library fetches any other file when the engine asks for it.
+//! - If PROGRAM reads a local copy of a bucket, no client can fetch a missing file later. So the load leaves out only
+//!   the files that the engine never reads.
+//! - Any other load includes all files, except that it chooses one model if there are several in the GGUF format.
 //!
 //! PROGRAM is the command that ossc starts for the user, such as `vllm serve`.
 
@@ -67,8 +68,10 @@ pub(super) async fn exclude_unread(
     Ok(())
 }
 
-/// Keeps only one quantization among the GGUF files of a source: the model that llama.cpp would pick. Also keeps that
-/// model's projector, which is the file that encodes images for it.
+/// Keeps only one quantization among the GGUF files of a source.
+///
+/// A repository often has the same model in several precisions, called quantizations. This keeps the one that
+/// llama.cpp would pick. It also keeps that model's projector, which is the file that encodes images for the model.
 fn keep_one_quantization(listing: &mut Listing, source: SourceId) {
     let source_objects = listing.objects.iter().filter(|object| object.source == source);
     let names: Vec<_> = source_objects.map(|object| object.name.as_str()).collect();

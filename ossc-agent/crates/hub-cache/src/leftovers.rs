@@ -1,13 +1,15 @@
 //! Makes files that belong to no snapshot visible to the tools of Hugging Face.
 //!
-//! `hf cache ls`, `prune` and `rm` know two kinds of files: the targets of the links in any folder of `snapshots`, and
-//! `blobs/*.incomplete` (`scan_cache_dir` in `utils/_cache_manager.py` of huggingface_hub).
+//! A *blob* stores the contents of a file, and a *snapshot* is a folder that links the blobs of one commit. `hf cache
+//! ls`, `prune` and `rm` see only two kinds of files: the targets of the links in any folder of `snapshots`, and
+//! `blobs/*.incomplete` (`scan_cache_dir` in `utils/_cache_manager.py` of huggingface_hub). Any other file would take
+//! up space that these tools can neither show nor free.
 //!
-//! Therefore a blob that no snapshot links is linked in a separate, "detached" snapshot.
+//! Therefore, if no snapshot links a blob, this module links it in an extra snapshot, called the detached snapshot.
 //!
 //! A hidden file (an incomplete file in the state directory) is moved to `blobs` until the next load. This is called
-//! parking. Linking the hidden file instead would make the tools' scan fail for other users, who cannot enter the
-//! file's folder.
+//! parking. A link to the hidden file would not do, because other users cannot enter the state directory, so the
+//! tools' scan would fail for them.
 
 use std::collections::HashSet;
 use std::os::unix::fs::MetadataExt;
@@ -19,15 +21,17 @@ use super::paths::{self, BLOBS, SNAPSHOTS};
 use ossc_modeldir::{INCOMING_DIR, ModelFiles, STATE_DIR};
 use ossc_spec::{Hub, HubCache};
 
-/// Suffix of a hidden file in `blobs`. No client continues such a file, because its name is not that of a blob.
+/// The suffix of a parked file. No client tries to resume such a file, because the rest of its name is not a blob's
+/// id.
 const PARKED: &str = ".hidden.incomplete";
 
 /// Removes each blob that is also hard-linked in a snapshot, if the client uses no symbolic links. Such a client
 /// would have moved the blob into the snapshot, and left no blob behind.
 ///
-/// If the blob stayed, a file that the user removes from the snapshot would still take up space. The file would also
-/// reappear later, with any edits of the user. Call this after the program's client exits, because the client may copy
-/// a blob that it saw.
+/// If the blob stayed, a file that the user removes from the snapshot would still take up space. A later load would
+/// also link the blob into the snapshot again, including any edits of the user.
+///
+/// Call this only after the program's client has exited, because the client may still copy a blob that it has seen.
 pub fn remove_moved_blobs(cache: &HubCache) {
     link_unnamed_blobs(cache, cache.has_no_symlinks);
 }
@@ -38,8 +42,8 @@ pub fn remove_moved_blobs(cache: &HubCache) {
 /// removes the blobs that a snapshot contains as hard links (see [`remove_moved_blobs`]).
 pub(crate) fn link_unnamed_blobs(cache: &HubCache, removes_moved: bool) {
     try_change(cache, |folder| {
-        // The name begins with a dot, so that shell patterns skip it. The name differs for each model, because `hf
-        // cache rm` finds a revision by its name alone.
+        // The name begins with a dot, so that shell patterns skip it. It includes the name of the model's folder,
+        // because `hf cache rm` finds a revision by its name alone, and must not confuse the snapshots of two models.
         let real_path = fs::read_link(folder.path())?;
         let detached_name = format!(".ossc-{}", real_path.file_name().unwrap_or_default().display());
         let detached = Path::new(SNAPSHOTS).join(detached_name);
@@ -74,12 +78,13 @@ pub(crate) fn link_unnamed_blobs(cache: &HubCache, removes_moved: bool) {
             Ok(())
         })?;
 
-        // This fails, as it should, if the detached snapshot contains links.
+        // Remove the detached snapshot if it is empty. Otherwise this call fails, and `try_change` ignores the error.
         fs::remove_dir(folder.find(SNAPSHOTS.as_ref())?.path_of(&detached))
     });
 }
 
-/// Runs `work` in a cache of Hugging Face. Ignores errors: they do not affect programs, and the cache may be read-only.
+/// Runs `work` if the cache is that of Hugging Face. Errors are ignored, because they do not affect programs, and
+/// because the cache may be read-only.
 fn try_change(cache: &HubCache, work: impl FnOnce(&Folder) -> io::Result<()>) {
     if cache.hub == Hub::HuggingFace {
         paths::change(cache, work).ok();
@@ -94,16 +99,16 @@ fn incoming() -> PathBuf {
     [HubCache::MODEL_DIR, STATE_DIR, INCOMING_DIR].iter().collect()
 }
 
-/// Moves the hidden files of a locked model directory to `blobs`. They keep their inodes, so their ready files stay
-/// valid.
+/// Moves the hidden files of a locked model directory to `blobs`. The files keep their inodes, so the records of
+/// their downloaded blocks stay valid.
 pub(crate) fn park_hidden_files(cache: &HubCache, model: Option<&ModelFiles>) {
     try_change(cache, |folder| {
         let model_inodes: HashSet<_> =
             model.iter().flat_map(|model| model.files()).map(|file| file.inode().ino).collect();
 
         folder.find(&incoming())?.walk(Path::new(""), &mut |parent, name, _| {
-            // On a file system that several nodes may share, the extension identifies a node. Leave the files of other
-            // nodes alone, because those nodes may still be loading.
+            // On a file system that several nodes may share, a hidden file has an extension that identifies its node.
+            // Leave the files of other nodes alone, because those nodes may still be loading.
             if name.extension().is_some() && !model_inodes.contains(&inode_of(parent, name)?) {
                 return Ok(());
             }
@@ -114,7 +119,7 @@ pub(crate) fn park_hidden_files(cache: &HubCache, model: Option<&ModelFiles>) {
     });
 }
 
-/// Undoes [`park_hidden_files`]. Replaces no file, because a load may be running.
+/// Undoes [`park_hidden_files`]. An existing hidden file is never replaced, because a running load may be writing it.
 pub(crate) fn restore_hidden_files(cache: &HubCache) {
     try_change(cache, |folder| {
         let incoming = folder.find(&incoming())?;

@@ -1,7 +1,7 @@
-//! Finds the entries in the folder of a model, as its hub's clients name them.
+//! Computes the paths in a model's cache folder, as the hub's clients name them.
 //!
 //! A *blob* stores the contents of one version of a file. A *snapshot* is a folder that links the blobs of one commit
-//! under their file names.
+//! under their file names. The *model directory* is a subfolder that holds the files while they are being loaded.
 
 use std::fs::{self, File};
 use std::io;
@@ -15,13 +15,13 @@ use crate::error::{Error, Result};
 use ossc_base::Object;
 use ossc_spec::{Hub, HubCache, is_commit};
 
-/// Folder with an entry for each version of a file.
+/// The folder of the blobs.
 pub(super) const BLOBS: &str = "blobs";
-/// Folder with a folder for each commit.
+/// The folder that contains one snapshot for each commit.
 pub(super) const SNAPSHOTS: &str = "snapshots";
-/// Folder with a file for each branch and tag, which contains its commit.
+/// The folder with one file for each branch and tag. That file contains the commit of the branch or tag.
 pub(super) const REFS: &str = "refs";
-/// File with the commit that was loaded last.
+/// The file that names the commit that was loaded last.
 pub(super) const LOADED: &str = ".ossc-commit";
 
 /// Whether a text is a SHA-1 or a SHA-256 in hexadecimal.
@@ -29,7 +29,7 @@ pub(super) fn is_id(text: &str) -> bool {
     [40, 64].contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Name of the version of a file in `blobs`: the id that the hub lists.
+/// The file name of an object's blob, which is the id that the hub lists for this version of the file.
 pub(crate) fn blob_of(cache: &HubCache, object: &Object) -> io::Result<String> {
     let id = object.etag.as_str().trim_matches('"');
     if !is_id(id) {
@@ -54,8 +54,8 @@ pub(super) fn snapshot(cache: &HubCache, commit: &str) -> PathBuf {
 
 /// The path at which the cache keeps an object's complete file, relative to the folder of the model.
 ///
-/// For Hugging Face, this is the blob. ModelScope's client uses no blobs, so there it is the entry in the snapshot.
-/// The exception is an existing blob that ossc 0.1.0 created in ModelScope's cache.
+/// For Hugging Face, this is the blob. ModelScope's client uses no blobs, so for ModelScope it is the entry in the
+/// snapshot. The exception is that ossc 0.1.0 created blobs in ModelScope's cache, and such a blob is still used.
 pub(super) fn destination(cache: &HubCache, object: &Object) -> io::Result<PathBuf> {
     let blob = Path::new(BLOBS).join(blob_of(cache, object)?);
     if cache.hub == Hub::HuggingFace || fs::symlink_metadata(cache.folder.join(&blob)).is_ok() {
@@ -64,7 +64,7 @@ pub(super) fn destination(cache: &HubCache, object: &Object) -> io::Result<PathB
     Ok(snapshot(cache, &cache.revision).join(&object.name))
 }
 
-/// The file of an object in the model directory.
+/// The path of an object's file in the model directory, relative to the folder of the model.
 pub(super) fn staged(object: &Object) -> PathBuf {
     Path::new(HubCache::MODEL_DIR).join(&object.name)
 }
@@ -81,12 +81,12 @@ pub(super) fn is_mounted(cache: &HubCache) -> bool {
     model_dir.is_err_and(|error| error.kind() == io::ErrorKind::CrossesDevices)
 }
 
-/// Turns an I/O error into one that names the folder of the model.
+/// Returns a function that converts an I/O error to an error that names the folder of the model.
 pub(super) fn failed(cache: &HubCache) -> impl FnOnce(io::Error) -> Error {
     |source| Error::Folder { path: cache.folder.clone(), source }
 }
 
-/// Runs `work` in the folder of the model, and names that folder in an error.
+/// Opens the folder of the model, and calls `work` with it. The folder's path is added to any error.
 pub(super) fn change<T>(cache: &HubCache, work: impl FnOnce(&Folder) -> io::Result<T>) -> Result<T> {
     Folder::enter(cache).and_then(|folder| work(&folder)).map_err(failed(cache))
 }
@@ -98,7 +98,8 @@ pub(crate) fn is_plain(revision: &str) -> bool {
 
 /// The folder in which engines read the files of a commit.
 pub fn snapshot_dir(cache: &HubCache, commit: &str) -> PathBuf {
-    // Collecting the components removes the final slash that joining an empty path adds.
+    // If the cache has no folder for each commit, the joined path is empty and leaves a final slash. Collecting the
+    // components removes that slash.
     cache.folder.join(snapshot(cache, commit)).components().collect()
 }
 
@@ -107,8 +108,10 @@ pub(super) fn has_reference(cache: &HubCache) -> bool {
     cache.hub == Hub::HuggingFace && !is_commit(&cache.revision)
 }
 
-/// The commit that offline clients resolve the revision to, if the cache contains a snapshot of it.
+/// The commit that an offline client would use for the requested revision, if the cache contains its snapshot.
 pub fn cached_commit(cache: &HubCache) -> Option<String> {
+    // In a flat cache, the model's folder is itself the snapshot, so its existence proves nothing. Require a file
+    // that a client or a load writes there.
     let has_index_or_commit = || [index::INDEX, LOADED].iter().any(|name| cache.folder.join(name).exists());
     if cache.is_flat && !has_index_or_commit() {
         return None;

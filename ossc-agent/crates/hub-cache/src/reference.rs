@@ -1,9 +1,12 @@
-//! Moves a branch to the loaded commit, and back when an update ends incomplete.
+//! Points a cached branch to the loaded commit, and back if an update fails.
+//!
+//! In a hub's cache, a branch's *reference* is a file that names the branch's commit. A *snapshot* is the folder with
+//! the files of one commit.
 //!
 //! An agent points the branch to the new snapshot before the files are complete. If the update then fails, the branch
-//! must move back, or offline programs would lose the complete model that they had. If `run` created the branch, there
-//! is no earlier commit. The branch is then removed, so that no program mistakes a part of the model for the whole
-//! model.
+//! must move back, or offline programs would lose the complete model that they had. If `run` created the branch,
+//! there is no earlier commit. The branch is then removed, so that no program mistakes a part of the model for the
+//! whole model.
 
 use std::io;
 use std::path::Path;
@@ -35,7 +38,7 @@ fn read_update(folder: &Folder) -> Option<Update> {
     if is_valid { Some(Update { branch, earlier, new }) } else { None }
 }
 
-/// Records the commit that the branch names, before it moves to `commit`.
+/// Records the commit that the branch names now, because the branch is about to move to `commit`.
 pub(crate) fn remember(cache: &HubCache, commit: &str) -> Result<()> {
     let Some(current) = cached_commit(cache) else { return Ok(()) };
     if cache.hub != Hub::HuggingFace || current == commit {
@@ -52,7 +55,7 @@ pub(crate) fn remember(cache: &HubCache, commit: &str) -> Result<()> {
     })
 }
 
-/// Records that the branch does not exist, if it is about to be created for `commit`.
+/// If the branch is about to be created for `commit`, records that it did not exist before.
 pub(crate) fn remember_absence(cache: &HubCache, commit: &str) -> Result<()> {
     if !has_reference(cache) || cached_commit(cache).is_some() {
         return Ok(());
@@ -63,10 +66,10 @@ pub(crate) fn remember_absence(cache: &HubCache, commit: &str) -> Result<()> {
     })
 }
 
-/// Restores the branch if its snapshot has lost the files that were in memory.
+/// Restores the branch if its snapshot has dangling links, as it has once the files of a model in memory are gone.
 ///
-/// The branch is pointed back to `earlier`, or removed if `earlier` is `None`. Otherwise an offline client would
-/// mistake the remaining files for the whole model.
+/// The branch is pointed back to `earlier`, or removed if `earlier` is `None`. If the branch stayed, an offline
+/// client would mistake the remaining files for the whole model.
 pub fn restore_reference(cache: &HubCache, earlier: Option<&str>) -> Result<()> {
     let Some(current) = cached_commit(cache) else { return Ok(()) };
     if !has_reference(cache) {
@@ -128,16 +131,16 @@ pub(crate) enum Reference {
     Move,
     /// Create the reference if it is missing, but do not move an existing reference.
     ///
-    /// An existing reference keeps naming the earlier snapshot until a client asks the hub and moves it. The program
-    /// that `run` started may exit before its client does so. A program that later starts offline then needs the
-    /// earlier files.
+    /// An existing reference keeps naming the earlier snapshot until a client asks the hub and moves the reference
+    /// itself. The program that `run` started may exit before its client does so. A program that later starts offline
+    /// must then still find the files of the earlier snapshot.
     Create,
-    /// Leave the reference to the client. Otherwise a program that tries the cache first would mistake a part of the
-    /// repository for the whole repository.
+    /// Leave the reference to the client. The snapshot holds only a part of the repository, and a program that tries
+    /// the cache first would mistake that part for the whole.
     Unchanged,
 }
 
-/// Records the commit of a load in `LOADED`, and updates the branch's reference as `reference` says.
+/// Records the commit of a load in the file `LOADED`, and updates the branch's reference as `reference` says.
 pub(crate) fn set_commit(
     folder: &Folder,
     cache: &HubCache,
