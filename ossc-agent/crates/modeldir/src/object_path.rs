@@ -141,14 +141,14 @@ impl FileTree {
 
         // Collect every name that must be a directory, with the key of the object that needs it. No file may have
         // such a name.
-        let above_files = self
+        let file_ancestors = self
             .files
             .iter()
             .flat_map(|(name, object)| name.ancestors().map(move |above| (above, &object.key)));
-        let above_dirs =
+        let directory_ancestors =
             self.directories.iter().flat_map(|(key, name)| name.ancestors().map(move |above| (above, key)));
-        let themselves = self.directories.iter().map(|(key, name)| (name.as_str(), key));
-        for (directory, key) in above_files.chain(above_dirs).chain(themselves) {
+        let listed_directories = self.directories.iter().map(|(key, name)| (name.as_str(), key));
+        for (directory, key) in file_ancestors.chain(directory_ancestors).chain(listed_directories) {
             if let Some(file) = files.get(directory) {
                 return conflict(file, key);
             }

@@ -128,10 +128,10 @@ impl ReadyMap {
         while !self.is_full()
             && let Some(block) = self.first_missing(from).filter(|block| *block < blocks.end).map(BlockIndex)
         {
-            let absent = self.layout.slices_of(block, range) & !self.slices(block).unwrap_or(0);
+            let absent_slices = self.layout.slices_of(block, range) & !self.slices(block).unwrap_or(0);
             // Check the block's bit again. The block may have become ready since `first_missing` ran, which clears
             // its slices and makes them look absent.
-            if absent != 0 && !self.is_ready(block) {
+            if absent_slices != 0 && !self.is_ready(block) {
                 return false;
             }
             from = block.0 + 1;
@@ -169,10 +169,10 @@ impl ReadyMap {
         let (first, bit) = word_and_bit(from);
         // `bit - 1` is a mask of the blocks before `from` in the same word. They are ignored in the first word, and
         // no bit is ignored in later words.
-        let mut below = bit - 1;
+        let mut ignored_bits = bit - 1;
         for (index, word) in self.words.iter().enumerate().skip(first) {
-            let missing = !word.load(Ordering::Acquire) & !below;
-            below = 0;
+            let missing = !word.load(Ordering::Acquire) & !ignored_bits;
+            ignored_bits = 0;
             if missing != 0 {
                 let block = u32::try_from(index).ok()?.checked_mul(WORD_BITS)? + missing.trailing_zeros();
                 return if block < self.layout.block_count() { Some(block) } else { None };

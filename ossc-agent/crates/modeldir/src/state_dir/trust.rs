@@ -59,11 +59,11 @@ pub(super) fn establish(model: &ModelDir, dir: Arc<File>, path: &Path) -> Result
     // same owner as the test file. If the file system does not force modes, the directory must also deny writing to
     // outsiders.
     if !model.is_local()
-        && let Ok(new) = probe(model)
-        && let honours_modes = new.mode() & 0o777 & !FILE_MODE.bits() == 0
-        && (!honours_modes || new.uid() != geteuid().as_raw())
+        && let Ok(test_file) = probe(model)
+        && let honours_modes = test_file.mode() & 0o777 & !FILE_MODE.bits() == 0
+        && (!honours_modes || test_file.uid() != geteuid().as_raw())
         && (excludes_outsiders || !honours_modes)
-        && new.uid() == metadata.uid()
+        && test_file.uid() == metadata.uid()
     {
         return Ok((dir, true));
     }
