@@ -17,9 +17,9 @@ use crate::error::Result;
 use ossc_spec::{Hub, HubCache, is_commit};
 
 /// File that records an update in three lines: branch, earlier commit and new commit.
-const UPDATE: &str = ".ossc-update";
+const UPDATE_FILE: &str = ".ossc-update";
 
-/// The contents of [`UPDATE`].
+/// The contents of [`UPDATE_FILE`].
 struct Update {
     branch: String,
     /// The commit that the branch named before. Empty for a new branch.
@@ -30,7 +30,7 @@ struct Update {
 
 /// Reads the record of an update, if there is a valid one.
 fn read_update(folder: &Folder) -> Option<Update> {
-    let text = folder.read(UPDATE.as_ref())?;
+    let text = folder.read(UPDATE_FILE.as_ref())?;
     let lines: Vec<_> = text.lines().map(str::to_owned).collect();
     let [branch, earlier, new]: [String; 3] = lines.try_into().ok()?;
 
@@ -51,7 +51,7 @@ pub(crate) fn remember(cache: &HubCache, commit: &str) -> Result<()> {
             Some(update) if update.branch == cache.revision && update.new == current => update.earlier,
             _ => current,
         };
-        folder.write(UPDATE.as_ref(), format!("{}\n{earlier}\n{commit}\n", cache.revision).as_bytes())
+        folder.write(UPDATE_FILE.as_ref(), format!("{}\n{earlier}\n{commit}\n", cache.revision).as_bytes())
     })
 }
 
@@ -62,7 +62,7 @@ pub(crate) fn remember_absence(cache: &HubCache, commit: &str) -> Result<()> {
     }
 
     change(cache, |folder| {
-        folder.write(UPDATE.as_ref(), format!("{}\n\n{commit}\n", cache.revision).as_bytes())
+        folder.write(UPDATE_FILE.as_ref(), format!("{}\n\n{commit}\n", cache.revision).as_bytes())
     })
 }
 
@@ -121,7 +121,7 @@ pub(crate) fn conclude(folder: &Folder, is_complete: bool) -> io::Result<()> {
         }
     }
 
-    folder.remove(UPDATE.as_ref())
+    folder.remove(UPDATE_FILE.as_ref())
 }
 
 /// What a load does to the reference of its branch or tag.
