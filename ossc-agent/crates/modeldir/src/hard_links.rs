@@ -1,7 +1,8 @@
 //! Shares the unchanged files of a model with the directory of its next version.
 //!
-//! Hard links take neither time nor space. Sharing is safe, because a complete file never changes: a repair creates a
-//! new file, and an eviction skips a file that has another hard link.
+//! The files are shared through hard links, which take neither time nor space. Sharing is safe, because a complete
+//! file never changes. A repair creates a new file, and an eviction (which frees a file's bytes) skips a file that
+//! has another hard link.
 //!
 //! A ready file is the per-file record of which blocks are downloaded.
 
@@ -58,8 +59,10 @@ pub fn link_equal_files(model_dir: &Path, objects: &[Object], others: &[PathBuf]
     Ok(total_size(missing.into_values()))
 }
 
-/// Copies the complete files of these objects from the directory `other`, for a model directory in which hard links to
-/// them are impossible. The load then checks the copies like the files of a copied directory.
+/// Copies the complete files of these objects from the directory `other` into a model directory.
+///
+/// This is the alternative to [`link_equal_files`] where hard links are impossible. The copies have other inodes than
+/// their ready files name, so the load then verifies them by their checksums.
 pub fn copy_equal_files(model_dir: &Path, objects: &[Object], other: &Path) -> Result<()> {
     let model = ModelDir::open_existing(model_dir)?;
     let mut rollback = Rollback::default();
@@ -90,8 +93,8 @@ pub fn copy_equal_files(model_dir: &Path, objects: &[Object], other: &Path) -> R
     Ok(())
 }
 
-/// Counts how often each inode number occurs. If a file has more hard links than its count, it also has a name outside
-/// of the model.
+/// Counts how often each inode number occurs among the files of a model. If a file has more hard links than its
+/// count, it also has a name outside of the model.
 pub(super) fn count_names(inodes: impl Iterator<Item = u64>) -> HashMap<u64, u64> {
     let mut names = HashMap::new();
     for ino in inodes {

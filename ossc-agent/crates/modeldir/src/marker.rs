@@ -1,7 +1,7 @@
 //! Small text files in the state directory, which pass facts to a later run.
 //!
 //! A marker needs no lock, and is replaced atomically. It may be lost in a power failure, and another user may have
-//! written it. So a marker may only influence a choice in which either outcome is correct.
+//! written it. So a marker cannot be trusted, and may only influence a choice in which either outcome is correct.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
@@ -17,7 +17,7 @@ use super::object_path::STATE_DIR;
 /// Maximum length of a marker in bytes.
 const MAX_BYTES: u64 = 256;
 
-/// A marker. The crate `load` defines its text.
+/// The kinds of marker. The crate `load` defines the text of each marker.
 #[derive(Debug, Clone, Copy)]
 pub enum Marker {
     /// Records an out-of-memory (OOM) kill that happened while the model was in memory.
@@ -60,7 +60,8 @@ impl Marker {
 
     fn read_in(self, state: &File) -> Option<String> {
         let file = open_for_reading(state, self.file_name()).ok()?;
-        // Reject hard links. A user may have linked a file of root here, and its text must not be copied.
+        // Reject a file with several hard links. A user may have linked a file here that only root can read, and
+        // `copy_all` would then copy its text to a file that everybody can read.
         if file.metadata().ok()?.nlink() != 1 {
             return None;
         }
@@ -81,7 +82,7 @@ impl Marker {
     }
 }
 
-/// Copies the markers of a state directory into the one that replaces it.
+/// Copies the markers of the `old` state directory into the `new` directory that replaces it.
 pub(super) fn copy_all(old: &File, new: &File) {
     for marker in Marker::ALL {
         if let Some(text) = marker.read_in(old) {

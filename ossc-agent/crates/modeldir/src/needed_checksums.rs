@@ -1,6 +1,7 @@
 //! Finds the objects whose checksums a start needs to identify existing files.
 //!
-//! `load` calls this between the listing and `ModelFiles::open`, and requests the checksums.
+//! A bucket's listing may lack the checksums, so each one costs a request. The crate `load` calls this module between
+//! the listing and `ModelFiles::open`, and then requests the checksums that are needed.
 //!
 //! Terms:
 //!
@@ -17,22 +18,24 @@ use super::recover::{Validity, is_same_version, validate};
 use super::state_dir::{self, Records};
 use ossc_base::Object;
 
-/// The minimum size of a file that is checked for having been renamed. From this size on, requesting a checksum is
-/// cheaper than fetching the bytes.
+/// The minimum size of a new object that is checked for being a renamed local file. From this size on, requesting a
+/// checksum is cheaper than fetching the bytes.
 const MIN_RENAMED_SIZE: u64 = 256 << 10;
-/// The most small, rewritten objects for which checksums are requested. An object is rewritten if it has a new ETag.
+/// The maximum number of small, rewritten objects for which checksums are requested. An object is rewritten if it has
+/// the same key as before, but a new ETag.
 ///
-/// With a checksum, the load can keep a file of which only the ETag changed. This many requests take eight round
-/// trips. If there are more such objects, none of their checksums is requested, because that would double the number
-/// of requests of an update.
+/// With a checksum, the load can keep a file whose ETag changed while its bytes did not. This many requests take
+/// eight round trips. If there are more such objects, none of their checksums is requested. Each changed object would
+/// need a second request for its bytes, which could double the number of requests of an update.
 const MAX_SMALL_REWRITTEN: usize = 256;
 
-/// The indexes of the objects whose checksums the caller should request.
+/// Returns the positions in `objects` of the objects whose checksums the caller should request.
 ///
 /// An object needs its checksum if a local file has the same size, but no ready file shows that the file holds this
 /// object. Two kinds of local files count. One is the file with the object's name. The other is a file whose own
-/// object is gone or has changed, because that object may have been renamed. This function changes nothing, and needs
-/// no lock.
+/// object is gone or has changed, because that object may have been renamed to this one.
+///
+/// This function changes nothing, and needs no lock.
 pub fn objects_needing_checksum(model_dir: &Path, objects: &[Object]) -> Result<Vec<usize>> {
     if !model_dir.exists() {
         return Ok(Vec::new());
@@ -40,8 +43,8 @@ pub fn objects_needing_checksum(model_dir: &Path, objects: &[Object]) -> Result<
 
     let model = ModelDir::open_existing(model_dir)?.shared_with_team();
     let records = match state_dir::read_unlocked(&model) {
-        // A member of the team may have been killed and left an empty, unreadable state. `open` replaces such a state,
-        // and reports any other error.
+        // A member of the team may have been killed and left an empty state directory that others cannot read. `open`
+        // replaces such a directory, and reports any other error.
         Err(_) if model.is_team() => Records::default(),
         records => records?,
     };
@@ -68,7 +71,8 @@ pub fn objects_needing_checksum(model_dir: &Path, objects: &[Object]) -> Result<
                 || stat().is_some_and(|stat| stat.is_file && stat.size == object.size))
     };
 
-    // `open` can replace an unedited file of the same key without knowing the object's checksum.
+    // For a small, rewritten object, the checksum is optional. If the local file is unedited and was loaded from the
+    // same key, `open` can simply replace the file.
     let cache_epoch = model.cache_epoch()?;
     let is_small_and_rewritten = |object: &Object| {
         let Some(name) = model.parse_name(&object.name) else { return false };

@@ -1,8 +1,9 @@
-//! Locks that tell whether a running program depends on the loaded version.
+//! Locks that tell whether a running program depends on the loaded version of a model.
 //!
-//! These locks are read locks on single bytes of the state directory, and belong to an open file description (fcntl(2),
-//! `F_OFD_SETLK`). So the kernel releases a lock when the last process that holds it exits. The locks are visible
-//! across containers, and no process ever waits for them.
+//! These locks are read locks on single bytes of the state directory, and belong to an open file description
+//! (fcntl(2), `F_OFD_SETLK`). So the kernel releases a lock when the last process that has its descriptor exits. The
+//! locks are visible across containers. They serve only as signals: other processes test for them, and never wait for
+//! them.
 
 use std::fs::File;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -15,12 +16,14 @@ use super::dir::state_dir;
 
 /// The size of each of the two ranges of lockable bytes.
 ///
-/// The bytes need not exist: each offset only serves as the name of a lock. In the first range, the hash of a model's
-/// URL selects a byte, which the programs that use the model lock. In the second range, the hash of a version selects
-/// a byte, which a load locks while it waits to replace that version.
+/// The bytes need not exist, because each offset only serves as the name of a lock.
+///
+/// In the first range, the hash of a model's URL selects a byte. Each program that uses the model locks that byte. In
+/// the second range, the hash of a version selects a byte. A load locks that byte while it waits to replace the
+/// version.
 const BYTES: libc::off_t = 1 << 32;
 
-/// A lock that lasts until it is dropped, and all duplicates of its descriptor are closed.
+/// A lock that lasts until this value is dropped and all duplicates of its descriptor are closed.
 #[derive(Debug)]
 pub struct VersionLock(File);
 
@@ -44,7 +47,8 @@ impl VersionLock {
         is_locked(model_dir, 0, BYTES)
     }
 
-    /// Asks idle loads of `version` to stop, so that another load can have the directory.
+    /// Asks idle loads of `version` to stop, so that the caller can load another version into the directory. The
+    /// request lasts as long as the returned lock.
     #[must_use]
     pub fn request_replacement(model_dir: &Path, version: &str) -> Option<Self> {
         Self::acquire(model_dir, BYTES + offset_of(version))
@@ -69,6 +73,7 @@ impl AsFd for VersionLock {
     }
 }
 
+/// Whether any process holds a lock on one of the `length` bytes from `offset`.
 fn is_locked(model_dir: &Path, offset: libc::off_t, length: libc::off_t) -> bool {
     let Ok(directory) = state_dir(model_dir) else { return false };
 

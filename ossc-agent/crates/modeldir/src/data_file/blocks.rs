@@ -1,8 +1,9 @@
 //! Ready blocks of a file, with their checksums.
 //!
-//! Many threads write and commit blocks at the same time. Blocks are invalidated (marked as not ready) only while no
-//! thread is doing so. Each invalidation increments the file's generation. By comparing generations, a writer detects
-//! that it started before an invalidation.
+//! A block is ready once its bytes are in the file, and to commit a block is to mark it as ready. Many threads write
+//! and commit blocks at the same time. Blocks are invalidated (marked as not ready) only while no thread is writing
+//! or committing. Each invalidation increments a counter, the file's generation. By comparing generations, a writer
+//! detects that it started before an invalidation.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -10,14 +11,14 @@ use std::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use crate::ready_map::ReadyMap;
 use ossc_base::{BlockIndex, Layout, ignore_poison};
 
-/// Maximum number of locks for a file's blocks. Block N uses lock N modulo the number of locks (lock striping). With
-/// this many locks, a block that a reader waits for rarely shares its lock with a running write.
+/// The maximum number of locks for a file's blocks. Block N uses lock N modulo the number of locks (lock striping).
+/// With this many locks, an urgent block is rarely delayed by the write of another block that shares its lock.
 const LOCK_STRIPES: u32 = 64;
 
 #[derive(Debug)]
 pub(super) struct Blocks {
     pub(super) ready: ReadyMap,
-    /// CRC-64 of each ready block; stored before its bit is set.
+    /// The CRC-64 of each ready block. It is stored before the block's bit in `ready` is set.
     crcs: Box<[AtomicU64]>,
     /// Number of invalidations.
     generation: AtomicU32,
@@ -25,7 +26,7 @@ pub(super) struct Blocks {
     writers: Box<[RwLock<()>]>,
 }
 
-/// Keeps all writers out of a file.
+/// A guard that holds all locks of a file's blocks, so that no thread can write or commit a block.
 pub(super) struct ExclusiveAccess<'a> {
     blocks: &'a Blocks,
     _guards: Vec<RwLockWriteGuard<'a, ()>>,
@@ -42,7 +43,8 @@ impl Blocks {
         }
     }
 
-    /// Takes the shared lock that must be held during each write and commit of this block.
+    /// Takes the shared lock that must be held during each write and commit of this block. The result is always
+    /// `Some`, because there is at least one lock.
     pub(super) fn lock_shared(&self, block: BlockIndex) -> Option<RwLockReadGuard<'_, ()>> {
         self.stripe(block).map(|stripe| ignore_poison(stripe.read()))
     }
@@ -86,7 +88,8 @@ impl Blocks {
 }
 
 impl ExclusiveAccess<'_> {
-    /// Marks `blocks` as not ready, or all blocks if it is `None`, and begins the next generation. The checksums stay.
+    /// Marks `blocks` as not ready, or all blocks if it is `None`, and begins the next generation. The stored
+    /// checksums are not cleared.
     pub(super) fn invalidate(&self, blocks: Option<&[BlockIndex]>) {
         let Blocks { ready, generation, .. } = self.blocks;
         generation.fetch_add(1, Ordering::AcqRel);

@@ -1,7 +1,8 @@
-//! Writes chunks of a file in memory from several threads at the same time.
+//! Lets several threads write at the same time to a file that is in memory.
 //!
 //! The fastest way to write is pwrite(2), but the kernel allows only one such write at a time in each file. So one
-//! thread writes, a second thread waits in the kernel, and all others write through a mapping (`sys::mapped_file`).
+//! thread is in pwrite(2), a second thread waits in the kernel for its turn, and all other threads write through a
+//! memory mapping of the file (`sys::mapped_file`).
 
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -11,13 +12,13 @@ use std::{fs, io};
 use ossc_base::{ByteRange, lock};
 use ossc_sys::mapped_file::MappedFile;
 
-/// Maximum number of threads in pwrite(2) at the same time. The second thread has to wait for the first. That is
-/// still the better choice, because writing through the mapping costs a quarter more CPU time.
+/// The maximum number of threads in pwrite(2) at the same time. The second thread has to wait for the first. Waiting
+/// is still better than writing through the mapping, which costs a quarter more CPU time.
 const MAX_PWRITES: u32 = 2;
 
 #[derive(Debug, Default)]
 pub(super) struct ParallelWriter {
-    /// Threads in pwrite(2).
+    /// The number of threads that are in pwrite(2).
     pwrites: AtomicU32,
     /// The mapping of the file. It exists from the first write that needs it until the file is complete.
     mapping: Mutex<Option<Arc<MappedFile>>>,
@@ -26,6 +27,8 @@ pub(super) struct ParallelWriter {
 impl ParallelWriter {
     /// Writes all of `bytes` at `offset`. `size` is the size of the file.
     pub(super) fn write_at(&self, file: &fs::File, size: u64, bytes: &[u8], offset: u64) -> io::Result<()> {
+        // A slot is the right to call pwrite(2). `fetch_update` takes a slot by incrementing the counter, and fails
+        // if all slots are taken.
         let take_slot = |count| (count < MAX_PWRITES).then_some(count + 1);
         let are_slots_taken =
             self.pwrites.fetch_update(Ordering::AcqRel, Ordering::Acquire, take_slot).is_err();
@@ -36,7 +39,8 @@ impl ParallelWriter {
             }
         }
 
-        // If the mapping could not be used, fall back to pwrite(2) even without a slot.
+        // Either this thread has a slot, or the mapping could not be used. In the second case, use pwrite(2) without
+        // a slot.
         let outcome = file.write_all_at(bytes, offset);
         if !are_slots_taken {
             self.pwrites.fetch_sub(1, Ordering::Release);
@@ -44,7 +48,8 @@ impl ParallelWriter {
         outcome
     }
 
-    /// Removes the pages of a range from the mapping. Call it when the range is completely written.
+    /// Removes the pages of a range from the mapping, but not from the file. Call this when the range is completely
+    /// written.
     pub(super) fn release(&self, range: ByteRange) {
         // Clone the mapping, so that the lock is not held during the system call.
         let mapping = lock(&self.mapping).clone();

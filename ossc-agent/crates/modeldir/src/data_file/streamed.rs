@@ -1,8 +1,8 @@
 //! A file that is never stored: one reader takes its blocks out of memory.
 //!
-//! `fetch` fills a streamed file like any other file, but only as far as the reader has requested. That reader verifies
-//! the bytes, and says when the file is complete. The layers (archives) of a container registry are streamed files
-//! while they are unpacked (`unpacked`).
+//! The crate `fetch` fills a streamed file like any other file, but only up to the offset that the reader has
+//! requested. That reader verifies the bytes, and says when the file is complete. The archives (layers) of a
+//! container image are streamed files while they are unpacked (see the module `unpacked`).
 
 use std::collections::HashMap;
 use std::io;
@@ -16,7 +16,7 @@ use ossc_base::{BlockIndex, ByteRange, lock};
 /// The unused buffers. They are kept for reuse, because a new buffer would cost a page fault for each 4 KiB.
 pub(crate) type BufferPool = Mutex<Vec<Vec<u8>>>;
 
-/// The blocks that are being written or are ready, until the reader takes them.
+/// The blocks that the reader has not taken yet. Some of them may still be incomplete.
 #[derive(Debug)]
 pub(crate) struct StreamedBlocks {
     blocks: Mutex<HashMap<BlockIndex, StreamedBlock>>,
@@ -49,7 +49,8 @@ impl StreamedBlocks {
         Self { blocks: Mutex::default(), pool: Arc::clone(pool) }
     }
 
-    /// Writes bytes at this `offset` of the file, within the `range` of one block.
+    /// Writes `bytes` into the buffer of `block`. `range` is the block's range in the file, and `offset` is the
+    /// position of `bytes` in the file.
     pub(super) fn write(
         &self,
         block: BlockIndex,
@@ -86,7 +87,8 @@ impl File {
         self.streamed_blocks().is_some()
     }
 
-    /// Removes a ready block of a streamed file. The block still counts as ready, so it is not fetched again.
+    /// Removes a ready block from a streamed file, and returns its bytes. The block still counts as ready, so it is
+    /// not fetched again.
     #[must_use]
     pub fn take_block(&self, block: BlockIndex) -> Option<StreamedBlock> {
         let streamed = self.streamed_blocks()?;
@@ -96,8 +98,8 @@ impl File {
         lock(&streamed.blocks).remove(&block)
     }
 
-    /// Lets the reader of a streamed file begin again. Afterwards no block is ready, and blocks that are still in
-    /// flight will not be committed.
+    /// Lets the reader of a streamed file begin again. Afterwards no block is ready, and blocks that were still
+    /// downloading will not become ready either.
     pub fn rewind(&self) {
         let exclusive = self.blocks.lock_exclusive();
         exclusive.invalidate(None);

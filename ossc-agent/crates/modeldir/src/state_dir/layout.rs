@@ -16,34 +16,37 @@ use crate::dir::{open_dir, open_for_reading};
 use crate::error::{Error, Result};
 use crate::rollback::Rollback;
 
-/// Mode of the state directory and its subdirectories. Other users have no access, so that they cannot read the hidden
-/// data files.
+/// The mode of the state directory and its subdirectories. Other users have no access, so that they cannot read the
+/// hidden data files, which may be incomplete.
 pub(super) const DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o700);
+/// The mode of the lock file and the ready files while other users have no access.
 pub(super) const FILE_MODE: Mode = Mode::from_bits_truncate(0o600);
 /// Mode of a model file: every user may read it, none may write it.
 pub(crate) const DATA_MODE: Mode = Mode::from_bits_truncate(0o444);
 /// Folder of the state directory that holds the hidden files.
 pub const INCOMING_DIR: &str = "incoming";
+/// The folder of the state directory that holds the ready files.
 pub(super) const READY_DIR: &str = "ready";
 /// Suffix of a ready file that is being written.
 pub(super) const TEMPORARY_SUFFIX: &str = ".tmp";
-/// Suffix of the journal of a ready file.
+/// The suffix of a journal, which lists the blocks that were downloaded since the ready file was last written.
 pub(super) const JOURNAL_SUFFIX: &str = ".journal";
-/// Suffix of the file with the checksums that a comparison computed. That file stays until the ready file contains the
-/// checksums.
+/// The suffix of the file that stores the checksums that were computed by reading an existing data file. That file
+/// stays until the ready file contains the checksums.
 pub(super) const COMPARED_SUFFIX: &str = ".compared";
 /// Suffix of the data file and the ready file of an earlier complete version. Both files stay until the new version is
 /// complete.
 pub(super) const EARLIER_SUFFIX: &str = ".old";
 
-/// Maximum size of a ready file that is read. It is enough for 25 million blocks of 2 MiB, which is an object of 48.8
+/// The size limit for reading a ready file. It is enough for 25 million blocks of 2 MiB, which is an object of 48.8
 /// TiB (the limit of Alibaba Cloud OSS).
 const MAX_READY_FILE_BYTES: u64 = 256 << 20;
 
-/// Modes while other users may read everything.
+/// The modes of the directories and of their files while other users may read the state directory.
 pub(super) const SHARED_DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o755);
 pub(super) const SHARED_FILE_MODE: Mode = Mode::from_bits_truncate(0o644);
-/// Mode of the lock and the ready files of a team, which each member overwrites.
+/// The mode of the lock file and the ready files of a team. The group may write, because any member may overwrite
+/// them.
 pub(super) const TEAM_FILE_MODE: Mode = Mode::from_bits_truncate(0o664);
 
 /// Name of the lock file in the state directory.
