@@ -1,4 +1,7 @@
 //! Opens the model directory inside a cache, and finds the cache around a model directory.
+//!
+//! The cache is that of a model hub's client library. The model directory is a subfolder of the model's folder in
+//! that cache, and holds the files while they are being loaded.
 
 use std::fs::File;
 use std::path::Path;
@@ -15,8 +18,9 @@ use ossc_sys::file::FileSystem;
 
 /// Opens the model directory, and creates it if it does not exist.
 ///
-/// The cache's user may replace the directory with a link at any moment, so writers must use the returned descriptor.
-/// This function also moves the incomplete files of the last load back into the directory.
+/// The cache's user may replace the directory with a link at any moment, so the caller must write through the
+/// returned descriptor and not through the path. This function also moves the incomplete files that the last load
+/// left in `blobs` back into the directory.
 pub fn open_model_dir(cache: &HubCache) -> Result<File> {
     let open = || {
         let folder = Folder::create(cache)?;
@@ -34,8 +38,10 @@ pub fn open_model_dir(cache: &HubCache) -> Result<File> {
     open().map_err(failed(cache))
 }
 
-/// Fails if no agent can load files into the cache. That is the case if the cache is read-only, or if the agent cannot
-/// block readers on its file system. Writes nothing.
+/// Fails if no agent can load files into the cache.
+///
+/// That is the case if the cache is read-only, or if it is on a file system on which the agent cannot make readers
+/// wait for missing bytes. This function writes nothing.
 pub fn check_loadable(cache: &HubCache) -> Result<()> {
     let model_dir = cache.model_dir();
     let existing = folder::nearest_folder(&model_dir);
@@ -52,7 +58,7 @@ pub fn check_loadable(cache: &HubCache) -> Result<()> {
     }
 }
 
-/// Whether this process could fill the model directory now.
+/// Whether this process could fill the model directory now, because the directory is writable and not locked.
 pub(crate) fn is_free(cache: &HubCache) -> bool {
     let model_dir = cache.model_dir();
     let is_writable = eaccess(folder::nearest_folder(&model_dir), AccessFlags::W_OK).is_ok();
@@ -61,7 +67,7 @@ pub(crate) fn is_free(cache: &HubCache) -> bool {
     is_writable && is_unlocked()
 }
 
-/// A file name that is unique to the folder of a model.
+/// A hash of the path of the model's folder, for use as a file name that identifies this folder.
 pub fn id_of(cache: &HubCache) -> String {
     ossc_sys::crc64::hex_id(cache.folder.as_os_str().as_encoded_bytes())
 }
@@ -71,8 +77,11 @@ pub fn cache_for_model_dir(model_dir: &Path) -> Option<HubCache> {
     from_folder(model_dir.parent()?, model_dir)
 }
 
-/// Like [`cache_for_model_dir`], for a process that sees other mounts than the agent. `folder` is the model's folder
-/// as this process sees it, and `agent_dir` is the model directory as the agent sees it.
+/// Like [`cache_for_model_dir`], for a process that has other mounts than the agent (the process that loads the
+/// model).
+///
+/// `folder` is the model's folder as this process sees it, and `agent_dir` is the model directory as the agent sees
+/// it.
 pub(crate) fn from_folder(folder: &Path, agent_dir: &Path) -> Option<HubCache> {
     if !agent_dir.ends_with(HubCache::MODEL_DIR) {
         return None;

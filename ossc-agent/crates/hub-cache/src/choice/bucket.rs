@@ -1,18 +1,20 @@
 //! Finds the files that an engine needs from a model in a bucket.
 //!
-//! The local copy of a bucket must contain everything that the engine reads, because no client fetches a missing file.
-//! Engines also read weights under names that only the model's code knows, such as `sparse_linear.pt` and
-//! `2_Dense/model.safetensors`. Therefore the copy leaves out only training files and other formats of the same
-//! weights. This module does no I/O.
+//! The local copy of a bucket must contain everything that the inference engine reads, because no client library
+//! fetches a missing file later. Engines also read weights under names that only the model's code knows, such as
+//! `sparse_linear.pt` and `2_Dense/model.safetensors`. So the copy cannot be limited to known files. It leaves out
+//! only training files, and the other formats of the same weights. This module does no I/O.
 
 use super::repository::{Names, is_training_file};
 use ossc_base::Object;
 use ossc_modeldir::{FileRole, is_weights, unsharded_name};
 
-/// Folders with weights for other programs, and prefixes of the checkpoint folders of transformers and DeepSpeed.
+/// Path prefixes of the folders that an engine does not read. These folders hold weights for other programs, or the
+/// training checkpoints of transformers and DeepSpeed.
 const SIDE_FOLDERS: [&str; 7] =
     ["original/", "onnx/", "openvino/", "coreml/", "metal/", "checkpoint-", "global_step"];
-/// The name of the main weights in each format. Each also stands for its shards and its index.
+/// The file name of the main weights in each format. Each name also stands for the shards and the index of these
+/// weights.
 const FORMS: [&str; 7] = [
     "model.safetensors",
     "consolidated.safetensors",
@@ -23,8 +25,8 @@ const FORMS: [&str; 7] = [
     "model.onnx",
 ];
 
-/// Returns the files to copy from a bucket. `read` names the files that the engine's loader would read from a folder
-/// that contained all objects.
+/// Returns the files to copy from a bucket. `read` names the files that the engine would read if all objects were in
+/// a local folder.
 pub(super) fn files_to_copy(objects: &[Object], mut read: Names) -> Names {
     let all_names: Names = objects.iter().map(|object| object.name.clone()).collect();
     let root_safetensors: Names = all_names
@@ -33,8 +35,9 @@ pub(super) fn files_to_copy(objects: &[Object], mut read: Names) -> Names {
         .cloned()
         .collect();
 
-    // An earlier upload may have left an index that names missing files. An engine that streams from the URL ignores
-    // such an index, but an engine that loads a folder fails on it. So use the safetensors files instead.
+    // An earlier upload may have left an index that names missing files. An engine that streams the model from the
+    // bucket ignores such an index, but an engine that loads a local folder fails on it. So if there are other
+    // weights, drop the index and use the safetensors files at the top level instead.
     let has_other_weights =
         all_names.contains(FORMS[0]) || (!root_safetensors.is_empty() && read.is_disjoint(&root_safetensors));
     let reads_missing_files = !read.is_subset(&all_names);
@@ -55,6 +58,7 @@ pub(super) fn files_to_copy(objects: &[Object], mut read: Names) -> Names {
     all_names.into_iter().filter(|name| read.contains(name) || !is_unneeded(name)).collect()
 }
 
+/// Whether a file is a training file, or holds the main weights in one of the known formats.
 fn is_other_form(name: &str) -> bool {
     let is_mistral_checkpoint = name.starts_with("consolidated.") && name.ends_with(".pth");
     is_mistral_checkpoint

@@ -1,31 +1,33 @@
 //! Chooses the GGUF files that llama.cpp takes from a repository (`common/download.cpp`).
 //!
-//! This module does no I/O.
+//! GGUF is the file format of llama.cpp. A repository often has the same model in several precisions, which are
+//! called quantizations and have names such as `Q4_K_M`. This module does no I/O.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use ossc_modeldir::split_folder;
 
-/// Quantizations that llama.cpp prefers if none is named.
+/// The quantizations that llama.cpp prefers if the user names none, in the order of preference.
 const USUAL_QUANTIZATIONS: [&str; 2] = ["Q4_K_M", "Q8_0"];
-/// Parts of a file name that identify a draft model for speculative decoding.
+/// Parts of a file name that identify a draft model, which is a small helper model for speculative decoding.
 const DRAFTS: [&str; 4] = ["mtp-", "eagle3-", "dflash-", "dspark-"];
 
-/// Whether a file holds the weights of a model or of a draft model, and not a projector or statistics.
+/// Whether a file holds the weights of a model or of a draft model. Other GGUF files hold a projector (`mmproj`) or
+/// the statistics that were used for quantizing (`imatrix`).
 pub(super) fn is_weights(name: &str) -> bool {
     let (_, file) = split_folder(name);
     file.ends_with(".gguf") && !file.contains("mmproj") && !file.contains("imatrix")
 }
 
-/// Whether a file holds the weights of a language model.
+/// Whether a file holds the weights of a language model other than a draft model.
 pub(super) fn is_model(name: &str) -> bool {
     let (_, file) = split_folder(name);
     let is_draft = DRAFTS.iter().any(|mark| file.contains(mark));
     is_weights(name) && !is_draft
 }
 
-/// Whether a file encodes images for a language model.
+/// Whether a file is a projector, which is a model that encodes images for a language model.
 pub(super) fn is_projector(name: &str) -> bool {
     name.ends_with(".gguf") && name.contains("mmproj")
 }
@@ -35,6 +37,7 @@ pub(super) fn is_projector(name: &str) -> bool {
 pub(super) fn model<'a>(names: &[&'a str], tag: Option<&str>) -> Option<&'a str> {
     let mut models = names.iter().copied().filter(|name| is_model(name));
     let find_quantization = |tag: &str| {
+        // The tag must be followed by `.` or `-`, so that `Q4_K` does not match `Q4_K_M`.
         let marks = ['.', '-'].map(|separator| format!("{}{separator}", tag.to_ascii_uppercase()));
         models.clone().find(|name| marks.iter().any(|mark| name.to_ascii_uppercase().contains(mark)))
     };
@@ -47,8 +50,8 @@ pub(super) fn model<'a>(names: &[&'a str], tag: Option<&str>) -> Option<&'a str>
 
 /// Returns all files of a model that may be split into parts. `model` is the name of any one part.
 pub(super) fn parts(names: &[&str], model: &str) -> BTreeSet<String> {
-    // The count is the end of the name, such as `00002.gguf`. It must match, because a repository may also contain the
-    // same model split into a different number of parts.
+    // The text after `-of-`, such as `00002.gguf`, gives the number of parts. It must match, because a repository may
+    // also contain the same model split into a different number of parts.
     let part_count = |name: &'_ str| name.rsplit_once("-of-").map(|(_, count)| count.to_owned());
     let is_part = |name: &&&str| {
         name.ends_with(".gguf")
@@ -72,7 +75,8 @@ pub(super) fn projector<'a>(names: &[&'a str], model: &str) -> Option<&'a str> {
     })
 }
 
-/// The first number in the last tag of a name, such as 4 for `model-Q4_K_M.gguf`. 0 if there is none.
+/// The first number in the last part of a file's name, such as 4 for `model-Q4_K_M.gguf`. This is the number of bits
+/// for each weight. Returns 0 if there is no number.
 fn precision_bits(name: &str) -> u32 {
     let tag = without_part(name).rsplit(['-', '.']).next().unwrap_or_default();
     let digits = tag.split(|letter: char| !letter.is_ascii_digit()).find(|digits| !digits.is_empty());
