@@ -1,8 +1,8 @@
 //! Exponential backoff for retries, with jitter.
 //!
-//! [`Backoff`] uses full jitter, like the OSS SDKs (alibabacloud_oss_v2/retry:
-//! `rand[0,1) * min(base * 2^attempt, cap)`). [`ThrottleBackoff`] is for throttled requests, and limits their total
-//! wait.
+//! [`Backoff`] uses full jitter, which means that each delay is random between zero and a maximum. The SDKs of
+//! Alibaba Cloud OSS do the same (`alibabacloud_oss_v2/retry`: `rand[0,1) * min(base * 2^attempt, cap)`).
+//! [`ThrottleBackoff`] is for requests that the server has throttled, and limits their total wait.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Delays start at `base` and double up to `cap`.
+    /// Creates a schedule whose maximum delay starts at `base`, and doubles with each retry up to `cap`.
     #[must_use]
     pub const fn new(base: Duration, cap: Duration) -> Self {
         Self { base, cap }
@@ -33,8 +33,9 @@ impl Backoff {
     }
 }
 
-/// The delays between the retries of one request that the server throttled (limits on requests per second or on
-/// bandwidth).
+/// The delays between the retries of one request that the server has throttled.
+///
+/// A server throttles a client that exceeds a limit on requests per second or on bandwidth.
 ///
 /// Each delay is between half and all of the maximum delay. The lower bound ensures that the clients really slow
 /// down. The random part keeps them from retrying at the same moment.
@@ -67,8 +68,8 @@ impl ThrottleBackoff {
 }
 
 impl Default for ThrottleBackoff {
-    /// Starts at 1 s and waits 60 s in total, which is the request timeout of ossfs 2 (PhotonLibOS
-    /// `ecosystem/oss.cpp`).
+    /// Starts at 1 s and waits 60 s in total. That total is the request timeout of ossfs 2, Alibaba Cloud's FUSE
+    /// client for OSS (PhotonLibOS `ecosystem/oss.cpp`).
     fn default() -> Self {
         let total = Duration::from_secs(60);
         Self::new(Backoff::new(Duration::from_secs(1), total), total)

@@ -1,15 +1,18 @@
 //! Finds the program behind wrappers in a command line, such as env(1) and `sh -c`.
 //!
-//! The crate `config` uses this module to find the inference engine. The crate `order` uses it to name a start record,
-//! which lists the files that a program reads while it starts.
+//! A wrapper is a command that starts another command. The crate `config` uses this module to find the inference
+//! engine in the user's command. The crate `order` uses it to name its record of the files that a program reads at
+//! startup.
 
 use std::ffi::OsString;
 
 /// Where a wrapper starts its program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wrapper {
-    /// On this machine, as the same user. The list names the wrapper's options that are followed by a value. Options
-    /// whose value is always a number need not be listed, because numbers are skipped anyway.
+    /// On this machine, as the same user.
+    ///
+    /// The list names the wrapper's options that are followed by a value, so that the value is not mistaken for the
+    /// program. Options whose value is always a number need not be listed, because numbers are skipped anyway.
     Local(&'static [&'static str]),
     /// On this machine, as another user, with the same environment variables except `HOME`.
     OtherUser,
@@ -19,6 +22,7 @@ pub enum Wrapper {
     Elsewhere,
 }
 
+/// The known wrappers. Each entry is a kind of wrapper, and the commands of that kind.
 const WRAPPERS: &[(Wrapper, &[&str])] = &[
     (Wrapper::Local(&["-u", "--unset", "-C", "--chdir"]), &["env"]),
     (Wrapper::Local(&["-s", "--signal"]), &["timeout"]),
@@ -36,7 +40,8 @@ const WRAPPERS: &[(Wrapper, &[&str])] = &[
 /// only the shell can expand.
 const SHELL_SYNTAX: &str = "$`;&|<>()~*?\n";
 
-/// The name of a program, without its folder, and without the version in `uvx vllm@latest`.
+/// The name of a program, without its folder and without a version. For `vllm@latest`, as `uvx` accepts it, this is
+/// `vllm`.
 #[must_use]
 pub fn program_name(word: &str) -> &str {
     word.rsplit('/').next().and_then(|name| name.split('@').next()).unwrap_or(word)
@@ -73,10 +78,11 @@ pub fn wrapper(words: &[String]) -> Option<(Wrapper, &'static str)> {
     None
 }
 
-/// Returns the words of a command, with a simple shell call unwrapped.
+/// Returns the words of a command. A simple `sh -c` call is replaced by the command that it runs.
 ///
-/// If the argument of `sh -c` is a single command without expansions, its words replace the call. For example, `sh -c
-/// "A=1 vllm serve"` becomes `env A=1 vllm serve`.
+/// If the argument of `sh -c` is a single command without expansions, its words replace the call. `env` is put before
+/// them, because the command may begin with variable assignments. For example, `sh -c "A=1 vllm serve"` becomes `env
+/// A=1 vllm serve`.
 #[must_use]
 pub fn words(command: &[OsString]) -> Vec<String> {
     let words: Vec<String> = command.iter().map(|word| word.to_string_lossy().into_owned()).collect();

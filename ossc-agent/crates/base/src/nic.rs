@@ -14,9 +14,9 @@ const MAX_NAME_LEN: usize = 15;
 /// How outgoing connections choose their network interface (NIC).
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Nic {
-    /// From this source address; policy routing chooses the interface.
+    /// Connections use this source address, and the kernel's policy routing chooses the interface for that address.
     Address(IpAddr),
-    /// Through this interface, whatever the routing table says.
+    /// Connections go through this interface, whatever the routing table says.
     Interface(String),
 }
 
@@ -28,8 +28,8 @@ pub struct ParseNicError(String);
 impl FromStr for Nic {
     type Err = ParseNicError;
 
-    /// Accepts an IP address, or an interface name that dev_valid_name() in net/core/dev.c accepts. Numbers with dots,
-    /// and any text with a colon, are rejected as mistyped addresses.
+    /// Accepts an IP address, or an interface name that the kernel accepts (`dev_valid_name` in net/core/dev.c).
+    /// Numbers with dots, and any other text with a colon, are rejected because they are probably mistyped addresses.
     fn from_str(text: &str) -> Result<Self, ParseNicError> {
         let text = text.trim();
         if let Ok(address) = text.parse() {
@@ -50,7 +50,8 @@ impl FromStr for Nic {
 }
 
 impl Nic {
-    /// Whether this NIC can connect to `destination`. A source address must belong to the same family.
+    /// Whether this NIC can connect to `destination`. A source address can only connect to an address of the same IP
+    /// version.
     #[must_use]
     pub fn can_connect_to(&self, destination: IpAddr) -> bool {
         match self {
@@ -81,15 +82,15 @@ impl<'de> serde::Deserialize<'de> for Nic {
     }
 }
 
-/// What arrived on a connection since its last sample.
+/// Statistics about the data that a TCP connection has received since the previous sample.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TcpSample {
     /// Shortest round-trip time of the connection.
     pub min_rtt: Duration,
     /// How much longer than `min_rtt` a round trip currently takes. Pauses of the sender increase this value too.
     pub queueing_delay: Duration,
-    /// Number of bytes received. This includes the bytes that arrived after a lost segment, even before that segment
-    /// is sent again. The number of such bytes is an estimate.
+    /// The number of bytes received. Bytes that arrived after a lost segment count at once, although they cannot be
+    /// read until that segment is sent again. The number of such bytes is an estimate.
     pub bytes: u64,
     /// The part of `bytes` that arrived after a missing segment.
     pub out_of_order_bytes: u64,
