@@ -57,7 +57,7 @@ pub fn objects_needing_checksum(model_dir: &Path, objects: &[Object]) -> Result<
     });
     let unlisted_sizes: HashSet<u64> = unlisted.map(|object| object.size).collect();
 
-    let is_unproven = |object: &Object| {
+    let needs_checksum = |object: &Object| {
         // `open` rejects an invalid name later.
         let Some(name) = model.parse_name(&object.name) else { return false };
         let hash = name.hash();
@@ -84,10 +84,10 @@ pub fn objects_needing_checksum(model_dir: &Path, objects: &[Object]) -> Result<
             && model.find(&name).ok().flatten().is_some_and(is_intact)
     };
 
-    let unproven: Vec<_> = (0..objects.len()).filter(|index| is_unproven(&objects[*index])).collect();
-    let others: Vec<_> =
-        unproven.iter().copied().filter(|index| !is_small_and_rewritten(&objects[*index])).collect();
+    let candidates: Vec<_> = (0..objects.len()).filter(|index| needs_checksum(&objects[*index])).collect();
+    let required: Vec<_> =
+        candidates.iter().copied().filter(|index| !is_small_and_rewritten(&objects[*index])).collect();
 
-    let small_rewritten_count = unproven.len() - others.len();
-    Ok(if small_rewritten_count > MAX_SMALL_REWRITTEN { others } else { unproven })
+    let small_rewritten_count = candidates.len() - required.len();
+    Ok(if small_rewritten_count > MAX_SMALL_REWRITTEN { required } else { candidates })
 }

@@ -21,7 +21,7 @@ use super::dir::state_dir;
 /// In the first range, the hash of a model's URL selects a byte. Each program that uses the model locks that byte. In
 /// the second range, the hash of a version selects a byte. A load locks that byte while it waits to replace the
 /// version.
-const BYTES: libc::off_t = 1 << 32;
+const RANGE_SIZE: libc::off_t = 1 << 32;
 
 /// A lock that lasts until this value is dropped and all duplicates of its descriptor are closed.
 #[derive(Debug)]
@@ -44,20 +44,20 @@ impl VersionLock {
     /// Whether a running program depends on any model in the directory.
     #[must_use]
     pub fn is_any_in_use(model_dir: &Path) -> bool {
-        is_locked(model_dir, 0, BYTES)
+        is_locked(model_dir, 0, RANGE_SIZE)
     }
 
     /// Asks idle loads of `version` to stop, so that the caller can load another version into the directory. The
     /// request lasts as long as the returned lock.
     #[must_use]
     pub fn request_replacement(model_dir: &Path, version: &str) -> Option<Self> {
-        Self::acquire(model_dir, BYTES + offset_of(version))
+        Self::acquire(model_dir, RANGE_SIZE + offset_of(version))
     }
 
     /// Whether another load is waiting for the loads of `version` to stop.
     #[must_use]
     pub fn is_replacement_requested(model_dir: &Path, version: &str) -> bool {
-        is_locked(model_dir, BYTES + offset_of(version), 1)
+        is_locked(model_dir, RANGE_SIZE + offset_of(version), 1)
     }
 
     fn acquire(model_dir: &Path, offset: libc::off_t) -> Option<Self> {
@@ -84,7 +84,7 @@ fn is_locked(model_dir: &Path, offset: libc::off_t, length: libc::off_t) -> bool
     is_answered && libc::c_int::from(lock.l_type) != libc::F_UNLCK
 }
 
-/// Maps a URL or a version to a number below [`BYTES`]. A final slash is ignored.
+/// Maps a URL or a version to a number below [`RANGE_SIZE`]. A final slash is ignored.
 fn offset_of(name: &str) -> libc::off_t {
     let [a, b, c, d, ..] = <[u8; 32]>::from(Sha256::digest(name.trim_end_matches('/')));
     u32::from_le_bytes([a, b, c, d]).into()
