@@ -11,11 +11,11 @@ use ossc_modeldir::{FileRole, is_weights, unsharded_name};
 
 /// Path prefixes of the folders that an engine does not read. These folders hold weights for other programs, or the
 /// training checkpoints of transformers and DeepSpeed.
-const SIDE_FOLDERS: [&str; 7] =
+const UNREAD_FOLDERS: [&str; 7] =
     ["original/", "onnx/", "openvino/", "coreml/", "metal/", "checkpoint-", "global_step"];
 /// The file name of the main weights in each format. Each name also stands for the shards and the index of these
 /// weights.
-const FORMS: [&str; 7] = [
+const MAIN_WEIGHTS: [&str; 7] = [
     "model.safetensors",
     "consolidated.safetensors",
     "pytorch_model.bin",
@@ -38,8 +38,8 @@ pub(super) fn files_to_copy(objects: &[Object], mut read: Names) -> Names {
     // An earlier upload may have left an index that names missing files. An engine that streams the model from the
     // bucket ignores such an index, but an engine that loads a local folder fails on it. So if there are other
     // weights, drop the index and use the safetensors files at the top level instead.
-    let has_other_weights =
-        all_names.contains(FORMS[0]) || (!root_safetensors.is_empty() && read.is_disjoint(&root_safetensors));
+    let has_other_weights = all_names.contains(MAIN_WEIGHTS[0])
+        || (!root_safetensors.is_empty() && read.is_disjoint(&root_safetensors));
     let reads_missing_files = !read.is_subset(&all_names);
     if reads_missing_files && has_other_weights {
         read.retain(|name| FileRole::of(name) != FileRole::Index);
@@ -50,7 +50,7 @@ pub(super) fn files_to_copy(objects: &[Object], mut read: Names) -> Names {
     let has_known_weights = read.iter().any(|name| is_weights(name, 0));
     let is_unneeded = |name: &str| {
         if name.contains('/') {
-            SIDE_FOLDERS.iter().any(|folder| name.starts_with(folder))
+            UNREAD_FOLDERS.iter().any(|folder| name.starts_with(folder))
         } else {
             has_known_weights && is_other_form(name)
         }
@@ -64,5 +64,5 @@ fn is_other_form(name: &str) -> bool {
     is_mistral_checkpoint
         || name.ends_with(".gguf")
         || is_training_file(name)
-        || FORMS.contains(&&*unsharded_name(name))
+        || MAIN_WEIGHTS.contains(&&*unsharded_name(name))
 }
