@@ -48,20 +48,20 @@ pub enum Error {
          has exited; hint: unmount it: umount -l {}", path.display()
     )]
     DeadMount { path: PathBuf },
-    /// The missing bytes do not fit.
+    /// The disk has too little free space for the bytes that still have to be loaded.
     #[error(
         "not enough space for the model in {path:?}: {}{} needed, {} free; \
          hint: remove other files, skip objects (--exclude), or use another model directory", at_least(*is_minimum), ByteSize(*need), ByteSize(*have)
     )]
     NoSpace {
         path: PathBuf,
-        /// Bytes that must be free, reserve included.
+        /// The bytes that must be free, including a reserve for the file system's own data.
         need: u64,
         have: u64,
         /// Whether `need` is only a lower bound, because the remaining files of a layer are not known yet.
         is_minimum: bool,
     },
-    /// The new version would fit if the old files released their space, but removing them may not release it.
+    /// The new version would fit if the old files were gone, but removing them may not free their space.
     #[error(
         "not enough space for the new version in {path:?}: {} needed, {} free, and removing the old \
          version may not free {name:?}, which is open in a program, has a hard link or a clone, or belongs \
@@ -81,7 +81,7 @@ pub enum Error {
          or is not visible to that process; hint: start the load again when the other one has finished"
     )]
     Displaced { path: PathBuf },
-    /// The missing bytes do not fit, and the files are in memory.
+    /// Like `NoSpace`, for a model directory in memory.
     #[error(
         "not enough memory for the model in {path:?}: {}{} needed, {} free; \
          hint: skip objects (--exclude), enlarge the tmpfs if the machine has more memory (mount -o \
@@ -90,7 +90,7 @@ pub enum Error {
     )]
     NoMemory {
         path: PathBuf,
-        /// Bytes that must be available, reserve included.
+        /// The bytes that must be available, including a reserve for the file system's own data.
         need: u64,
         have: u64,
         /// Whether `need` is only a lower bound, because the remaining files of a layer are not known yet.
@@ -111,7 +111,7 @@ pub enum Error {
     )]
     Busy {
         path: PathBuf,
-        /// The other agent, if its pid could be read.
+        /// The pid of the other agent, if it could be read.
         pid: Option<u32>,
     },
     /// A path that the model needs is taken. Either no agent created the file there, or the entry has the wrong type,
@@ -131,14 +131,14 @@ pub enum Error {
         /// Each path that is taken, and its kind.
         obstacles: Vec<(PathBuf, &'static str)>,
     },
-    /// A keeper is still blocking readers. Until its deadline, only an agent can continue the load. A plain download
-    /// cannot, because it does not serve blocked readers.
+    /// A keeper is still blocking the readers of an agent that has exited. Until the keeper gives up, only an agent
+    /// can continue the load. A plain download cannot, because it has no way to release blocked readers.
     #[error(
         "an agent has exited, and its keeper process is still blocking the programs that read {path:?}; \
          hint: start that agent again, or wait for its --takeover-deadline"
     )]
     HeldByKeeper { path: PathBuf },
-    /// Another user could have prepared the state directory.
+    /// Another user could have forged the contents of the state directory.
     #[error("state directory {path:?} cannot be trusted: {problem}; hint: remove it and start again")]
     UntrustedStateDir { path: PathBuf, problem: &'static str },
     /// A group shares the model directory, but the state directory belongs to one member and is not group-writable.
@@ -217,7 +217,7 @@ impl Error {
         Err(Self::PathsOccupied { obstacles })
     }
 
-    /// For `map_err`: names the operation and the file.
+    /// Returns a function for `map_err` that wraps an I/O error with the operation and the file's path.
     pub fn io<E: Into<io::Error>>(action: &'static str, path: &Path) -> impl FnOnce(E) -> Self {
         move |source| Self::Io { action, path: path.to_owned(), source: source.into() }
     }

@@ -1,7 +1,6 @@
 //! Lists the complete files that a load may replace or remove.
 //!
-//! Callers use this module before they start a load, to learn which files the load may replace or remove. `scope`
-//! decides which files belong to the same model.
+//! Callers use this module before they start a load. The module `scope` decides which files belong to the same model.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -23,10 +22,11 @@ pub struct LoadedFile {
     pub object: Object,
     /// Whether the visible file is known to have the bytes of that object.
     pub is_intact: bool,
-    /// Whether a download (a load that shows only complete files) removes this file if the source no longer lists it.
+    /// Whether a download removes this file if the source no longer lists it. A download is a load that makes files
+    /// visible only when they are complete.
     pub is_in_scope: bool,
-    /// Whether the file belongs to another model. Even an agent, which removes more files than a download, keeps such a
-    /// file.
+    /// Whether the file belongs to another model. Such a file is kept by every kind of load, even by an agent, which
+    /// removes more files than a download.
     pub is_other_model: bool,
     /// Whether the file is in scope (see `is_in_scope`), and was loaded from another URL.
     pub is_superseded: bool,
@@ -45,8 +45,8 @@ pub fn loaded_files(model_dir: &Path, locations: &[Location], objects: &[Object]
     let Relations { same_model, other_models, .. } = Relations::find(&records, locations, objects.iter());
     let previous = previous_version::identities(&model);
 
-    // Describes the file of one name. During an update, its record is the one of the previous version. Otherwise it
-    // is the record of the visible file.
+    // Describes the file of one name. During an update, the description comes from the record of the previous
+    // version. Otherwise it comes from the record of the visible file.
     let loaded = |hash: &String| {
         let known = [&records.earlier, &records.by_hash].map(|records| records.get(hash));
         let complete = || known.into_iter().flatten().filter(|record| record.completion.is_some());

@@ -1,8 +1,8 @@
-//! The format of the index in which ModelScope's client before 1.38 lists its files.
+//! The format of the list of cached files in ModelScope's client before version 1.38.
 //!
-//! The index is a Python pickle of `[{"Path": ..., "Revision": ...}]` (`modelscope/hub/utils/caching.py`). The
-//! comments below name the pickle's opcodes as Python's `pickletools.py` does. The crate `hub-cache` reads and writes
-//! the file.
+//! This list is called the index. It is a Python pickle of `[{"Path": ..., "Revision": ...}]`
+//! (`modelscope/hub/utils/caching.py`). A pickle is a program for a stack machine. The comments below name its
+//! opcodes as Python's `pickletools.py` does. The crate `hub-cache` reads and writes the file.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ const REVISION: &str = "Revision";
 /// Maps the path of each file to its commit.
 pub type Index = BTreeMap<String, String>;
 
-/// The pickle of an index.
+/// Encodes an index as a pickle.
 #[must_use]
 pub fn encode(index: &Index) -> Vec<u8> {
     // PROTO 2, EMPTY_LIST.
@@ -36,8 +36,10 @@ pub fn encode(index: &Index) -> Vec<u8> {
     bytes
 }
 
-/// Reads the strings of a pickle in their order, and executes nothing. `None` if it contains values other than lists,
-/// dictionaries and strings.
+/// Decodes an index from a pickle, without executing any code that the pickle names.
+///
+/// This only collects the pickle's strings in their order. Returns `None` if the pickle contains values other than
+/// lists, dictionaries and strings.
 #[must_use]
 pub fn decode(mut bytes: &[u8]) -> Option<Index> {
     // Consumes a little-endian number of `size` bytes.
@@ -45,13 +47,14 @@ pub fn decode(mut bytes: &[u8]) -> Option<Index> {
         Some(bytes.split_off(..size)?.iter().rev().fold(0, |value, byte| value << 8 | usize::from(*byte)))
     };
     let mut strings = Vec::new();
-    // A pickle can store the top of its stack in a table, the memo, and refer to it later. Track both. Each value is
-    // a string, or `None` for a list or dictionary.
+    // A pickle can store the top of its stack in a table, the memo, and refer to that value later. So track the memo
+    // and the top of the stack. Each value is a string, or `None` for a list or dictionary.
     let mut memo = BTreeMap::new();
     let mut top = None;
     loop {
         let opcode = *bytes.split_off_first()?;
-        // The size of the argument, for the opcodes that exist in a short and a long form.
+        // The size in bytes of the opcode's argument, for the opcodes that exist in a short and a long form. The
+        // short forms are SHORT_BINUNICODE, BINPUT and BINGET.
         let size = if matches!(opcode, 0x8c | b'q' | b'h') { 1 } else { 4 };
         match opcode {
             // SHORT_BINUNICODE, BINUNICODE.
@@ -70,7 +73,7 @@ pub fn decode(mut bytes: &[u8]) -> Option<Index> {
             // BINPUT, LONG_BINPUT, MEMOIZE.
             b'q' | b'r' => _ = memo.insert(take_number(&mut bytes, size)?, top),
             0x94 => _ = memo.insert(memo.len(), top),
-            // PROTO, FRAME.
+            // PROTO, FRAME. Their arguments are not needed, and are skipped.
             0x80 => _ = bytes.split_off(..1)?,
             0x95 => _ = bytes.split_off(..8)?,
             // EMPTY_LIST, EMPTY_DICT, MARK, SETITEMS, APPEND, APPENDS.
@@ -82,6 +85,7 @@ pub fn decode(mut bytes: &[u8]) -> Option<Index> {
 
     // Limit the total size, because a pickle can use its memo to repeat a long string any number of times.
     let is_small = strings.iter().map(|text| text.len() as u64).sum::<u64>() <= MAX_BYTES;
+    // Each file gives four strings: the key `Path`, its path, the key `Revision`, and its commit.
     let entry = |entry: &[&str]| match *entry {
         [PATH, path, REVISION, commit] if is_small => Some((path.to_owned(), commit.to_owned())),
         _ => None,

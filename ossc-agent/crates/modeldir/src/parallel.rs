@@ -1,8 +1,9 @@
 //! Processes many files on several threads, for steps that wait for the disk.
 //!
-//! Removing or replacing a file frees a block, and a file system that is mounted with `discard` may wait for the disk
-//! each time. On ext4 without a journal in a virtual machine, removing 1024 files took 3 s on one thread, and 0.13 s on
-//! 16 threads. A sync waits in the same way, and so does any change on a network file system.
+//! Removing or replacing a file frees disk blocks. A file system that is mounted with `discard` reports each freed
+//! block to the disk, and may wait for the answer. On ext4 without a journal in a virtual machine, removing 1024
+//! files took 3 s on one thread, and 0.13 s on 16 threads. A sync also waits for the disk, and any change on a
+//! network file system waits for the server.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
@@ -14,7 +15,8 @@ const MAX_THREADS: usize = 16;
 /// The number of files for which one more thread is worth starting.
 const FILES_PER_THREAD: usize = 32;
 
-/// Runs `step` for every item in any order, also after a failure, and returns one of the errors.
+/// Runs `step` for every item, in any order. A failure does not stop the other items, and one of the errors is
+/// returned.
 pub(super) fn for_each<T: Sync>(items: &[T], step: impl Fn(&T) -> Result<()> + Sync) -> Result<()> {
     let next = AtomicUsize::new(0);
     let work = || {

@@ -8,7 +8,10 @@ use std::io;
 use super::layout::{JOURNAL_SUFFIX, is_earlier, read_whole};
 use crate::ready_file::ReadyRecord;
 
-/// Reads one ready file with its journal, or returns why it cannot be used.
+/// Reads one ready file, or returns why it cannot be used.
+///
+/// If the data file is incomplete, the record also includes the blocks from its journal, which lists the blocks that
+/// were downloaded since the ready file was written.
 pub(super) fn read_record(ready: &File, hash: &str, model_path_len: usize) -> Result<ReadyRecord, String> {
     let bytes = read_whole(ready, hash).map_err(|error| error.to_string())?;
     let mut record = ReadyRecord::decode(&bytes, model_path_len).map_err(|error| error.to_string())?;
@@ -32,7 +35,8 @@ pub(super) fn read_record(ready: &File, hash: &str, model_path_len: usize) -> Re
     Ok(record)
 }
 
-/// Whether a hidden data file is an earlier version that was kept aside, which means kept after its update finished.
+/// Whether a hidden data file is an earlier version that was kept aside, which means that it stays although its
+/// update has finished. The flag `is_unlisted` in its ready file marks such a version.
 pub(super) fn is_aside(ready: &File, data_name: &str) -> bool {
     is_earlier(data_name) && read_record(ready, data_name, 0).is_ok_and(|record| record.is_unlisted)
 }
