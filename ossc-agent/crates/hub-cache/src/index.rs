@@ -1,4 +1,4 @@
-//! The index in which ModelScope's client before 1.38 lists its cached files.
+//! The list of cached files (the index) of ModelScope's client before version 1.38.
 
 use std::io;
 

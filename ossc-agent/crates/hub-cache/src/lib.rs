@@ -1,18 +1,20 @@
-//! Places a model in the cache of its hub's clients, where engines look.
+//! Places a model in the cache of its hub's clients, where inference engines look.
 //!
 //! A hub is Hugging Face or ModelScope, and a client is a library such as huggingface_hub. The model directory is the
 //! subfolder `ossc` of the model's folder in the cache. It holds the files that are being loaded.
 //!
-//! Some programs wait for an incomplete file at the client's locks (`blob_locks`). For all other programs, the
-//! cache's entry for an incomplete file is a symbolic link into the model directory. When the file is complete, it
-//! replaces that link (`placement`).
+//! A program must not read a file before it is complete. Some programs wait at the client's own download locks, which
+//! the load holds (see the module `blob_locks`). For all other programs, the cache's entry for an incomplete file is
+//! a symbolic link into the model directory. When the file is complete, it replaces that link (see the module
+//! `placement`).
 //!
 //! After a load, the cache therefore looks as if a client had filled it. The model directory then holds only the
 //! ready files, which record the downloaded blocks of each file. The exception is a model in memory, whose files stay
-//! in the model directory behind their links. `leftovers` makes the remains of an incomplete load visible to the
-//! hub's tools.
+//! in the model directory behind their links. The module `leftovers` makes the remains of an incomplete load visible
+//! to the hub's tools.
 //!
-//! The crate `load` calls this crate from its `Destination`, and through the [`HubFiles`] of its listing.
+//! The crate `load` uses this crate in two places: in its type `Destination`, and through the [`HubFiles`] that it
+//! creates for a listing.
 
 mod blob_locks;
 mod choice;
