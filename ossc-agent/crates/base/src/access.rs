@@ -1,7 +1,8 @@
 //! A single access to a model file by a reader, such as an inference engine.
 //!
-//! Two sources observe accesses: the gate (the fanotify listener that blocks readers until their bytes have arrived)
-//! and the probes (eBPF programs). Both produce this type, so that neither depends on the module that records accesses.
+//! Two components observe accesses: the gate (the fanotify listener that blocks readers until their bytes have
+//! arrived) and the probes (eBPF programs). Both produce this type. It is defined here, so that neither component has
+//! to depend on the module that records accesses.
 
 use super::{ByteRange, FileId};
 

@@ -47,7 +47,8 @@ impl fmt::Display for Message {
     }
 }
 
-/// Returns the text without its hints, for a message that quotes an error in the middle of a sentence.
+/// Returns the text without its hints. This is for a message that quotes an error in the middle of a sentence, where
+/// a hint would interrupt the sentence.
 #[must_use]
 pub fn problem(text: &str) -> &str {
     match text.split_once(SEPARATOR) {

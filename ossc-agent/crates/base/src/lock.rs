@@ -1,7 +1,7 @@
 //! Acquires locks, even after another thread panicked while holding them.
 //!
-//! Use these functions only where such a panic leaves the protected value valid, so that at worst one change is
-//! missing.
+//! Rust marks such a lock as poisoned, because the panic may have left the protected value half changed. Use these
+//! functions only where the value stays valid after a panic, so that at worst one change is missing.
 
 use std::sync::{LockResult, Mutex, MutexGuard, PoisonError};
 

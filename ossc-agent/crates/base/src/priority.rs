@@ -15,10 +15,10 @@ pub enum Priority {
 }
 
 impl Priority {
-    /// All priorities, the most urgent first; `priority as usize` is the index.
+    /// All priorities, the most urgent first. The position of a priority in this array is `priority as usize`.
     pub const ALL: [Self; 3] = [Self::Demand, Self::Planned, Self::Background];
 
-    /// Lower-case name for logs, audit and metrics.
+    /// The name in lower case, for logs, the audit and metrics.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {

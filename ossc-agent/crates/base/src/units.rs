@@ -46,6 +46,7 @@ impl FromStr for ByteSize {
         let trimmed = text.trim();
         let digits = trimmed.trim_end_matches(|c: char| c.is_ascii_alphabetic() || c == ' ');
 
+        // Each unit is a power of two. For example, `K` shifts the number by 10 bits, which multiplies it by 1024.
         let shift = match trimmed[digits.len()..].trim().to_ascii_lowercase().as_str() {
             "" | "b" => 0,
             "k" | "kb" | "kib" => 10,
