@@ -71,7 +71,9 @@ use ossc_load::Destination;
 use ossc_sys::log_file::LogFile;
 use ossc_sys::{kernel_lock, mlock, privileges};
 
-/// How long a takeover is retried if the keeper refuses it although no agent has the model directory locked.
+/// How long to retry a takeover, in which a new agent receives the blocked readers from the keeper.
+///
+/// The retries apply if the keeper refuses although no agent has the model directory locked.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause between two attempts at a takeover.
 const TAKEOVER_RETRY: Duration = Duration::from_millis(50);
@@ -86,12 +88,15 @@ struct FinishedLoad {
 
 /// Runs the load until a signal arrives, the PROGRAM exits, or, if the config says so, all files are complete.
 ///
+/// PROGRAM is the command that the user asked the agent to start.
+///
 /// If an object changed in the object store and the config asks for a restart, this function re-executes the agent and
 /// does not return.
 ///
 /// - `listen_fds` are the descriptors that the service manager kept while neither agent nor keeper ran.
 /// - `log` is the log file, which is reopened on SIGHUP.
-/// - `has_started` is set if the files were visible at any time, so that the PROGRAM may have run.
+/// - `has_started` is an output. It is set if the files were visible at any time, in which case the PROGRAM may have
+///   run.
 pub fn run(
     config: &Config,
     launcher: FromLauncher,
@@ -139,8 +144,9 @@ pub fn run(
         None => destination,
     };
 
-    // Remember the version from before this load, so that the destination can return to it at the end. This applies
-    // only to a new tmpfs. The tmpfs of an earlier agent still holds that version's files.
+    // A model in a tmpfs disappears when the tmpfs is unmounted. So remember which version the destination had before
+    // this load, in order to return to that version at the end. This applies only if this agent mounted the tmpfs. If
+    // an earlier agent did, the files of the earlier version are themselves in that tmpfs.
     let earlier_version = match &in_memory {
         Some(in_memory) if in_memory.is_new_mount => destination.version(),
         _ => None,
@@ -150,6 +156,7 @@ pub fn run(
     let result = load(config, launcher, &destination, listen_fds, log, &mut is_visible);
 
     *has_started |= is_visible;
+    // Decide what happens to the tmpfs, if there is one.
     match (&result, in_memory) {
         (Err(_), Some(in_memory)) if !is_visible => in_memory.roll_back(),
         (Ok(finished), Some(in_memory)) if finished.is_model_unneeded => in_memory.unmount(),
@@ -204,8 +211,8 @@ fn take_over(model_dir: &Path, listen_fds: ListenFds) -> Result<Option<Inherited
             Takeover::Refused if Instant::now() >= deadline => {
                 return Err(ossc_keeper::Error::Refused { model_dir: model_dir.to_owned() }.into());
             }
-            // This fails if the keeper's agent is alive. Otherwise that agent is exiting, or another process is talking
-            // to the keeper, so retry.
+            // `check_unlocked` returns an error if the keeper's own agent is still alive. If it succeeds, that agent is
+            // exiting, or another process is talking to the keeper. Both are temporary, so retry.
             Takeover::Refused => ossc_modeldir::check_unlocked(model_dir, ossc_modeldir::LOCK_TIMEOUT)?,
         }
         std::thread::sleep(TAKEOVER_RETRY);
@@ -230,8 +237,8 @@ fn load(
     let is_takeover = inherited.is_some();
     target_filter::warn_of_missing(&config.agent.targets);
 
-    // Raise the limit here, before the eBPF programs are attached on another thread. Otherwise the limit that the
-    // agent's program inherits would depend on whether it starts before or after that thread raises it.
+    // Raise the limit on locked memory now. The thread that attaches the eBPF programs would raise it too, but at an
+    // unknown moment. The PROGRAM would then inherit either the old or the new limit, depending on timing.
     ossc_bpf::raise_memlock_limit();
     if let Err(error) = mlock::lock_code() {
         tracing::debug!(event = "code_not_locked", %error, "cannot lock the agent's code in memory");

@@ -39,8 +39,9 @@ pub(super) struct LoadCommand<'a> {
     missing: u64,
     /// Whether the program has yet to be started.
     is_start_pending: bool,
-    /// Process id of the program, if the agent was restarted while it ran.
+    /// Process id of the program, if the agent re-executed itself while the program was running.
     inherited: Option<u32>,
+    /// The program while it runs. With a launcher, this is the launcher, which stands in for the program.
     child: Option<ChildProcess>,
     /// Whether a signal asked the program to exit.
     is_stopped: bool,
@@ -59,6 +60,7 @@ impl<'a> LoadCommand<'a> {
         let (is_start_pending, inherited) = match reexec::start_kind() {
             StartKind::Fresh => (!config.command.is_empty(), None),
             StartKind::Reexec => (false, None),
+            // The program is still running. To "start" it then only means to begin waiting for that process.
             StartKind::ReexecWithCommand(pid) => (true, Some(pid)),
         };
 
@@ -100,6 +102,7 @@ impl<'a> LoadCommand<'a> {
         first_line.log(self.config);
     }
 
+    /// Starts the program, asks the launcher to start it, or resumes waiting for it after a restart of the agent.
     fn start(&self, watch: impl FnOnce(u32) + Send) -> io::Result<Option<ChildProcess>> {
         if is_started_by_run(self.config) && self.inherited.is_none() {
             self.announce_start();
@@ -147,6 +150,9 @@ impl<'a> LoadCommand<'a> {
             return None;
         }
 
+        // No program is running. If it has exited, report its status, unless the agent stayed on to complete the model.
+        // In that case, and if the program has not started yet, report an exit by this signal. If there never was a
+        // program, the load has simply stopped.
         let is_completing_model = self.has_promised_model() && self.has_succeeded();
         let outcome = if let Some(exit) = &self.exit
             && !is_completing_model
@@ -178,6 +184,7 @@ impl<'a> LoadCommand<'a> {
             }
         }
 
+        // The load is over, so no further file will arrive. With these two values, `ended` ignores missing files.
         let is_complete = true;
         let is_awaited = false;
         match self.ended(&[], is_complete, is_awaited) {
@@ -200,9 +207,11 @@ impl<'a> LoadCommand<'a> {
 
     /// Whether the load must be completed because a hub client may have handed out paths into the cache.
     ///
-    /// These paths must stay readable after the program has exited by itself. There are two cases. If the cache has
-    /// links to incomplete files, a client treats each link as a finished file, so any exit status counts. Otherwise
-    /// only a successful program with an online client counts.
+    /// For example, a program may print the path of a model for a later command to read. These paths must stay readable
+    /// after the program has exited by itself. There are two cases:
+    /// - The cache has links to incomplete files. A client treats each link as a finished file, so the result is true
+    ///   whatever the exit status was.
+    /// - Otherwise, the result is true only if the program succeeded and its hub client was not in offline mode.
     fn has_promised_model(&self) -> bool {
         let has_links =
             Destination::of(self.config).moves_files() && !self.waits_at_locks && !self.config.in_memory;
@@ -217,9 +226,10 @@ impl<'a> LoadCommand<'a> {
         !self.is_stopped && self.exit.as_ref().is_some_and(|exit| exit.status.success())
     }
 
-    /// Returns the exit status and the reason why the model is still needed. Returns `None` if the program has not
-    /// exited yet. `readers` are the processes that have read the model. `is_awaited` means that the load could deliver
-    /// more files.
+    /// Returns the program's exit status, and the reason why the model is still needed, if there is one.
+    ///
+    /// Returns `None` if the program has not exited yet. `readers` are the processes that have read the model.
+    /// `is_awaited` means that the load could still deliver more files, so that it is worth keeping it running.
     pub(super) fn ended(
         &mut self,
         readers: &[u32],
@@ -237,6 +247,7 @@ impl<'a> LoadCommand<'a> {
             has_joined_program: may_be_joined && has_joined_program(&config.files.model_dir),
             is_stopped: self.is_stopped,
             expects_reader: self.has_succeeded() && !config.hub_client().is_online(),
+            // `RemainingPrograms::need` fills this in, from a scan of the processes.
             has_programs: false,
         };
 
@@ -302,7 +313,8 @@ fn interrupt_when_launcher_asks() {
 
 /// Environment variables that the program does not inherit.
 fn agent_only_variables(config: &Config) -> Vec<&'static str> {
-    // The agent has emptied the secret variables that it used, so an empty value identifies them.
+    // An agent that runs as a service has overwritten the secret variables that it used with empty values. Remove these
+    // variables, so that the program does not inherit the empty values.
     let was_wiped = |name: &&str| {
         !is_started_by_run(config) && std::env::var_os(name).is_some_and(|value| value.is_empty())
     };

@@ -65,6 +65,7 @@ impl DiskCopy {
         let locations = ossc_load::listing::locations(config);
         let copy = move || {
             if let Err(error) = run_copy(&thread_state, &directory, locations, &model, &thread_fetcher) {
+                // The fetcher may have been paused in favor of the copy, so let it continue.
                 thread_fetcher.resume();
                 tracing::error!(
                     event = "disk_copy_failed",
@@ -98,8 +99,10 @@ impl DiskCopy {
 }
 
 impl Drop for DiskCopy {
-    /// Stops the copy after the current blocks; the next load continues the copy. A thread that is still comparing
-    /// files of the copy is not waited for, and ends with the process.
+    /// Stops the copy once the blocks that are being written are done. The next load continues the copy.
+    ///
+    /// The wait for the thread is limited to [`JOIN_TIMEOUT`]. The thread may take longer if it is still comparing the
+    /// files of an existing copy with their objects, and then ends with the process.
     fn drop(&mut self) {
         self.state.is_cancelled.store(true, Relaxed);
         let Some(thread) = self.thread.take() else { return };
@@ -209,8 +212,8 @@ fn write_missing_blocks(state: &CopyState, model: &ModelFiles, copy: &ModelFiles
     let files = model.files().iter().zip(copy.files());
     for (source, target) in files.filter(|(_, target)| !target.is_complete()) {
         if source.layout() != target.layout() {
-            // The block sizes differ, so blocks cannot be copied. The next version of the model will use one block size
-            // for all files.
+            // The file in memory and its copy have different block sizes, so blocks cannot be copied one by one. Skip
+            // the file. When the next version of the model is loaded, all files get the same block size.
             continue;
         }
         target.copy_digests(source);
@@ -251,6 +254,8 @@ fn write_missing_blocks(state: &CopyState, model: &ModelFiles, copy: &ModelFiles
 
     let written = thread::scope(|scope| {
         let threads: Vec<_> = (0..THREADS).map(|_| scope.spawn(write)).collect();
+        // A thread that panicked counts as zero bytes. Its unwritten block leaves a file incomplete, which the caller
+        // reports.
         let results = threads.into_iter().map(|thread| thread.join().unwrap_or(Ok(0)));
         results.sum::<Result<u64, BoxError>>()
     })?;
@@ -265,6 +270,7 @@ fn write_missing_blocks(state: &CopyState, model: &ModelFiles, copy: &ModelFiles
 
 /// Verifies the checksum of a file of the copy that has all its blocks, and marks the file as complete.
 fn finalize(file: &Arc<File>) -> Result<(), BoxError> {
+    // Each call adds one block to the file's checksum, and returns false when no block is left.
     while file.hash_next_block()? {}
     file.sync_and_drop_page_cache()?;
 

@@ -2,11 +2,12 @@
 //!
 //! [`Evidence::need`] makes the decision, for an agent and for the downloader of `run`. It uses three kinds of
 //! evidence:
-//! - The processes that the PROGRAM started. An agent adopts them (PR_SET_CHILD_SUBREAPER), and the downloader passes
-//!   them a pipe.
+//! - The processes that the PROGRAM started. An agent adopts them (PR_SET_CHILD_SUBREAPER), so they become its
+//!   children. With the downloader, they inherit a pipe, which stays open until the last of them exits.
 //! - The program of another `run`, which inherits a shared flock(2) on the model directory. Any user can take the lock.
-//! - Readers, which the gate or the watch on the client's locks reports. They are the only sign of a container that the
-//!   PROGRAM started.
+//! - Processes that read the model. The gate reports them, and so does the code that watches the lock files of a hub's
+//!   client. If the PROGRAM started a container, these reads are the only sign of it, because the container's
+//!   processes do not descend from the PROGRAM.
 //!
 //! PROGRAM is the command that the user asked ossc to start. The gate is the fanotify listener that blocks readers
 //! until their bytes have arrived.
@@ -27,8 +28,8 @@ use ossc_sys::procfs;
 ///
 /// The value is several times as long as a container with an inference engine takes to start reading.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long an engine's worker processes may take to exit after the engine, so that the model's memory can then be
-/// freed.
+/// How long to wait for an engine's worker processes to exit after the engine itself has exited. If they exit within
+/// this time, the model's memory can be freed.
 pub(super) const END_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between two scans of /proc.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
@@ -71,6 +72,8 @@ pub(crate) enum Need {
 
 impl Evidence {
     /// Returns why the load is still needed, or `None` if it may end.
+    ///
+    /// After a signal has stopped the PROGRAM, only the program of another `run` keeps the load running.
     pub(crate) fn need(self) -> Option<Need> {
         if self.has_returned_paths && !self.is_stopped {
             Some(Need::ReturnedPaths)
@@ -141,7 +144,7 @@ struct ProcessScan {
     at: Instant,
     /// Number of readers that were known at the time.
     reader_count: usize,
-    /// Names of the living programs.
+    /// The names of the living programs, separated by commas. Empty if there are none.
     programs: String,
 }
 
@@ -157,8 +160,9 @@ impl RemainingPrograms {
 
     /// Adds the living programs to the `known` evidence, and returns why the load is still needed.
     ///
-    /// `readers` are the processes that have read the model. If `is_awaited` is set, this also logs why the load
-    /// continues. The function is cheap enough to call several times a second.
+    /// `readers` are the processes that have read the model. `is_awaited` means that the load could still deliver more
+    /// files. In that case, this function also logs why the load continues, whenever the reason changes. The scan of
+    /// /proc is cached, so the function is cheap enough to call several times a second.
     pub(super) fn need(&mut self, known: Evidence, readers: &[u32], is_awaited: bool) -> Option<Need> {
         let is_stale =
             |scan: &ProcessScan| scan.at.elapsed() >= SCAN_INTERVAL || scan.reader_count != readers.len();
@@ -177,10 +181,10 @@ impl RemainingPrograms {
         let need = Evidence { has_programs: !programs.is_empty(), expects_reader, ..known }.need()?;
 
         let named_programs = if need == Need::Programs { programs.clone() } else { String::new() };
-        let line = Some((need, named_programs));
-        if is_awaited && self.logged != line {
+        let to_log = Some((need, named_programs));
+        if is_awaited && self.logged != to_log {
             log_wait(need, programs);
-            self.logged = line;
+            self.logged = to_log;
         }
         Some(need)
     }
@@ -240,7 +244,8 @@ fn living_programs(readers: &[u32]) -> String {
     };
     let left = procfs::process_ids().unwrap_or_default().into_iter().filter(is_remaining);
 
-    // Readers outside of the agent's pid namespace are reported as pid 0, so their exit cannot be detected.
+    // Readers outside of the agent's pid namespace are reported as pid 0, so their exit cannot be detected. Such a
+    // reader therefore always counts as alive.
     let outside = readers.iter().find(|pid| **pid == 0);
     let name = |pid: u32| match procfs::name_of(pid) {
         Ok(name) => format!("{name} ({pid})"),

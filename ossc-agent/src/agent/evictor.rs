@@ -8,9 +8,9 @@
 //! A file with an open descriptor or a mapping is never evicted. The loop of `load` drives the evictor, one file at a
 //! time, and blocking steps run on a thread of the runtime.
 //!
-//! The order of the steps keeps readers from seeing zeros. Before [`File::evict`] is called, the gate (the fanotify
-//! listener that blocks readers) watches the file again. By then, the keeper (the process that keeps readers blocked
-//! while the agent restarts) also has its copy of the file's descriptor.
+//! A file whose data is removed would read as zeros, so its readers must be blocked first. Two things therefore happen
+//! before [`File::evict`] is called. The gate (the fanotify listener that blocks readers) watches the file again. And
+//! the keeper (the process that keeps readers blocked while the agent restarts) receives the file's descriptor.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -33,8 +33,8 @@ use ossc_telemetry::metrics::{self, EvictionCause};
 struct FileUse {
     /// When the file became complete, or was last seen in use.
     last_used: Instant,
-    /// Whether an eviction has succeeded or failed since `last_used`. In both cases, scans skip the file until its next
-    /// use.
+    /// Whether an eviction was attempted since `last_used`. A failed attempt counts too, so that it is not repeated in
+    /// every scan. Scans skip such a file until its next use.
     is_evicted: bool,
 }
 
@@ -47,7 +47,7 @@ struct EvictionTask {
     request: Option<EvictRequest>,
 }
 
-/// Result of a blocking step.
+/// The result of a job, which is a scan of all files or the eviction of one file.
 #[derive(Debug)]
 pub(super) enum JobResult {
     Scanned {
@@ -66,6 +66,7 @@ pub(super) enum JobResult {
 pub(super) struct Evictor {
     limits: ossc_config::EvictionLimits,
     model: Arc<ModelFiles>,
+    /// Reports which files were opened (inotify), so that a short use between two scans is noticed.
     open_watch: Option<OpenWatch>,
     /// The last use of each file, by the file's index.
     file_uses: Vec<FileUse>,
@@ -152,6 +153,8 @@ impl Evictor {
         self.job = None;
         result.unwrap_or_else(|error| {
             log_failed_job(&error);
+            // The job has panicked or was cancelled. Report that nothing was evicted, even if the job was a scan:
+            // `on_job_result` ignores this result when no eviction is in progress.
             JobResult::Evicted(Ok(EvictOutcome::NotEvictable))
         })
     }
@@ -179,8 +182,8 @@ impl Evictor {
             }
             JobResult::Evicted(outcome) => {
                 let task = self.current.take()?;
-                let is_kept = task.is_data_removed() && task.file.is_complete();
-                let kept = is_kept.then(|| Arc::clone(&task.file));
+                let has_kept_data = task.is_data_removed() && task.file.is_complete();
+                let kept = has_kept_data.then(|| Arc::clone(&task.file));
 
                 // Undo the preparations of `start_next`. If the data is still there, readers need not be blocked.
                 if task.is_data_removed() {
@@ -212,7 +215,8 @@ impl Evictor {
             let is_in_use = file.is_in_use();
             // If the file was unpacked from an image layer, no request could fetch its bytes again.
             let would_lose_data = task.is_data_removed() && file.object().is_unpacked();
-            let skipped = if would_lose_data || !file.is_complete() {
+            // If the file cannot be evicted, this is the outcome to report. `None` means that the eviction proceeds.
+            let outcome_if_skipped = if would_lose_data || !file.is_complete() {
                 Some(Ok(EvictOutcome::NotEvictable))
             } else {
                 match is_in_use {
@@ -221,7 +225,7 @@ impl Evictor {
                     Err(error) => Some(Err(error.into())),
                 }
             };
-            if let Some(outcome) = skipped {
+            if let Some(outcome) = outcome_if_skipped {
                 self.report(task, outcome);
                 continue;
             }
@@ -252,6 +256,7 @@ impl Evictor {
         }
     }
 
+    /// Logs and records the outcome of an eviction, and answers the operator who requested it, if there is one.
     fn report(&mut self, task: EvictionTask, outcome: Result<EvictOutcome, Error>) {
         let EvictionTask { file, cause, request } = task;
         let name = file.name();
@@ -295,7 +300,7 @@ impl Evictor {
 }
 
 impl EvictionTask {
-    /// Whether the data is removed from the file, and not only from the page cache.
+    /// Whether this task is meant to remove the data from the file, and not only from the page cache.
     fn is_data_removed(&self) -> bool {
         self.cause == EvictionCause::Requested || !self.file.is_on_disk()
     }

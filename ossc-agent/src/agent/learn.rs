@@ -5,8 +5,9 @@
 //! learner records each access for later loads, and prefetches what the reader is likely to need next. The loop of
 //! `load` saves the recording when the load is complete, and again when the agent exits.
 //!
-//! A *run* is one such recording. The *learned order* is the list of ranges that is merged from the recorded runs. A
-//! node that does not know the order of a model yet uses the order of other nodes (`shared_order`).
+//! A *run* is the recording of one load. The recorded runs are merged into one list of byte ranges, which is called the
+//! *learned order*, or the *plan* in the code. A node that does not know the order of a model yet uses the order of
+//! other nodes (`shared_order`).
 //!
 //! If a learned order cannot be read or saved, the error is only logged, because the load works without the order.
 
@@ -24,8 +25,8 @@ use ossc_order::{AccessRecorder, AccessStep, Model, Plan, PlanStore, Readahead, 
 use ossc_status::PositionTracker;
 use ossc_telemetry::metrics::PrefetchMetrics;
 
-/// The name under which the order of all readers together is stored, if the user chose no command or process to
-/// observe.
+/// Each order is stored under the name of the command that read the model. This name is used instead if the user chose
+/// no command or process to observe, in which case the order covers all readers together.
 const ALL_READERS: &str = "everybody";
 /// The percentage of the model that a run must have read in order to be saved. A run that read less ended early, or did
 /// not load the model.
@@ -44,7 +45,7 @@ pub(crate) struct AccessLearner {
     positions: Arc<PositionTracker>,
     /// The learned order at the start of the load.
     plan: Plan,
-    /// The description of the model under which its runs are stored.
+    /// Identifies the model in the store of recorded runs.
     model: Model,
     /// The name under which this load's order is stored (see [`command_key`]).
     command: String,
@@ -55,8 +56,10 @@ pub(crate) struct AccessLearner {
 }
 
 impl AccessLearner {
-    /// Loads the learned order of this model and command. The bucket may have an object with the orders that other
-    /// nodes have learned. `shared` is the content of that object.
+    /// Creates the learner, and reads the learned order of this model and command from the disk.
+    ///
+    /// The bucket may have an object with the orders that other nodes have learned. `shared` is the content of that
+    /// object.
     pub(crate) fn start(
         config: &Config,
         model_files: &Arc<ModelFiles>,
@@ -137,7 +140,7 @@ impl AccessLearner {
         self.recorded().is_some_and(|recorded| recorded.commands.contains_key(&self.command))
     }
 
-    /// Imports the orders that a peer learned, and continues the fetch in this order.
+    /// Imports the orders that a peer learned, and fetches the rest of the model in the resulting order.
     ///
     /// `opens_wait` means that open(2) waits for whole files. Returns whether the order of this command is known
     /// afterwards. Blocks on the disk.
@@ -159,7 +162,10 @@ impl AccessLearner {
         self.knows_command()
     }
 
-    /// The order in which to fetch a plan. If open(2) waits for whole files, the files are fetched one after the other.
+    /// Returns the order in which to fetch the ranges of `plan`.
+    ///
+    /// If open(2) waits for whole files, a part of a file helps no reader. The result then lists whole files, one after
+    /// the other. Otherwise it is `plan` itself.
     pub(super) fn fetch_order(&self, plan: &Plan, opens_wait: bool) -> Plan {
         let size = |file: FileId| self.model_files.file(file).map_or(0, |file| file.size());
         if opens_wait { ossc_order::whole_files(plan, size) } else { plan.clone() }
@@ -169,6 +175,7 @@ impl AccessLearner {
         tracing::trace!(event = "file_accessed", ?access, "file accessed");
         self.positions.record(&access);
 
+        // An unknown file counts as ready, so that nothing is fetched for it.
         let is_ready = |file: FileId, range: ByteRange| {
             self.model_files.file(file).is_none_or(|file| file.ready().covers(range))
         };
@@ -205,6 +212,7 @@ impl AccessLearner {
 
         let touched = run.bytes();
         let total = recorded.size();
+        // This is `touched / total < MIN_PERCENT / 100`, written without a division.
         if touched.saturating_mul(100) < total.saturating_mul(MIN_PERCENT) {
             tracing::debug!(
                 event = "order_not_learned",
@@ -276,7 +284,8 @@ fn load_learned_plan(plan_store: &PlanStore, model: &Model, command: &str, layou
     plan
 }
 
-/// The command that these runs belong to. It may differ from the command of this load.
+/// The command that these runs belong to. It differs from the command of this load if that command has no runs of its
+/// own, and the runs of another command were chosen instead.
 fn command_of<'a>(recorded: &'a RecordedRuns, runs: &[&Run]) -> Option<&'a str> {
     let first_run = *runs.first()?;
     let (name, _) = recorded.commands.iter().find(|(_, command_runs)| command_runs.contains(first_run))?;

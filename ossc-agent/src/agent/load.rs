@@ -1,6 +1,7 @@
 //! The event loop of a running load.
 //!
-//! `events` handles the events, from fetched files to signals, and `end` shuts the parts down in order.
+//! The submodule `events` handles each event, such as a fetched file or a signal. The submodule `end` shuts the parts
+//! of the agent down in the right order.
 //!
 //! The gate is the fanotify listener that blocks readers until their bytes have arrived. The keeper is the process that
 //! keeps readers blocked while the agent restarts. The probes are the eBPF programs that observe file accesses. PROGRAM
@@ -39,7 +40,7 @@ use ossc_status::{EvictRequest, ProgressReporter, Server, StatusCollector};
 use ossc_sys::privileges;
 
 /// The interval at which the ready files (the per-file records of downloaded blocks) are written. Between two writes,
-/// finished blocks are recorded in the journals.
+/// finished blocks are appended to a journal, so that a crash does not lose them.
 const PERSIST_EVERY: Duration = Duration::from_secs(2);
 /// How long a shutdown waits for blocks in flight. It is less than the 10 s that container runtimes wait before
 /// SIGKILL.
@@ -47,7 +48,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How the loop ended.
 pub(super) enum LoadEnd {
-    /// The load is over.
+    /// The agent has shut down, and does not restart.
     Finished {
         /// How the load ended.
         outcome: Outcome,
@@ -106,13 +107,14 @@ struct AgentLoop<'a> {
     complete_at: Option<Instant>,
     /// The process ids of the readers that `record_readers` has already recorded.
     known_readers: Vec<u32>,
-    /// The error if all listed files are complete, but some shards of the model are missing from the source.
+    /// The error to exit with if all listed files are complete, but the source lacks some shards of the model.
     missing_shards: Option<Error>,
-    /// The error if a second listing of the source shows that the loaded files must not replace the previous version.
+    /// Why the update was refused. It is set if a second listing of the source shows that the loaded files must not
+    /// replace the previous version.
     refusal: Option<ossc_load::Error>,
     /// Whether the loaded version has been made final, so that it is no longer rolled back.
     is_confirmed: bool,
-    /// When to unlink from the model directory the files that were moved into a hub cache.
+    /// When to remove the names in the model directory of those files that have been moved into a hub cache.
     unstage_at: Option<Instant>,
     /// When to restart the agent, because an object changed in the object store.
     restart_at: Option<Instant>,
@@ -143,7 +145,8 @@ pub(super) async fn run(
         }
     };
 
-    // Only `fall_back_to_client` leaves the remaining files to the hub's client.
+    // This flag tells `shut_down` whether a hub's client will fetch the remaining files. That is true only in
+    // `fall_back_to_client`, which shuts down by itself.
     let has_fallback = false;
     match exit {
         Exit::Ended(outcome) => {
@@ -175,7 +178,8 @@ async fn wait_until(moment: Option<Instant>) {
     }
 }
 
-/// Waits until the keeper exits or resigns, and then until `next_keeper_at`. Waits forever if there is no keeper.
+/// Waits until a new keeper should be started: the keeper has exited or given up its role, and `next_keeper_at` has
+/// passed. Waits forever if there is no keeper.
 async fn keeper_ended(protection: Option<&ReaderProtection>, next_keeper_at: Option<Instant>) {
     let Some(protection) = protection else { return std::future::pending().await };
     protection.keeper_ended().await;
@@ -215,6 +219,7 @@ impl<'a> AgentLoop<'a> {
         let learner = &parts.learner;
         if config.agent.observe {
             let protection = parts.protection.as_ref();
+            // If open(2) does not wait for the whole file, programs can have a file open while it still has holes.
             let shows_holes = protection.is_some() && !opens_wait(protection);
             parts.probes.watch(model, learner, shows_holes);
         } else {
@@ -271,11 +276,12 @@ impl<'a> AgentLoop<'a> {
             return Some(if restarts { Exit::Restart } else { Exit::Ended(Outcome::Stopped) });
         }
 
-        let watch = |parent: u32| {
+        // Start the PROGRAM, unless that has been done. The closure registers the process whose reads are observed.
+        let observe_process = |parent: u32| {
             self.parts.learner.add_pid(parent);
             self.parts.probes.add_pid(parent);
         };
-        if let Err(error) = self.command.start_once(watch) {
+        if let Err(error) = self.command.start_once(observe_process) {
             return Some(Exit::Failed(error));
         }
 
@@ -286,12 +292,15 @@ impl<'a> AgentLoop<'a> {
             return Some(Exit::Fallback(error.into()));
         }
 
+        // Once the PROGRAM has ended, decide whether the load ends with it. `need` says why the model may still be
+        // needed, for example by processes that the PROGRAM has left behind.
         let is_awaited = self.command.has_ended() && self.is_awaited();
         let readers = self.parts.learner.positions().readers();
         if let Some((status, need)) = self.command.ended(&readers, self.is_complete(), is_awaited) {
             if need == Some(Need::ReturnedPaths) {
-                // A hub's client has returned paths of incomplete files, so the load continues unless it cannot be
-                // completed. Without such an error, the `?` below returns `None`, which keeps the loop running.
+                // A hub's client has given its caller the paths of files that are still incomplete. So the load goes on
+                // until it is complete or has failed. While it has not failed, `completion_error` is `None`, and the
+                // `?` below returns `None` from this function, which keeps the loop running.
                 self.load.pending.give_up_if_idle(&self.load.fetcher, IdleTimeouts::for_client(self.config));
                 let error = self.load.pending.completion_error()?;
                 return Some(if status.success() {
@@ -333,6 +342,7 @@ impl<'a> AgentLoop<'a> {
         }
         self.has_setup_capabilities = false;
 
+        // With any other setting, the agent restarts when an object changes, and needs the capabilities again.
         if self.config.agent.on_change == OnChange::Fail {
             privileges::retain_capabilities(privileges::AGENT);
             tracing::debug!(event = "capabilities_dropped", "unneeded capabilities dropped");
@@ -347,6 +357,7 @@ impl<'a> AgentLoop<'a> {
 
     /// Waits for the next event, and handles it. Returns why the load ends, if it does.
     async fn handle_next_event(&mut self) -> Option<Exit> {
+        // Ignore a scheduled restart while the agent may not restart.
         let restart_at = match self.restart_at {
             Some(at) if self.may_restart() => Some(at),
             _ => None,

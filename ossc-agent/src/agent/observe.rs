@@ -35,10 +35,11 @@ pub(super) struct ProbeSession {
     observed: Option<mpsc::Sender<Observed>>,
     /// Processes to observe as soon as the probes are attached.
     added_pids: Vec<u32>,
-    /// The cgroups of `--cgroup`, in the order of their slots in the probes.
+    /// The cgroups of `--cgroup`. The probes keep a table of cgroups, and each cgroup has the same index there as here.
     cgroups: Vec<NamedCgroup>,
-    /// The number of blocks that were accessed so far, and the time at which this number last changed.
+    /// The number of blocks that were accessed so far.
     touched_blocks: u64,
+    /// When `touched_blocks` last changed.
     last_new_touch: Instant,
 }
 
@@ -46,7 +47,8 @@ pub(super) struct ProbeSession {
 /// starts, and removes it when the service stops.
 struct NamedCgroup {
     path: PathBuf,
-    /// Inode of the directory that was last given to the probes.
+    /// The inode of the cgroup's directory when it was last given to the probes. A new inode means that the cgroup was
+    /// created again.
     inode: Option<u64>,
 }
 
@@ -57,7 +59,8 @@ struct NamedCgroup {
 struct Observed {
     model: Weak<ModelFiles>,
     learner: Weak<AccessLearner>,
-    /// Whether the missing bytes of an incomplete file appear as holes to a program that searches for holes.
+    /// Whether a program can open an incomplete file, and so find its missing bytes as holes with `SEEK_HOLE`. The
+    /// probes then report such searches.
     shows_holes: bool,
 }
 
@@ -79,19 +82,20 @@ pub(super) fn start(config: &Config) -> ProbeSession {
         ossc_bpf::Targets::Selected { pids, cgroups: Vec::new() }
     };
     let cgroup_paths = target_filter::observable_cgroups(named);
+    // The cgroups may not exist yet, so only reserve room for them. `poll_cgroups` adds each one later.
     let probe_config =
         ossc_bpf::Config { late_cgroups: cgroup_paths.len(), ..ossc_bpf::Config::new(targets) };
 
     // Use a new thread, because the threads of the runtime lack the required capabilities.
     let (sender, attaching) = oneshot::channel();
     let (observed_sender, observed_receiver) = mpsc::channel();
-    let attach = move || {
+    let attach_and_send = move || {
         let probes = attach(&probe_config, &observed_receiver);
         privileges::retain_capabilities(privileges::NONE);
         // If the load is over, the send fails and drops the probes, which detaches them.
         sender.send(probes).ok();
     };
-    let started = std::thread::Builder::new().name("ossc-attach".into()).spawn(attach);
+    let started = std::thread::Builder::new().name("ossc-attach".into()).spawn(attach_and_send);
     if let Err(error) = started {
         tracing::warn!(
             event = "probes_failed",
@@ -110,9 +114,11 @@ pub(super) fn start(config: &Config) -> ProbeSession {
     }
 }
 
-/// Attaches the probes, waits for the files, and watches them. Returns `None` if the probes cannot be attached, or if
-/// the load ended.
+/// Attaches the probes, waits until [`ProbeSession::watch`] sends the model's files, and adds these files to the
+/// probes. Returns `None` if the probes cannot be attached, or if the load ended.
 fn attach(config: &ossc_bpf::Config, observed_receiver: &mpsc::Receiver<Observed>) -> Option<Probes> {
+    // The probes need their event handler, `sink`, before the files exist. So the handler finds the files in this cell,
+    // and drops events until the cell is filled below.
     let observed = Arc::new(OnceLock::<Observed>::new());
     let mut hole_searches = HoleSearchLog::default();
     let sink_observed = Arc::clone(&observed);
@@ -149,6 +155,7 @@ fn attach(config: &ossc_bpf::Config, observed_receiver: &mpsc::Receiver<Observed
         probes.report_hole_searches();
     }
 
+    // Upgrade one file at a time, so that this loop does not keep the files of an ended load open.
     let files: Vec<Weak<File>> = model.upgrade()?.files().iter().map(Arc::downgrade).collect();
     for file in files {
         let file = file.upgrade()?;
@@ -243,13 +250,13 @@ impl ProbeSession {
 
     /// Whether the probes of a complete load can be detached: every block has been accessed, or no new block has been
     /// accessed for a long time. Call this every few seconds.
-    pub(super) fn is_finished(&mut self, touched: u64, all: u64, now: Instant) -> bool {
+    pub(super) fn is_finished(&mut self, touched: u64, total_blocks: u64, now: Instant) -> bool {
         if touched != self.touched_blocks {
             self.touched_blocks = touched;
             self.last_new_touch = now;
         }
         let is_idle = now.duration_since(self.last_new_touch) >= IDLE_TIMEOUT;
-        self.probes.is_some() && (touched == all || is_idle)
+        self.probes.is_some() && (touched == total_blocks || is_idle)
     }
 
     /// Detaches the probes on another thread, because this waits for the kernel.

@@ -1,5 +1,9 @@
 //! Starts and owns the four *holders*, which keep processes from reading incomplete files.
 //!
+//! To *hold* a reader is to keep a process blocked in open(2) or read(2) on an incomplete file. The gate is the agent's
+//! fanotify listener. The keeper is a second process that shares the gate's descriptors. The kernel lock is a set of
+//! eBPF programs that fail reads of incomplete files. systemd can also keep copies of the gate's descriptors.
+//!
 //! The holders are started together before the first file is visible, or taken over together from an agent that died.
 //!
 //! The keeper receives its copies of the descriptors before the gate marks any file, so this process is never the only
@@ -7,16 +11,12 @@
 //!
 //! Each holder covers a different way in which the agent can exit:
 //!
-//! | holder | holds readers | until |
+//! | holder | what happens to readers | the holder lasts until |
 //! |---|---|---|
-//! | kernel lock | by errors, when no process holds the fanotify group | the machine stops |
-//! | gate | until their bytes are fetched | the agent exits |
-//! | keeper | for the next agent | the deadline, or the end of its container |
-//! | descriptor store of systemd | for the next agent | the unit stops |
-//!
-//! To *hold* a reader is to keep a process blocked in open(2) or read(2) on an incomplete file. The gate is the agent's
-//! fanotify listener. The keeper is a second process that shares the gate's descriptors. The kernel lock is a set of
-//! eBPF programs that fail reads of incomplete files.
+//! | kernel lock | their reads fail if no process has the fanotify group open | the machine stops |
+//! | gate | they wait until their bytes are fetched | the agent exits |
+//! | keeper | they wait for the next agent | the takeover deadline passes, or its container ends |
+//! | descriptor store of systemd | they wait for the next agent | the unit stops |
 
 mod lock;
 mod read_only;
@@ -87,10 +87,11 @@ impl ReaderProtection {
         let capacity = Capacity::for_process()?;
         let is_takeover = inherited.is_some();
 
-        // If the agent runs in a container, its readers have mounted the directory. A reader that restarts keeps that
-        // mount, and would see a model that merely seems to have fewer files. So enable placeholders, the links that
-        // keep the names of hidden files. A hub's cache needs none, because the hub's client fetches the files that the
-        // cache lacks.
+        // An agent that gives up hides its incomplete files, which means that it removes their names. If the agent runs
+        // in a container, its readers have mounted the directory, and a reader that restarts keeps that mount. Such a
+        // reader would take the remaining files for the whole model. So enable placeholders: links that keep the names
+        // of hidden files, but cannot be opened. A hub's cache needs no placeholders, because the hub's client fetches
+        // the files that the cache lacks.
         if ossc_keeper::is_supervised()
             && !Destination::of(config).moves_files()
             && let Err(error) = ossc_modeldir::enable_placeholders(model.model_dir())
@@ -98,11 +99,14 @@ impl ReaderProtection {
             tracing::warn!(event = "placeholder_failed", %error, "cannot enable placeholder links for hidden files");
         }
 
+        // `Mode::Open` is the gate's mode for kernels and file systems that cannot report the byte range of a read.
         if mode == Mode::Open && !is_takeover {
             silence(model);
         }
 
         let files = incomplete_fds(model);
+        // `group` is the fanotify group, and `record` lists its unanswered events for the next agent. Without an
+        // earlier agent, both are created here.
         let Inherited { socket, group, record, files: inherited_files, pending } = match inherited {
             Some(inherited) => {
                 let held = inherited.pending.len();
@@ -151,6 +155,7 @@ impl ReaderProtection {
             for file in complete {
                 gate.release(&**file);
             }
+            // Files of another version will never be completed, so their readers must fail instead of waiting.
             for inode in stale_inodes {
                 gate.reject_file(inode);
             }
@@ -223,8 +228,9 @@ impl ReaderProtection {
         }
     }
 
-    /// Waits until the keeper exits or resigns. Cancel safe. After the keeper has ended, each call returns at once
-    /// until the keeper is replaced.
+    /// Waits until the keeper exits or gives up its role. Cancel safe.
+    ///
+    /// After the keeper has ended, each call returns at once until the keeper is replaced.
     pub(super) async fn keeper_ended(&self) {
         // Nothing is ever sent on this channel. `changed` fails when the channel is closed.
         while self.keeper_exit.clone().changed().await.is_ok() {}
@@ -254,7 +260,8 @@ impl ReaderProtection {
         }
     }
 
-    /// Whether no other process will hold the readers after this shutdown of the agent.
+    /// Whether the readers would be left without a holder when the agent exits. `shutdown` says what else is stopping,
+    /// which decides whether the keeper survives.
     ///
     /// If the result is true, the agent must hide the incomplete files and fail their readers before it exits. If it is
     /// false, a keeper has just confirmed that it holds the readers. This function first replaces a keeper that has
@@ -265,6 +272,8 @@ impl ReaderProtection {
         !is_outlived
     }
 
+    /// Asks the keeper to confirm that it holds the readers, and replaces it otherwise. Returns whether a keeper holds
+    /// the readers afterwards.
     fn confirm_keeper(&mut self, model: &ModelFiles, shutdown: Shutdown) -> bool {
         self.keeper.confirm(shutdown) || self.replace_keeper(model)
     }
@@ -320,8 +329,9 @@ impl ReaderProtection {
 
 /// Makes the agent's own descriptors of incomplete files silent, which means that they cause no fanotify events.
 ///
-/// The gate can then hold other processes' reads of these files without holding the reads of this process. Call this
-/// before the keeper receives copies of the descriptors. If it fails, the gate holds only opens.
+/// The gate can then block the reads of other processes, while this process still reads the files freely. Call this
+/// function before the keeper receives copies of the descriptors. If the descriptors cannot be made silent, the gate
+/// blocks only open(2), and not read(2).
 fn silence(model: &ModelFiles) {
     let mut files = model.files().iter().filter(|file| !file.is_complete());
     let result =

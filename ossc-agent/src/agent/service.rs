@@ -4,10 +4,13 @@
 //! blocked (`FDSTORE=1`). Readers then stay blocked for a limited time even if the agent and its keeper process both
 //! die. `load` and `protection` drive this module, and `systemd` implements the protocol.
 //!
-//! The *group* is the fanotify group, and the *record* lists the fanotify events that are not answered yet. Their
-//! descriptors are named `ossc-group-DEV-INO`, with the device and inode of the model directory, and `ossc-record`.
-//! These two are enough to keep readers blocked. Each incomplete file is stored as `ossc-file-DEV-INO`. The manager
-//! stores only a limited number of descriptors, so the next agent reopens the files that were not stored.
+//! The manager stores each descriptor under a name:
+//! - `ossc-group-DEV-INO` is the fanotify *group*. The numbers are the device and inode of the model directory.
+//! - `ossc-record` is the *record*, which lists the fanotify events that are not answered yet.
+//! - `ossc-file-DEV-INO` is an incomplete file, with its own device and inode.
+//!
+//! The group and the record are enough to keep readers blocked. The manager stores only a limited number of
+//! descriptors, so the next agent reopens the files that were not stored.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -51,7 +54,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct ListenFds(io::Result<Option<(String, RestoredFds)>>);
 
 impl ListenFds {
-    /// Takes over the descriptors. Call this before anything else opens descriptors.
+    /// Takes ownership of the descriptors that the manager passed. Call this before anything else opens descriptors.
     #[must_use]
     pub fn take() -> Self {
         Self(take_listen_fds())
@@ -158,6 +161,7 @@ pub(super) fn store_fds(
 }
 
 impl FdStore {
+    /// Stores the group and the record in the manager, unless they are stored already.
     fn hold_group(&self) {
         if let Some((name, group, record)) = &self.group
             && !self.is_group_held.get()
@@ -202,8 +206,10 @@ fn file_name(inode: Inode) -> String {
     format!("{FILE}-{}-{}", inode.dev, inode.ino)
 }
 
-/// Whether a service manager or a supervisor runs this agent. A service waits for a network that comes up late, whereas
-/// an agent that a user is waiting for exits with an error.
+/// Whether a service manager or a supervisor runs this agent, and no user is waiting for it to finish.
+///
+/// This matters if the network is not up yet. A service then waits for the network, whereas any other agent exits with
+/// an error.
 pub(super) fn is_service(config: &Config) -> bool {
     let is_user_waiting = config.agent.exit_when_complete || !config.command.is_empty();
     !is_user_waiting && (std::env::var_os(NOTIFY_SOCKET).is_some() || ossc_keeper::is_supervised())
@@ -229,6 +235,7 @@ pub(super) struct ServiceNotifier {
     watchdog_interval: Option<Duration>,
     last_watchdog_ping: Instant,
     last_status: Instant,
+    /// The status line that was sent last. An unchanged line is not sent again.
     status: String,
 }
 
@@ -277,6 +284,7 @@ fn status_text(progress: &LoadProgress) -> String {
         return format!("complete: {} files, {}{evicted}", files.total, ByteSize(total));
     }
 
+    // A model of zero bytes counts as 100 %.
     let percent = ready.saturating_mul(100).checked_div(total).unwrap_or(100);
     let ready = ByteSize(ready);
     let total = ByteSize(total);

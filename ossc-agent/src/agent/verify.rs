@@ -79,7 +79,8 @@ pub struct Report {
     pub files: Vec<FileReport>,
     /// The names of up to a hundred files in the directory that do not belong to the model, and that no agent created.
     pub others: Vec<String>,
-    /// The names of the files of a hub's repository that the cache lacks because earlier loads left them out.
+    /// For a model from a hub: the names of the repository's files that earlier loads did not select, and that are
+    /// therefore not in the cache.
     pub left_out: Vec<String>,
 }
 
@@ -101,6 +102,7 @@ pub fn verify(spec: &LoadSpec, deep: bool, on_read: impl Fn(&Object)) -> Result<
     let (runtime, client, Listing { mut objects, mut excluded, mut hub, .. }) = list_objects(spec)?;
     let has_patterns =
         spec.sources.iter().any(|source| !source.include.is_empty() || !source.exclude.is_empty());
+    // If the user gave no patterns for a hub's repository, compare only the files that earlier loads selected.
     let left_out = match &mut hub {
         Some(hub) if !has_patterns => hub.select_loaded(&mut objects, &mut excluded),
         _ => Vec::new(),
@@ -114,7 +116,8 @@ pub fn verify(spec: &LoadSpec, deep: bool, on_read: impl Fn(&Object)) -> Result<
         _ => ossc_modeldir::inspect(model_dir, spec.key_prefix(), objects)?,
     };
 
-    // Objects that patterns exclude are still in the bucket, and an earlier load may have created their files.
+    // The inspection reports files that match no listed object. Keep only those whose object is really gone. An object
+    // that a pattern excludes is still in the bucket, and an earlier load may have created its file.
     let excluded: HashSet<&str> = excluded.iter().map(|object| object.name.as_str()).collect();
     // An image layer that has not been unpacked may contain any file, so no file counts as gone while there is such a
     // layer.
@@ -124,9 +127,11 @@ pub fn verify(spec: &LoadSpec, deep: bool, on_read: impl Fn(&Object)) -> Result<
 
     let mut files = Vec::with_capacity(inspection.files.len());
     let mut scrubbed = Vec::new();
+    // With `--deep`, request the current metadata of each object that has a valid file. The loop below takes one
+    // answer for each such file, in the same order. Without `--deep`, there are no answers, so no file is read there.
     let present =
         inspection.files.iter().filter(|(_, found)| deep && found.is_ok()).map(|(object, _)| object);
-    let mut heads = runtime.block_on(listing::head_objects(&client, present))?.into_iter();
+    let mut current_objects = runtime.block_on(listing::head_objects(&client, present))?.into_iter();
     let is_in_memory = runtime.block_on(is_whole_in_memory(model_dir));
 
     // The directory may be a copy, whose files have different inodes than were recorded. A load may use such a copy as
@@ -135,15 +140,16 @@ pub fn verify(spec: &LoadSpec, deep: bool, on_read: impl Fn(&Object)) -> Result<
         matches!(found, Err(InvalidReason::ForeignFile { .. } | InvalidReason::InodeChanged))
     };
     let has_records = || ossc_modeldir::recorded_objects(model_dir).is_ok_and(|objects| !objects.is_empty());
+    // Treat the directory as a copy if it is read-only, or if it has records and none of them matches a file's inode.
     let is_copy = !is_writable(model_dir) || (inspection.files.iter().all(has_other_inode) && has_records());
 
     for (object, found) in &inspection.files {
-        let copy = if is_copy && found.as_ref().is_err_and(may_be_copy) {
+        let report_of_copy = if is_copy && found.as_ref().is_err_and(may_be_copy) {
             check_copy(model_dir, object, &on_read)
         } else {
             None
         };
-        let mut file = copy.unwrap_or_else(|| check_metadata(object, found));
+        let mut file = report_of_copy.unwrap_or_else(|| check_metadata(object, found));
         if is_in_memory && file.status == Status::Incomplete {
             let what = "it is complete in memory, where the programs of `run` read it, but not on the disk"
                 .to_owned();
@@ -151,7 +157,7 @@ pub fn verify(spec: &LoadSpec, deep: bool, on_read: impl Fn(&Object)) -> Result<
         }
 
         if let Ok(found) = found
-            && let Some(current) = heads.next()
+            && let Some(current) = current_objects.next()
         {
             on_read(object);
             match found.scrub(model_dir, expected_digest(found, &current)) {
@@ -162,6 +168,8 @@ pub fn verify(spec: &LoadSpec, deep: bool, on_read: impl Fn(&Object)) -> Result<
         files.push(file);
     }
 
+    // Judge the checksums only after all files are read, because the verdict on one file can depend on the others (see
+    // `is_mismatch_conclusive`).
     for scrubbed_file in &scrubbed {
         check_content(&mut files[scrubbed_file.index], scrubbed_file, &scrubbed, model_dir);
     }
@@ -194,6 +202,7 @@ pub fn verify(spec: &LoadSpec, deep: bool, on_read: impl Fn(&Object)) -> Result<
 pub fn is_loaded(model_dir: &Path) -> bool {
     let mut objects = ossc_modeldir::recorded_objects(model_dir).unwrap_or_default();
     let has_records = !objects.is_empty();
+    // Files that are already in a hub's cache need not be in the model directory, so they are not looked for there.
     if let Some(cache) = ossc_hub_cache::cache_for_model_dir(model_dir) {
         HubFiles::new(&cache, cache.revision.clone()).exclude_downloaded(&mut objects, &mut Vec::new());
     }
@@ -319,8 +328,9 @@ impl Scrubbed<'_> {
 
     /// Whether the file is proven wrong if its digest differs from `expected`.
     ///
-    /// An ETag is not always an MD5, so a mismatch may mean nothing. If the load did not treat this ETag as an MD5,
-    /// further proof is needed: another file in `all` must have an ETag of the same kind that does equal its MD5.
+    /// The expected digest may come from an ETag, which is not always the MD5 of the object. So a mismatch may mean
+    /// nothing. If the load did not treat this ETag as an MD5, the mismatch counts only if the store is shown to use
+    /// MD5s: another file in `all` must have an ETag of the same form, and that ETag must equal that file's MD5.
     fn is_mismatch_conclusive(&self, expected: &Digest, all: &[Self]) -> bool {
         let is_md5 = |digest: &Digest| digest.algorithm() == Algorithm::Md5;
         let proves_md5 = |other: &Self| {
@@ -336,13 +346,14 @@ impl Scrubbed<'_> {
     }
 }
 
-/// The digest of the `current` object, if the file is of that version.
+/// The digest of the `current` object, if the file was loaded from that version of the object and is not empty.
 fn expected_digest<'a>(found: &InspectedFile, current: &'a Object) -> Option<&'a Digest> {
     let is_same_version = current.size == found.object.size && current.etag == found.object.etag;
     if is_same_version && current.size > 0 { current.digest.as_ref() } else { None }
 }
 
-/// Reports changed blocks, and a checksum that differs from the object's. Marks a file that is wrong.
+/// Reports changed blocks, and a checksum that differs from the object's. Marks a wrong file, so that the next load
+/// fetches it again.
 fn check_content(file: &mut FileReport, scrubbed: &Scrubbed<'_>, all: &[Scrubbed<'_>], model_dir: &Path) {
     let changed = scrubbed.scrub.corrupt.iter().map(|block| match &block.read_error {
         None => format!("bytes {} changed since they were loaded", block.range),
@@ -384,6 +395,8 @@ fn check_downloaded(hub: &HubFiles, contents: &Contents<'_>, object: &Object, de
         }
     };
 
+    // The guard of the second arm writes the mark. If the file was edited, has no record or cannot be marked, the third
+    // arm advises the user to remove the file instead.
     match (find_difference(), record) {
         (Ok(None), _) => {}
         (Ok(Some(what)), Some((record, condition)))

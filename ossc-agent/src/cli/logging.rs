@@ -8,8 +8,9 @@
 //! Each line has a field `event`, the stable name of what happened, for programs that read the log. Plain text omits
 //! it, because the message says the same.
 //!
-//! Plain text on standard error shows each hint on a line of its own, and the error that ends a command without time
-//! and level. A log file and JSON have one line for each event.
+//! A *hint* is the advice at the end of a message, after `; hint: `. In plain text on standard error, each hint gets a
+//! line of its own. The error that ends a command is printed there without a time and a level. In a log file and in
+//! JSON, each event takes exactly one line.
 
 use std::error::Error;
 use std::fmt::{self, Debug};
@@ -57,10 +58,12 @@ pub(super) fn start_brief(log: &Log, is_level_given: bool) -> Result<Option<Arc<
         return start(log);
     }
 
+    // The default level is WARN. These two targets, which say how the program starts and how far the load is, also show
+    // INFO.
     let shown = [agent::RUN_TARGET, "ossc_status::progress"].map(|target| (target, Level::INFO));
     // Hide warnings that need no action. The load works without its eBPF programs, and `doctor` reports why they are
-    // missing. `chitchat`, the library that discovers peers, warns if it cannot resolve the name of the first node.
-    // That name may simply appear later than the others.
+    // missing. `chitchat`, the library that discovers peers, warns if it cannot resolve the host name of the first
+    // node. But that node may simply start later than the others.
     let hidden = ["ossc_bpf", "ossc_agent::agent::observe", "chitchat"].map(|target| (target, Level::ERROR));
     // Hide the retries of a listing. If they all fail, the line that says how the program starts names the cause.
     let is_retry = |metadata: &Metadata<'_>| {
@@ -112,7 +115,7 @@ fn start_with(log: &Log, file: Option<Arc<LogFile>>) {
 
     let builder = tracing_subscriber::fmt()
         .with_max_level(level)
-        // Otherwise a line that cannot be written is reported with `eprintln!`, which panics if that fails, too.
+        // Ignore failed writes. By default they are reported with `eprintln!`, which panics if it cannot write either.
         .log_internal_errors(false)
         .with_writer(writer)
         .with_ansi(colour);
@@ -157,6 +160,7 @@ impl io::Write for Journal {
 
 /// Prefixes each line of `text` with the journal priority for `level`.
 fn with_priority(level: Level, text: &[u8]) -> Vec<u8> {
+    // These are the levels of syslog(3): err, warning, info and debug.
     let priority = match level {
         Level::ERROR => 3,
         Level::WARN => 4,
@@ -171,8 +175,8 @@ fn with_priority(level: Level, text: &[u8]) -> Vec<u8> {
 enum Lines {
     /// Without time and level.
     Brief,
-    /// With time and level. The error that ends a command has neither, so that it looks the same with and without a
-    /// log.
+    /// With time and level. The error that ends a command has neither, so that it looks like the errors of commands
+    /// that set up no log.
     Text(Format),
     /// JSON, in which the field `target` always begins with `ossc_agent::`.
     ///
@@ -212,7 +216,9 @@ where
 
 /// The modules that the JSON log shows below `ossc_agent::agent`, as earlier releases did.
 ///
-/// Each pair is the start of a module's real path, and the text that replaces it.
+/// Each pair is the start of a module's path after `ossc_agent::`, and the text that takes its place after
+/// `ossc_agent::agent::`. For example, `ossc_agent::hub_cache::files` becomes `ossc_agent::agent::hub_files`. A longer
+/// prefix comes before a shorter one that would match too.
 const PARTS_OF_AGENT: [(&str, &str); 6] = [
     ("load::", ""),
     ("load", "pipeline"),
@@ -227,6 +233,7 @@ const PARTS_OF_AGENT: [(&str, &str); 6] = [
 /// Searching the text is safe. Quotation marks in values are escaped, so no value can look like this field.
 fn with_common_target(mut line: String) -> String {
     const CRATE: &str = r#""target":"ossc_"#;
+    // First turn the name of another crate into a module: `ossc_gate::mode` becomes `ossc_agent::gate::mode`.
     let crate_name_at = line.rfind(CRATE).map(|start| start + CRATE.len());
     if let Some(start) = crate_name_at
         && !line[start..].starts_with("agent::")
@@ -252,8 +259,9 @@ fn with_common_target(mut line: String) -> String {
 
 /// Formats the fields of a plain-text line.
 ///
-/// Omits `event` and `way`, which repeat the message, and `held`, which repeats `waiting`. Control characters are
-/// escaped, so that a file name cannot forge a log line or send commands to a terminal.
+/// Omits the fields `event` and `way`, which repeat what the message says. Also omits the field `held`, which has the
+/// same value as the field `waiting`. Control characters are escaped, so that a file name cannot forge a log line or
+/// send commands to a terminal.
 struct TextFields(Hints);
 
 /// Where a plain-text line shows the hints of its message and of its fields.
@@ -291,7 +299,8 @@ struct TextVisitor<'w> {
 }
 
 impl TextVisitor<'_> {
-    /// Returns the part of `text` that is shown in its field, and keeps the rest for the lines below.
+    /// Returns the part of `text` that is shown in its field. With [`Hints::Below`], the hints are cut off, and are
+    /// collected to be printed after all fields.
     fn shown_part<'t>(&mut self, text: &'t str) -> &'t str {
         match self.placement {
             Hints::Inline => text,
@@ -314,7 +323,8 @@ impl Visit for TextVisitor<'_> {
             "event" | "way" => {}
             "message" => self.record_debug(field, &format_args!("{value}")),
             _ => {
-                // The hints are removed first, so that the quotes enclose only the rest.
+                // `record_debug` puts a string in quotes. Remove the hints first, or the closing quote would be cut off
+                // together with them.
                 let shown = self.shown_part(value);
                 self.record_debug(field, &shown);
             }

@@ -1,6 +1,9 @@
 //! `ossc-agent status`, `cancel`, `prefetch` and `evict`: query and control a running load.
 //!
 //! The load is found by its model directory or its URL. Answers go to standard output, errors to standard error.
+//!
+//! Two kinds of process run a load. An *agent* is privileged, and shows files before they are complete. A *download* is
+//! unprivileged, and shows each file once it is complete.
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::path::{Component, Path, PathBuf};
@@ -23,10 +26,10 @@ use ossc_status::{Client, WindowSize};
 
 /// Interval between two queries.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between two messages about what is waited for.
+/// How often `--wait` prints why the load is not ready yet.
 const MESSAGE_INTERVAL: Duration = Duration::from_secs(10);
 const INCOMPLETE: &str = "the download has ended, and the model is incomplete";
-/// Maximum number of refused files that a message names.
+/// How many of the files that cannot be fetched are named in one message.
 const MAX_REFUSED: usize = 10;
 /// Moves the cursor to the top left corner, and clears everything below (ECMA-48 CUP and ED).
 const REDRAW: &str = "\x1b[H\x1b[J";
@@ -112,6 +115,7 @@ impl Status {
     /// Runs the subcommand.
     pub(super) fn run(mut self) -> Exit {
         let which = self.which.or_url(self.url.take());
+        // If neither the flags, the environment nor the configuration names a model, show all loads of this user.
         if self.ready.is_none() && which.model_dir_of_settings().is_err_and(|error| error.is_missing()) {
             return exit::block_on(self.show_all());
         }
@@ -141,11 +145,13 @@ impl Status {
                     }
                     has_answered = true;
                 }
-                // The load ended before it answered; the next query shows how.
+                // The load has answered before, but has ended in the middle of this query. The error of the next query
+                // shows whether it exited cleanly.
                 Err(ossc_status::Error::NoResponse { .. }) if has_answered => {
                     has_answered = false;
                     has_stopped_answering = true;
                 }
+                // A download that answered earlier is gone. The directory shows whether it completed the model.
                 Err(_) if (has_answered || has_stopped_answering) && kind == Some(LoaderKind::Download) => {
                     let is_incomplete =
                         is_unfinished(model_dir) || (was_unpacking && !agent::is_loaded(model_dir));
@@ -241,7 +247,7 @@ fn window_size() -> Option<WindowSize> {
     Some(WindowSize { rows: rows.into(), columns: columns.into() })
 }
 
-/// Checks whether a load is in this state, once or until it is.
+/// Checks whether the load meets the condition `ready`. With `wait`, repeats the check until the load does.
 async fn check_ready(which: &AgentSelector, ready: ReadyCondition, wait: bool) -> Exit {
     use ossc_status::Error::{AgentDied, NoAgent, NoResponse};
     // The kind of the load that answered last: an agent or a download. `None` until a load has answered.
@@ -263,14 +269,16 @@ async fn check_ready(which: &AgentSelector, ready: ReadyCondition, wait: bool) -
                     why
                 }
                 // No process answers, but the model is complete. A download exits when its load ends, and an agent with
-                // --exit-when-complete may exit between two queries.
+                // --exit-when-complete may exit between two queries. This counts as ready only if a load has answered
+                // earlier, or if the user named the model by its URL.
                 Err(NoAgent { .. })
                     if wait && (seen_kind.is_some() || which.url().is_some()) && agent::is_loaded(dir) =>
                 {
                     return Exit::SUCCESS;
                 }
                 // A download has vanished. Unlike an agent, it is not restarted, but a standby downloader of `run` may
-                // take over. So check once more after a pause.
+                // take over (the downloader of a second program that waits for the same model). So check once more
+                // after a pause. `take_if` resets `seen_kind`, which is set again below if the wait goes on.
                 Err(NoAgent { .. }) if seen_kind.take_if(|kind| *kind == LoaderKind::Download).is_some() => {
                     tokio::time::sleep(POLL_INTERVAL).await;
                     if UsageLock::is_held(dir) || agent::is_loaded(dir) {
@@ -294,6 +302,7 @@ async fn check_ready(which: &AgentSelector, ready: ReadyCondition, wait: bool) -
             last_message = Some(Instant::now());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
+        // Until a load has answered, resolve the directory again: the load of a URL may have started meanwhile.
         if seen_kind.is_none() {
             model_dir = which.model_dir().await;
         }
@@ -315,7 +324,7 @@ fn report_unanswered(error: &ossc_status::Error) -> Exit {
     }
 }
 
-/// Why a load is not in this state; `None` if it is.
+/// Returns why the load does not meet the condition `ready`, or `None` if it does.
 fn unready_reason(snapshot: &Snapshot, ready: ReadyCondition) -> Option<String> {
     let Snapshot { bytes, displaced, refused, .. } = snapshot;
     if snapshot.gate_broken {
@@ -339,8 +348,8 @@ fn unready_reason(snapshot: &Snapshot, ready: ReadyCondition) -> Option<String> 
     // Only an agent's state proves readiness. A download may still have to make its complete files visible.
     let is_agent = snapshot.agent.kind == LoaderKind::Agent;
     let is_ready = is_agent && (snapshot.state == LoadState::Complete || ready == ReadyCondition::Visible);
-    // A model that is whole in memory is ready too. Its download keeps running for the disk copy or for its programs,
-    // but programs do not wait for the download to end.
+    // A model that is completely in memory is ready too. Its download process keeps running, to copy the model to the
+    // disk or to serve programs from memory. But no program has to wait for that process any longer.
     if is_ready || snapshot.is_whole_in_memory() {
         return None;
     }
@@ -348,6 +357,7 @@ fn unready_reason(snapshot: &Snapshot, ready: ReadyCondition) -> Option<String> 
     let problem = format!("not complete: {} of {} are ready", ByteSize(bytes.ready), ByteSize(bytes.total));
     let mut why = Message { problem, hints: Vec::new() };
     for file in refused.iter().take(MAX_REFUSED) {
+        // Collect the advice of each file's error in `why`, so that all advice comes at the end of the message.
         let cause = why.take_hints(&file.why);
         why.problem.push_str(&format!("; {} cannot be fetched: {cause}", file.name));
     }
@@ -365,6 +375,7 @@ fn are_all_missing_files_refused(snapshot: &Snapshot) -> bool {
 }
 
 impl AgentSelector {
+    /// Returns a copy of this selector in which `url`, if it is given, takes the place of the model directory.
     fn or_url(&self, url: Option<PathBuf>) -> Self {
         Self { model_dir: url.or_else(|| self.model_dir.clone()), config: self.config.clone() }
     }
@@ -382,12 +393,15 @@ impl AgentSelector {
         Some((url, is_hub_url))
     }
 
-    /// Resolves the model directory. A URL stands for the directory into which this user loads it, or else for its
-    /// place in a cache. The error is a message and an exit status.
+    /// Resolves the model directory. The error is a message and an exit status.
+    ///
+    /// If the user gave a URL, the result is the directory of this user's running load of that URL. Without such a
+    /// load, the result is the URL's directory in a cache.
     async fn model_dir(&self) -> Result<PathBuf, (String, Exit)> {
         if let Some((url, is_hub_url)) = self.url() {
             let is_same = |source: &str| source.trim_end_matches('/') == url.trim_end_matches('/');
             let mut loads = Client::list_own_loads().await.into_iter().map(|(_, status)| status);
+            // A load with several sources reports their URLs separated by spaces.
             if let Some(status) = loads.find(|status| status.source.split(' ').any(is_same)) {
                 return Ok(status.model_dir.into());
             }
@@ -471,6 +485,7 @@ impl FileSelector {
                 }
             }
 
+            // If the agent rejected every request, there are no totals, and nothing is printed.
             let sums = done.into_iter().reduce(|(total_files, total_bytes), (files, bytes)| {
                 (total_files + files, total_bytes + bytes)
             });
@@ -483,8 +498,9 @@ impl FileSelector {
     }
 }
 
-/// Converts a path to a name below the model directory. An existing path is resolved; any other relative path is
-/// already such a name.
+/// Converts a path to a name relative to the model directory. Returns `None` for a path outside that directory.
+///
+/// A path that leads into the model directory loses that prefix. Any other relative path is taken as a name already.
 fn name_in_model_dir(model_dir: &Path, path: &Path) -> Option<String> {
     let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let name = match real(path).strip_prefix(real(model_dir)) {

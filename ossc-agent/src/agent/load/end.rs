@@ -1,7 +1,8 @@
 //! Shuts a load down.
 //!
-//! A load can end in two ways. Either the incomplete files are hidden and their readers get an error, or the readers
-//! are handed over to the keeper. The keeper is the process that keeps readers blocked until the next agent takes over.
+//! A load can end in two ways. Either the incomplete files are hidden (their names are removed from the model
+//! directory) and their readers get an error, or the readers are handed over to the keeper. The keeper is the process
+//! that keeps readers blocked until the next agent takes over.
 //!
 //! A *holder* is a process that can keep readers blocked. The agent is the *last holder* if no keeper outlives it.
 
@@ -19,8 +20,10 @@ use ossc_load::End;
 use ossc_modeldir::File;
 use ossc_sys::signals::Signals;
 
-/// How long blocks in flight may still arrive when the container or the machine shuts down. The time is short because
-/// an evicted pod may be given only 2 s in total, and the keeper must exit within that time as well.
+/// How long to wait for the blocks that are being downloaded, when the container or the machine shuts down.
+///
+/// The time is short because Kubernetes may give an evicted pod only 2 s in total, and the keeper must exit within that
+/// time as well.
 const LAST_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The result of a shutdown, and the parts that outlive the load.
@@ -31,7 +34,8 @@ pub(super) struct StoppedLoad<'a> {
 }
 
 impl<'a> AgentLoop<'a> {
-    /// Saves the progress and changes nothing else, as if this process had died. The keeper keeps the readers blocked.
+    /// Prepares for the agent to re-execute itself. Saves the progress, but leaves the files and their readers as they
+    /// are, as if this process had died. The keeper keeps the readers blocked.
     pub(super) async fn stop_for_restart(mut self) {
         self.load.end_trace();
         self.evictor.finish().await;
@@ -62,7 +66,8 @@ impl<'a> AgentLoop<'a> {
         let incomplete = self.progress().files.incomplete();
         let model_dir = self.load.placement.destination.model_dir().display().to_string();
 
-        // The load is dropped in every case, before the wait for the access order and before the other parts.
+        // Each arm consumes `self.load`. So the load is always dropped here, before this function waits for the read
+        // order to be saved, and before the agent's other parts are dropped.
         let result = match stopped {
             Ok(Some(end)) => self.load.finish(end, &readers).map_err(Error::from),
             Ok(None) => {
@@ -96,7 +101,7 @@ impl<'a> AgentLoop<'a> {
     ///
     /// With [`ShutdownMode::FailReaders`], the first step hides the incomplete files and fails the waiting readers.
     ///
-    /// With [`ShutdownMode::HandOver`], no reader fails while the fetcher drains, and the files stay visible. The
+    /// With [`ShutdownMode::HandOver`], the files stay visible, and no reader fails while the last requests finish. The
     /// keeper keeps the readers blocked until the next agent takes them over. That requires a keeper that outlives the
     /// agent. If there is no such keeper, the agent fails its readers in either mode.
     async fn stop_parts(&mut self, has_fallback: bool) -> Result<Option<End>, Error> {
@@ -107,11 +112,13 @@ impl<'a> AgentLoop<'a> {
             self.fail_readers();
         }
 
+        // Whether the container or the machine is stopping too matters only if some file is incomplete.
         let shutdown = if is_incomplete { Shutdown::detect() } else { Shutdown::Process };
         if is_handed_over {
             let is_last_holder = self.fail_readers_if_last(shutdown);
             is_handed_over = !is_last_holder;
         }
+        // From here on, a failed fetch must not fail its readers, because the next agent will serve them.
         if is_handed_over && let Some(protection) = &self.parts.protection {
             protection.gate().keep_on_failure();
         }
@@ -126,7 +133,8 @@ impl<'a> AgentLoop<'a> {
         self.load.drain_peers();
 
         let fetcher = self.load.fetcher.clone();
-        // Also hurry if the program has exited, because the user is waiting for its exit status.
+        // Wait only briefly if the container or the machine is stopping. Do the same if the program has exited, because
+        // the user is waiting for its exit status.
         let is_urgent = shutdown != Shutdown::Process || self.command.has_ended();
         let timeout = if is_urgent { LAST_DRAIN_TIMEOUT } else { DRAIN_TIMEOUT };
         if let Err(error) = tokio::task::spawn_blocking(move || fetcher.drain(timeout)).await {
@@ -144,8 +152,8 @@ impl<'a> AgentLoop<'a> {
             }
         }
 
-        // Check the source here too, because the program may exit before the loop has handled the completion of the
-        // last file.
+        // The event loop normally checks the source again once the last file is complete. Repeat that here, because the
+        // program may exit before the loop has handled the completion of that file.
         self.check_source().await;
         let protection = self.parts.protection.take();
         self.release_readers(protection)?;
@@ -161,6 +169,7 @@ impl<'a> AgentLoop<'a> {
             && self.load.pending.refused().next().is_none()
             && self.refusal.is_none()
         {
+            // The program succeeded without the remaining files, and no file or update was refused.
             End::Unneeded
         } else if shutdown != Shutdown::Process {
             End::Shutdown
@@ -190,8 +199,9 @@ impl<'a> AgentLoop<'a> {
         LoadEnd::Finished { outcome, is_model_unneeded: need.is_none() }
     }
 
-    /// Records new readers in the destination at once, because a killed agent cannot do so later. This applies only
-    /// until the load is complete.
+    /// Saves the IDs of the processes that read the model, if there are new ones and the load is still incomplete.
+    ///
+    /// They are saved while the load runs, rather than at its end, because an agent that is killed cannot save them.
     pub(super) fn record_readers(&mut self) {
         let readers = self.parts.learner.positions().readers();
         if self.complete_at.is_none() && readers.iter().any(|pid| !self.known_readers.contains(pid)) {
@@ -202,8 +212,8 @@ impl<'a> AgentLoop<'a> {
 
     /// Whether this load replaces an earlier version, and no process is reading the model or waiting for it.
     ///
-    /// The agent must roll such an update back itself. A keeper cannot do that, because it does not see the readers of
-    /// complete files.
+    /// Such an update is rolled back at shutdown, and is not handed over. A keeper could not decide later to roll it
+    /// back, because it does not see which processes read the complete files.
     fn is_unread_update(&self) -> bool {
         let has_no_held_readers =
             || self.parts.protection.iter().all(|protection| protection.gate().snapshot().held == 0);
@@ -237,11 +247,10 @@ impl<'a> AgentLoop<'a> {
         true
     }
 
-    /// Fails the readers before the program exits, if no keeper will outlive the current shutdown of the container or
-    /// the machine.
+    /// Fails the readers early, if a signal has asked the program to exit and no keeper will outlive the agent.
     ///
-    /// This applies once a signal has asked the program to exit. A program with blocked reads might otherwise not exit
-    /// in the time that is left. Call this after a signal, and for each new keeper.
+    /// That happens when the container or the machine shuts down. A program with blocked reads might otherwise not exit
+    /// in the time that is left. Call this after a signal, and after each start of a new keeper.
     pub(super) fn fail_readers_before_command_ends(&mut self) {
         if self.command.is_stopped() {
             self.fail_readers_if_last(Shutdown::detect());

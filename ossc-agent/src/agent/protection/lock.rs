@@ -4,8 +4,10 @@
 //! bytes have arrived. If the agent and its keeper process are both gone, nothing does that. The kernel lock is a set
 //! of eBPF programs that then give readers an error instead of zeros. The lock exists while there are incomplete files.
 //!
-//! On kernels where the gate holds open(2) until the file is complete, the lock also makes it safe to let some opens
-//! pass (`read_only`). The gate then holds each read of these programs, and the lock refuses their mappings.
+//! On older kernels, the gate normally holds open(2) until the file is complete, because it cannot hold mmap(2) there.
+//! The lock allows an exception for programs that are expected to read a file without mapping it (see `read_only`).
+//! The gate lets such a program open the file early, and holds each of its reads instead. If the program maps the file
+//! after all, the lock makes mmap(2) fail.
 //!
 //! A load works without the lock. One log line then says why there is no lock.
 
@@ -37,6 +39,7 @@ pub(super) struct FileLock {
     group: OwnedFd,
     /// The system calls at which the gate blocks readers.
     held: HeldCalls,
+    /// Knows which programs read files without mapping them.
     programs: ReadOnlyPrograms,
     state: Mutex<LockedFiles>,
     /// The state that the status shows to users.
@@ -76,7 +79,7 @@ impl FileLock {
         self.status.clone()
     }
 
-    /// Wraps a file for the gate.
+    /// Wraps a file in the form that the gate takes, so that the gate's questions about the file also consult this lock.
     pub(super) fn wrap(self: &Arc<Self>, file: &Arc<File>) -> Arc<dyn GatedFile> {
         Arc::new(LockedFile { file: Arc::clone(file), lock: Arc::clone(self) })
     }
@@ -84,6 +87,8 @@ impl FileLock {
     /// Locks files that no process has open, apart from the agent and the keeper.
     pub(super) fn add_incomplete<'f>(&self, files: impl IntoIterator<Item = &'f Arc<File>>) {
         for file in files {
+            // Prefer the kind of lock under which a program may open the file early. If that is not possible for this
+            // file, lock it in the ordinary way.
             let is_readable = self.add(file, |lock, fd| {
                 let is_readable = lock.add_read_only(fd)?;
                 if !is_readable {
@@ -100,14 +105,19 @@ impl FileLock {
     /// Locks a complete file before its eviction removes its data. Processes that are already reading the file can
     /// continue.
     pub(super) fn add_complete(&self, file: &File) {
+        // The closure returns `false` because such a file is never opened early.
         self.add(file, |lock, fd| lock.add_readable(fd).map(|()| false));
     }
 
-    /// Attaches the lock if necessary, and calls `add` to lock the file.
+    /// Attaches the kernel lock if necessary, and calls `lock_file` to add the file to it.
     ///
-    /// Returns the result of `add`, which tells whether the gate can hold single reads of the file. Returns `false`
-    /// without a lock or on an error.
-    fn add(&self, file: &File, add: fn(&KernelLock, BorrowedFd<'_>) -> Result<bool, LockError>) -> bool {
+    /// Returns the result of `lock_file`, which tells whether the gate can hold single reads of the file. Returns
+    /// `false` if there is no kernel lock, or on an error.
+    fn add(
+        &self,
+        file: &File,
+        lock_file: fn(&KernelLock, BorrowedFd<'_>) -> Result<bool, LockError>,
+    ) -> bool {
         let mut state = lock(&self.state);
         if state.lock.is_none() && !state.is_refused {
             state.lock = self.attach();
@@ -116,7 +126,7 @@ impl FileLock {
 
         state.files.insert(file.inode());
         let Some(lock) = &state.lock else { return false };
-        match add(lock, file.fd()) {
+        match lock_file(lock, file.fd()) {
             Ok(is_readable) => is_readable,
             Err(error) => {
                 log_failure(&error, file);
@@ -125,6 +135,8 @@ impl FileLock {
         }
     }
 
+    /// Attaches the eBPF programs, and reports the result in the log and the status. If the variant that allows early
+    /// opens fails, falls back to the variant for a gate that holds every open(2).
     fn attach(&self) -> Option<KernelLock> {
         let started = Instant::now();
         let lock = match self.held {
@@ -165,6 +177,9 @@ impl FileLock {
     }
 
     /// Attaches a lock under which the gate can hold single reads.
+    ///
+    /// That lock must tell descriptors whose reads the gate holds from *silent* descriptors, whose reads cause no
+    /// fanotify event. It is given one sample of each kind.
     fn attach_for_reads(&self) -> Result<KernelLock, Box<dyn std::error::Error>> {
         let (held, silent) = ossc_gate::probe_fds(&self.model_dir)?;
         let lock = KernelLock::new(&self.model_dir, self.group.as_fd(), HeldCalls::OpensAndReads)?;
@@ -191,7 +206,8 @@ impl FileLock {
         is_readable
     }
 
-    /// Logs and records programs that tried to map a file which they were expected to read.
+    /// Finds the programs that opened a file early and then tried to map it. Logs each such program, and records it so
+    /// that it may not open files early again.
     pub(super) fn check_mappings(&self) {
         let mapped: Vec<_> = {
             let LockedFiles { lock, opened, .. } = &mut *lock(&self.state);
@@ -224,7 +240,7 @@ impl FileLock {
         }
     }
 
-    /// Takes a complete file out of the lock, and removes the lock after the last one.
+    /// Takes a complete file out of the lock. If it was the last file, removes the lock from the kernel.
     pub(super) fn release(&self, file: &File) {
         self.check_mappings();
         let mut state = lock(&self.state);
@@ -245,7 +261,7 @@ impl FileLock {
         }
     }
 
-    /// Removes the lock. No incomplete file may be visible.
+    /// Removes the lock from the kernel. The caller must ensure that no incomplete file is visible.
     pub(super) fn remove(&self) {
         self.remove_from(&mut lock(&self.state));
     }
@@ -289,6 +305,8 @@ fn remove_others(model_dir: &Path, own: Option<&KernelLock>) {
         return;
     }
 
+    // The remaining locks may belong to model directories that were deleted. Looking for those directories can take
+    // long, so it is done in the background.
     let search = privileges::spawn("ossc-locks", SEARCH_CAPABILITIES, move || {
         if let Err(error) = leftovers.remove_orphans(STATE_DIR, SEARCH_TIMEOUT) {
             log_leftover(&error);
@@ -351,7 +369,8 @@ impl GatedFile for LockedFile {
         // The range may extend beyond the end of the file. If an earlier agent did not record which range a reader
         // waits for, that reader waits for an unbounded range.
         let is_whole = range.start() == 0 && range.end() >= self.file.size();
-        // The gate is about to let a reader continue, so the kernel lock must stop refusing reads of this file first.
+        // If the whole file has arrived, the gate is about to let a held open(2) continue. So the kernel lock must stop
+        // refusing reads of this file first. That is not needed if the gate holds each access instead of the opens.
         if covers && is_whole && self.lock.held != HeldCalls::Accesses {
             self.lock.allow_reads(&self.file);
         }

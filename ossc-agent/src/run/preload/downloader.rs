@@ -2,7 +2,11 @@
 //!
 //! Each `run` has its own downloader, which lives as long as its program needs files. One of them owns the model
 //! directory. The others are standbys, and one of those continues the load when the owner exits or is killed. A model
-//! in memory lasts only as long as its downloader, so that downloader also stays for the programs of its standbys.
+//! in memory lasts only as long as its downloader, so that downloader keeps running while the program of any standby
+//! does.
+//!
+//! The *launcher* is the `run` process that started this helper. It waits for a [`Report`], and then starts the
+//! program, or tries another way to start it.
 
 use std::fs::File;
 use std::io;
@@ -37,13 +41,16 @@ use ossc_sys::start_state;
 /// How long a program waits for a load that does not answer. A load does not answer while it creates its files or while
 /// it exits, but both take less time than this.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often to poll a program whose load has failed.
+/// How often to check whether the program has exited, after its load has failed.
 const WITHDRAW_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a downloader waits for its program after a signal. The program often receives the same signal.
+/// How long a downloader that was stopped by a signal waits for its program to exit. The program often receives the
+/// same signal, for example after Ctrl-C.
 const STOP_GRACE: Duration = Duration::from_secs(1);
 
-/// Runs the helper: downloads, and afterwards withdraws what an incomplete load has shown. `report_error` logs an
-/// error, and returns its exit status.
+/// Runs the helper: downloads the model, and cleans up after an incomplete load (see [`withdraw_after_program`]).
+///
+/// `answer` is the source's answer to the launcher, which saves a second listing. `report_error` logs an error, and
+/// returns its exit status.
 pub(crate) fn run(
     config: &Config,
     answer: Option<SourceAnswer>,
@@ -51,6 +58,7 @@ pub(crate) fn run(
     report_error: impl FnOnce(&Error) -> u8,
 ) {
     let earlier_commit = Destination::of(config).version();
+    // How long the cleanup waits for the program to exit. It stays zero, which skips the cleanup, if no program starts.
     let mut max_wait = Duration::ZERO;
 
     let result = block_on(async {
@@ -88,7 +96,8 @@ async fn download(
 
         match result {
             // Memory was chosen for this model earlier, but the running program has since taken a part of the free
-            // memory. Retry, and this time demand memory explicitly.
+            // memory. So this attempt found room neither in memory nor on the disk. Retry as if the user had asked for
+            // memory with `--in-memory`.
             Err(LoadError::ModelDir(NoSpace { .. } | NoMemory { .. }))
                 if program.has_started() && !spec.on_disk && !spec.in_memory =>
             {
@@ -101,7 +110,7 @@ async fn download(
                     Report::Declined(BUSY.to_owned()).send();
                     return None;
                 }
-                // A running program is bound to the version that it has found.
+                // A running program may have read files already, so the next attempt must load the same version.
                 if program.has_started() {
                     spec.version = Some(version);
                 }
@@ -154,13 +163,14 @@ async fn attempt(
     AttemptEnd { result, version: observer.version, obstacle: observer.obstacle }
 }
 
-/// Tells the launcher why its program has not started on the library. If every other way to start the program would
-/// fail too, returns the error instead.
+/// Tells the launcher why the program was not started with the preloaded library, so that it can try another way.
+///
+/// If every other way to start the program would fail too, this function returns the error instead.
 fn tell_launcher(config: &Config, result: Result<Download, Error>) -> Result<(), Error> {
     let report = match result {
         Ok(download) if download.is_complete => Report::Complete,
         Ok(_) => Report::Declined(UPDATE.to_owned()),
-        // The launcher knows what a hub's client can do by itself.
+        // A hub's client may be able to download the model by itself. The launcher decides whether to let it try.
         Err(error) if config.hub_cache.is_some() => Report::Declined(error_chain(&error)),
         Err(
             error @ Error::Load(
@@ -170,7 +180,7 @@ fn tell_launcher(config: &Config, result: Result<Download, Error>) -> Result<(),
                 | LoadError::TmpfsBeyondLimit { .. },
             ),
         ) => return Err(error),
-        // The launcher reports the refusal.
+        // The update was refused because the new version is incomplete. The launcher reports that to the user.
         Err(Error::Load(LoadError::IncompleteUpdate { .. })) => Report::Declined(UPDATE.to_owned()),
         Err(error) => Report::Declined(error_chain(&error)),
     };
@@ -192,8 +202,10 @@ fn log_end(result: Result<Download, Error>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Waits at most `max_wait` for `program` to exit, and then withdraws what an incomplete load has shown to it: an
-/// update, or placeholders in a hub cache. `commit` is where the hub's branch was before the load.
+/// Undoes an incomplete load once `program` has exited: rolls back an update, or removes placeholders from a hub cache.
+///
+/// Does nothing if the program is still running after `max_wait`. `commit` is the commit to which the branch in the hub
+/// cache pointed before the load.
 fn withdraw_after_program(config: &Config, program: u32, max_wait: Duration, commit: Option<&str>) {
     let destination = Destination::of(config);
     let began = Instant::now();
@@ -212,7 +224,7 @@ fn withdraw_after_program(config: &Config, program: u32, max_wait: Duration, com
 struct Program<'a> {
     helpers: &'a Helpers,
     stop: StopSignals,
-    /// A shared lock on the folder of the hidden files. It tells the library that a downloader is alive
+    /// A shared lock on the folder that holds the incomplete files. It tells the library that a downloader is alive
     /// (`ossc_preload::protocol`). It is taken before the program starts.
     standby_lock: Option<File>,
 }
@@ -222,7 +234,8 @@ impl Program<'_> {
         self.standby_lock.is_some()
     }
 
-    /// Logs the first line, and lets the launcher start the program. Does nothing if the program has already started.
+    /// Logs the line that tells the user how the program starts, and lets the launcher start the program. Does nothing
+    /// if the program has already started.
     fn start(&mut self, config: &Config, first_line: FirstLine<'_>) -> io::Result<()> {
         if self.has_started() {
             return Ok(());
@@ -241,7 +254,8 @@ impl Program<'_> {
         program::is_alive(self.helpers.program)
     }
 
-    /// Whether the downloader of another program holds the same lock.
+    /// Whether the downloader of another program also holds the `standby_lock`. The test is an attempt to make the lock
+    /// exclusive, which succeeds only for its sole holder.
     fn has_standbys(&self) -> bool {
         let Some(lock) = &self.standby_lock else { return false };
         let is_only_holder = lock.try_lock().is_ok();
@@ -261,10 +275,11 @@ impl Program<'_> {
 
         loop {
             if !self.has_started() && server::serves(model_dir, identity) {
-                // It fails if the other load has just ended. The next round notices that.
+                // This call fails if the other load has just ended. The next iteration of the loop notices that.
                 self.start(config, FirstLine::OtherLoad).ok();
             }
 
+            // Pause for one interval. `next_demand` returns earlier only if a signal stops this process.
             let is_stopped = tokio::time::timeout(POLL_INTERVAL, self.stop.next_demand()).await.is_ok();
             if is_stopped || !self.is_alive() {
                 return false;
@@ -273,7 +288,8 @@ impl Program<'_> {
             let is_unneeded = if self.has_started() {
                 !is_unfinished(model_dir)
             } else {
-                // A program behind an agent needs no library.
+                // Give up if the other load has not offered the same files in time. Also give up if the other load is a
+                // privileged agent, which makes readers wait in the kernel, so that the program needs no library.
                 began.elapsed() > JOIN_TIMEOUT || ossc_status::Client::new(model_dir).status().await.is_ok()
             };
             if is_unneeded {
@@ -286,13 +302,14 @@ impl Program<'_> {
     }
 }
 
-/// The part of one attempt that serves the library.
+/// Receives the events of one download attempt, and serves the preloaded library during that attempt.
 struct Observer<'a, 'p> {
     config: &'a Config,
     program: &'a mut Program<'p>,
     readers: GateMetrics,
     /// See [`AttemptEnd::version`].
     version: String,
+    /// The order in which an earlier program read the model, if the source has a file with that order.
     shared_order: Option<Vec<u8>>,
     serving: Option<(Arc<Server>, HeaderPrefetch)>,
     is_in_memory: bool,
@@ -314,7 +331,7 @@ impl Observer<'_, '_> {
 
         let is_in_memory = *medium == Medium::Memory;
         if is_in_memory && !self.program.has_started() {
-            // Without the watcher, only the report of a kill is missing.
+            // The watcher only reports when the kernel kills this process for lack of memory, so a failure is harmless.
             oom_watcher::start(model, helpers).ok();
         }
 
@@ -324,6 +341,7 @@ impl Observer<'_, '_> {
         self.program.start(config, first_line)?;
         self.is_in_memory = is_in_memory;
 
+        // With the library, a program normally waits in open(2) for the whole file, rather than in each read.
         let opens_wait = true;
         if let Some(peers) = peers {
             shared_order::exchange(peers, &learner, opens_wait);
@@ -337,7 +355,8 @@ impl DownloadObserver for Observer<'_, '_> {
     async fn planned(&mut self, plan: &mut Plan<'_>) -> Result<(), LoadError> {
         self.version = plan.listing.version();
 
-        // The free memory may have shrunk since the launcher's plan. On the disk, a hub's client needs no library.
+        // The launcher planned to load the model into memory, but the free memory may have shrunk since. If the model
+        // now goes to the disk, a hub's client can wait for it without the library, so decline.
         if self.config.hub_cache.is_some() && !self.program.has_started() && !plan.needs_library() {
             self.obstacle = Some("the model goes to the disk".to_owned());
             return Ok(());
@@ -354,6 +373,8 @@ impl DownloadObserver for Observer<'_, '_> {
     }
 
     fn started(&mut self, load: &Load, is_update: bool) {
+        // The program does not start early during an update, or if nothing is left to download. In the second case, the
+        // reason is reported with the same text.
         if is_update || load.pending.count() == 0 {
             self.obstacle = Some(UPDATE.to_owned());
         } else if let Err(error) = self.serve(load) {
@@ -379,8 +400,8 @@ impl DownloadObserver for Observer<'_, '_> {
 
     async fn stopped(&mut self) {
         while tokio::time::timeout(POLL_INTERVAL, self.program.stop.next_demand()).await.is_err() {
-            // The result is not needed. The call is made because it closes the standard error once the program has
-            // exited.
+            // The result is not needed. The call is made for its side effect: it closes this process's standard error
+            // once the program has exited.
             self.program.is_alive();
         }
     }
@@ -396,6 +417,7 @@ impl DownloadObserver for Observer<'_, '_> {
                 return None;
             }
 
+            // This future yields `None` while nothing is served, which disables its branch of the `select!`.
             let prefetch_header = async {
                 let (server, headers) = self.serving.as_mut()?;
                 server.record_opens();

@@ -1,5 +1,8 @@
 //! Answers the preloaded library, and records the order in which programs ask.
 //!
+//! A program that opens an incomplete file makes the library connect to this server. The server keeps the connection
+//! waiting until the bytes have arrived. Such a waiting program is called a *held* reader.
+//!
 //! The server runs on its own thread, because the download's thread may block on the disk. `ossc_preload::protocol`
 //! defines the messages.
 
@@ -26,14 +29,15 @@ use ossc_preload::protocol::{
 };
 use ossc_sys::unix_socket;
 
-/// The number of bytes at the start of a file that a program may read before the whole file is verified. GGUF headers
-/// take up to about 15 MB, and llama.cpp seeks to the end, which reads a buffer.
+/// The number of bytes at the start of a file that a program may read before the whole file is verified. It covers
+/// GGUF headers, which take up to about 15 MB.
 const HEAD_BYTES: u64 = 32 << 20;
-/// The corresponding number of bytes at the end of a file.
+/// The number of bytes at the end of a file that a program may read early. llama.cpp seeks to the end of a file, and
+/// the C library then reads one buffer there.
 const TAIL_BYTES: u64 = 1 << 20;
 /// How many files are watched for their first open(2): an eighth of a user's 8,192 inotify watches on Linux 5.10.
 const MAX_WATCHES: usize = 1024;
-/// How long one side waits for the other's message, which is due at once.
+/// How long the server waits for the request on a new connection, and how long [`serves`] waits for its answer.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct Server {
@@ -46,8 +50,10 @@ pub(super) struct Server {
     identity: Identity,
     /// Connections that wait for whole files.
     waiting: Mutex<Vec<(FileId, Arc<HeldReader>)>>,
+    /// The list and the counters of waiting readers, which the status shows.
     readers: GateMetrics,
-    /// Reports the opens of files that arrived early, for which the library sends no request.
+    /// Reports when a program opens a file that is already complete. The library sends no request for such a file, so
+    /// the recorded order would otherwise lack it.
     inotify: Option<Inotify>,
     /// The file of each inotify watch.
     watched: Mutex<HashMap<WatchDescriptor, Arc<File>>>,
@@ -66,7 +72,8 @@ pub(super) fn identity(config: &Config, version: &str) -> Identity {
     blake3::hash(format!("{sources:?} {version}").as_bytes()).into()
 }
 
-/// Whether a server answers for these files.
+/// Whether a server is running in `model_dir`, and is loading the files with this `identity`. The server replies only
+/// if the identity is its own.
 pub(super) fn serves(model_dir: &Path, identity: &Identity) -> bool {
     let Ok(ConnectOutcome::Connected(socket)) = ControlSocket::READERS.connect_to_query(model_dir) else {
         return false;
@@ -88,8 +95,9 @@ fn reply(socket: &OwnedFd, answer: u8) {
 /// Answers that this range has arrived, or the whole file if there is no range.
 ///
 /// For a file in memory, the answer includes a descriptor of the file. Returns false, and sends nothing, if the bytes
-/// were evicted meanwhile.
+/// were evicted meanwhile. Returns true if the request needs no further answer, even if that answer was a failure.
 fn reply_with_bytes(socket: &OwnedFd, file: &File, range: Option<ByteRange>) -> bool {
+    // An anonymous file is a file in memory. The library opens any other file by its path.
     if !file.is_anonymous() {
         // For a whole file, closing the connection is the answer.
         if range.is_some() {
@@ -121,7 +129,8 @@ struct HeldReader {
     id: u64,
     since: Instant,
     is_denied: AtomicBool,
-    /// Tells the timer of `run` that the process is waiting for the model.
+    /// While this file is open, the helper of `run` that times the program's startup counts the process as waiting for
+    /// the model.
     _mark: Option<std::fs::File>,
 }
 
@@ -165,13 +174,14 @@ impl Drop for HeldReader {
 
 /// A request of the library.
 struct Request<'a> {
-    /// The name of the hidden file.
+    /// The name under which the incomplete file is kept in the state directory.
     name: &'a [u8],
     /// `None` if the library only asks where the file is.
     range: Option<ByteRange>,
 }
 
 impl<'a> Request<'a> {
+    /// A message consists of an offset and a length of 8 bytes each, the name, and the byte [`REQUEST_END`].
     fn parse(message: &'a [u8]) -> Option<Self> {
         let message = message.strip_suffix(&[REQUEST_END])?;
         let (offset, rest) = message.split_first_chunk()?;
@@ -192,7 +202,8 @@ fn is_served_early(range: ByteRange, size: u64) -> bool {
 }
 
 impl Server {
-    /// Shows the placeholders, and answers until the result is dropped.
+    /// Creates the placeholders (the links that stand in for incomplete files), and starts the thread that answers the
+    /// library. The thread answers until the returned server is dropped.
     pub(super) fn start(
         identity: Identity,
         Load { model, fetcher, placement, .. }: &Load,
@@ -240,6 +251,7 @@ impl Server {
         let Ok((length, _)) = received else { return };
         let Some(message) = buffer.get(..length) else { return };
 
+        // This is no request of the library: another `run` asks whether this load has its files (see `serves`).
         if self.identity == message {
             return reply(&socket, READY);
         }
@@ -262,9 +274,11 @@ impl Server {
 
     /// Returns the file that the library asks for by this name.
     ///
-    /// The name of a file on a slow disk contains its modification time, so that an edited file is not found. The
-    /// repair of a damaged file changes that time too. Until the repair has finished, the inode alone identifies the
-    /// file, because the program would otherwise fall back to the damaged bytes.
+    /// A complete file on a slow disk may also be served from memory. The library names such a file by its inode and
+    /// its modification time. So an edited file is not found here, and the program reads it from the disk.
+    ///
+    /// But the repair of a damaged file changes the modification time too, and the program must not read the damaged
+    /// bytes on the disk. So until the repair has finished, the inode alone identifies the file.
     fn find(&self, name: &[u8]) -> Option<&Arc<File>> {
         if let Some(file) = self.by_name.get(name) {
             return Some(file);
@@ -306,11 +320,12 @@ impl Server {
             self.fetcher.demand(file.id(), file.range(), Box::new(on_fetched));
         }
 
+        // Record the earlier opens of complete files first, so that the recorded order is the order of the opens.
         self.record_opens();
         self.record(file);
     }
 
-    /// Releases the readers of a file that was published, or is complete in memory.
+    /// Releases the readers of a file that has replaced its placeholder, or that is complete in memory.
     pub(super) fn release(&self, object: &Object) {
         let Some(file) = self.model.find(&object.name) else { return };
         lock(&self.waiting).retain(|(id, reader)| {
@@ -330,7 +345,8 @@ impl Server {
         }
     }
 
-    /// Watches a file for [`Self::record_opens`]. Without a watch, the learned order only lacks this file.
+    /// Watches a file for [`Self::record_opens`]. If no watch can be added, the only harm is that the recorded order
+    /// lacks this file.
     fn watch_first_open(&self, file: &Arc<File>) {
         let Some(inotify) = &self.inotify else { return };
         let mut watched = lock(&self.watched);
@@ -355,7 +371,8 @@ impl Server {
         }
     }
 
-    /// Tells the learner that a program needs this file.
+    /// Tells the learner that a program needs this whole file. The access is reported as a mapping of the file, by an
+    /// unknown process.
     fn record(&self, file: &File) {
         self.learner.on_probe_access(Access {
             file: file.id(),

@@ -4,9 +4,11 @@
 //! and its modification time is when the source last listed that version. Each program that uses the directory
 //! inherits a shared flock(2) on that file.
 //!
-//! A "choice" is the subset of the URL's files that a program needs. Each choice has its own directories, and the
-//! directories of different choices are not versions of each other. A directory from release 0.4 counts as the oldest
-//! version of every choice.
+//! A "choice" is the subset of the URL's files that a program needs. Each choice has its own directories, which share
+//! the prefix `NAME_`. The directories of different choices are not versions of each other. A directory from release
+//! 0.4 counts as the oldest version of every choice.
+//!
+//! The cache can have several "places", such as the user's own folder and a read-only folder in a container image.
 //!
 //! A new version takes the lowest directory number that no program uses. This reuses earlier paths, which matters
 //! because vLLM recompiles its model for each new path.
@@ -34,7 +36,10 @@ use ossc_sys::procfs;
 const PRIVATE_MODE: u32 = 0o700;
 /// The unit of `st_blocks` (stat(2)).
 pub(super) const BLOCK_BYTES: u64 = 512;
-/// The file that contains the URL. Its lock protects the directories, and its modification time is their last use.
+/// The name of the file that contains the URL, in the URL's folder.
+///
+/// A process locks this file while it changes the directories beside it. The file's modification time records when a
+/// program last used one of these directories.
 pub(super) const URL_FILE: &str = "url";
 
 /// The folder of a URL, while this process holds its lock.
@@ -86,7 +91,7 @@ impl<'a> LockedFolder<'a> {
         Ok(dir)
     }
 
-    /// The directory with the lowest number that `fits`.
+    /// Tries the numbers 1, 2, 3 and so on, and returns the first directory that `fits` accepts. It need not exist.
     fn lowest_numbered(&self, mut fits: impl FnMut(&VersionDir) -> bool) -> VersionDir {
         let UrlCache { folder, dir_prefix, .. } = self.cache;
         let mut number = 0;
@@ -99,14 +104,15 @@ impl<'a> LockedFolder<'a> {
         }
     }
 
-    /// Gives a directory a free number. Returns false if it cannot be renamed, like the mount of a model in memory.
+    /// Renames a directory to the lowest free number. Returns false if that fails, for example because a model in
+    /// memory is mounted on the directory.
     fn move_away(&self, dir: &VersionDir) -> bool {
         let free = self.lowest_numbered(|other| !other.path.exists());
         if fs::rename(&dir.path, &free.path).is_err() {
             return false;
         }
 
-        // A directory whose creation was interrupted has no version file.
+        // The error is ignored, because a directory whose creation was interrupted has no version file to rename.
         fs::rename(dir.version_file(), free.version_file()).ok();
         true
     }
@@ -147,7 +153,7 @@ pub(super) fn in_folder(folder: &Path) -> Vec<VersionDir> {
     dirs
 }
 
-/// The directories that this user's starts may change and remove, for all choices of files.
+/// The directories that `run` may change and remove on behalf of this user, for all choices of files.
 pub(super) fn own(cache: &UrlCache) -> Vec<VersionDir> {
     let is_own = |path: &&PathBuf| path.metadata().is_ok_and(|metadata| metadata.uid() == geteuid().as_raw());
 
@@ -166,7 +172,7 @@ pub(super) fn everywhere(cache: &UrlCache) -> Vec<VersionDir> {
     let folders = std::iter::once(&cache.folder).chain(&cache.other_folders);
     let mut dirs: Vec<_> = folders.flat_map(|folder| in_folder(folder)).collect();
 
-    // The directory in an image may belong to another user.
+    // Unlike `own`, do not check the owner: a directory in a container image may belong to another user.
     dirs.extend(cache.legacy_dirs.iter().filter(|path| path.is_dir()).cloned().map(VersionDir::legacy));
     dirs.sort_by_cached_key(|dir| Reverse(dir.last_listed()));
     dirs
@@ -215,7 +221,7 @@ impl VersionDir {
         Some(file)
     }
 
-    /// Whether it has the choice of files with this [`UrlCache::dir_prefix`].
+    /// Whether the directory belongs to the choice of files with this [`UrlCache::dir_prefix`].
     pub(super) fn has_prefix(&self, prefix: &str) -> bool {
         self.path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(prefix))
     }
@@ -225,7 +231,7 @@ impl VersionDir {
         cache.superset_prefixes.iter().any(|prefix| self.has_prefix(prefix))
     }
 
-    /// Whether it is in another place of the cache, or in another user's folder.
+    /// Whether the directory is in another place of the cache, or in another user's folder.
     pub(super) fn is_elsewhere(&self, cache: &UrlCache) -> bool {
         let real_parent = |path: &Path| path.parent()?.canonicalize().ok();
         // Release 0.4 put its directories beside the folders of URLs.
@@ -248,12 +254,13 @@ impl VersionDir {
 
     /// Records the version, and that the source has just listed it.
     pub(super) fn set_version(&self, version: &str) -> io::Result<()> {
-        // Without truncation, so that a kill or a full disk cannot empty the file.
+        // Overwrite the file without truncating it first, so that a kill or a full disk cannot leave it empty.
         let mut file = File::options().write(true).create(true).truncate(false).open(self.version_file())?;
         file.write_all(version.as_bytes())
     }
 
-    /// The objects of its version, if a load has laid out all of them.
+    /// The objects of the directory's version. Returns `None` unless a load has recorded all of them, which is the case
+    /// if the recorded objects yield the version in the version file.
     pub(super) fn objects(&self) -> Option<Vec<Object>> {
         let objects = recorded_objects(&self.path).ok()?;
         let is_whole = self.is_legacy || self.has_version(&listed_version(&self.path, &objects));
@@ -267,6 +274,8 @@ impl VersionDir {
 
     /// Whether a load or a program uses it.
     pub(super) fn is_in_use(&self) -> bool {
+        // Open the file for writing if possible, because NFS needs that for a lock. `try_lock` below fails while a
+        // program holds its shared lock. Release 0.4 took no such lock, so command lines are searched instead.
         let path = self.version_file();
         let file = File::options().write(true).open(&path).or_else(|_| File::open(&path));
 
@@ -284,12 +293,12 @@ impl VersionDir {
 
     fn remove_if_unused(&self) {
         if !self.is_in_use() {
-            // The next start tries again.
+            // An error is harmless, because the next `run` tries again.
             self.remove().ok();
         }
     }
 
-    /// The space that its removal would free.
+    /// The disk space that removing the directory would free. Files that have another hard link do not count.
     pub(super) fn unshared_bytes(&self) -> u64 {
         // After an error, the tree has the files that were found until then.
         let mut tree = FileTree::default();
@@ -301,11 +310,13 @@ impl VersionDir {
 
     /// Marks the directory as used until this process's program and its children have exited.
     pub(super) fn reserve_for_program(&self) -> io::Result<()> {
-        // The cache may be the read-only one of an image, where the time of the last use cannot be set either.
+        // The cache may be read-only, as in a container image. The file is then opened for reading only, and the
+        // failure to record the time of the last use is ignored.
         let file = open_for_lock(&self.version_file()).or_else(|_| File::open(self.version_file()))?;
         file.lock_shared()?;
         self.url_file().and_then(|url| url.set_modified(SystemTime::now())).ok();
 
+        // The duplicate is never closed, and stays open across execve(2). So the program inherits the lock.
         fcntl(file, FcntlArg::F_DUPFD(FIRST_DESCRIPTOR))?;
         Ok(())
     }

@@ -1,7 +1,8 @@
 //! Joins the load of a process tree that uses the OSS Connector's variables.
 //!
 //! The OSS Connector is another model loader, whose users set `LD_PRELOAD`, `OSS_PATH` and `MODEL_DIR` instead of
-//! calling `run`. The first process of such a tree stores a name for the tree in the environment. Each tree has a
+//! calling `run`. A *tree* is the first process that has these variables, together with all its descendants. That first
+//! process stores a name for the tree in the environment, so the descendants inherit the name. Each tree has a
 //! *coordinator*, an `ossc-agent` process that starts the load.
 //!
 //! To *join* the load, a process sends a request to the coordinator, and starts a coordinator if there is none. A
@@ -63,21 +64,24 @@ const JOINED: u8 = 3;
 /// The process has joined the load, and may open weights before they are complete (see `lazy_file`).
 const JOINED_FOR_LAZY_OPEN: u8 = 4;
 
-/// The time on the monotonic clock at which this process may try again, after the load has failed to start.
+/// When this process may try again after the load has failed to start, in milliseconds on the monotonic clock.
 static NEXT_TRY: AtomicU64 = AtomicU64::new(0);
 
 /// Whether a request other than [`tree::LOOK`] has succeeded, which means that the coordinator has started the load.
 static HAS_STARTED: AtomicBool = AtomicBool::new(false);
-/// This process holds the lock that pins the version of the weights.
+/// Whether this process has opened weights. It then holds a lock that keeps other processes from updating the model.
 static HAS_WEIGHTS: AtomicBool = AtomicBool::new(false);
 
-/// The random part of the tree's name, used if this process is the first of its tree. The first half is also sent with
-/// each request. Because execve(2) renews it, the coordinator can tell that the process runs another program.
+/// A random number of 128 bits, which is chosen when the library is loaded.
+///
+/// If this process is the first of its tree, the number becomes a part of the tree's name. Its first 64 bits are also
+/// sent with each request. After execve(2), the library is loaded again and chooses a new number, so the coordinator
+/// can tell that the same process ID now runs another program.
 static SECRET: [AtomicU64; 2] = [const { AtomicU64::new(0) }; 2];
 
 /// Why a process could not join.
 enum Failure {
-    /// The load cannot start. The number is the exit status for that.
+    /// The load cannot start. A process that joins before its `main` exits with this status.
     Status(i32),
     /// A signal interrupted the wait.
     Interrupted,
@@ -116,7 +120,7 @@ static CONSTRUCTOR: extern "C" fn() = on_library_load;
 /// Runs when the library is loaded. Only this function may change the environment: later, another thread could be
 /// reading the environment, and Python has already copied it.
 extern "C" fn on_library_load() {
-    // Both values enable the Connector. It uses 2 for a node that fetches the model from another node.
+    // The OSS Connector accepts both 1 and 2. There, 2 marks a node that fetches the model from another node.
     let is_enabled =
         matches!(variable("ENABLE_CONNECTOR"), Some(b"1" | b"2")) && variable("OSS_PATH").is_some();
     let Some(model_dir) = model_dir() else { return };
@@ -153,6 +157,7 @@ fn enter_tree(model_dir: &[u8]) {
     let (timeout_variable, timeout_seconds) = VLLM_READY_TIMEOUT;
     export(timeout_variable, timeout_seconds.as_bytes());
 
+    // If no argument names the model directory, the process joins later, at its first call in that directory.
     let Some(name) = words.find_map(|word| path_below(word, model_dir)) else { return };
     let access = if LOOKING_PROGRAMS.contains(&program) { tree::LOOK } else { tree::START };
     match join(access, name) {
@@ -162,10 +167,10 @@ fn enter_tree(model_dir: &[u8]) {
     }
 }
 
-/// Sets an environment variable that is unset.
+/// Sets an environment variable, unless it already has a value.
 ///
 /// This calls the C library's setenv(3), even if the program defines its own. Bash does define its own, and calling
-/// that one before `main` would hide all other variables.
+/// Bash's setenv before `main` would hide all other environment variables.
 fn export(name: &str, value: &[u8]) {
     type SetEnv = extern "C" fn(&CPath, &CPath, i32) -> i32;
 
@@ -224,7 +229,10 @@ pub(crate) fn allows_lazy_open() -> bool {
     STATE.load(SeqCst) == JOINED_FOR_LAZY_OPEN
 }
 
-/// Joins the load before a call with a path. `access` is [`tree::LOOK`], [`tree::LIST`] or [`tree::OPEN`].
+/// Joins the load, if necessary, before the program makes a call on `path`.
+///
+/// `access` says what the call does: [`tree::LOOK`] examines a file, [`tree::LIST`] lists a folder, and [`tree::OPEN`]
+/// opens a file. A relative path starts at the folder with the descriptor `at`.
 ///
 /// Returns false if the path is in the model directory, and the load cannot start.
 pub(crate) fn provide(access: u8, at: i32, path: &[u8]) -> bool {
@@ -232,7 +240,8 @@ pub(crate) fn provide(access: u8, at: i32, path: &[u8]) -> bool {
         WITHOUT_VARIABLES | EXCLUDED => false,
         NOT_JOINED => true,
         _ => match access {
-            // Files may have been removed since the process joined, as between two globs of a shell.
+            // The process has joined, but asks again before each listing, because files may have been removed since.
+            // For example, a shell script may remove files between two expansions of a wildcard.
             tree::LIST => true,
             tree::OPEN => !HAS_WEIGHTS.load(SeqCst),
             _ => false,
@@ -248,8 +257,9 @@ pub(crate) fn provide(access: u8, at: i32, path: &[u8]) -> bool {
 
 /// Starts the load after a file was not found, if the process has so far only examined files.
 ///
-/// Examining files does not update the directory, but the source's current version may contain the missing file.
-/// Returns whether to retry the call.
+/// A request that only examines a file does not make the coordinator update the directory. So the directory may hold an
+/// old version, while the source's current version contains the missing file. This function therefore asks again as if
+/// for a listing, which can start an update. Returns whether to retry the call.
 pub(crate) fn provide_absent_file(at: i32, path: &[u8]) -> bool {
     let has_only_looked = joined_model_dir().is_some() && !HAS_STARTED.load(SeqCst);
     has_only_looked && join_for_path(tree::LIST, at, path).is_some()
@@ -262,6 +272,7 @@ fn join_for_path(access: u8, at: i32, path: &[u8]) -> Option<bool> {
     let path = absolute(at, path)?;
     let name = path_below(path.bytes(), absolute(AT_FDCWD, model_dir()?)?.bytes())?;
 
+    // Shortly after a failed start of the load, fail without asking again (see `FAILURE_PAUSE_MILLISECONDS`).
     let is_paused = STATE.load(SeqCst) == NOT_JOINED && sys::monotonic_milliseconds() < NEXT_TRY.load(SeqCst);
     if is_paused {
         return Some(false);
@@ -281,13 +292,15 @@ fn absolute(at: i32, path: &[u8]) -> Option<CPath> {
     CPath::join(&[folder.bytes(), b"/", relative])
 }
 
-/// Waits until every file is visible or has a placeholder (a link that stands in for an incomplete file). The first
-/// successful call sets the [`STATE`] of this process.
+/// Sends a request to the coordinator, and waits for its answer. `name` is the path below the model directory.
+///
+/// The coordinator answers once every file is visible or has a placeholder (a link that stands in for an incomplete
+/// file). The first successful call sets the [`STATE`] of this process.
 #[inline(never)]
 fn join(access: u8, name: &[u8]) -> Result<(), Failure> {
     const F_DUPFD: i32 = 0;
     const F_DUPFD_CLOEXEC: i32 = 1030;
-    // Shell scripts use the descriptors up to 9 by number.
+    // Shell scripts redirect the descriptors up to 9 by number, which would close a descriptor of this library.
     const FIRST_DESCRIPTOR: i32 = 10;
 
     let Answer { connection, byte, version_lock } = match ask_coordinator(access, name) {
@@ -324,7 +337,9 @@ fn join(access: u8, name: &[u8]) -> Result<(), Failure> {
 /// The coordinator's answer that the directory is ready.
 struct Answer {
     connection: Fd,
+    /// [`tree::READY`] or [`tree::READY_FOR_LAZY_OPEN`].
     byte: u8,
+    /// The lock that keeps the model from being updated. Only a process that opens weights receives it.
     version_lock: Option<Fd>,
 }
 
@@ -346,7 +361,9 @@ fn ask_coordinator(access: u8, name: &[u8]) -> Result<Option<Answer>, Failure> {
                 Some((byte @ (tree::READY | tree::READY_FOR_LAZY_OPEN), version_lock)) => {
                     return Ok(Some(Answer { connection, byte, version_lock }));
                 }
+                // Any other byte is the exit status of a load that could not start.
                 Some((status, _)) => return Err(Failure::Status(status.into())),
+                // The connection ended without an answer, so try again after a pause.
                 None => {}
             }
         } else if may_skip_coordinator {
@@ -369,6 +386,8 @@ fn address_and_request(access: u8, name: &[u8]) -> Option<(CPath, CPath)> {
     let tree_name = tree_name()?;
     let model_dir = absolute(AT_FDCWD, model_dir()?)?;
 
+    // The hash also covers the model directory and the variables that select the model. So processes of one tree that
+    // use different models reach different coordinators.
     let selection = tree::SELECTING_VARIABLES.map(|name| variable(name).unwrap_or_default());
     let parts = [tree_name.bytes(), model_dir.bytes()].into_iter().chain(selection);
     let bytes = parts.flat_map(|part| part.iter().copied().chain([tree::SEPARATOR]));
@@ -414,6 +433,7 @@ fn start_coordinator(address: &CPath) -> Result<bool, Failure> {
     if status == 0 { Ok(true) } else { Err(Failure::Status(exit_status.max(1))) }
 }
 
+/// Prints `message` to standard error, and returns a failure with this exit status.
 fn fail(message: &[u8], status: i32) -> Failure {
     const STDERR: i32 = 2;
 
@@ -427,6 +447,7 @@ fn fail(message: &[u8], status: i32) -> Failure {
 fn spawn(listener: Fd) -> Option<i32> {
     let library = sys::library_path()?;
     let agent_beside_library = CPath::join(&[library.split().0, AGENTS[0].to_bytes()])?;
+    // Try the executable beside this library first, and then each entry of `AGENTS`, until one of them starts.
     let mut agents =
         [agent_beside_library.bytes().as_ptr().cast()].into_iter().chain(AGENTS.map(|path| path.as_ptr()));
     let arguments = [AGENTS[0].as_ptr(), c"connector".as_ptr(), c"coordinate".as_ptr(), null()];

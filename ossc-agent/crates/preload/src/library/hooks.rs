@@ -4,8 +4,12 @@
 //! *hidden file* in the state directory. A *lazy* descriptor refers to an incomplete file, and the kernel refuses reads
 //! on it (see `lazy_file`).
 //!
-//! Nearly all hooks first make the original call, and act only if that call fails. All arguments are integers or
-//! pointers in registers, so one signature serves every function.
+//! A load may also keep a file *in memory*, which means in a memfd that has no path. The library then receives a
+//! descriptor of that memfd from the process that downloads the model.
+//!
+//! Each replacement is called a hook. Nearly all hooks first call the original function, and act only if that call
+//! fails. The hooked functions take only integers and pointers, which are passed in registers. So every hook is
+//! declared with six integer arguments, and passes all six on, however many the original function uses.
 //!
 //! SAFETY, for the whole file: each pointer is an argument of the program's call, or the result of that call. So it
 //! points to what the call's manual page says.
@@ -142,14 +146,14 @@ impl MetadataArg {
     }
 }
 
-/// Where a read begins.
+/// Where a read begins: at the descriptor's position, as in read(2), or at an offset argument, as in pread(2).
 #[derive(Clone, Copy, PartialEq)]
 enum Offset {
     DescriptorPosition,
     InArg,
 }
 
-/// Where a resolved path goes.
+/// Where a function like realpath(3) stores the path that it returns.
 #[derive(Clone, Copy, PartialEq)]
 enum ResultIn {
     /// The second argument, or new memory if that is null.
@@ -187,7 +191,8 @@ macro_rules! hooks {
     )+)+};
 }
 
-// The numbers are indexes of arguments.
+// Each row lists functions of the C library and, after the arrow, the method of `Call` that handles them. The numbers
+// are the positions of arguments, counted from 0. For example, argument 1 of openat(2) is the path.
 hooks! {
     open open64 __open_2 __open64_2 => open(PathArg::Plain(0));
     openat openat64 __openat_2 __openat64_2 => open(PathArg::AfterFolder(1));
@@ -217,6 +222,7 @@ hooks! {
     fdopen => run_readable(FdArg(0), FAILS_WITH_NULL);
 }
 
+/// Sets errno to `cause`, and returns `result`, the value with which the hooked function reports a failure.
 fn fail(cause: i32, result: isize) -> isize {
     errno().set(cause);
     result
@@ -264,8 +270,9 @@ impl Call {
             // ENOTDIR.
             ELOOP | ENOTDIR => true,
             // In a hub's cache, a placeholder is a dangling link, which causes ENOENT. But programs also look for many
-            // files that really do not exist, so a single readlink(2) tells the two cases apart. EINVAL from that call
-            // means that a real file has replaced the placeholder since the program's call.
+            // files that really do not exist, so the test must be cheap. A single readlink(2) tells the two cases
+            // apart, because it succeeds on a dangling link. If readlink(2) fails with EINVAL, the name exists but is
+            // not a link: a real file has replaced the placeholder since the program's call.
             ENOENT => {
                 let mut byte = 0;
                 let length =
@@ -278,7 +285,10 @@ impl Call {
         }
     }
 
-    /// Whether the call may proceed. The first call in the Connector's model directory joins its load.
+    /// Whether the call may proceed.
+    ///
+    /// If the program was started with the OSS Connector's variables, its first call on a path in the model directory
+    /// starts or joins the load here (see `connector`). The result is false if that fails.
     unsafe fn may_access(self, access: u8, path: PathArg) -> bool {
         connector::provide(access, self.folder(path), self.path(path))
     }
@@ -290,7 +300,8 @@ impl Call {
 
     /// Retries a call that failed on a placeholder, once the file is complete.
     ///
-    /// `instead` is tried first, with the path of the hidden file. If it returns a result, there is no wait.
+    /// `without_waiting` is tried first, with the path of the hidden file. If that closure can serve the call, for
+    /// example with a lazy descriptor, its result is returned at once.
     ///
     /// If the complete file is in memory, the call's path is replaced by /proc/self/fd/N of that file, and `in_memory`
     /// makes the call.
@@ -298,13 +309,13 @@ impl Call {
     unsafe fn retry(
         mut self,
         path: PathArg,
-        instead: impl FnOnce(&CPath) -> Option<isize>,
+        without_waiting: impl FnOnce(&CPath) -> Option<isize>,
         in_memory: impl FnOnce(Self) -> isize,
     ) -> isize {
         let at = self.folder(path);
         // The complete file may have replaced the placeholder since the call.
         let Some(hidden) = hidden_file(at, self.path(path), MAX_LINKS) else { return self.run() };
-        if let Some(result) = instead(&hidden) {
+        if let Some(result) = without_waiting(&hidden) {
             return result;
         }
 
@@ -337,8 +348,8 @@ impl Call {
         let flags = self.words[flags_index] as i32;
         let result = self.run();
 
-        // Open lazily only with exactly these flags. Other flags suggest that the program reads in a way that is not
-        // hooked, or passes the descriptor to another program.
+        // Open lazily only if the flags are exactly `O_RDONLY | O_CLOEXEC` (`O_RDONLY` is 0). Other flags suggest that
+        // the program reads in a way that is not hooked, or passes the descriptor to another program.
         let may_be_lazy = flags == O_CLOEXEC && self.path(path).ends_with(b".safetensors");
         let open_lazily = |at, file: &CPath| if may_be_lazy { lazy_file::open(at, file) } else { None };
 
@@ -346,6 +357,8 @@ impl Call {
         if fd != -1 {
             let is_for_reading = flags & NOT_FOR_READING == 0;
             if is_for_reading {
+                // The open succeeded, but a load may keep this file in memory. In that case, `fd` keeps its number and
+                // is made to refer to the file in memory, or to a lazy descriptor while that file is incomplete.
                 read_from_memory(fd, |link| open_lazily(AT_FDCWD, link).map(|lazy| replace(fd, &lazy)));
             }
             return result;
@@ -367,7 +380,7 @@ impl Call {
         })
     }
 
-    /// A call that takes a path, and returns a pointer. Falls back to `retry` if the call meets a placeholder.
+    /// Makes a call that takes a path and returns a pointer. Calls `retry` if the call fails on a placeholder.
     unsafe fn run_returning_pointer(self, access: u8, retry: impl FnOnce() -> isize) -> isize {
         if !self.may_access(access, PathArg::Plain(0)) || !lazy_file::may_open(text(self.words[0])) {
             return fail(EIO, FAILS_WITH_NULL);
@@ -390,6 +403,8 @@ impl Call {
             self.retry(PathArg::Plain(0), open_lazily, |call| call.run())
         });
 
+        // An ordinary stream may have opened a file that a load keeps in memory. `read_from_memory` then either
+        // redirects the stream's descriptor, or returns a lazy stream, which replaces the ordinary stream.
         let is_for_reading = text(mode).starts_with(b"r") && !text(mode).contains(&b'+');
         if stream != FAILS_WITH_NULL
             && is_for_reading
@@ -446,7 +461,7 @@ impl Call {
 
         let is_link = |metadata: MetadataArg| (*metadata.locate(self).mode & S_IFMT) == S_IFLNK;
         let links_to_follow = match result as i32 {
-            // The call did not follow a link, which may itself be a placeholder.
+            // The call succeeded and described a link, as lstat(2) does. That link may itself be a placeholder.
             0 if metadata.is_some_and(is_link) => 0,
             // The call may have followed other links before it failed on a placeholder.
             -1 if self.has_met_placeholder(path) => MAX_LINKS,
@@ -460,11 +475,11 @@ impl Call {
     unsafe fn on_hidden_file(
         mut self,
         path: PathArg,
-        links: u32,
+        links_to_follow: u32,
         metadata: Option<MetadataArg>,
     ) -> Option<isize> {
         let at = self.folder(path);
-        let hidden = hidden_file(at, self.path(path), links)?;
+        let hidden = hidden_file(at, self.path(path), links_to_follow)?;
         self.words[path.index()] = hidden.bytes().as_ptr() as isize;
 
         let result = self.run();
@@ -486,6 +501,7 @@ impl Call {
         let find_hidden = || hidden_file(at, self.path(path), 0);
         let bytes = find_hidden().and_then(|hidden| wait(at, &hidden, WHOLE));
 
+        // Look again after the wait. A placeholder that is still there means that the file is not on the disk.
         let is_placeholder = find_hidden().is_some();
         if !is_placeholder {
             self.run()
@@ -497,7 +513,10 @@ impl Call {
         }
     }
 
-    /// Reports a placeholder as a file that is not a link, and a file in memory by its path in the model directory.
+    /// The hook of readlink(2).
+    ///
+    /// For a placeholder, the call fails with EINVAL, as it does for a regular file. For the /proc/self/fd link of a
+    /// file in memory, the call returns the file's path in the model directory.
     unsafe fn read_link(self) -> isize {
         let [path, buffer, capacity, ..] = self.words;
         let length = sys::readlinkat(AT_FDCWD, path as _, buffer as _, capacity as usize);
@@ -515,8 +534,9 @@ impl Call {
     /// Reads a directory entry, and reports a placeholder as a regular file. The same applies if the complete file has
     /// replaced the placeholder since the folder was read.
     ///
-    /// Skips the state directory of an incomplete load. Otherwise `cp -aL` would copy a hidden file with its holes, and
-    /// would then create the model's file, which has the same inode, as a hard link to that copy.
+    /// Skips the state directory of an incomplete load. Otherwise `cp -aL` would first copy a hidden file with its
+    /// holes. When cp later reached the model's file, it would see the same inode again, and would create a hard link
+    /// to its incomplete copy instead of copying the bytes.
     unsafe fn read_directory(self) -> isize {
         const DT_REG: u8 = 8;
         const DT_LNK: u8 = 10;
@@ -553,6 +573,7 @@ impl Call {
     /// Serves a read of a lazy descriptor as soon as its range has arrived.
     unsafe fn read(self, offset_source: Offset) -> isize {
         let result = self.run();
+        // The kernel refuses a read of a lazy descriptor with EBADF. Any other result is passed on.
         if !has_failed(result, EBADF) {
             return result;
         }
@@ -597,20 +618,23 @@ impl Call {
 
     /// Suggests an address for a large mapping of a file in memory.
     ///
-    /// The kernel maps a huge page as a whole only at an address that is a multiple of the page's size. It does not
-    /// choose such an address by itself with `shmem_enabled=never` (`shmem_get_unmapped_area` in mm/shmem.c).
+    /// The kernel maps a huge page as a whole only at an address that is a multiple of the page's size. If the system
+    /// has the setting `shmem_enabled=never`, the kernel does not choose such an address by itself
+    /// (`shmem_get_unmapped_area` in mm/shmem.c). So this function puts such an address into the call's arguments.
     unsafe fn with_aligned_address(mut self) -> Self {
         const F_GET_SEALS: i32 = 1034;
         const PRIVATE_ANONYMOUS: isize = 0x22;
 
         let saved_errno = errno().get();
         let [address, length, _, _, fd, offset] = self.words;
-        // Only mappings of at least eight huge pages count. The upper bound keeps the sum below from overflowing.
+        // Only mappings of at least eight huge pages are aligned. The upper bound keeps `length + HUGE_PAGE` from
+        // overflowing.
         let is_large = (8 * HUGE_PAGE..1 << 48).contains(&length);
         // `F_GET_SEALS` identifies a sealed file in memory. It fails for a file on a disk, and returns 1
         // (`F_SEAL_SEAL`) for an ordinary file on a tmpfs.
         if address == 0 && is_large && sys::fcntl(fd as i32, F_GET_SEALS) > 1 {
-            // Find a free range by mapping and unmapping it.
+            // Find a free address range by creating an anonymous mapping and removing it again. The range is one huge
+            // page longer than needed, so that the start can be moved forward to an aligned address.
             let room = length + HUGE_PAGE;
             let free_address = Self { words: [0, room, 0, PRIVATE_ANONYMOUS, -1, 0], ..self }.run();
             let is_free = free_address != -1 && syscall(SYS_MUNMAP, free_address, room) == 0;
@@ -660,15 +684,16 @@ unsafe fn read_memory_link(link: &[u8], buffer: isize, capacity: isize) -> Optio
 
 /// Redirects a newly opened descriptor to memory, if a load keeps its file there.
 ///
-/// If the file in memory is incomplete, `instead` is called with the descriptor's path in /proc. If it returns a
-/// result, this function returns that result without waiting.
-unsafe fn read_from_memory<T>(fd: i32, instead: impl FnOnce(&CPath) -> Option<T>) -> Option<T> {
+/// If the file in memory is incomplete, `open_lazily` is called with the descriptor's path in /proc. If that closure
+/// returns a result, this function returns the result without waiting. Otherwise it waits for the whole file.
+unsafe fn read_from_memory<T>(fd: i32, open_lazily: impl FnOnce(&CPath) -> Option<T>) -> Option<T> {
     let saved_errno = errno().get();
     let mut result = None;
 
+    // A wait for no bytes only asks where the file is, and whether it is complete.
     let mut bytes = cold_file::wait(fd, NO_BYTES);
     if let Some(Bytes::InMemory { is_whole: false, .. }) = bytes {
-        result = with_link(fd, instead);
+        result = with_link(fd, open_lazily);
         if result.is_none() {
             bytes = cold_file::wait(fd, WHOLE);
         }
@@ -688,8 +713,10 @@ fn with_link<T>(fd: i32, work: impl FnOnce(&CPath) -> Option<T>) -> Option<T> {
     work(&CPath::from_fd(fd)?)
 }
 
-/// Replaces the metadata of a sparse hidden file with the metadata of its file in memory. open(2) would return the file
-/// in memory, and cp(1) compares the results of stat(2) and fstat(2).
+/// Replaces the metadata of a sparse hidden file with the metadata of the file in memory that holds its bytes.
+///
+/// open(2) returns the file in memory, so fstat(2) describes that file. stat(2) must describe the same file, because
+/// cp(1) compares the two results.
 unsafe fn describe_memory(at: i32, hidden: &CPath, call: Call, metadata: MetadataArg) {
     const AT_EMPTY_PATH: isize = 0x1000;
     const STATX_ALL: isize = 0xfff;
@@ -736,11 +763,13 @@ unsafe fn lazy_stream(hidden: &CPath, mode: isize) -> Option<isize> {
 
     let file = lazy_file::open(AT_FDCWD, hidden)?;
     let cookie = core::ptr::NonNull::new(malloc(STREAM_BUFFER_OFFSET + STREAM_BUFFER))?.as_ptr();
+    // The order is read, write, seek and close. The stream cannot be written.
     let functions = CookieFunctions([read as _, core::ptr::null(), seek as _, close as _]);
     let stream = core::ptr::NonNull::new(fopencookie(cookie, mode, functions))?.as_ptr();
 
     *cookie = ManuallyDrop::new(file).0;
-    // A program that maps the file takes its descriptor from fileno(3).
+    // A program that maps the file takes its descriptor from fileno(3). A stream of fopencookie(3) has no descriptor,
+    // so write the lazy descriptor into the `FILE`.
     *stream.byte_add(FILENO_OFFSET) = *cookie;
     setvbuf(stream, cookie.byte_add(STREAM_BUFFER_OFFSET), 0, STREAM_BUFFER);
     Some(stream as isize)

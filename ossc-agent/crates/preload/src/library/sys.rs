@@ -40,8 +40,9 @@ pub(crate) type SignalSet = [u64; 16];
 /// A `struct timespec`: seconds and nanoseconds.
 pub(crate) type Timespec = [i64; 2];
 
-// SAFETY: the signatures are those of the manual pages. A function is safe if its references cover all that it reads
-// or writes: a `CPath` ends with a zero, and a `sigset_t` is 128 bytes long.
+// SAFETY: the signatures are those of the manual pages. A function is marked `safe` if it accesses only memory that its
+// reference arguments cover. That holds for a `&CPath`, which always ends with a zero byte, and for a `SignalSet`,
+// which has the 128 bytes of a `sigset_t`.
 unsafe extern "C" {
     #[link_name = "__errno_location"]
     pub(crate) safe fn errno() -> &'static Cell<i32>;
@@ -57,18 +58,20 @@ unsafe extern "C" {
     safe fn clock_gettime(clock: i32, time: &mut Timespec) -> i32;
     fn connect(fd: i32, address: &CPath, length: usize) -> i32;
     fn send(fd: i32, bytes: &CPath, length: usize, flags: i32) -> isize;
+    /// `fd_and_events` is a `struct pollfd`: the descriptor, and then `events` and `revents` packed into one `i32`.
     pub(crate) fn ppoll(
         fd_and_events: &mut [i32; 2],
         count: usize,
         timeout: Option<&Timespec>,
         blocked: &SignalSet,
     ) -> i32;
-    /// The words are a `struct msghdr`.
+    /// `message` is a `struct msghdr`, written as seven machine words.
     fn recvmsg(fd: i32, message: &mut [usize; 7], flags: i32) -> isize;
     /// Makes a system call directly. This is used where the C function would lead back into this library's hooks.
     pub(crate) fn syscall(number: isize, ...) -> isize;
     pub(crate) fn dlsym(handle: isize, name: *const u8) -> usize;
-    /// The result is a `Dl_info`, which begins with the path and the address of the library.
+    /// Fills `info`, a `Dl_info`. Its first two words are the path and the base address of the library that contains
+    /// `address`.
     safe fn dladdr(address: usize, info: &mut [usize; 4]) -> i32;
     pub(crate) fn readlinkat(at: i32, path: *const u8, to: *mut u8, length: usize) -> isize;
 }
@@ -78,7 +81,8 @@ pub(crate) fn lseek(fd: i32, offset: isize, whence: i32) -> isize {
     unsafe { syscall(SYS_LSEEK, fd, offset, whence) }
 }
 
-/// A `struct stat`. Both architectures have these fields at these offsets, and at most 144 bytes (asm/stat.h).
+/// A `struct stat`. The public fields have the same offsets on both architectures, and the others are only padding. On
+/// neither architecture is the structure longer than 144 bytes (asm/stat.h).
 #[repr(C)]
 #[derive(Default)]
 pub(crate) struct Stat {
@@ -159,7 +163,8 @@ pub(crate) fn receive(socket: &Fd) -> Option<(u8, Option<Fd>)> {
     const DESCRIPTOR_INDEX: usize = 4;
 
     let mut byte = 0;
-    // A control message consists of its length in two words, its level, its type, and the descriptor.
+    // A control message (`struct cmsghdr`) as 32-bit numbers: two for its length, then its level, its type, the
+    // descriptor, and padding. The descriptor stays -1 if the message brings none.
     let mut control = [0, 0, 0, 0, -1, 0];
     // A `struct iovec`: the address and the length of the buffer.
     let io_vector = [&raw mut byte as usize, 1];
@@ -178,7 +183,8 @@ pub(crate) fn receive(socket: &Fd) -> Option<(u8, Option<Fd>)> {
     }
 }
 
-/// Whether the program's calls of this function reach this library first.
+/// Whether the dynamic linker resolves the function `name` to this library, rather than to the program or to another
+/// library.
 pub(crate) fn is_own_function(name: &CStr) -> bool {
     let library_of = |address| {
         let mut info = [0; 4];
@@ -196,7 +202,7 @@ pub(crate) fn is_own_function(name: &CStr) -> bool {
 pub(crate) struct Fd(pub(crate) i32);
 
 impl Fd {
-    /// Opens a file for reading, with further flags.
+    /// Opens a file as openat(2) does, with `O_CLOEXEC` added to `flags`. The call bypasses this library's hooks.
     pub(crate) fn open(at: i32, path: &CPath, flags: i32) -> Option<Self> {
         // SAFETY: openat(2) reads the path up to its zero.
         let fd = unsafe { syscall(SYS_OPENAT, at, path, flags | O_CLOEXEC) };
@@ -210,7 +216,10 @@ impl Drop for Fd {
     }
 }
 
-/// A zero-terminated byte string on the stack, because hooks must not allocate.
+/// A zero-terminated byte string, used for paths and for short messages.
+///
+/// It lives on the stack, because hooks must not allocate. `buffer` is the first field, so a `&CPath` can be passed to
+/// C as a pointer to the string.
 #[repr(C)]
 pub(crate) struct CPath {
     buffer: [u8; PATH_MAX],
@@ -238,7 +247,7 @@ impl CPath {
         Self::format(format_args!("/proc/self/fd/{fd}"))
     }
 
-    /// Reads the first bytes of a file.
+    /// Returns the contents of a file, up to 4,095 bytes.
     pub(crate) fn read(path: &[u8]) -> Option<Self> {
         let file = Fd::open(AT_FDCWD, &Self::join(&[path])?, O_RDONLY)?;
         let mut buffer = [0; PATH_MAX];
@@ -265,6 +274,7 @@ impl CPath {
         self.bytes().split_at(last_slash.map_or(0, |index| index + 1))
     }
 
+    /// Returns the target of the symbolic link at this path. A relative path starts at the folder descriptor `at`.
     pub(crate) fn read_link(&self, at: i32) -> Option<Self> {
         let mut buffer = [0; PATH_MAX];
         // SAFETY: the path ends with a zero, and the buffer is longer than the limit.

@@ -3,7 +3,11 @@
 //! A tree is a program with all its descendants. The directory keeps its version while any process that has opened the
 //! weights is alive, in any tree. Otherwise each start of a program compares the directory with its source, and updates
 //! the directory. A "look", which only examines a file as `test -f` does, does not tie the process to a version.
-//! `users` tracks the processes of this tree, and a [`VersionLock`] reveals the processes of other trees.
+//! `users` tracks the processes of this tree. The processes of other trees are detected by the [`VersionLock`] that
+//! they hold.
+//!
+//! This code runs in the coordinator, the process that answers the preloaded library of one tree. To provide files, the
+//! coordinator runs the *launcher* (`ossc-agent run`), which starts a *downloader* in the background.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
@@ -29,7 +33,7 @@ use ossc_modeldir::{
 
 /// What a waiting process is told.
 pub(super) enum Answer {
-    /// It may continue. A process that opens weights receives the lock that keeps their version.
+    /// The process may continue. If it opens weights, it receives a lock that prevents an update of the model.
     Ready(Option<VersionLock>),
     /// The load cannot start. The waiting process exits with this status.
     Failed(u8),
@@ -42,6 +46,7 @@ enum Action {
     Repeat(String),
     /// Run the launcher, which loads the source's current version.
     Update {
+        /// Whether files that were edited in the directory stay as they are (`--keep-edited`).
         keeps_edits: bool,
     },
 }
@@ -55,7 +60,8 @@ pub(super) struct Model {
     /// The result of the launcher's last successful run.
     start: Option<Start>,
     users: Users,
-    /// The lock that keeps the version from the moment a process opens a file until a process opens weights.
+    /// A lock that prevents an update while an engine starts: from the moment a process opens any file of the model
+    /// until a process opens weights. From then on, that process holds a lock of its own.
     starting_lock: Option<VersionLock>,
     /// The weights that the tree has read since its last restart.
     pass: Option<Pass>,
@@ -67,7 +73,7 @@ pub(super) struct Model {
 /// One pass over the model's weight files, which a server or a script hands to its workers one after the other.
 struct Pass {
     version: String,
-    /// The names of the weight files with which the workers have begun.
+    /// The first weight file that each worker has opened.
     names: HashSet<String>,
 }
 
@@ -79,7 +85,7 @@ struct Start {
     directory_version: String,
     /// The names and sizes of the files.
     files: HashMap<String, u64>,
-    /// The downloader stays while this socket is open.
+    /// A socket to the downloader, which keeps running for as long as this socket is open.
     downloader: Option<OwnedFd>,
 }
 
@@ -97,12 +103,14 @@ impl Model {
         }
     }
 
-    /// Whether a start has succeeded.
+    /// Whether the launcher has succeeded at least once.
     pub(super) fn has_started(&self) -> bool {
         self.start.is_some()
     }
 
-    /// Returns when the sender of a request may continue, or has closed its `connection`.
+    /// Provides the files that a request needs, and returns the answer for its sender.
+    ///
+    /// Blocks until the sender may continue, the load has failed to start, or the sender has closed its `connection`.
     pub(super) fn provide(&mut self, request: &Request, connection: BorrowedFd<'_>) -> io::Result<Answer> {
         self.users.notice_exec(request.pid(), request.program_id);
         self.forget_ended_users();
@@ -148,17 +156,20 @@ impl Model {
             return Action::Nothing;
         }
 
+        // Whether the launcher's last run still provides every file, either complete or as a placeholder to wait at.
         let is_served = self.start.as_ref().is_some_and(|start| start.serves(request, &self.model_dir));
         if self.only_examines(request) && (is_served || self.are_all_files_present()) {
             return Action::Nothing;
         }
 
-        // An emptied folder has no version to keep.
+        // First handle the cases in which the tree stays with the version that it has. They do not apply if somebody
+        // has emptied the folder, because no version is left to keep.
         if let Some(start) = self.start.as_ref().filter(|start| start.has_any_file(&self.model_dir)) {
             if self.users.keeps_version() {
                 return if is_served { Action::Nothing } else { Action::Repeat(start.version.clone()) };
             }
 
+            // Whether the directory was already compared with the source on behalf of this process.
             let has_compared = self.users.has_compared(request.pid());
             if !has_compared && let Some(version) = self.version_of_unfinished_pass(request) {
                 let is_loaded = is_served && version == version_of(&self.loaded_objects());
@@ -180,8 +191,8 @@ impl Model {
             self.pass = None;
         }
 
-        // Do not adopt the variables of a process that only lists a folder. It may be a shell, and /proc does not show
-        // the variables that a shell has exported.
+        // Use the sender's environment variables for the next load, unless the sender only lists a folder. Such a
+        // sender may be a shell, and /proc does not show the variables that a shell has exported since it started.
         if request.is_from_own_user() && matches!(request.access, Access::Start | Access::Open) {
             self.settings.adopt_variables_of(request.pid());
         }
@@ -213,6 +224,7 @@ impl Model {
         let difference = compare(config, &loaded);
         let is_in_use = VersionLock::is_in_use(&self.model_dir, &self.url);
         let keeps_edits = self.has_started() || is_in_use;
+        // New files disturb no running program. Files are replaced only if no program uses the model.
         match difference {
             Difference::Additions => return Action::Update { keeps_edits },
             Difference::Replacements { has_edited_file } if !is_in_use => {
@@ -229,6 +241,8 @@ impl Model {
             Difference::None => {}
         }
 
+        // The source is unchanged or unreachable, or its new version must wait. The launcher still has to run, unless
+        // its last run serves the version that the directory holds.
         let version = version_of(&loaded);
         let is_same_version = self.start.as_ref().is_some_and(|start| start.version == version);
         if is_served && is_same_version {
@@ -243,8 +257,9 @@ impl Model {
     /// The version that the sender needs if it continues the work of earlier processes.
     ///
     /// A server or a script may give each shard to a process of its own. All these processes need the same version.
-    /// After a restart, the first weight file to be opened is one that was read before. A process that begins with a
-    /// weight file not yet read therefore continues the earlier work.
+    /// The first weight file that a process opens tells such a worker from a restart. For example, suppose that earlier
+    /// processes began with shards 1 and 2. A process that begins with shard 3 continues their work, and needs their
+    /// version. A process that begins with shard 1 again is a restart, and may get a newer version.
     fn version_of_unfinished_pass(&self, request: &Request) -> Option<String> {
         let pass = self.pass.as_ref()?;
         if self.users.is_empty() {
@@ -286,7 +301,7 @@ impl Model {
         recorded::objects(config, &self.model_dir, None).unwrap_or_default()
     }
 
-    /// Identifies the recorded files of all URLs in the directory.
+    /// A version string that covers all recorded files in the directory, whichever URL they were loaded from.
     fn directory_version(&self) -> String {
         version_of(&ossc_modeldir::recorded_objects(&self.model_dir).unwrap_or_default())
     }
@@ -305,7 +320,7 @@ impl Model {
                 Usage::OpenedWeights
             }
             Access::Open if size.is_some() => Usage::OpenedFile,
-            // A folder, or a file of the user.
+            // The path is a folder, or a file that does not belong to the model.
             Access::Open | Access::List => Usage::Listed,
             // The library of release 0.6 never reports that weights are opened, so its processes keep the version for
             // as long as they live.
@@ -337,7 +352,7 @@ impl Model {
         request: &Request,
         connection: BorrowedFd<'_>,
     ) -> io::Result<Option<u8>> {
-        // A process that joins the complete model of another tree needs no second listing.
+        // If another tree has already loaded the whole model, the launcher need not list the source again.
         let is_offline = !self.has_started()
             && recorded::missing_files(&self.model_dir, self.loaded_objects())
                 .is_ok_and(|missing| missing.is_empty());
@@ -352,8 +367,9 @@ impl Model {
         let mut command = self.settings.launcher(options)?;
         command.env(OSSC_RUN_VERSION, serde_json::to_string(&chosen)?);
 
-        // Take the same lock that a standby downloader holds. The lock tells the library that a downloader is alive, so
-        // readers that were waiting for the previous downloader ask the next one.
+        // Take the shared lock that every downloader holds on the folder of the incomplete files. The lock tells the
+        // library that a downloader is alive. So readers that were waiting for the previous downloader do not fail
+        // while it is replaced, but ask the next downloader.
         let hidden_files = File::open(self.model_dir.join(STATE_DIR).join(INCOMING_DIR)).ok();
         let _standby_lock = hidden_files.filter(|folder| folder.lock_shared().is_ok());
         self.launch(command, connection)
@@ -372,12 +388,14 @@ impl Model {
         }
         let command = self.settings.launcher(&options)?;
 
-        // The launcher waits for as long as another tree's downloader has the directory.
+        // The launcher waits for as long as another tree's downloader owns the directory. So ask that tree to stop its
+        // downloader, which it does once no process uses the model (see `poll`).
         let _replacement_request =
             VersionLock::request_replacement(&self.model_dir, &self.directory_version());
         self.launch(command, connection)
     }
 
+    /// Stops the previous downloader, runs the launcher, and records its result. Returns the exit status of a failure.
     fn launch(&mut self, command: Command, connection: BorrowedFd<'_>) -> io::Result<Option<u8>> {
         stop_children();
 
@@ -414,8 +432,9 @@ impl Start {
         self.files.keys().all(|name| is_present(model_dir, name, can_wait))
     }
 
-    /// False if the folder has been emptied. True if the files are unknown, because this user cannot read another
-    /// user's records.
+    /// Whether at least one file of the model, or its placeholder, is still in the directory.
+    ///
+    /// Also true if the list of files is unknown, which happens if this user cannot read another user's records.
     fn has_any_file(&self, model_dir: &Path) -> bool {
         let accepts_placeholder = true;
         self.files.is_empty()
