@@ -137,8 +137,8 @@ enum CliCommand {
 
 /// Adds the suggestion of a similar subcommand to the error, if a subcommand was mistyped.
 ///
-/// Clap suggests no subcommand if a PROGRAM may follow `--`, so this function parses the word again without that
-/// argument.
+/// Clap makes no such suggestion for a command that also accepts a PROGRAM after `--`. So this function parses the
+/// mistyped word again, with a command that has only the subcommands.
 fn suggest_subcommand(error: clap::Error) -> clap::Error {
     let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidArg) else { return error };
     let only_subcommands = clap::Command::new("ossc-agent").subcommands(command().get_subcommands().cloned());
@@ -165,12 +165,12 @@ pub fn run() -> Exit {
         return exit::from_system_error("unblock signals", source, exit::NO_LOG_ON_STDERR);
     }
 
-    // Error messages quote `arguments`, so the signatures of URLs stay hidden there. Only the parser sees the full
-    // URLs.
+    // The signature in a presigned URL is a secret. In `arguments`, which error messages quote, such signatures are
+    // hidden. Only the parser sees the full URLs.
     let arguments = crate::run::caller::arguments();
     let mut full_arguments = signatures::restore(arguments.clone());
-    // Quotes are not stripped for `run`: its program's arguments must stay unchanged, and no `--` marks where they
-    // begin.
+    // Strip literal quotes from the values of options, except for `run`. The arguments of its program must stay
+    // unchanged, and no `--` marks where they begin.
     let is_run = arguments.get(1).is_some_and(|first| first == "run");
     if !is_run {
         full_arguments = ossc_config::unquote_values(full_arguments);
@@ -190,14 +190,16 @@ pub fn run() -> Exit {
         return task.run();
     }
 
-    // Do this before anything opens descriptors, because a takeover needs certain descriptor numbers to be free: those
-    // that identify the fanotify events of blocked readers.
+    // There is no subcommand, so run the agent. First take the descriptors that systemd has passed, before anything
+    // opens other descriptors. The fanotify event of each reader that an earlier agent left blocked is identified by a
+    // descriptor number, and these numbers must still be free.
     let listen_fds = agent::ListenFds::take();
     let environment = Environment::from_process();
     if let Err(source) = privileges::set_nondumpable() {
         return exit::from_system_error("exclude memory from core dumps", source, exit::NO_LOG_ON_STDERR);
     }
 
+    // If the CSI driver has started this agent, it names a file in which it expects the agent's error.
     let report = |error: &agent::Error, log_on_stderr| {
         if let Some(path) = environment.get_raw(env_vars::internal::OSSC_VOLUME_ERROR_FILE) {
             // If the file cannot be written, the CSI driver reports the exit status instead.
@@ -210,7 +212,7 @@ pub fn run() -> Exit {
         Ok(config) => config,
         Err(error) => return report(&error.into(), false),
     };
-    // From here on, only the checked settings contain the secrets, which are wiped when dropped.
+    // Remove the secrets from the environment. From here on only `config` has them, and it wipes them when dropped.
     privileges::wipe_env_vars(&ossc_config::secret_variables_of(&config));
 
     let log = match logging::start(&config.log) {

@@ -5,9 +5,12 @@
 //! settings are sent through a Unix socket, because sudo may log the standard input (`log_input`, sudoers(5)). The
 //! standard input carries only the task and the name of the socket.
 //!
-//! After Ctrl-Z, sudo stops its whole process group a second time, so sudo is run in a process group of its own. In
-//! that group it cannot ask for a password. Therefore a first call of sudo, in the foreground and without a task, asks
-//! for the password. sudo is told to forget the password before the user's program starts.
+//! sudo is called three times:
+//! 1. In the foreground and without a task, only to ask for the password.
+//! 2. With the task, in a process group of its own. After Ctrl-Z, sudo stops its whole process group a second time, and
+//!    the user's program must not be in that group. Outside of the foreground group, sudo cannot ask for a password,
+//!    which is why the first call is needed.
+//! 3. To forget the password, before the user's program starts.
 
 use std::env;
 use std::hash::{BuildHasher as _, RandomState};
@@ -97,6 +100,7 @@ fn log_in() -> Result<(), Failure> {
 }
 
 fn spawn(task: Task) -> Result<Elevated, Failure> {
+    // `RandomState` has a random key, so the hash serves as a random number.
     let name = format!("ossc-{}-{:016x}", task.name(), RandomState::new().hash_one(std::process::id()));
     let listener = UnixListener::bind_addr(&SocketAddr::from_abstract_name(&name)?)?;
     listener.set_nonblocking(true)?;

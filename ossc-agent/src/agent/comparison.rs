@@ -3,8 +3,9 @@
 //! The model is visible during the comparison, but a process that reads such a file is blocked until the file is
 //! compared. Files with blocked readers are compared first.
 //!
-//! If a file differs from the listed object, its readers get an error. The agent then restarts after all files are
-//! compared, because only the agent's startup can move a file aside or report all conflicting files.
+//! If a file differs from the listed object, its readers get an error. Once all files are compared, the agent then
+//! restarts itself. The restart is needed because only the agent's startup code can move a wrong file out of the way,
+//! or report all conflicting files together.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
@@ -41,6 +42,7 @@ impl Comparison {
         events: UnboundedSender<Event>,
     ) -> Result<Arc<Self>, ossc_sys::Error> {
         let comparison = Arc::new(Self::default());
+        // An unproven file exists on the disk, but has not been shown to equal its object.
         let files: Vec<_> = model.files().iter().filter(|file| file.is_unproven()).cloned().collect();
         let Some(protection) = protection else { return Ok(comparison) };
         if files.is_empty() {
@@ -91,12 +93,14 @@ impl Comparison {
         while !files.is_empty() {
             let waiting = gate.waiting(MAX_READERS);
             let is_awaited = |file: &Arc<File>| waiting.iter().any(|reader| reader.file == file.id());
+            // Take the first file that has a blocked reader, or else simply the first file.
             let next_index = files.iter().position(is_awaited).unwrap_or(0);
             let file = files.remove(next_index);
 
             let id = file.id();
             let name = file.name();
             match file.compare() {
+                // The file equals its object.
                 Ok(true) => {
                     fetcher.resume_file(id);
                     // An error is harmless: the receiver is gone only when the load has ended.

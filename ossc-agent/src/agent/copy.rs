@@ -65,7 +65,7 @@ impl DiskCopy {
         let locations = ossc_load::listing::locations(config);
         let copy = move || {
             if let Err(error) = run_copy(&thread_state, &directory, locations, &model, &thread_fetcher) {
-                // The fetcher may have been paused in favor of the copy, so let it continue.
+                // The fetcher may still be paused. End the pause, because the load must go on without the copy.
                 thread_fetcher.resume();
                 tracing::error!(
                     event = "disk_copy_failed",

@@ -19,7 +19,7 @@ use ossc_sys::{file, memory};
 const WINDOW: Duration = Duration::from_secs(4);
 /// The percentage of the time for which a disk must be busy to count as the bottleneck.
 const MIN_BUSY_PERCENT: u64 = 80;
-/// The number of seconds that a load must still need for a slow disk to be worth a warning.
+/// A slow disk causes a warning only if the load still needs at least this many seconds.
 const MIN_SECONDS_LEFT: u64 = 10;
 /// Bytes of a sector in the kernel's counters, on every disk (Documentation/block/stat.rst).
 const SECTOR_BYTES: u64 = 512;
@@ -27,6 +27,7 @@ const SECTOR_BYTES: u64 = 512;
 /// The counters at one moment.
 #[derive(Debug, Clone, Copy)]
 struct Sample {
+    /// The time since the detector was created.
     at: Duration,
     /// Bytes that came from the network.
     fetched: u64,
@@ -74,6 +75,7 @@ impl DiskBottleneckDetector {
 
         let counts = fs::read_to_string(self.stat_path.as_ref()?).ok()?;
         let sample = parse_stat(&counts, now, progress.fetched)?;
+        // Store the new sample. The first sample has nothing to be compared with, so `?` returns.
         let last = self.last.replace(sample)?;
 
         let left = progress.total.saturating_sub(progress.ready);
@@ -100,7 +102,8 @@ impl DiskBottleneckDetector {
 /// Parses the counters of a disk as sysfs shows them.
 fn parse_stat(counts: &str, at: Duration, fetched: u64) -> Option<Sample> {
     let mut numbers = counts.split_whitespace().map(|number| number.parse::<u64>().ok());
-    // These are the 7th and the 10th field. The second `nth` counts from after the first.
+    // These are the 7th and the 10th field. The second `nth` continues after the 7th field, and skips two. Each `??`
+    // returns if the field is missing, or is not a number.
     let sectors_written = numbers.nth(6)??;
     let busy_ms = numbers.nth(2)??;
     Some(Sample { at, fetched, written: sectors_written.saturating_mul(SECTOR_BYTES), busy_ms })

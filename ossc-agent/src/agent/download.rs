@@ -16,8 +16,10 @@ use ossc_load::download::{Download, DownloadObserver, Target, download_from};
 use ossc_load::{SourceAnswer, unverified_note};
 use ossc_sys::{signals, start_state};
 
-/// Runs `ossc-agent download` for `spec`, with the reports that `config` asks for. The outcome is [`Outcome::Complete`]
-/// or [`Outcome::Interrupted`]. `show` replaces the progress bar.
+/// Runs `ossc-agent download` for the model of `spec`.
+///
+/// `config` says how the download is monitored. If `show` is given, it is called with the progress, and replaces the
+/// progress bar. The outcome is [`Outcome::Complete`] or [`Outcome::Interrupted`].
 pub(crate) fn download(
     config: &Config,
     spec: &LoadSpec,
@@ -38,7 +40,9 @@ pub(crate) fn download(
     })
 }
 
-/// Downloads with all reports that the settings ask for. If the source has already been listed, `answer` is the result.
+/// Downloads into the model directory, with a [`Monitor`] that reports the progress as the settings ask.
+///
+/// If the source has already been listed, `answer` is the result of that listing.
 pub(crate) async fn with_monitor(
     config: &Config,
     answer: Option<SourceAnswer>,
@@ -96,8 +100,10 @@ pub(super) fn catch_file_signals() -> Result<(), Error> {
     Ok(())
 }
 
-/// The signals that stop a download gracefully. Other signals keep their default action, which loses only the blocks in
-/// flight.
+/// Listens for SIGINT and SIGTERM, which stop a download gracefully.
+///
+/// Other signals keep their default action. If one of them kills the process, only the blocks that are being downloaded
+/// at that moment are lost.
 pub(crate) struct StopSignals {
     interrupt: SignalStream,
     terminate: SignalStream,
@@ -128,6 +134,8 @@ impl StopSignals {
 }
 
 impl DownloadObserver for StopSignals {
+    /// Waits for a signal. The download calls this to learn which files readers want next, and takes `None` as the
+    /// request to stop. This observer has no readers, so it returns only `None`.
     async fn next_demand(&mut self) -> Option<Vec<String>> {
         self.received = Some(tokio::select! {
             _ = self.interrupt.recv() => Signal::SIGINT,

@@ -8,7 +8,7 @@ use ossc_config::{LoadSpec, Weights};
 use ossc_load::Load;
 use ossc_load::medium::{Medium, MemoryFacts};
 
-/// Target of the log lines that `run` shows at every log level.
+/// The `tracing` target of the informational lines that `run` shows even in its brief log.
 pub const RUN_TARGET: &str = "ossc_agent::run";
 
 /// How the program starts. Each `bytes` is the size of the download.
@@ -30,7 +30,7 @@ pub(crate) enum FirstLine<'a> {
     Copy,
     /// The hub cache has all files.
     Cached,
-    /// The program starts on files that the source has not confirmed.
+    /// The program starts on the files of an earlier load, which have not been compared with the source.
     LocalFiles,
     /// The source has none of the files that the program reads.
     NoFiles,
@@ -110,6 +110,7 @@ impl FirstLine<'_> {
 
     /// The line of a download to the disk. It suggests `--in-memory` where that option would help.
     fn disk_text(self, spec: &LoadSpec, bytes: u64, when: &str) -> String {
+        // Whether `--in-memory` is an alternative to this way of starting.
         let has_memory_option = match spec.hub_cache {
             Some(_) => matches!(self, Self::Locks { .. } | Self::DownloadFirst { .. }),
             None => matches!(self, Self::Gate { .. } | Self::Library { .. }),
@@ -134,6 +135,7 @@ fn memory_text(spec: &LoadSpec, bytes: u64, load: &Load) -> String {
     let url = spec.urls();
     let folder = spec.folder().display();
 
+    // This text completes the sentence below: "it finds the files in FOLDER, which ...".
     let copy = match load.no_copy {
         Some(reason) => reason.to_string(),
         None if load.is_stored() => "has a copy".to_owned(),

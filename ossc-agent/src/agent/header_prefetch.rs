@@ -1,6 +1,6 @@
 //! Prefetches the metadata header of every model file.
 //!
-//! To *plan* a range is to queue it for the fetcher. The first bytes of each file are planned by default. When they
+//! To *plan* a range is to queue it for the fetcher. Every load plans the first bytes of each file. When these bytes
 //! have arrived, [`HeaderPrefetch`] parses them and plans the rest of the header, and repeats this until the header is
 //! complete. The loop of `load`, or the downloader of `run`, drives the prefetch.
 
@@ -14,7 +14,9 @@ use ossc_gate::Mode;
 use ossc_modeldir::{File, ModelFiles};
 use ossc_order::Plan;
 
-/// The maximum size of a header that is read into memory, in bytes. The largest seen is 6 MB (GGUF, 152 000 tokens).
+/// The maximum size of a header that is read into memory, in bytes.
+///
+/// The largest header seen so far has 6 MB. It belongs to a GGUF file with a vocabulary of 152 000 tokens.
 const MAX_HEADER: u64 = 64 << 20;
 
 /// Bytes that are read first. They suffice to detect an unknown format, and contain most safetensors headers.
@@ -50,6 +52,7 @@ impl HeaderPrefetch {
         let (sender, receiver) = unbounded_channel();
         let prefetch = Self { sender, receiver, remaining_parts: Plan::new() };
 
+        // The first and the last bytes of every file.
         let default: Plan =
             ossc_order::default_plan(model.files().iter().map(|file| (file.id(), file.size())));
 
@@ -93,6 +96,8 @@ impl HeaderPrefetch {
     pub(crate) fn on_ready(&mut self, model: &ModelFiles, fetcher: &Fetcher, ready: HeaderReady) {
         let Some(file) = model.file(ready.file) else { return };
         let name = file.name();
+        // Parses the first `end` bytes. Returns the range of the header that is still missing, or `None` if the header
+        // is complete or the format is unknown.
         let rest_after = |end| ossc_order::rest_of_header(name, file.size(), &read_prefix(file, end)?);
 
         // A short read rules out most files before the whole prefix is read.
@@ -107,6 +112,7 @@ impl HeaderPrefetch {
         self.plan_and_notify(fetcher, ready.file, rest);
     }
 
+    /// Queues a range, and arranges for [`Self::next`] to report when it has arrived.
     fn plan_and_notify(&self, fetcher: &Fetcher, file: FileId, range: ByteRange) {
         let sender = self.sender.clone();
         let done = move |outcome: Result<(), _>| {

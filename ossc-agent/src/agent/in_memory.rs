@@ -19,7 +19,7 @@ use ossc_sys::file::{FileSystem, create_public_dirs};
 use ossc_sys::procfs::fd_path;
 use ossc_sys::{memory, tmpfs};
 
-/// The total memory is divided by this number to get the reserve (5 %) that stays free for other programs.
+/// One twentieth (5 %) of the total memory stays free for other programs.
 const RESERVE_DIVISOR: u64 = 20;
 /// The minimum size of the tmpfs in bytes. The size must not be 0, which tmpfs takes to mean no limit.
 const MIN_SIZE: u64 = 1 << 20;
@@ -32,11 +32,11 @@ const UNMOUNT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub(super) struct TmpfsModelDir {
     model_dir: PathBuf,
-    /// Whether an agent mounted the tmpfs, in this run or in an earlier one.
+    /// Whether this agent or an earlier agent mounted the tmpfs, as opposed to the user.
     is_agent_mount: bool,
-    /// The tmpfs was mounted in this run.
+    /// Whether this agent mounted the tmpfs.
     pub(super) is_new_mount: bool,
-    /// The directory was created in this run.
+    /// Whether this agent created the directory.
     is_new_directory: bool,
 }
 
@@ -50,6 +50,7 @@ impl TmpfsModelDir {
         directory: Option<File>,
         numa_nodes: Option<&str>,
     ) -> Result<Self, Error> {
+        // `failed(action)` returns a function for `map_err`, which adds the action and the path to an I/O error.
         let failed = |action| move |source| Error::InMemory { action, path: model_dir.to_owned(), source };
         let is_new_directory = !model_dir.exists();
         let directory = match directory {
@@ -60,6 +61,8 @@ impl TmpfsModelDir {
             }
         };
 
+        // The link /proc/self/fd/N leads to the open directory, whatever happens to its path. Its target is the
+        // canonical path, which errors name from here on.
         let fd_link = fd_path(&directory);
         let model_dir = fs::read_link(&fd_link).map_err(failed("find"))?;
         let failed = |action| {
@@ -94,6 +97,7 @@ impl TmpfsModelDir {
                 "the model directory is already on a tmpfs; using it unchanged"
             );
         } else {
+            // A mount would hide the directory's files, so refuse a directory that is not empty.
             let has_entries = fs::read_dir(&fd_link).map_err(failed("list"))?.next().is_some();
             if has_entries {
                 return Err(Error::DirectoryNotEmpty { path: model_dir });
@@ -223,10 +227,12 @@ fn tmpfs_size(used: u64) -> u64 {
     size
 }
 
+/// Computes [`tmpfs_size`] from the text of /proc/meminfo and the memory limit of the agent's cgroup.
 fn tmpfs_size_for(meminfo: &str, used: u64, cgroup_limit: Option<u64>) -> u64 {
     let field = |name| memory::meminfo_field(meminfo, name).unwrap_or(0);
     let free = field("MemAvailable:").saturating_sub(field("MemTotal:") / RESERVE_DIVISOR);
-    // The kernel charges the cgroup of the agent for all bytes that the agent writes.
+    // Every byte that the agent writes to the tmpfs counts against the memory limit of the agent's cgroup. So stay
+    // below that limit too, with the same reserve.
     let max = cgroup_limit.map_or(u64::MAX, |limit| limit - limit / RESERVE_DIVISOR);
     let allowed = used.saturating_add(free).min(max);
     allowed.max(used).max(MIN_SIZE)

@@ -1,8 +1,11 @@
 //! `ossc-agent manifest`: creates the signed manifest of a model and checks files against one.
 //!
-//! The manifest is created from the loaded files. Because nodes trust its hashes, every byte is read, and each file
-//! must match the checksum that the store reports. Both commands work with or without a running agent and change no
-//! file of the model. `cli` prints the result; `peer::manifest` defines the format and the signature.
+//! A manifest lists a hash for each block of each file. Nodes use these hashes to verify blocks that they receive from
+//! peers. The manifest is created from the loaded files. Because nodes trust its hashes, every byte is read, and each
+//! file must match the checksum that the store reports.
+//!
+//! Creating and checking both work with or without a running agent, and change no file of the model. `cli` prints the
+//! result; `peer::manifest` defines the format and the signature.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -21,7 +24,7 @@ use ossc_modeldir::Hasher;
 use ossc_peer::manifest::{Entry, Hash, Manifest};
 use ossc_sys::file;
 
-/// Contents of a new manifest.
+/// The totals of a new manifest, for the message to the user.
 #[derive(Debug, Clone, Copy)]
 pub struct ManifestSummary {
     /// Files in the manifest.
@@ -66,6 +69,7 @@ pub fn create(config: &Config, key: &Path, out: &Path) -> Result<ManifestSummary
     Ok(ManifestSummary { files: manifest.objects.len(), bytes: total, blocks })
 }
 
+/// Hashes the blocks of one file. Fails unless the whole file matches `digest`, the checksum that the store reports.
 fn manifest_entry(
     model_dir: &Path,
     object: &Object,
@@ -185,7 +189,7 @@ fn open_model_file(model_dir: &Path, name: &Path) -> io::Result<File> {
 }
 
 /// Reads a whole file of the model, and returns the hashes of its blocks. If an agent is still loading the file, the
-/// reads may block until the bytes are fetched.
+/// reads may block until the bytes are fetched. Each block is also passed to `use_bytes`.
 fn checksum_file(
     model_dir: &Path,
     name: &Path,

@@ -65,10 +65,13 @@ pub(super) async fn prepare(
 
     let trace = LoadTrace::start(&observers);
     let is_takeover = inherited.is_some();
+    // A one-shot agent only loads the model and exits. It starts no program.
     let is_one_shot = config.agent.exit_when_complete && config.command.is_empty();
     let agent = Agent { destination, is_takeover, is_service: service::is_service(config), is_one_shot };
     let mut monitor = Monitor::for_agent(config, status_listener.as_ref());
 
+    // List the source and create the files. A service repeats both steps for as long as the source fails with an error
+    // that may be temporary. `order` is the read order that other nodes have stored in the source.
     let (mut load, order, probes) = loop {
         let plan = ossc_load::plan_from(answer.take(), config, Purpose::Agent(agent), observers.clone());
         let plan = trace.step("list", plan);
@@ -94,8 +97,10 @@ pub(super) async fn prepare(
     let report = load.model.report();
     let has_files_to_fetch = report.new.files + report.resumed.files > 0;
     let source = if has_files_to_fetch { load.source.clone() } else { None };
+    // The remaining steps are in a closure, so that one place below can undo the load if any of them fails.
     let make_visible = || {
-        // From here on, a signal must not kill the process before the process has failed or handed over its readers.
+        // Readers may be blocked from here on, so catch signals. Before the agent exits, it must fail these readers or
+        // hand them over to the keeper.
         let signals = match early_signals {
             Some(signals) => Ok(signals),
             None => Signals::listen(),
@@ -106,6 +111,7 @@ pub(super) async fn prepare(
         let publish_started = SystemTime::now();
         let protection = publish(config, &load.model, &load.fetcher, &learner, inherited)?;
         load.placement.show_gated()?;
+        // These are the model's files that this load does not manage, such as those that a hub's cache already has.
         let downloaded = load.placement.open_other_files();
 
         if let Some(peers) = &load.peers {
@@ -148,6 +154,7 @@ async fn start(
 ) -> Result<(Load, Option<Vec<u8>>), Error> {
     let client = plan.client().clone();
     let excluded = plan.listing.excluded.clone();
+    // `Gated::Complete` is `Infallible`, so `Continue` is the only variant that can occur.
     let start =
         async { ossc_load::start(plan, gated, monitor).await.map(|ControlFlow::Continue(load)| load) };
     let mut load_and_order = Box::pin(async {
@@ -157,8 +164,8 @@ async fn start(
     match unless_stopped(signals, &mut load_and_order).await {
         Ok((load, order)) => Ok((load?, order)),
         Err(stopped) => {
-            // Wait for the thread that creates the files, because it holds their lock until it is done. Then undo its
-            // work.
+            // A signal has arrived. The thread that creates the files holds the model directory's lock until it is
+            // done, so wait for that thread. If it succeeds in time, undo its work.
             if let Ok((Ok(load), _)) = tokio::time::timeout(ossc_modeldir::LOCK_TIMEOUT, load_and_order).await
             {
                 let is_takeover = false;
@@ -184,7 +191,7 @@ async fn unless_stopped<T>(signals: &mut Option<Signals>, work: impl Future<Outp
     }
 }
 
-/// The readers of an agent, which the kernel blocks until their bytes have arrived.
+/// Tells `ossc_load` how to prepare a load whose readers are blocked by the gate.
 struct Gated<'a> {
     config: &'a Config,
     /// The descriptors and readers that were taken over from the keeper of an earlier agent.
@@ -209,15 +216,17 @@ impl Readers for Gated<'_> {
             .collect::<Result<_, _>>()
             .map_err(ossc_sys::Error::context("duplicate a descriptor"))?;
 
+        // Existing files may be compared with their objects after they are visible, because the gate can block their
+        // readers meanwhile.
         let may_compare_later = !plan.listing.is_recorded && !is_gate_disabled(self.config);
         Ok(ControlFlow::Continue(StartOptions { inherited, may_compare_later, ..StartOptions::default() }))
     }
 }
 
-/// Removes the fanotify marks that an earlier agent left on the files that it was comparing.
+/// Removes the fanotify marks that an earlier agent left on existing files while it compared them with their objects.
 ///
-/// The keeper has no descriptors of these files. Opening a marked file would wait for the gate, which is not running
-/// yet.
+/// The keeper has no descriptors of these files, so this agent has to open them by their paths. Opening a marked file
+/// would wait for the gate, which is not running yet.
 fn unmark_compared_files(model_dir: &Path, objects: &[Object], inherited: &Inherited) {
     let held: HashSet<Inode> = inherited.files.iter().map(|(inode, _)| *inode).collect();
     for object in objects {
@@ -239,6 +248,7 @@ fn publish(
     inherited: Option<Inherited>,
 ) -> Result<Option<ReaderProtection>, Error> {
     let is_takeover = inherited.is_some();
+    // Add the directory to the node's list of model directories, so that its incomplete files can be hidden at boot.
     if model.files().iter().any(|file| file.is_on_disk())
         && let Err(error) = model_dirs::record(&config.state_dir, model.model_dir())
     {

@@ -1,10 +1,11 @@
 //! Selects the processes from which the agent learns the read order.
 //!
-//! These are the processes that the user named, their descendants, and the processes in cgroups that the user named.
+//! These *targets* are the processes that the user named, their descendants, and the processes in cgroups that the user
+//! named.
 //!
-//! The agent's eBPF programs filter in the kernel. But the gate (the fanotify listener that blocks readers) sees every
-//! reader, and the reads of another program would spoil the order. The filter runs on the gate's thread and reads /proc
-//! once for each process.
+//! The agent learns about reads from two sources. Its eBPF programs select the targets in the kernel, and need no
+//! filter here. But the gate (the fanotify listener that blocks readers) sees every reader, and the reads of another
+//! program would spoil the order. So this filter runs on the gate's thread. It reads /proc once for each process.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -95,7 +96,7 @@ pub(super) struct TargetFilter {
     is_match_all: bool,
     /// The target cgroups, by the paths that /proc/PID/cgroup shows for them.
     cgroups: Vec<PathBuf>,
-    /// Whether each process matches, by pid.
+    /// Whether each process matches, by pid. The processes that the user named are entered here from the start.
     cache: Mutex<HashMap<u32, bool>>,
 }
 
@@ -141,10 +142,12 @@ impl TargetFilter {
             }
         };
 
-        // Keep the matching processes, because the cache is the only record of the processes that the user named.
+        // If the cache is too large, evict only the processes that do not match. The others must stay, because the
+        // cache is the only record of the processes that the user named.
         if cache.len() > MAX_CACHED {
             cache.retain(|_, is_match| *is_match);
         }
+        // A mismatch holds for every visited ancestor, so all of them are cached. A match is cached for `pid` alone.
         if is_match {
             cache.insert(pid, true);
         } else {

@@ -1,6 +1,6 @@
 //! `ossc-agent cache`: lists and removes the models in a user's cache.
 //!
-//! Results go to standard output, errors to standard error. `run/url_cache/entries.rs` knows the files.
+//! Results go to standard output, errors to standard error. `run/url_cache/entries.rs` accesses the files.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -75,9 +75,9 @@ impl Cache {
             }
             Self::Prune { dry_run } => {
                 entries.sort_by_key(|entry| Reverse(entry.last_listed));
-                // The newest entries come first, so the first complete entry of each series is the one to keep. A
-                // series consists of the versions of one model (see `Entry::series`). The entries that are retained
-                // here are those to remove.
+                // Reduce `entries` to those that should be removed. A series consists of the versions of one model (see
+                // `Entry::series`), and its newest complete version must stay. The newest entries come first, so that
+                // version is the first complete one, for which `insert` returns true.
                 let mut seen_series = HashSet::new();
                 entries.retain(|entry| {
                     let is_newest_complete = entry.is_complete && seen_series.insert(entry.series.clone());

@@ -22,8 +22,9 @@ use ossc_load::{Purpose, unverified_note};
 use ossc_origin::Observers;
 use ossc_sys::privileges;
 
-/// The ids of the flags of a load that the help of `download` shows, in addition to the flags for peers and for access
-/// to the store.
+/// The ids of the agent's flags that are normally hidden in a subcommand, but that the help of `download` shows.
+///
+/// The help also shows the flags for peers and for access to the store.
 const SHOWN: [&str; 14] = [
     "fsync",
     "keep_edited",
@@ -88,7 +89,7 @@ pub(super) struct Download {
     access: AccessFlags,
 }
 
-/// Shows the flags that apply to a download.
+/// Decides whether the help of `download` shows a flag; clap calls this function for each flag.
 fn select(flag: clap::Arg) -> clap::Arg {
     let id = flag.get_id().as_str();
     match id {
@@ -156,6 +157,7 @@ impl Download {
             return preview.map_or_else(|error| exit::report(&error, exit::LOG_ON_STDERR), print_preview);
         }
 
+        // How to show the progress. `None` selects the usual progress bar or log lines.
         let show: Option<fn(&LoadProgress)> = if self.json {
             Some(|progress| print_json(progress, None))
         } else if self.quiet {
@@ -191,9 +193,10 @@ impl Download {
 
 /// Removes the options that a download cannot honor, and returns each option with advice on what to do instead.
 ///
-/// A script may pass the same options to the agent and to `download`, so none of these options is an error. Environment
-/// variables and the configuration file cause no warning, because they may be meant for the node's agent. Options about
-/// blocked readers, such as deadlines, cause no warning either, because a download blocks no readers.
+/// A script may pass the same options to the agent and to `download`, so these options cause a warning, not an error.
+///
+/// Two kinds of setting cause no warning at all. Environment variables and the configuration file may be meant for the
+/// node's agent. And options about blocked readers, such as deadlines, do no harm, because a download blocks no reader.
 fn take_ignored_options(flags: &mut Flags) -> Vec<(&'static str, &'static str)> {
     let options = [
         (flags.offline, "--offline", "`ossc-agent run --offline PROGRAM` uses the local files"),

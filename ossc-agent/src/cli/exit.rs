@@ -120,9 +120,9 @@ impl Termination for Exit {
     }
 }
 
-/// The argument of [`report`] for a log that goes to standard error.
+/// The value of the parameter `log_on_stderr` of [`report`] if the log goes to standard error.
 pub(super) const LOG_ON_STDERR: bool = true;
-/// The argument of [`report`] for a log that goes elsewhere, or that may not have started yet.
+/// The value of `log_on_stderr` if the log goes elsewhere, or may not have started yet.
 pub(super) const NO_LOG_ON_STDERR: bool = false;
 
 /// Reports an error with its causes, and returns the exit status for this kind of error.
@@ -156,6 +156,7 @@ pub(super) fn from_error(error: &Error) -> Exit {
     })
 }
 
+/// The status for an error of a load. [`HELP`] explains the numbers.
 fn load_error_status(error: &ossc_load::Error) -> u8 {
     use ossc_load::Error;
     use ossc_origin::Error as Origin;

@@ -81,7 +81,7 @@ ossc-agent run [OPTIONS] PROGRAM [ARGS]...
 const MORE: &str = "`ossc-agent help` shows more: the cache, learned orders, peers, exit statuses.";
 const REFERENCE: &str = "All options: `man ossc-agent`, or docs/reference/cli.md.";
 
-/// Whether the command takes the options of a load.
+/// Whether the command takes the options of a load, such as `--from`.
 pub(super) fn loads(command: &Command) -> bool {
     has_argument(command, "from")
 }
@@ -103,8 +103,8 @@ pub(super) fn grouped(command: Command) -> Command {
         ids.map(|id| (id, Some(group.heading)))
     });
 
-    // The offset of 100 leaves the lower positions to the command's own options.
-    // `mut_arg` moves an option to the end, which puts the headings in order.
+    // Positions start at 100, so that the command's own options are listed first. Clap prints the headings in the order
+    // of their first options. `mut_arg` moves each option to the end, so the headings end up in the order of `GROUPS`.
     for (position, (id, heading)) in main.chain(others).enumerate() {
         if has_argument(&command, id) {
             command = command.mut_arg(id, |arg| arg.help_heading(heading).display_order(100 + position));
@@ -113,7 +113,7 @@ pub(super) fn grouped(command: Command) -> Command {
     command
 }
 
-/// The same command line, with the help texts for a terminal.
+/// Shortens the help of the command and its subcommands for `-h` and `--help`. The accepted arguments do not change.
 pub(super) fn abridged(command: Command) -> Command {
     let main = listing(&command, "Commands", &MAIN_COMMANDS);
     let more = listing(&command, "More commands", &MORE_COMMANDS);
@@ -131,6 +131,7 @@ pub(super) fn abridged(command: Command) -> Command {
         .after_long_help(format!("{}\n\n{REFERENCE}", exit::HELP))
 }
 
+/// Formats a heading, and below it one line for each of the named subcommands.
 fn listing(command: &Command, heading: &str, names: &[&str]) -> String {
     let mut text = format!("{heading}:");
     for subcommand in names.iter().filter_map(|name| command.find_subcommand(name)) {
@@ -165,9 +166,10 @@ fn abridged_options(command: Command) -> Command {
     })
 }
 
+/// Decides where an option appears: with a short text in `-h`, only in `--help`, or in neither.
 fn abridged_option(arg: Arg) -> Arg {
     let id = arg.get_id().as_str();
-    // The first test is only a shortcut. The second one matches whole ids.
+    // `contains` is only a quick first test, and would also match a part of a longer id.
     let is_listed_in = |ids: &str| ids.contains(id) && ids.split_whitespace().any(|listed| listed == id);
     if let Some((_, short)) = MAIN_OPTIONS.iter().find(|(main, _)| *main == id) {
         let long = arg.get_help().cloned().unwrap_or_default();

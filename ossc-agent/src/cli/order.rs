@@ -141,7 +141,8 @@ impl Order {
                 let text = read(&file)?;
                 let imported =
                     RecordedRuns::parse(&text).map_err(|source| Error::Import { path: file, source })?;
-                // Existing orders that cannot be read are replaced.
+                // Merge into the model's existing orders. If there are none, or if they cannot be read, start from the
+                // imported orders.
                 let mut orders =
                     store.load(&imported.id()).ok().flatten().unwrap_or_else(|| imported.clone());
                 orders.import(imported);
@@ -211,6 +212,7 @@ fn select(store: &PlanStore, text: &str) -> Result<ModelId, Error> {
 /// Runs a subcommand on the records of which files the programs of `run` read at startup (`--starts`).
 fn perform_on_starts(task: OrderCommand) -> Result<(), Error> {
     let store = crate::run::readahead::start_records().ok_or(Error::NoHome)?;
+    // The command that a record belongs to.
     let command = |id: &ModelId| {
         store.load_start(id).ok().flatten().map_or("(damaged)".into(), |record| record.command)
     };
@@ -247,6 +249,7 @@ fn perform_on_starts(task: OrderCommand) -> Result<(), Error> {
             Ok(store.save_start(&record)?)
         }
         OrderCommand::Forget { model, command: named, .. } => {
+            // Remove the records that match both arguments. An argument that is not given matches every record.
             let by_model = select(model.as_ref())?;
             let by_command = select(named.as_ref())?;
             for id in &by_model {
@@ -279,15 +282,15 @@ fn load(store: &PlanStore, model: Option<&str>) -> Result<Vec<RecordedRuns>, Err
     Ok(known)
 }
 
-/// The `version` field of the JSON output.
+/// The `version` field of the JSON output. It is raised when a field changes its meaning or is removed.
 const JSON_VERSION: u32 = 1;
 /// The number of digits of an id that are shown. This many tell models apart in practice.
 const SHORT_ID_DIGITS: usize = 12;
 
 /// Describes the learned orders of these models.
 ///
-/// The order shown is the one that the next load would use, merged from the recorded runs. The `version` in the JSON is
-/// raised when a field changes its meaning or is removed.
+/// With `with_order`, the text also lists the ranges in the order that the next load would use. That order is merged
+/// from the recorded runs.
 fn text(known: &[RecordedRuns], with_order: bool, as_json: bool) -> String {
     if as_json {
         let models: Vec<Value> = known.iter().map(|orders| model_json(orders, with_order)).collect();
@@ -370,6 +373,7 @@ fn merged<'a>(orders: &'a RecordedRuns, runs: &[Run]) -> Vec<(&'a str, u64, u64)
     let block_size = BlockSize::for_model(orders.size());
     let layouts: Option<Vec<_>> =
         orders.files.iter().map(|(_, size)| Layout::new(*size, block_size)).collect();
+    // The runs are stored newest first.
     let newest = runs.first().map(|run| &run.version);
     let runs: Vec<&[AccessStep]> =
         runs.iter().filter(|run| Some(&run.version) == newest).map(|run| run.steps.as_slice()).collect();

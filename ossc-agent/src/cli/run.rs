@@ -59,7 +59,10 @@ pub(super) struct Run {
     access: AccessFlags,
 }
 
-/// Shows the options of a load, and accepts the program without a `--` in front of it.
+/// Adapts one of the agent's flags for `run`; clap calls this function for each flag.
+///
+/// The help shows all flags except `--exit-when-complete`. The program becomes a required argument, and needs no `--`
+/// in front of it.
 fn select(flag: clap::Arg) -> clap::Arg {
     if flag.get_id() != "command" {
         let is_useless = flag.get_id() == "exit_when_complete";
@@ -77,9 +80,11 @@ impl Run {
         let environment = Environment::from_process().without_foreign_source();
         let flags = Flags { subcommand: Subcommand::Run, on_disk: self.on_disk, ..self.access.0 };
 
+        // `run` is started by the user, by sudo on behalf of another `run`, or on behalf of the preloaded library.
         let caller = Caller::from_environment(&environment);
         let privileges = if caller == Caller::User { find_privileges(self.sudo) } else { Privileges::None };
         let runs_beside_program = caller != Caller::User || privileges != Privileges::None || self.sidecar;
+        // If this process does not become the program, remove the program's command from its own command line.
         if runs_beside_program {
             caller::hide_command(&flags.command);
         }
@@ -140,6 +145,7 @@ fn find_privileges(may_use_sudo: bool) -> Privileges {
 /// program without a model.
 fn start_readahead(flags: &Flags, environment: &Environment) {
     let Some(log) = ossc_config::warmup(flags, environment) else { return };
+    // The helper needs a place in which to record which files the program reads.
     let has_record_store = readahead::start_records().is_some();
     if !has_record_store {
         return;
@@ -177,8 +183,8 @@ fn start_without_model(error: ossc_config::Error, flags: &Flags, environment: &E
 
 /// Starts the log. Returns the settings that are in effect, and the log file.
 ///
-/// Falls back to standard error unless a flag names the file, because the log file in a configuration file may belong
-/// to root's service.
+/// If the log file cannot be opened, the log falls back to standard error. The configuration file may name the log of
+/// root's service, which this user cannot write. There is no fallback if the user named the file with a flag.
 fn start_log(log: &Log, flags: &Flags) -> Result<(Log, Option<Arc<LogFile>>), Error> {
     let start = |log: Log| logging::start_brief(&log, flags.log_level.is_some()).map(|file| (log, file));
 
@@ -249,6 +255,8 @@ fn run_elevated_agent(flags: &Flags, environment: &Environment, launcher: u32) -
 /// Runs `ossc-agent elevate`, the process that sudo starts for `run --sudo` and for `trace`.
 pub(super) fn elevate() -> Exit {
     let served = match sudo::connect() {
+        // `execute` replaces this process, so it returns only an error. The empty `match` converts the success type,
+        // which has no values.
         Ok(Some((sudo::Task::Run, socket))) => request::execute(socket).map(|never| match never {}),
         Ok(Some((sudo::Task::Trace, socket))) => super::trace::serve(socket),
         Ok(None) => Ok(()),

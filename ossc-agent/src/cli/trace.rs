@@ -161,6 +161,7 @@ fn start_logging() {
 fn elevate_if_needed() -> Option<Elevated> {
     let may_load_probes = privileges::has(Capability::CAP_BPF) && privileges::has(Capability::CAP_PERFMON);
     let is_administrator = privileges::has(Capability::CAP_SYS_ADMIN);
+    // sudo is not used if it is not needed, or if it could not provide the privileges.
     if may_load_probes || is_administrator || !sudo::can_provide(Capability::CAP_SYS_ADMIN) {
         return None;
     }
@@ -199,7 +200,7 @@ fn trace_start(words: &[OsString]) -> io::Result<ExitStatus> {
     child.wait()
 }
 
-/// Seconds with an optional fraction.
+/// Parses a number of seconds, which may have a fraction.
 fn seconds(text: &str) -> Result<Duration, String> {
     let number: f64 = text.parse().map_err(|_| "it is not a number of seconds".to_owned())?;
     Duration::try_from_secs_f64(number).map_err(|error| error.to_string())

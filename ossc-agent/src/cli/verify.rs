@@ -51,6 +51,7 @@ impl Verify {
             }
         };
 
+        // If the CSI driver has loaded the directory, the model is in a subfolder of it.
         let volume = ossc_driver::subfolder_of(&config.files.model_dir)
             .map(|folder| VolumeLayout { folder: Some(folder.to_owned()) });
         let verify = |spec| agent::verify(&LoadSpec { volume, ..spec }, self.deep, on_read);
@@ -114,6 +115,7 @@ pub(super) fn print_report(report: &Report, json: bool) -> Exit {
 fn as_table(report: &Report) -> String {
     let width = report.files.iter().map(|file| file.name.len()).max().unwrap_or(0).max("FILE".len());
     let mut text = String::new();
+    // Appends one line to the text, with its control characters escaped.
     let mut line = |line: String| text += &(one_line(line) + "\n");
 
     line(format!("{:<width$}  {:<10}  {:>10}  {:>10}  CHECKSUM", "FILE", "STATUS", "SIZE", "READY"));

@@ -1,7 +1,9 @@
 //! Keeps the program of `run` from reading the holes of an abandoned load.
 //!
-//! After a power loss, or a kill of both the agent and its keeper, incomplete files stay visible until root starts an
-//! agent or runs `hide`. A `run` without an agent therefore calls this module first.
+//! An agent makes files visible before they are complete, and blocks their readers. Its keeper process does that while
+//! the agent restarts. A load is *abandoned* if both are gone, for example after a power loss. The missing bytes, or
+//! *holes*, then read as zeros. The incomplete files stay visible until root starts an agent or runs `hide`. A `run`
+//! without an agent therefore calls this module first.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -30,8 +32,9 @@ pub(super) fn withdraw_abandoned_load(config: &Config) -> Result<Option<Error>, 
     }
 
     if !is_loaded_by_other_user(model_dir) {
-        // Only root's loads make incomplete files visible. A complete directory may be read-only, and then the attempt
-        // to hide files fails although nothing is wrong. A failure therefore counts only if a file has holes.
+        // The load was this user's own. Only root's loads make incomplete files visible, so only root has files to
+        // hide. That attempt also fails in a complete directory that is read-only, where nothing is wrong. A failure
+        // therefore counts only if a file has holes.
         if geteuid().is_root()
             && let Err(error) = hide_incomplete(model_dir)
             && has_holes(model_dir)
@@ -43,6 +46,7 @@ pub(super) fn withdraw_abandoned_load(config: &Config) -> Result<Option<Error>, 
 
     let abandoned = Error::Load(LoadError::AbandonedLoad { model_dir: model_dir.clone() });
     match &config.hub_cache {
+        // In a hub's cache, removing the links to the incomplete files lets the hub's client download them itself.
         Some(cache) if ossc_hub_cache::unlink_staged(cache).is_ok() => Ok(Some(abandoned)),
         // Builds of 0.1.0 before 2026-12-25 left the state directory of a complete model unreadable for other users.
         // Such a model only appears to be abandoned.
@@ -65,7 +69,7 @@ impl ShownFiles {
     pub(super) fn list(config: &Config) -> Self {
         let model_dir = config.files.model_dir.clone();
 
-        // After an error, the tree has the files that were found until then.
+        // The closures name the folder to skip. An error is ignored, and the tree then has the files found so far.
         let mut tree = FileTree::default();
         match &config.hub_cache {
             Some(_) if config.hub_client().is_online() => None,

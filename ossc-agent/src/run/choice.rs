@@ -1,6 +1,8 @@
 //! Chooses the ways in which the program of `run` can start, best first.
 //!
-//! The choice is pure. It depends on the [`Facts`] about the command and the machine, and on the launcher's plan.
+//! The choice has no side effects. It depends on the [`Facts`] about the command and the machine, and on the *plan*,
+//! which is what the launcher (the `run` process) learns by listing the model's source.
+//!
 //! "The table of starts" in docs/reference/run.md describes it, and a test compares the two.
 
 use ossc_config::HubClient;
@@ -41,7 +43,7 @@ pub(crate) enum Privileges {
     None,
 }
 
-/// What the settings need beyond a plain download, in increasing order.
+/// Which kind of loader the user's settings require. The variants are ordered from the weakest demand to the strongest.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Demand {
     #[default]
@@ -76,15 +78,17 @@ pub(super) struct Facts {
     pub(super) is_offline: bool,
     /// The program can wait in the preloaded library for this model.
     pub(super) can_preload: bool,
-    /// The model may belong in memory. If it cannot, a program with a hub's client starts before the source is listed.
+    /// Whether the plan might decide to load the model into memory. If that is ruled out, a program with a hub's client
+    /// needs no plan, and starts before the source is listed.
     pub(super) may_fill_memory: bool,
 }
 
-/// What the launcher learns from its plan, in addition to the [`Facts`]. It is known only if the source has confirmed a
-/// version.
+/// What the launcher learns from its plan, in addition to the [`Facts`].
+///
+/// These facts exist only if the source has answered, and its version is the one that will be loaded.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PlanFacts {
-    /// The model belongs in memory, or is in the memory of another `run`.
+    /// The model will be loaded into memory, or another `run` already has it in memory.
     pub(super) fills_memory: bool,
     /// The directory has weights, which must stay visible until a new version is complete.
     pub(super) has_earlier_weights: bool,
@@ -111,8 +115,10 @@ pub(super) fn choose(facts: &Facts, plan: Option<PlanFacts>) -> Vec<Way> {
 }
 
 impl Facts {
-    /// Whether the choice depends on a plan, because the library may be the best way. Otherwise the launcher does not
-    /// wait for a listing, and the load makes the only plan.
+    /// Whether the launcher must list the source before it can choose.
+    ///
+    /// That is the case if the library may turn out to be the best way. Otherwise the launcher does not wait for a
+    /// listing, and leaves it to the process that loads the model.
     pub(super) fn needs_plan(&self) -> bool {
         if !self.can_preload || self.is_offline {
             return false;

@@ -1,8 +1,11 @@
 //! Starts the helper processes of `run`, and sends each one its job.
 //!
-//! A helper is this program with the hidden command [`SUBCOMMAND`]. It reads its [`Job`] from its standard input, a
-//! socket, and does not parse the user's command. Secrets travel only in the job, never in the helper's arguments or
-//! environment. The socket stays open, so it can also carry a report, and tell the helper when the program has exited.
+//! A helper is another `ossc-agent` process, started with the hidden command [`SUBCOMMAND`]. It reads its [`Job`] from
+//! its standard input, which is a socket, and does not parse the user's command.
+//!
+//! Secrets travel only in the job, never in the helper's arguments or environment. The socket stays open afterwards, so
+//! the helper can send a report through it. If the user's program inherits the other end, the helper also learns from
+//! the socket when that program has exited.
 
 use std::ffi::{CString, OsString};
 use std::io::{BufRead as _, Write as _};
@@ -54,7 +57,7 @@ pub(crate) enum Task {
     Sidecar(Box<ModelSettings>),
     /// Serve the complete model to peers while the program runs.
     Seed(Box<ModelSettings>),
-    /// Remove the earlier versions of a URL when their programs have exited.
+    /// Remove the earlier versions of a URL from the cache, once the programs that use them have exited.
     Clean(Box<ModelSettings>),
     /// Read ahead the files of the program itself (not those of its model), and record them for its next start.
     /// `command` is the program's command line.
@@ -115,6 +118,7 @@ impl Helpers {
     fn spawn_detached(&self, task: &Task) -> io::Result<UnixStream> {
         let (socket, input) = UnixStream::pair()?;
 
+        // Process 1, as in a container, adopts all orphans. So it needs another way to detach a helper.
         if std::process::id() == 1 {
             let arguments = [env::current_exe()?.into(), SUBCOMMAND.into(), task.name().into()];
             let environment = self.environment(task).map(|(name, value)| [name, value].join("=".as_ref()));
@@ -141,7 +145,8 @@ impl Helpers {
         let secrets = ossc_config::secret_variables();
         let is_inherited = move |(name, _): &(OsString, OsString)| {
             let is_secret = secrets.iter().any(|secret| secret.to_bytes() == name.as_bytes());
-            // The program's command line may contain a token.
+            // These variables are meant only for the launcher. One of them holds the program's command line, which may
+            // contain a token.
             let is_for_launcher =
                 [OSSC_RUN_COMMAND, OSSC_RUN_VERSION, OSSC_RUN_ROLE].iter().any(|variable| name == variable);
             !is_secret && !is_for_launcher
@@ -177,7 +182,7 @@ impl Job {
         if line.pop() != Some(b'\n') {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        // The parser's error might quote a secret.
+        // Discard the parser's error, because it might quote a secret from the job.
         serde_json::from_slice(&line).map_err(|_| io::ErrorKind::InvalidData.into())
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! [`Launcher::provide`] is the whole procedure for one model. If an agent serves the model, this process stays the
 //! program's parent. Otherwise this process executes the program, which therefore keeps the launcher's process id.
+//!
+//! A [`Way`] is a method of giving the program its model, such as the preloaded library, a privileged agent, or a
+//! download before the start. `choice` lists the possible ways in order, and the launcher tries one after the other.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -30,7 +33,7 @@ use ossc_sys::start_state;
 /// Why the second model of a command gets neither an agent nor the library.
 const FIRST_MODEL_ONLY: &str = "reads can wait in the kernel only for the first model";
 
-/// The command line of a program that has not started yet.
+/// The settings with which `run` provides the models of one program, and starts that program.
 pub(crate) struct Launcher<'a> {
     pub(crate) flags: &'a Flags,
     pub(crate) environment: &'a Environment,
@@ -41,16 +44,16 @@ pub(crate) struct Launcher<'a> {
     pub(crate) log_file: Option<Arc<LogFile>>,
     /// When `run` started, on the monotonic clock.
     pub(crate) began_ns: u64,
-    /// Whether an agent's exit status means that no load can get the model from its source.
+    /// Tells whether an agent's exit status blames the model's source. Another way would then fail too.
     pub(crate) is_source_error: fn(u8) -> bool,
 }
 
-/// The means by which the launcher may make the program wait for one model.
+/// What the launcher has available to make the program wait for one model.
 struct Means<'a> {
     privileges: Privileges,
     ld_preload: LdPreload,
     agent_options: &'a [&'static str],
-    /// Why there is no agent, if there are no privileges.
+    /// The explanation that the user gets if no agent can be used.
     no_agent: NoAgent,
 }
 
@@ -70,6 +73,8 @@ impl Launcher<'_> {
     pub(crate) fn run(&self, mut model: Model, privileges: Privileges) -> Result<Outcome, Error> {
         warnings::warn_about_settings(self.flags, &model.config);
 
+        // A command may name several models. Provide the first model last, because only that model can use an agent or
+        // the library, and providing it may start the program.
         for model_index in 1..model.config.run.model_count {
             if let Next::Exit(outcome) = self.provide_additional_model(model_index)? {
                 return Ok(outcome);
@@ -89,7 +94,8 @@ impl Launcher<'_> {
         }
     }
 
-    /// Provides the model of a program that is running already, and that waits in its library.
+    /// Provides the model for a program that is already running, and is blocked in the preloaded library. This is the
+    /// case if the program was started with the OSS Connector's variables.
     pub(crate) fn attach(&self, mut model: Model) -> Result<Outcome, Error> {
         let means = Means {
             privileges: Privileges::None,
@@ -138,9 +144,11 @@ impl Launcher<'_> {
         }
 
         let mut reasons = Reasons { no_agent, obstacle: ld_preload.obstacle(&model.config), refusal: None };
+        // The warnings and the cleanup below happen once, before the first way that has no agent.
         let mut is_first_without_agent = true;
 
-        // A second round follows only if no agent could start, or if the download has waited for another load.
+        // The outer loop repeats only if every way was unavailable. That happens if no agent could start, or if the
+        // download has waited for another load. The next iteration plans again, without privileges.
         loop {
             let facts = facts::collect(&model.config, privileges, reasons.obstacle.is_none());
             let plan = if facts.needs_plan() { model.plan(&facts)? } else { None };
@@ -232,6 +240,7 @@ fn after_exit(config: &Config, status: u8) -> Next {
     }
 }
 
+/// Tells the user that the program starts without a load, and why.
 fn start_alone(config: &Config, cause: &str) -> Next {
     FirstLine::Alone { cause }.log(config);
     Next::ExecuteAlone

@@ -1,7 +1,8 @@
 //! One model of the command, and the launcher's plan for it.
 //!
-//! The launcher lists the source at most once, and keeps the answer. Whichever process then loads the model begins
-//! with that answer.
+//! The launcher is the `run` process that the user started. It lists the model's source at most once, and keeps the
+//! answer, which is the listing or an error. Whichever process then loads the model begins with that answer, and need
+//! not list the source again.
 
 use super::choice::{Facts, PlanFacts};
 use super::job::{Helpers, LoadJob, Task};
@@ -40,8 +41,8 @@ impl Model {
         Ok(Self { settings, config, answer: None, is_announced: false })
     }
 
-    /// Lists a URL that the command names, and gives its version a directory in the cache. Does nothing for a model
-    /// that has a directory.
+    /// If the command names the model by a URL, lists that URL and chooses a directory in the cache for its current
+    /// version. Does nothing for a model whose directory is already known.
     pub(super) fn choose_directory(&mut self, contents: Contents, helpers: &Helpers) -> Result<(), Error> {
         let config = &self.config;
         let Some(cache) = &config.run.url_cache else { return Ok(()) };
@@ -51,7 +52,7 @@ impl Model {
         let chosen = placement::choose_for_program(config, cache, &version, contents)?;
 
         if cleaner::has_earlier_versions(cache) {
-            // Without the cleaner, the next start removes the earlier versions.
+            // A failure to start the cleaner is harmless, because the next `run` then removes the earlier versions.
             helpers.start(Task::Clean(Box::new(self.settings.clone()))).ok();
         }
 
@@ -61,8 +62,10 @@ impl Model {
         Ok(())
     }
 
-    /// Makes the plan on which the choice of ways depends. Returns `None` if the source has confirmed no version, or
-    /// an agent serves the directory. The load reports the cause.
+    /// Plans the load, and returns the facts that decide how the program starts (see `choice`).
+    ///
+    /// Returns `None` if an agent already serves the directory, or if the source's version cannot be used, as during an
+    /// outage. An error of the source is kept, and the load reports it later.
     ///
     /// # Errors
     /// If a signal interrupts the listing.
@@ -76,6 +79,7 @@ impl Model {
                 return Ok(None);
             }
 
+            // `choose_directory` may have listed the source already.
             if let Some(SourceAnswer::Listed(listing)) = answer
                 && config.hub_cache.is_none()
             {
@@ -105,8 +109,10 @@ impl Model {
         self.answer.as_ref()?.listing().cloned()
     }
 
-    /// The source's answer, for a load in this process. A listing is kept for the next way, but an error is returned
-    /// only once.
+    /// Returns the source's answer, for a load in this process.
+    ///
+    /// A listing is copied, so that it is still there if the launcher has to try another way to start the program. An
+    /// error is moved out, and so is returned only once.
     pub(super) fn answer_for_load(&mut self) -> Option<SourceAnswer> {
         self.listing().map(SourceAnswer::Listed).or_else(|| self.answer.take())
     }

@@ -1,11 +1,13 @@
 //! Reports an out-of-memory (OOM) kill that happens while the model is in memory.
 //!
-//! A program that maps anonymous files keeps them after their downloader has exited, so the watcher is a separate
-//! process. Its standard input is an inotify descriptor, which tells it when the files are freed. Behind an agent no
-//! watcher is needed, because the launcher outlives the program.
+//! A model in memory consists of anonymous files (memfds). A program that maps these files keeps them in memory after
+//! their downloader has exited, so the watcher must be a separate process. Its standard input is an inotify descriptor,
+//! which tells it when the files are freed. If an agent serves the model, no watcher is needed: the `run` process then
+//! outlives the program, and checks for a kill itself.
 //!
-//! The watcher also updates the marker of `ossc_load::setback`. After a kill, that marker makes the next start load the
-//! model to the disk. That works even if the kernel kills the watcher along with its container.
+//! The watcher also updates the marker that `ossc_load::setback` keeps. After a kill, that marker makes the next `run`
+//! load the model to the disk. The marker holds the machine's count of kills, so this works even if the kernel kills
+//! the watcher along with its container.
 
 use std::io;
 use std::os::fd::AsFd;

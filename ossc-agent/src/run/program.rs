@@ -1,7 +1,8 @@
-//! Ties the program of `run` to its helpers, and tells them whether it is alive.
+//! Lets the helper processes of `run` find out whether the program is alive.
 //!
-//! The program's processes inherit a descriptor whose other end is the helper's standard input. Python's subprocess
-//! closes that descriptor, so an environment variable identifies them, too.
+//! The program and its descendants inherit one end of a socket, whose other end is the helper's standard input. The
+//! helper sees the end of its input when the last of them has exited. But Python's `subprocess` closes inherited
+//! descriptors, so the helper also searches for processes that have inherited an environment variable.
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal as _};
@@ -29,7 +30,8 @@ pub(crate) type Variables = Vec<(&'static str, OsString)>;
 
 /// Lets the program inherit the other end of a helper's standard input.
 pub(super) fn pass_on(end: impl AsFd) -> io::Result<()> {
-    // No process outlives process 1, so its helpers need not track its children.
+    // The duplicate stays open across execve(2). It is not needed if the program becomes process 1, as in a container,
+    // because all other processes end when that one exits.
     if std::process::id() != 1 {
         fcntl(end, FcntlArg::F_DUPFD(FIRST_DESCRIPTOR))?;
     }
@@ -43,13 +45,13 @@ pub(super) fn join_load(config: &Config) {
 
 /// Lets the program inherit the lock that keeps a later start from hiding the files of its model directory.
 pub(super) fn mark_version_in_use(config: &Config) {
-    // The caches of hubs and of URLs have a folder for each version.
+    // No lock is needed in the cache of a hub or of URLs, where a new version gets a folder of its own.
     if config.hub_cache.is_some() || config.version.is_some() {
         return;
     }
 
     if let Some(lock) = VersionLock::mark_in_use(&config.files.model_dir, &config.urls()) {
-        // Without the lock, a later start still notices the files that the program has open.
+        // An error is tolerable: without the lock, a later `run` still notices the files that the program has open.
         fcntl(lock, FcntlArg::F_DUPFD(FIRST_DESCRIPTOR)).ok();
     }
 }

@@ -1,10 +1,16 @@
 //! Logs how long the program of `run` took until it was ready.
 //!
-//! The timer runs beside the program, and needs no privileges. [`sample`] and [`ports`] poll /proc, [`wait_mark`] tells
-//! it when the program waits for the model, and [`bytecode`] whether Python had to compile. [`Readiness`] decides, as
-//! it does for `trace`. A program that exits first gets no line, because its terminal already shows the next prompt.
+//! The *timer* is an unprivileged helper process that runs beside the program. It uses these modules:
+//! - [`sample`] reads from /proc whether the program is busy, and whether it has the weights open.
+//! - [`ports`] finds the ports on which the program listens.
+//! - [`wait_mark`] shows when the program is waiting for the model.
+//! - [`bytecode`] finds out whether Python had to compile its modules.
 //!
-//! Each kind of poll has its own [`Pace`], so a program with many processes is polled less often.
+//! [`Readiness`] decides from these observations when the program is ready, as it does for the command `trace`. If the
+//! program exits before it is ready, nothing is logged, because the terminal already shows the next prompt.
+//!
+//! Each kind of poll has its own [`Pace`], which makes the pause after a poll proportional to the time that the poll
+//! took. So a program with many processes is polled less often.
 
 mod bytecode;
 mod ports;
@@ -26,17 +32,18 @@ use ossc_trace::pace::Pace;
 use ossc_trace::readiness::{Activity, Guess, Readiness, State};
 use ossc_trace::ready_command::ReadyCommand;
 
-/// How often to check whether the program has exited. Its caller may be waiting for standard error to close.
+/// How often to check whether the program has exited. The timer must exit soon after the program, because it shares the
+/// program's standard error, and the program's caller may be waiting for that to close.
 const TICK: Duration = Duration::from_millis(20);
 /// Minimum pause between two polls of the program's files and threads, or of its ports.
 const MIN_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum pause between two polls of the ports. It bounds the error of the reported time.
 const MAX_PORT_PAUSE: Duration = Duration::from_millis(300);
-/// How many times longer a pause is than the sample before it. Sampling thus takes about 1 % of the time.
+/// The pause after a sample, as a multiple of the time that the sample took. Sampling thus takes about 1 % of the time.
 const SAMPLE_PAUSE_RATIO: u32 = 100;
-/// How many times longer a pause is than the poll of the ports before it.
+/// The pause after a poll of the ports, as a multiple of the time that the poll took.
 const PORT_PAUSE_RATIO: u32 = 200;
-/// How many times longer a pause is than the poll of the wait marks before it.
+/// The pause after a poll of the wait marks, as a multiple of the time that the poll took.
 const MARK_PAUSE_RATIO: u32 = 400;
 /// How long the timer waits for readiness, not counting waits for the model. A program that takes longer is not a
 /// server.
@@ -44,7 +51,8 @@ const MAX_STARTUP_TIME: Duration = Duration::from_secs(3600);
 
 /// Runs the timer for the process `program`, whose model is in `folder`. `run` started at `began_ns`.
 pub(crate) fn report(folder: &Path, program: u32, began_ns: u64) {
-    // Otherwise the file system of the working directory could not be unmounted. A failure affects nothing else.
+    // Leave the working directory, so that this process does not keep its file system from being unmounted. The timer
+    // works even if this fails.
     std::env::set_current_dir("/").ok();
     Timer::new(folder, program, began_ns).run();
 }
@@ -85,7 +93,7 @@ struct Timer {
     waited: Duration,
     /// False once the program has waited in a way that cannot be measured.
     is_wait_known: bool,
-    /// The port of the last line that reported a guess.
+    /// The port that was last logged as an unconfirmed guess. It prevents a second line for the same port.
     guessed_port: Option<u16>,
 }
 
@@ -158,6 +166,7 @@ impl Timer {
         let before = std::mem::replace(&mut self.activity.now, now);
         if self.is_marked || self.sample.is_waiting {
             self.waited += now - before;
+            // A program that waits for the model is quiet, but not ready. So its idle period starts over.
             self.activity.idle = now..now;
         }
     }

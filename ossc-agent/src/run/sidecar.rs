@@ -1,14 +1,16 @@
 //! Loads a pod's model until the `run` in the engine's container takes over.
 //!
-//! Only that container knows its GPUs and its memory limit. The sidecar therefore loads to the disk and then stops,
-//! and the engine's `run` continues as after any interrupted download.
+//! Whether a model goes into memory depends on the GPUs and the memory limit, which only the engine's container knows.
+//! The sidecar therefore always loads to the disk. It stops when the engine's `run` starts, and that `run` continues as
+//! it would after any interrupted download.
 //!
 //! The two containers share a lock file. The sidecar holds its flock(2) while it loads, and the engine's `run` asks
-//! for the lock by making the file non-empty. The file stays that way, so a sidecar that starts late or restarts loads
+//! for the lock by making the file non-empty. The file stays non-empty, so a sidecar that starts late or restarts loads
 //! nothing.
 //!
-//! A child process, the loader, does the work. If it fails, the sidecar keeps running, because its exit would make the
-//! pod unready. When the loader exits, the model directory and the peers' port are free.
+//! A child process, the loader, does the work. If the loader fails, the sidecar keeps running, because the sidecar's
+//! exit would make the pod unready. The loader's exit releases the model directory and the port for peers, so that the
+//! engine's `run` can use them.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -48,6 +50,7 @@ fn open(lock_path: &Path) -> io::Result<File> {
 /// Asks the sidecar to stop its load, and waits until it has. The engine's `run` calls this first.
 pub(crate) fn take_over(lock_path: &Path) -> io::Result<()> {
     let lock = open(lock_path)?;
+    // A file that is not empty is the request to stop.
     lock.set_len(1)?;
 
     let began = Instant::now();
@@ -85,6 +88,7 @@ pub(crate) fn run(lock_path: &Path, model: Option<Model>, is_level_given: bool) 
                 event = "sidecar_idle",
                 "the sidecar leaves the model to the program's `run`, and stays idle"
             );
+            // This waits for SIGINT or SIGTERM.
             stop.next_demand().await;
         }
         Ok(())
@@ -130,7 +134,8 @@ async fn terminate(loader: &mut Child) -> io::Result<()> {
 pub(crate) fn load(settings: ModelSettings, sidecar: &Helpers) -> Result<(), Error> {
     let mut model = Model::new(settings)?;
     if !model.config.offline {
-        // The cleaner of earlier versions exits with the loader.
+        // Choosing a directory may start a helper that removes earlier versions. Name the loader as that helper's
+        // program, so that the helper exits with the loader.
         let helpers = Helpers { program: std::process::id(), ..sidecar.clone() };
         model.choose_directory(Contents::EqualFiles, &helpers)?;
     }
@@ -142,7 +147,8 @@ pub(crate) fn load(settings: ModelSettings, sidecar: &Helpers) -> Result<(), Err
         return Ok(());
     }
 
-    // No hub client is running, so an interrupted download need not copy partial files for one.
+    // With an online hub client, an interrupted download would normally copy its partial files for that client to
+    // continue. No client is running here, so choose the mode of a plain download, which skips that copy.
     let wait_mode = if config.hub_client().is_online() { WaitMode::User } else { config.wait_mode };
     let spec = LoadSpec { wait_mode, ..config.load.clone() };
     let is_complete = block_on(async {
@@ -197,6 +203,7 @@ impl DownloadObserver for Observer {
 ///
 /// The sidecar must obey that option, because the engine's `run` may keep the model only in memory.
 fn check_disk(rule: CopyRule, model_dir: &Path, missing: u64) -> Result<(), NoCopy> {
+    // The model directory may not exist yet, so measure the nearest folder above it that does.
     let space = model_dir.ancestors().find_map(|path| File::open(path).and_then(FreeSpace::of).ok());
     let room = space.and_then(|space| {
         let reserve = space.total / 100 * RESERVE_PERCENT;

@@ -5,7 +5,7 @@
 //!
 //! Until then, the name is a *placeholder*: a symbolic link whose target is `NAME/HIDDEN` followed by
 //! [`PLACEHOLDER_SUFFIX`]. `NAME` is the link's own name, and `HIDDEN` is the relative path of the hidden file. The
-//! link leads through itself, so every access fails with ELOOP. In a hub's cache the link begins with
+//! target begins with the link itself, so every access fails with ELOOP. In a hub's cache the target begins with
 //! [`DANGLING_PREFIX`] instead of `NAME`, so accesses fail with ENOENT.
 //!
 //! A connection to [`SOCKET`] carries one request: offset and length as native 64-bit integers, the name of the hidden
@@ -13,10 +13,11 @@
 //! file is published, or when the download ends. For a model in memory, the answer is [`PART_IN_MEMORY`] or
 //! [`WHOLE_IN_MEMORY`] instead, with a descriptor (SCM_RIGHTS).
 //!
-//! A complete file on a slow disk may be in memory, too. A request names it by its [`ColdFile`].
+//! If the disk is slower than the network, a file that is complete on the disk may be downloaded into memory again.
+//! Such a *cold* file has no placeholder, so a request names it by its [`ColdFile`].
 //!
-//! Each downloader holds a shared flock(2) on the folder of the hidden files, also while it waits to take over from
-//! another one. The library retries its request for as long as that lock exists.
+//! Each downloader holds a shared flock(2) on the folder of the hidden files, even while it only waits to take over
+//! from another downloader. If a request gets no answer, the library retries it for as long as that lock is held.
 
 use crate::env_vars;
 
@@ -41,7 +42,8 @@ pub const DANGLING_PREFIX: &str = "ossc-absent";
 pub const SOCKET: &str = "readers";
 /// The environment variable that lets open(2) return before the weights are complete.
 ///
-/// It is set only for a program that maps or reads its weights through the C library, where the hooks can wait instead.
+/// The wait then happens later, in read(2) or mmap(2). So the variable is set only for a program that makes these calls
+/// through the C library, where the preloaded library can intercept them.
 pub const LAZY_OPEN_VARIABLE: &str = env_vars::internal::OSSC_LAZY_OPEN;
 /// The environment variable that holds the absolute path of the load's model directory.
 pub const MODEL_DIR_VARIABLE: &str = env_vars::internal::OSSC_RUN_DIR;
@@ -54,7 +56,7 @@ pub const PROGRAM_VARIABLE: &str = env_vars::internal::OSSC_RUN_PID;
 /// The variable and value that raise vLLM's startup timeout to one day.
 ///
 /// vLLM exits if its engine is not ready after this many seconds, by default 600 (its `envs.py`). A stalled load fails
-/// by itself, so a day is safe.
+/// after a timeout of its own, so the long timeout does not make vLLM hang.
 pub const VLLM_READY_TIMEOUT: (&str, &str) = ("VLLM_ENGINE_READY_TIMEOUT_S", "86400");
 /// The library starts the `ossc-agent` in its own folder, or else the first of these programs that exists.
 pub const AGENTS: [&core::ffi::CStr; 3] =
@@ -89,14 +91,21 @@ impl core::fmt::Display for ColdFile {
 
 /// The messages between the library and the coordinator of a process tree with the OSS Connector's variables.
 ///
-/// The coordinator listens at an abstract address (unix(7)), with `SOCK_SEQPACKET`. Each connection sends one request:
-/// the name of the tree, a space, `OSS_PATH`, [`tree::SEPARATOR`], one byte for the kind of access, eight random bytes that
-/// change when the process executes another program, and the path below `MODEL_DIR`. The library of release 0.6 ends
-/// its request before the separator.
+/// A tree is a program with all its descendants, and its coordinator is the process that starts their load.
 ///
-/// The answer is one byte. Without one, the library retries. A process that opens weights also receives a descriptor
-/// (SCM_RIGHTS), whose lock pins their version. A process keeps its first connection open, as a sign that the tree is
-/// alive.
+/// The coordinator listens at an abstract address (unix(7)), with `SOCK_SEQPACKET`. Each connection sends one request,
+/// which consists of:
+/// 1. the name of the tree, a space, and the value of `OSS_PATH`;
+/// 2. [`tree::SEPARATOR`];
+/// 3. one byte for the kind of access;
+/// 4. eight random bytes, which change when the process executes another program;
+/// 5. the path below `MODEL_DIR`.
+///
+/// The library of release 0.6 sends only the first item.
+///
+/// The answer is one byte. If no answer arrives, the library retries. A process that opens weights also receives a
+/// descriptor (SCM_RIGHTS) with a lock, which prevents an update of the model. A process keeps its first connection
+/// open, as a sign that the tree is alive.
 pub mod tree {
     use crate::env_vars;
 

@@ -39,6 +39,7 @@ impl AgentLoop<'_> {
         !self.load.model.is_complete() && self.load.pending.completion_error().is_none()
     }
 
+    /// Whether the thread that copies the model from memory to the disk has finished, or there is no such thread.
     pub(super) fn is_copied(&self) -> bool {
         self.copy.as_ref().is_none_or(DiskCopy::is_done)
     }
@@ -63,7 +64,9 @@ impl AgentLoop<'_> {
         }
     }
 
-    /// Makes the version of a complete load final, unless the files of an update have not been synced to the disk yet.
+    /// Makes the loaded version final, so that it is no longer rolled back.
+    ///
+    /// Does nothing until the load is complete and, after an update, the new files are synced to the disk.
     pub(super) fn confirm_if_stored(&mut self) {
         if self.is_complete() && !self.is_confirmed && !self.load.model.awaits_sync() {
             self.is_confirmed = true;
@@ -89,6 +92,7 @@ impl AgentLoop<'_> {
         self.complete_at = Some(Instant::now());
         self.confirm_if_stored();
 
+        // Check that the model has all of its shards. The source itself may lack some.
         self.missing_shards = self.load.shards.run(Some(&self.load.model)).err().map(Into::into);
         if let Some(error) = &self.missing_shards
             && !self.exits_when_complete()

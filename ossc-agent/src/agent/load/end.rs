@@ -152,8 +152,8 @@ impl<'a> AgentLoop<'a> {
             }
         }
 
-        // The event loop normally checks the source again once the last file is complete. Repeat that here, because the
-        // program may exit before the loop has handled the completion of that file.
+        // After an update, the event loop lists the source again once the last file is complete. Repeat that check
+        // here, because the program may exit before the loop has handled the completion of that file.
         self.check_source().await;
         let protection = self.parts.protection.take();
         self.release_readers(protection)?;

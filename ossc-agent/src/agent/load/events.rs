@@ -25,6 +25,7 @@ const KEEPER_RETRY: Duration = Duration::from_millis(500);
 impl AgentLoop<'_> {
     pub(super) fn on_signal(&mut self, caught: CaughtSignal) -> Option<Exit> {
         match self.command.on_signal(caught) {
+            // The signal was forwarded to the program, or it does not ask for a shutdown.
             None => {
                 self.fail_readers_before_command_ends();
                 None
@@ -44,6 +45,7 @@ impl AgentLoop<'_> {
 
     pub(super) fn on_tick(&mut self) {
         if let Some(protection) = &self.parts.protection {
+            // Fail the calls of blocked readers that have a termination signal pending, so that their handlers can run.
             protection.gate().interrupt_signalled();
         }
         self.check_comparison();
@@ -55,6 +57,7 @@ impl AgentLoop<'_> {
         self.service.tick(&progress);
     }
 
+    /// Saves the progress, and does the other work that is due every few seconds.
     pub(super) fn on_persist(&mut self) {
         self.confirm_if_stored();
         self.checkpointer.start_save(self.is_complete());
@@ -79,6 +82,7 @@ impl AgentLoop<'_> {
         }
     }
 
+    /// Handles an event of the fetcher, such as a file that is complete or has failed.
     pub(super) fn on_fetch(&mut self, event: Event) {
         if let Event::Failed(id, failure) = &event {
             if let Some(protection) = &self.parts.protection
@@ -112,6 +116,7 @@ impl AgentLoop<'_> {
             return self.place_files(&[file]);
         }
 
+        // A hub's client may be waiting at this file's lock in the cache.
         self.unlock(&file);
         self.load.trace.record_file(&file);
         if self.is_complete() {
@@ -121,7 +126,9 @@ impl AgentLoop<'_> {
         }
     }
 
-    /// Fails the readers of files that differ from their objects, and schedules the restart that replaces these files.
+    /// Handles the results of the background comparison of existing files with their objects.
+    ///
+    /// Fails the readers of the files that differ, and schedules the restart that replaces these files.
     fn check_comparison(&mut self) {
         for (id, error) in self.parts.comparison.take_failed() {
             if let Some(protection) = &self.parts.protection
@@ -143,6 +150,7 @@ impl AgentLoop<'_> {
     pub(super) fn evict_next(&mut self) {
         let Load { model, placement, fetcher, .. } = &self.load;
         let LoadParts { learner, protection, .. } = &mut self.parts;
+        // The evictor calls this closure before it removes a file's data.
         self.evictor.start_next(fetcher, |file| {
             if protection.is_none() {
                 let started = ReaderProtection::start(self.config, model, fetcher, learner, None)?;

@@ -1,8 +1,9 @@
 //! Recognizes programs that only read a file, so that their open(2) need not wait.
 //!
 //! The gate is the fanotify listener that blocks readers until their bytes have arrived. On some kernels it cannot
-//! block mmap(2), so it normally blocks open(2) until the whole file is complete. If a program is let through and maps
-//! the file after all, the kernel lock refuses the mapping (`lock`), and the program fails.
+//! block mmap(2), so it normally blocks open(2) until the whole file is complete. A program that is known not to map
+//! the file may open it at once. If that program maps the file after all, the eBPF programs of the module `lock` refuse
+//! the mapping, and the program fails.
 //!
 //! Such a wrong guess is logged and recorded in the state directory, and later opens by that program wait.
 
@@ -38,7 +39,7 @@ pub(super) struct ReadOnlyPrograms {
 }
 
 impl ReadOnlyPrograms {
-    /// Reads which guesses were wrong in earlier loads.
+    /// Reads from the state directory which programs mapped a file during earlier loads.
     pub(super) fn new(state_dir: &Path) -> Self {
         let record = state_dir.join(MAPPING_PROGRAMS);
         // An error is tolerable: without the record, a program may fail once more.

@@ -11,8 +11,10 @@ use crate::cli::exit::{self, Exit};
 use crate::cli::message::print_hint;
 use crate::error::{is_secret_name, without_secret};
 
-/// Reports a mistake in the arguments. If the first argument is not a subcommand, it is either a typo or the name of a
-/// program.
+/// Reports an error from parsing the arguments, and returns the exit status.
+///
+/// If the first argument is not a subcommand, the user has either mistyped one, or has left out `run` before a program.
+/// The message then suggests the corrected command.
 pub(in crate::cli) fn suggest_for(
     error: &clap::Error,
     arguments: &[OsString],
@@ -23,12 +25,14 @@ pub(in crate::cli) fn suggest_for(
         return exit::from_clap_error(error);
     };
 
+    // Clap's own message is good enough for an unknown option, for a mistake after a valid subcommand, and if it
+    // already has a suggestion.
     let has_subcommand = command.find_subcommand(first).is_some();
     if typed.starts_with('-') || has_subcommand || error.get(ContextKind::SuggestedSubcommand).is_some() {
         return exit::from_clap_error(error);
     }
 
-    // Clap finds no similar name for a word as short as `rnu`.
+    // Look for swapped letters here, because clap finds no similar name for a word as short as `rnu`.
     let mut names = command.get_subcommands().map(clap::Command::get_name);
     let hint = match names.find(|name| has_swapped_letters(typed, name)) {
         Some(name) => format!("did you mean: ossc-agent {name} {}", shell_words(rest)),
@@ -56,6 +60,7 @@ pub(in crate::cli) fn suggest_without_privileges(error: &Error, arguments: &[OsS
 
     let own = arguments.get(1..).unwrap_or_default();
     let words = shell_words(own);
+    // A `--` shows that the command already names a program.
     if own.iter().any(|word| word == "--") {
         print_hint(format_args!("this needs no privileges: ossc-agent run {words}"));
     } else {
@@ -96,6 +101,7 @@ impl Mistake {
             return None;
         }
 
+        // `Qwen/Qwen3-8B` could be a path or a repository on a hub. It counts as a path if the folder `Qwen` exists.
         let is_local_path = program.split_once('/').is_none_or(|(folder, _)| Path::new(folder).exists());
         if !is_local_path && ossc_config::is_repository(program) {
             Some(Self::Model { url: format!("hf://{program}") })

@@ -1,6 +1,8 @@
 //! Stands in for the library of the OSS Connector.
 //!
-//! The preloaded library is installed at the Connector's path. In a program that has the Connector's environment
+//! The OSS Connector is another model loader, which programs use through `LD_PRELOAD`.
+//!
+//! ossc's own library is installed at the Connector's path. In a program that has the Connector's environment
 //! variables, the library asks the `coordinator` for the model. The coordinator starts `ossc-agent run` with the
 //! settings of this module, and waits for the messages of `ossc_preload::protocol::attached`.
 
@@ -25,7 +27,9 @@ use ossc_sys::unix_socket;
 /// Where the Connector's package has its library.
 pub(crate) const LIBRARY_PATH: &str = "/usr/local/lib/libossc_preload.so";
 
-/// The variables that would make a process of ossc count as a part of the program's process tree, or of another `run`.
+/// The environment variables that are removed before a process of ossc is started.
+///
+/// With them, that process would be mistaken for a part of the program's process tree, or of another `run`.
 const LIBRARY_VARIABLES: [&str; 6] =
     ["LD_PRELOAD", "ENABLE_CONNECTOR", tree::VARIABLE, PROGRAM_VARIABLE, OSSC_RUN_COMMAND, OSSC_RUN_VERSION];
 
@@ -39,7 +43,9 @@ pub(crate) fn is_own_library(path: &Path) -> io::Result<bool> {
 /// Installs the logger of this process.
 pub(crate) type StartLog = fn(&Log);
 
-/// Replaces this process with the `run` of the process `program`, as the library of release 0.5 asks.
+/// Replaces this process with an `ossc-agent run` that provides the model for the running process `program`.
+///
+/// Only the library of release 0.5 asks for this. Later libraries use a coordinator.
 pub(crate) fn attach(program: u32, start_log: StartLog) -> io::Result<Infallible> {
     let settings = Settings::new(program, read_command(program)?, start_log);
     Err(settings.launcher(&["--in-memory"])?.exec())
@@ -102,12 +108,13 @@ impl Settings {
         self.config.as_ref()
     }
 
-    /// Takes over the environment variables with which a process of the same user was started.
+    /// Uses the environment variables of the process `pid`, which belongs to the same user, for later loads.
     ///
-    /// An entrypoint may have renewed the keys, for example. The variables that choose the directory and the files keep
-    /// their values.
+    /// For example, a container's entrypoint script may have renewed the access keys before it started that process.
+    /// The variables that choose the directory and the files keep their values.
     pub(super) fn adopt_variables_of(&mut self, pid: u32) {
-        // This process has the variables of its program, including those that the program has set for itself.
+        // This process has already inherited the variables of `program`. That includes those that the program set after
+        // its start, which /proc would not show.
         if pid == self.program && self.adopted.is_empty() {
             return;
         }
@@ -128,7 +135,7 @@ impl Settings {
         }
     }
 
-    /// `ossc-agent run` with these options.
+    /// Builds the command `ossc-agent run OPTIONS -- PROGRAM...`, which provides the model for the running program.
     pub(super) fn launcher(&self, options: &[&str]) -> io::Result<Command> {
         let mut run = without_library()?;
         run.arg("run").args(options);
@@ -154,7 +161,7 @@ impl Settings {
     }
 }
 
-/// This program, without the [`LIBRARY_VARIABLES`].
+/// Builds a command that starts `ossc-agent` itself, without the [`LIBRARY_VARIABLES`] in its environment.
 pub(super) fn without_library() -> io::Result<Command> {
     let mut agent = Command::new(env::current_exe()?);
     for name in LIBRARY_VARIABLES {
@@ -171,7 +178,10 @@ pub(in crate::run) fn pass_to_program(descriptor: impl AsFd) -> io::Result<()> {
     unix_socket::send(io::stdout().as_fd(), &[attached::NOT_YET], &[descriptor.as_fd()], may_block)
 }
 
-/// Lets the program continue, as if it had these variables.
+/// Tells the coordinator that the program may continue.
+///
+/// `variables` are those that `run` would give to a new program. A running program cannot receive them, so the answer
+/// conveys the only one that matters: whether the program may open weights before they are complete.
 pub(crate) fn release_program(variables: &Variables) -> io::Result<()> {
     let is_lazy = variables.iter().any(|(name, _)| *name == LAZY_OPEN_VARIABLE);
     let answer = if is_lazy { attached::READY_FOR_LAZY_OPEN } else { attached::READY };

@@ -1,5 +1,8 @@
 //! Serves the model to a tree of processes with the OSS Connector's variables.
 //!
+//! The OSS Connector is another model loader, which ossc can replace. Its users set `LD_PRELOAD`, `OSS_PATH` and
+//! `MODEL_DIR` instead of calling `run`. The *coordinator* is the process that starts the load in that case.
+//!
 //! A tree is a program with all its descendants. The preloaded library starts one coordinator for each combination of a
 //! tree, a `MODEL_DIR` and a choice of files. Each process asks the coordinator before it uses the directory, even if
 //! the process runs as another user. `request` parses these requests, and `model` decides whether the directory is
@@ -53,6 +56,7 @@ pub(crate) fn coordinate(start_log: StartLog) -> io::Result<()> {
     coordinator.serve(io::stdin().as_fd())
 }
 
+/// Starts the detached copy of this process. An environment variable tells the copy which program it serves.
 fn detach() -> io::Result<()> {
     let program = std::os::unix::process::parent_id();
     let (name, role) = Caller::Library { program }.variable();
@@ -119,6 +123,7 @@ impl Coordinator {
     /// Waits for a connection, the exit of a member, or the next poll. Returns whether a process has connected.
     fn wait(&self, listener: BorrowedFd<'_>) -> bool {
         let mut sockets = vec![PollFd::new(listener, PollFlags::POLLIN)];
+        // poll(2) reports a closed connection even if no event is requested.
         sockets.extend(self.members.iter().map(|member| PollFd::new(member.as_fd(), PollFlags::empty())));
 
         // A signal only ends the wait early.
@@ -129,8 +134,9 @@ impl Coordinator {
 
     /// Whether a process of the tree is alive.
     ///
-    /// The processes are found by the tree's environment variable. The first process has set that variable itself, so
-    /// /proc does not show it there. That process is found by its id, with which the tree's name begins.
+    /// The processes are found by searching /proc for the tree's environment variable. That misses the tree's first
+    /// process, because it set the variable itself, and /proc shows only the environment at a process's start. The
+    /// first process is found by its id instead: the tree's name has the form `PID-RANDOM`.
     fn is_needed(&self) -> bool {
         if procfs::is_alive(self.program) {
             return true;
@@ -153,7 +159,8 @@ impl Coordinator {
     fn answer(&mut self, connection: OwnedFd) -> io::Result<Next> {
         let Some(request) = Request::receive(connection.as_fd()) else { return Ok(Next::Serve) };
 
-        // Every user can connect, but only the processes of the tree know its name.
+        // Every user can connect, so check the sender. The first request must come from this process's own user. Later
+        // requests must carry the same secret tree name, which only the processes of the tree know.
         let is_member = match &self.served {
             Some(served) => served.tree == request.tree,
             None => request.is_from_own_user(),
@@ -162,7 +169,7 @@ impl Coordinator {
             return Ok(Next::Serve);
         }
 
-        // The settings come from the first command, because another user must not choose them.
+        // The settings come from the command in the first request, because another user must not choose them.
         let served = self.served.get_or_insert_with(|| {
             let settings = Settings::new(self.program, request.command.clone(), self.start_log);
             let model = Model::new(self.model_dir.clone(), settings);
@@ -177,10 +184,12 @@ impl Coordinator {
 
         let answer = served.model.provide(&request, connection.as_fd())?;
         if !request.is_from_own_user() {
-            // This fails for a complete model, which has no socket. All users can read such a model anyway.
+            // Let the sender's group connect to the downloader's socket. This fails for a complete model, which has no
+            // socket. All users can read such a model anyway.
             ossc_modeldir::admit_group(&self.model_dir, request.sender.gid()).ok();
         }
 
+        // If no load has ever started, exit after a failure, so that the next process can try with its own settings.
         let (reply, lock, next) = match answer {
             Answer::Ready(lock) => (request.ready(), lock, Next::Serve),
             Answer::Failed(status) if served.model.has_started() => (status, None, Next::Serve),

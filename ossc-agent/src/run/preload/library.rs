@@ -40,7 +40,7 @@ pub(crate) enum LdPreload {
 }
 
 impl LdPreload {
-    /// Why the program cannot wait in the library, if it cannot.
+    /// Returns why the preloaded library cannot make this program wait for its files, or `None` if it can.
     pub(crate) fn obstacle(self, config: &Config) -> Option<&'static str> {
         match (self, config.run.preload) {
             (Self::Loaded, _) if config.on_disk => Some("sudo removes LD_PRELOAD"),
@@ -55,8 +55,8 @@ impl LdPreload {
             (Self::Auto, Preload::Unknown) => {
                 Some("only known engines and loaders wait for files without `--ld-preload on`")
             }
-            // On a shared file system, locks may work only within one node, and another node's load would then remove
-            // the hidden files.
+            // On a shared file system, locks may work only within one node. A load on another node would then not
+            // notice this load, and would remove its incomplete files.
             (Self::Auto, _) if may_be_shared(&config.files.model_dir) => {
                 Some("a folder that machines may share needs `--ld-preload on`")
             }
@@ -64,10 +64,11 @@ impl LdPreload {
         }
     }
 
-    /// Installs the library. Returns the environment variables with which the process `program` waits in it, or why
-    /// the library cannot be installed.
+    /// Writes the library to the disk. Returns the environment variables that preload it into the process `program`.
+    /// The error says why the library cannot be installed.
     pub(crate) fn install(self, config: &Config, program: u32) -> Result<Variables, String> {
         let mut variables = Variables::new();
+        // This program reads the headers of the weight files first, so let it open them before they are complete.
         if config.run.preload == Preload::Headers {
             variables.push((LAZY_OPEN_VARIABLE, "1".into()));
         }
@@ -91,6 +92,7 @@ impl LdPreload {
 /// Whether the program is a 64-bit ELF file without a dynamic linker. `None` if it cannot be read.
 fn is_static(command: &[OsString]) -> Option<bool> {
     let words = command_line::words(command);
+    // Skip wrappers such as `env` or `timeout`, to find the program itself.
     let (_, unwrapped) = command_line::split_wrappers(&words);
     let folders = std::env::var_os("PATH").unwrap_or_default();
     let path = ossc_sys::process::find_program(unwrapped.first()?.as_ref(), &folders, "".as_ref())?;
@@ -98,6 +100,7 @@ fn is_static(command: &[OsString]) -> Option<bool> {
     let mut head = [0; 1024];
     File::open(path).ok()?.read_at(&mut head, 0).ok()?;
 
+    // `e_phnum` has two bytes. The first is its low byte, which is enough for the headers that fit into `head`.
     let header_count: usize = head[ELF_COUNT_OFFSET].into();
     let mut headers = head[ELF_HEADERS_OFFSET..].chunks(PROGRAM_HEADER_BYTES).take(header_count);
     let has_dynamic_linker = headers.any(|header| header.starts_with(&PT_INTERP));

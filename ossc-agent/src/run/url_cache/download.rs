@@ -1,10 +1,11 @@
 //! Lets `download --cache` and `verify URL` use the directory that `run` uses for a URL.
 //!
-//! These commands are not given an engine that would determine the format of the weights, so this module chooses it.
+//! `run` selects the weight files by the engine in its command. These two commands have no engine, so this module
+//! selects the files.
 //!
-//! With `--try-all-files`, which Python's functions pass, the files that engines do not read are optional. A trainer's
-//! checkpoints may exceed the disk, be unfinished or archived, or be missing from a read-only cache. None of that is a
-//! reason to withhold the model.
+//! With `--try-all-files`, the files that engines do not read are optional. ossc's Python package passes that flag. For
+//! example, the checkpoints of a training run may lie beside the model. They may be too large for the disk, unfinished,
+//! archived, or missing from a read-only cache. None of that should keep the user from getting the model itself.
 
 use std::collections::{BTreeSet, HashSet};
 use std::path::PathBuf;
@@ -47,6 +48,8 @@ pub(crate) fn try_all_files(
 ) -> Result<(Outcome, Download), Error> {
     let Some(for_engines) = cache.for_engines() else { return download(config, cache, show) };
 
+    // First try to load `whole`, the version with all files. The code after this statement runs only if that failed in
+    // a way that fewer files might avoid. It then loads `part`, the files that engines read.
     let (whole, cause) = match plan(config, cache, IfIncomplete::Fail) {
         Ok(whole) => match load(config, cache, &whole, show) {
             Err(error) if may_succeed_with_fewer_files(&error, Some(&whole)) => (Some(whole), error),
@@ -56,7 +59,8 @@ pub(crate) fn try_all_files(
         Err(error) => return Err(error),
     };
 
-    // The failed download has left its handlers behind, which would swallow these signals during the next plan.
+    // The signal handlers of the failed download are still installed. They would swallow these signals while the source
+    // is listed again.
     start_state::suspend_handlers([Signal::SIGINT, Signal::SIGTERM])
         .map_err(ossc_sys::Error::context("restore the actions of signals"))?;
 
@@ -131,6 +135,7 @@ fn load(
     show: ShowProgress,
 ) -> Result<(Outcome, Download), Error> {
     let model_dir = placement::choose_dir(config, cache, version, Contents::EqualFiles)?.path;
+    // A version that was taken from the cache, or a directory in another place of the cache, is complete already.
     if version.is_offline() || !model_dir.starts_with(&cache.folder) {
         let total = total_size(&version.objects);
         let mut progress = LoadProgress { ready: total, total, ..LoadProgress::default() };
@@ -150,10 +155,10 @@ fn load(
     result
 }
 
-/// The load that `verify` compares with its source.
+/// Returns the settings of the load that `verify` should compare with its source.
 ///
-/// For a URL in the cache, the load refers to the newest directory, whichever choice of files that has. It selects the
-/// weight formats that this directory contains.
+/// For a URL in the cache, the settings name the newest directory of that URL. They select the same weight formats that
+/// this directory contains, so that files which were never wanted are not reported as missing.
 pub(crate) fn newest(config: &Config) -> Result<LoadSpec, Error> {
     let Some(cache) = &config.run.url_cache else { return Ok(config.load.clone()) };
     let newest = dirs::everywhere(cache).into_iter().next().ok_or(Error::NotCached { url: config.url() })?;

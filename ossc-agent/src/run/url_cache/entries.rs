@@ -1,7 +1,7 @@
 //! Lists and removes the model directories in all places of a user's cache.
 //!
 //! A place is one of the root folders of the cache. It may contain unrelated files, too. A directory counts as an entry
-//! only if it has a name that `dirs` or release 0.4 would give it. `cli` prints the entries.
+//! only if it is named as the module `dirs` names its directories, or as release 0.4 did. `cli` prints the entries.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -29,12 +29,13 @@ const HASH_DIGITS: usize = 16;
 /// One version of a URL.
 #[derive(Debug)]
 pub(crate) struct Entry {
-    /// Without a final slash.
+    /// The URL, without a trailing slash.
     pub(crate) url: String,
     pub(crate) model_dir: PathBuf,
     /// Created by release 0.4.
     is_legacy: bool,
-    /// Equal for all versions that share a user, a URL, an endpoint and a choice of files.
+    /// Identifies the entries that are versions of each other. It is equal for entries with the same user, URL and
+    /// endpoint, and the same subset of the URL's files (their "choice").
     pub(crate) series: String,
     /// When the source last listed this version.
     pub(crate) last_listed: Option<SystemTime>,
@@ -50,7 +51,8 @@ pub(crate) struct Entry {
 pub(crate) fn list(roots: &[PathBuf]) -> Vec<Entry> {
     // Remove duplicate roots, because an entry that is listed twice would count as its own earlier version.
     let roots: BTreeSet<_> = roots.iter().flat_map(fs::canonicalize).collect();
-    // Places and entries that cannot be read are skipped.
+    // `flat_map` skips the roots that cannot be read, the first `flatten` lists each root, and the second skips the
+    // entries that cannot be read.
     let folders = roots.iter().flat_map(fs::read_dir).flatten().flatten();
 
     let mut entries = Vec::new();
@@ -77,7 +79,8 @@ impl UrlFolder {
         }
         let name = folder.file_name()?.to_str()?.to_owned();
 
-        // Release 0.4 kept the URL only in the name, with `--` for each special character.
+        // Release 0.4 kept the URL only in the folder's name, with `--` in place of `://` and of each slash. For
+        // example, `s3://models/m` became `s3--models--m--HASH`.
         if let Some((escaped, hash)) = name.rsplit_once("--")
             && is_hash(hash)
         {
@@ -125,7 +128,9 @@ fn has_recorded_files(model_dir: &Path) -> bool {
     !objects.is_empty() && objects.iter().all(|object| model_dir.join(&object.name).exists())
 }
 
-/// The hash of the choice of files, if the folder is named `NAME_HASH` and its directory `NAME_CHOICE_NUMBER`.
+/// Extracts CHOICE, the hash that identifies a subset of the URL's files, from the name of a model directory.
+///
+/// Returns `None` unless the URL's folder is named `NAME_HASH`, and the directory in it `NAME_CHOICE_NUMBER`.
 fn parse_choice<'a>(folder: &str, dir: &'a str) -> Option<&'a str> {
     let (name, hash) = folder.rsplit_once('_')?;
     let (choice, number) = dir.strip_prefix(name)?.strip_prefix('_')?.split_once('_')?;
@@ -157,8 +162,10 @@ impl Entry {
     }
 }
 
-/// The message of an error. If space is lacking, a hint names unused models on that file system, the longest unused
-/// first.
+/// Formats an error for the user.
+///
+/// If the error is a lack of space, a hint lists unused models on the same file system that could be removed. The model
+/// that has been unused for the longest time comes first.
 pub(crate) fn explain(error: &Error) -> String {
     let message = error_chain(error);
     let Error::Load(LoadError::ModelDir(NoSpace { path, .. } | NoMemory { path, .. })) = error else {
@@ -172,6 +179,7 @@ pub(crate) fn explain(error: &Error) -> String {
         roots.push(root.to_owned());
     }
 
+    // The device of a path, or of the nearest folder above it that exists.
     let device = |path: &Path| path.ancestors().find_map(|above| Some(above.metadata().ok()?.dev()));
     let entries = list(&roots);
     let unused =

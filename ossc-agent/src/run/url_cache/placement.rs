@@ -1,9 +1,12 @@
-//! Gives a version of a URL its model directory, and reserves that for the program.
+//! Chooses the model directory for a version of a URL, and reserves it.
 //!
-//! A complete copy in another place of the cache is used where it is. The copy that `download --cache` makes has more
-//! files than most programs choose. That copy is also used where it is, if the source is not asked or if the files
-//! cannot be linked. Any other version gets a directory of its own, which begins with hard links to the equal files of
-//! other versions.
+//! To *reserve* a directory is to lock it, so that it is not removed while the program runs. A *choice of files* is the
+//! subset of the URL's files that a program needs. There are three cases:
+//! - A complete copy in another root folder ("place") of the cache is used where it is.
+//! - `download --cache` makes a copy with more files than most programs need. That copy is also used where it is, if
+//!   the source is not contacted, or if its files cannot be hard-linked.
+//! - Otherwise the version gets a directory of its own. That directory starts out with hard links to those files of
+//!   other versions that have not changed.
 
 use std::collections::HashSet;
 use std::io;
@@ -35,7 +38,7 @@ pub(in crate::run) fn choose_for_program(
 ) -> Result<ChosenVersion, Error> {
     let dir = choose_dir(config, cache, version, contents)?;
 
-    // No load may change the directory of another choice of files.
+    // A load must not change a directory that belongs to a larger choice of files, so use such a directory offline.
     let is_offline = version.is_offline() || dir.is_superset(cache);
     let other_copies = version.other_copies(cache, &dir.path);
     Ok(ChosenVersion { model_dir: dir.path, version: version.name(), is_offline, other_copies })
@@ -53,6 +56,8 @@ pub(super) fn choose_dir(
         reserve_if_complete(cache, dir, version)
     };
 
+    // First look for a complete copy that can be used where it is. `version.copy` is set if the version was taken from
+    // a directory of the cache, and then only that directory qualifies.
     let is_used_in_place = |dir: &VersionDir| match &version.copy {
         Some(copy) => dir.path == *copy && (dir.is_elsewhere(cache) || dir.is_superset(cache)),
         None => dir.is_elsewhere(cache),
@@ -109,15 +114,17 @@ fn reserve_own_dir(
     let folder = LockedFolder::lock(cache, &config.url()).map_err(cache_error)?;
     let name = version.name();
 
-    // Reuse a directory only if its load has begun. Otherwise it may lack the hard links and the free space that are
-    // provided below. A version with layers is always reused, because some layers may already be unpacked.
+    // Reuse a directory only if its load has begun. Otherwise its setup may have been interrupted before the steps
+    // below, which create the hard links and free up space. The directory of a version with image layers is always
+    // reused, because some layers may already be unpacked.
     let has_begun = |dir: &VersionDir| dir.is_in_use() || dir.objects().is_some() || version.has_layers();
     let existing = dirs::versions(cache).into_iter().find(|dir| dir.has_version(&name) && has_begun(dir));
 
     let mut missing_bytes = 0;
     let dir = if let Some(dir) = existing {
         if !version.is_offline() {
-            // This only renews the time, and a full disk must not keep a program from a model that is there.
+            // The version is unchanged, so this write only records when the source last listed it. An error is ignored,
+            // because a full disk must not keep a program from using a model that is already there.
             dir.set_version(&name).ok();
         }
         dir
@@ -151,7 +158,7 @@ fn discard(dir: &VersionDir) {
 
 /// How far a new directory could be filled from others.
 enum Filled {
-    /// The load has to fetch this many bytes.
+    /// The directory is filled except for this many bytes, which the load has to fetch.
     Except { bytes: u64 },
     /// The new directory is not needed. A complete copy whose files cannot be linked was reserved instead.
     Unneeded { copy: VersionDir },
@@ -160,6 +167,7 @@ enum Filled {
 /// Gives a new directory the files that other directories of the URL have.
 fn fill(cache: &UrlCache, dir: &VersionDir, version: &Version) -> Result<Filled, Error> {
     let others: Vec<_> = dirs::everywhere(cache).into_iter().map(|other| other.path).collect();
+    // `bytes` is the size of the files that are still missing.
     let mut bytes = link_equal_files(&dir.path, &version.objects, &others)?;
     if bytes == 0 {
         return Ok(Filled::Except { bytes });
@@ -174,7 +182,8 @@ fn fill(cache: &UrlCache, dir: &VersionDir, version: &Version) -> Result<Filled,
     }
 
     if let Some((copy, files)) = find_unlinked_files(cache, dir, version) {
-        // The copy must not be removed to make room: it has the model if the other files cannot be loaded.
+        // Reserve the copy, so that it is not removed to make room. If the remaining files cannot be loaded, that copy
+        // is still a usable model.
         copy.reserve_for_program().ok();
         if FreeSpace::has_room(&cache.folder, bytes) {
             copy_equal_files(&dir.path, &files, &copy.path)?;
@@ -184,8 +193,11 @@ fn fill(cache: &UrlCache, dir: &VersionDir, version: &Version) -> Result<Filled,
     Ok(Filled::Except { bytes })
 }
 
-/// For a new directory with all files: finds the engines' copy of the same version, and those of its files that could
-/// not be linked. Such a copy is in an image, on another file system, or another user's.
+/// Finds files that can be copied into `dir`, although they could not be hard-linked.
+///
+/// This applies if `dir` is to get all files of the URL, and another directory has the smaller choice that engines
+/// read, in the same version. Links fail if that directory is in a container image, is on another file system, or
+/// belongs to another user. Returns that directory, and those of its files that `dir` lacks.
 fn find_unlinked_files(
     cache: &UrlCache,
     dir: &VersionDir,
@@ -209,8 +221,10 @@ fn find_unlinked_files(
     None
 }
 
-/// Whether `bytes`, in at most `file_count` files, fit only without the unused versions. Otherwise those versions stay,
-/// for a start during an outage.
+/// Whether the unused versions must be removed to make room for `bytes` in up to `file_count` files.
+///
+/// The result is false if there is room already, or if their removal would not free enough. The unused versions then
+/// stay, because a program can start on them during an outage of the source.
 fn needs_space_of_unused(cache: &UrlCache, bytes: u64, file_count: usize) -> bool {
     if bytes == 0 {
         return false;

@@ -1,6 +1,7 @@
 //! Finds out which version of a URL a program gets.
 //!
-//! That is the source's version, or during an outage the newest complete one in the cache.
+//! Normally that is the source's current version. During an outage of the source, it is the newest complete version in
+//! the cache.
 
 use std::path::{Path, PathBuf};
 
@@ -17,7 +18,7 @@ use ossc_modeldir::{compare_read_only, listed_version};
 #[derive(Debug)]
 pub(in crate::run) struct Version {
     pub(super) objects: Vec<Object>,
-    /// The other objects of the source.
+    /// The objects that the source lists, but that the program does not need.
     pub(super) excluded: Vec<Object>,
     /// The directory that has the objects, if they come from an earlier load.
     pub(super) copy: Option<PathBuf>,
@@ -31,13 +32,15 @@ impl Version {
         self.copy.is_some()
     }
 
-    /// Whether compressed layers stand for files, whose names only a load finds out.
+    /// Whether some objects are compressed image layers. The names of the files in a layer are unknown until a load
+    /// unpacks it.
     pub(super) fn has_layers(&self) -> bool {
         self.objects.iter().any(Object::is_layer)
     }
 
-    /// The directories from which a load into `model_dir` copies the files of equal layers. Other equal files are
-    /// linked before the load.
+    /// The other directories in which a load into `model_dir` looks for layers that are already unpacked.
+    ///
+    /// The list is empty for a version without layers, because its unchanged files are hard-linked before the load.
     pub(super) fn other_copies(&self, cache: &UrlCache, model_dir: &Path) -> Vec<PathBuf> {
         if !self.has_layers() {
             return Vec::new();
@@ -45,7 +48,7 @@ impl Version {
         dirs::everywhere(cache).into_iter().map(|dir| dir.path).filter(|path| path != model_dir).collect()
     }
 
-    /// The name under which its directory records it.
+    /// The string that identifies this version in the version file of its directory.
     pub(super) fn name(&self) -> String {
         match &self.copy {
             Some(dir) => listed_version(dir, &self.objects),
@@ -54,7 +57,7 @@ impl Version {
     }
 }
 
-/// What a plan does if the source provably has no whole model.
+/// What [`plan`] does if the listing shows that the model in the source is incomplete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::run) enum IfIncomplete {
     /// It falls back to the newest complete version in the cache.
@@ -109,8 +112,9 @@ impl CachedVersions for Cached<'_> {
     fn replaced(&self) -> Vec<PathBuf> {
         let mut replaced = dirs::versions(self.cache);
 
-        // Versions in other places, or of other choices, are never pruned. Such a version counts as replaced only if it
-        // is the newest complete version.
+        // A new version replaces the versions that will be pruned, which are those of the same choice of files in this
+        // user's folder. Other versions are never pruned. Such a version still counts as replaced if it is the newest
+        // complete version.
         if let Some(newest) = dirs::usable(self.cache).into_iter().find(VersionDir::is_complete)
             && !replaced.contains(&newest)
         {

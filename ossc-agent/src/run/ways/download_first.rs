@@ -1,7 +1,8 @@
 //! Downloads the model in the launcher, and starts the program afterwards.
 //!
-//! The download gives way to another load of the same model. An agent shows all files at once, so the program can
-//! start. Another download shows them one by one, so the launcher waits for it.
+//! If another process is already loading the same model, the launcher does not download. What it does depends on that
+//! process. A privileged agent makes all files visible at once and blocks early readers, so the program can start. An
+//! unprivileged download makes the files visible one by one, so the launcher waits for it to end.
 
 mod served_version;
 
@@ -27,14 +28,17 @@ use ossc_status::Terminal;
 /// How often to poll the other load.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Returns when the program can read the model, or when another load has ended. `reason` explains why the program
-/// cannot start earlier, and is appended to the first log line.
+/// Downloads the model, and returns when the program can read it.
+///
+/// If another download was in the way, this function returns [`Attempt::Unavailable`] once that download has ended, and
+/// the caller plans again. `reason` explains why the program cannot start earlier, and is appended to the first log
+/// line.
 pub(in crate::run) fn start(model: &mut Model, reason: &str) -> Attempt {
     // The program has not started, so the progress bar has the terminal to itself.
     Terminal::set_shared(false);
 
     let answer = model.answer_for_load();
-    // After a wait for another load, the next plan needs a new listing.
+    // The launcher plans again only after a wait for another load, and the listing is out of date by then.
     model.forget_answer();
 
     let Model { config, is_announced, .. } = model;
@@ -57,7 +61,8 @@ async fn download_or_join(
 ) -> Result<Attempt, Error> {
     let model_dir = &config.files.model_dir;
     if is_served(config).await? {
-        // A directory of the URL cache never changes its version, so it needs no check.
+        // Check that the agent serves the source's current version. That is not needed in a hub's cache or in the cache
+        // of URLs, where a directory never changes its version.
         if config.hub_client() == HubClient::None && config.version.is_none() {
             served_version::check(config, answer).await?;
         }
@@ -67,7 +72,8 @@ async fn download_or_join(
 
     match with_monitor(config, answer, &mut observer).await {
         Ok(_) => {}
-        // The agent of another user cannot be asked, but its files are visible.
+        // The download failed because another user's agent owns the directory. This user cannot query that agent, but
+        // all its files are visible, so the program can use them.
         Err(_) if is_loaded_by_other_user(model_dir) && are_visible(&observer.objects, model_dir) => {
             served_version::compare(config, &observer.objects, &[])?;
             FirstLine::OtherLoad.log(config);
@@ -103,7 +109,8 @@ async fn is_served(config: &Config) -> Result<bool, Error> {
     let path = &config.files.model_dir;
     let Ok(status) = ossc_status::Client::new(path).status().await else { return Ok(false) };
 
-    // The directories in a cache belong to one model, however its URL is written.
+    // Outside of a cache, the agent must have the same URL. A directory in a cache always belongs to one model, even if
+    // the two URLs are spelled differently.
     let is_in_cache = config.hub_cache.is_some() || config.version.is_some();
     if status.source != config.urls() && !is_in_cache {
         return Err(DirError::Busy { path: path.clone(), pid: Some(status.agent.pid) }.into());
@@ -111,7 +118,7 @@ async fn is_served(config: &Config) -> Result<bool, Error> {
     Ok(true)
 }
 
-/// Whether there are objects, and each has a file of its size.
+/// Whether each object has a file of the right size in the model directory. False if there are no objects.
 fn are_visible(objects: &[Object], model_dir: &Path) -> bool {
     let has_file = |object: &Object| {
         fs::metadata(model_dir.join(&object.name))
@@ -120,7 +127,7 @@ fn are_visible(objects: &[Object], model_dir: &Path) -> bool {
     !objects.is_empty() && objects.iter().all(has_file)
 }
 
-/// Records the objects of the plan, and logs the first line.
+/// Records the objects of the plan, and logs the line that tells the user how the program starts.
 struct Observer<'a> {
     reason: &'a str,
     is_announced: &'a mut bool,

@@ -23,8 +23,8 @@ use ossc_load::{Plan, SourceAnswer};
 
 /// Starts the helper, and does not wait for it.
 pub(in crate::run) fn start(model: &Model, helpers: &Helpers) -> Attempt {
-    // Join a load of another process, if there is one. This comes before the helper starts, because the helper's load
-    // would be mistaken for such a load.
+    // If another process is loading this model, make that load keep running for this program too. Do this before the
+    // helper starts, because the helper's own load would be mistaken for the load of another process.
     program::join_load(&model.config);
 
     match helpers.start(Task::Locks(model.load_job())).and_then(program::pass_on) {
@@ -33,7 +33,7 @@ pub(in crate::run) fn start(model: &Model, helpers: &Helpers) -> Attempt {
     }
 }
 
-/// The helper's work for the process `program`. Logs its error.
+/// Runs the helper for the process `program`. A failure is only logged, because the hub's client then takes over.
 pub(crate) fn download(config: &Config, answer: Option<SourceAnswer>, program: u32) {
     let Some(cache) = &config.hub_cache else { return };
 
@@ -56,11 +56,12 @@ fn download_behind_locks(
 ) -> Result<(), Error> {
     let locks = BlobLocks::new(cache);
 
-    // Two downloads could share the blobs among them, but only one can own the model directory.
+    // Only one download can own the model directory, even though each file has its own lock. So reserve the whole
+    // repository first, and wait if another `run` has reserved it.
     let has_other_download = !locks.try_reserve();
     if has_other_download {
         FirstLine::OtherLoad.log(config);
-        // The listing is old by the time that download ends.
+        // Discard the launcher's listing, because it will be out of date when the other download ends.
         answer = None;
         if !wait_for_reservation(&locks, program) {
             return Ok(());
@@ -90,6 +91,7 @@ fn download_behind_locks(
 /// Waits until the other download has ended. Returns false if the program exits first.
 fn wait_for_reservation(locks: &BlobLocks, program: u32) -> bool {
     while !locks.try_reserve() {
+        // Tell the startup timer that it cannot measure how long the program waits for the model.
         let _mark = Wait::Unknown.mark(program);
         if !program::is_alive(program) {
             return false;
@@ -105,16 +107,16 @@ struct LockDownloader<'a> {
     locks: BlobLocks,
     program: u32,
     stop: StopSignals,
-    /// Whether the first line has been logged.
+    /// Whether the line that tells the user how the program starts has been logged.
     is_announced: bool,
-    /// Exists while the client waits at a lock.
+    /// Exists while the client waits at a lock. It tells the startup timer that the program is waiting for the model.
     wait_mark: Option<File>,
 }
 
 impl LockDownloader<'_> {
     /// Links the objects that another repository of the cache has, and removes them from the download.
     fn link_shared_blobs(&mut self, objects: &mut Vec<Object>) {
-        // Without Xet, the client keeps the files of repositories apart.
+        // The client shares files between repositories only with Xet, Hugging Face's storage protocol. Do the same.
         let is_xet_disabled =
             Environment::from_process().get("HF_HUB_DISABLE_XET").and_then(parse_bool) == Some(true);
         if is_xet_disabled {
@@ -131,8 +133,9 @@ impl LockDownloader<'_> {
 
     /// Whether any program needs the download.
     ///
-    /// An engine in the background and a second server count, too. If the download stopped, their clients would have to
-    /// download the current file from its beginning.
+    /// Not only the program of this `run` counts, but also an engine that it left in the background, or a second server
+    /// for the same model. If the download stopped, their clients would have to download the current file from its
+    /// beginning.
     fn is_needed(&mut self) -> bool {
         let has_programs = self.locks.is_awaited() || program::is_alive(self.program);
         let has_joined_program = !has_programs && has_joined_program(&self.cache.model_dir());
@@ -148,6 +151,7 @@ impl DownloadObserver for LockDownloader<'_> {
 
         let objects = &mut plan.listing.objects;
         let missing_count = objects.len();
+        // Keep only the objects whose lock this process gets. The client is downloading the others, or has them.
         *objects = self.locks.take(std::mem::take(objects))?;
         let has_client_begun = objects.len() < missing_count;
         self.link_shared_blobs(objects);
@@ -170,6 +174,7 @@ impl DownloadObserver for LockDownloader<'_> {
         self.wait_mark = None;
     }
 
+    /// Returns the names of the files that the client has begun to wait for, or `None` if the download should stop.
     async fn next_demand(&mut self) -> Option<Vec<String>> {
         loop {
             let names = self.locks.new_demands();

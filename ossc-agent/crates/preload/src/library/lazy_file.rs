@@ -1,8 +1,9 @@
 //! Opens weights without waiting, so that an engine can read their headers early.
 //!
-//! A *lazy* descriptor uses access mode 3 (open(2)): the kernel allows fstat(2) and lseek(2), and refuses every read
-//! and mapping. The hooks catch these failures, and wait for the requested bytes. Once the file is complete, a readable
-//! descriptor takes over the number of the lazy descriptor.
+//! A *lazy* descriptor is opened with access mode 3, a Linux extension that grants neither reading nor writing
+//! (open(2)). The kernel allows fstat(2) and lseek(2) on it, and refuses every read and mapping. The library's hooks
+//! catch these failures, and wait for the requested bytes. Once the file is complete, a readable descriptor takes over
+//! the number of the lazy descriptor.
 //!
 //! A *hidden file* is the file in the state directory that receives the bytes during the download.
 
@@ -35,7 +36,8 @@ pub(crate) fn open(at: i32, hidden: &CPath) -> Option<Fd> {
         return Some(lazy);
     }
 
-    // Access mode 3 needs write permission, which the files of a model directory lack. Grant it briefly, under a lock.
+    // Access mode 3 needs write permission, which the files of a model directory lack. So grant it for a moment. The
+    // lock keeps another process from revoking the permission between the chmod and the open.
     let file = Fd::open(at, hidden, O_RDONLY)?;
     flock(file.0, LOCK_EX);
     fchmod(file.0, 0o644);
@@ -77,6 +79,8 @@ pub(crate) fn descriptor_named_by(path: &[u8]) -> Option<i32> {
 pub(crate) fn readable(fd: i32, range: [isize; 2]) -> Option<Fd> {
     let link = CPath::from_fd(fd)?;
     let path_before = link.read_link(AT_FDCWD)?;
+    // A lazy descriptor refers either to a hidden file, or to a complete file on a slow disk whose bytes are being
+    // downloaded into memory.
     let bytes = if is_hidden(&path_before) {
         wait(AT_FDCWD, &path_before, range)
     } else {
@@ -91,6 +95,7 @@ pub(crate) fn readable(fd: i32, range: [isize; 2]) -> Option<Fd> {
         return None;
     }
 
+    // If only the requested range has arrived, return a descriptor for this one read, and leave `fd` lazy.
     let complete_file = match bytes {
         Some(Bytes::InMemory { file, is_whole: true }) => file,
         Some(Bytes::InMemory { file, is_whole: false }) => return Some(file),
@@ -100,6 +105,7 @@ pub(crate) fn readable(fd: i32, range: [isize; 2]) -> Option<Fd> {
         None => return None,
     };
 
+    // The file is complete, so make `fd` an ordinary descriptor, at the position that it had.
     let position = lseek(fd, 0, SEEK_CUR);
     lseek(complete_file.0, position, SEEK_SET);
     replace(fd, &complete_file);
@@ -118,8 +124,10 @@ fn is_hidden(path: &CPath) -> bool {
     folder.ends_with(b"/.ossc/incoming/")
 }
 
-/// Whether the file is now a partial download of a hub's client. A load that ends early renames its hidden files to
-/// such names.
+/// Whether the path is one that a hub's client uses for its partial downloads.
+///
+/// A load that ends early renames its hidden files to such names, so that the client can continue them. Such a file has
+/// left the state directory, but is not complete.
 fn is_partial(path: &CPath) -> bool {
     let path = path.bytes().strip_suffix(b" (deleted)").unwrap_or(path.bytes());
     path.ends_with(b".incomplete") || path.ends_with(b".downloadInProgress")

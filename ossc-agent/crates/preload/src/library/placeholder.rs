@@ -26,10 +26,15 @@ const O_PATH: i32 = 0o10_000_000;
 /// The pause between two requests while a new downloader takes over from an earlier downloader.
 const RETRY_PAUSE: Timespec = [0, 50_000_000];
 
-/// The hidden file of the placeholder at `path`. Up to `links` further symbolic links may lead to that placeholder.
+/// Returns the path of the hidden file behind the placeholder at `path`, or `None` if there is no placeholder.
+///
+/// `path` may also be an ordinary symbolic link, from which up to `links` links lead to the placeholder. A relative
+/// path starts at the folder with the descriptor `at`.
 pub(crate) fn hidden_file(at: i32, path: &[u8], links: u32) -> Option<CPath> {
     follow(at, path, links, |folder, name, target| {
-        // The target begins with the placeholder's own name, or with the prefix of a dangling placeholder.
+        // A placeholder's target has the form PREFIX/RELATIVE_PATH. The prefix makes the link unusable: it is either
+        // the placeholder's own name, which is a loop, or a name that does not exist. The rest is the path from the
+        // placeholder's folder to the hidden file.
         let relative = [name, DANGLING_PREFIX.as_bytes()]
             .into_iter()
             .find_map(|prefix| target.strip_prefix(prefix).filter(|rest| rest.starts_with(b"/")))?;
@@ -69,13 +74,14 @@ fn follow(
             return found(folder, name, target);
         }
 
+        // This is an ordinary link. A relative target starts at the link's own folder.
         let base = if target.starts_with(b"/") { b"" } else { folder };
         path = CPath::join(&[base, target])?;
     }
     None
 }
 
-/// Whether this folder is a model directory that may contain placeholders.
+/// Whether this folder is a model directory that may contain placeholders. The sign of that is the downloader's socket.
 pub(crate) fn is_loading(folder: i32) -> bool {
     CPath::join(&[b".ossc/", SOCKET.as_bytes()])
         .is_some_and(|socket| Fd::open(folder, &socket, O_PATH).is_some())
@@ -87,7 +93,8 @@ pub(crate) enum Bytes {
     InMemory { file: Fd, is_whole: bool },
 }
 
-/// Waits until these bytes of the file have arrived.
+/// Asks the downloader for a range of the hidden file, and waits until it has arrived. `range` is an offset and a
+/// length.
 ///
 /// Returns `None` if the file was published meanwhile, the load failed, or a signal interrupted the wait.
 pub(crate) fn wait(at: i32, hidden: &CPath, range: [isize; 2]) -> Option<Bytes> {
@@ -95,7 +102,7 @@ pub(crate) fn wait(at: i32, hidden: &CPath, range: [isize; 2]) -> Option<Bytes> 
     let [offset, length] = range;
 
     // The socket's real path may exceed the 108 bytes of an address (unix(7)). So use the short path
-    // /proc/self/fd/N/../SOCKET, where N is the folder of the hidden files.
+    // /proc/self/fd/N/../SOCKET, where N is a descriptor of the folder that contains the hidden files.
     let folder = Fd::open(at, &CPath::join(&[folder])?, O_RDONLY)?;
     let address = CPath::join(&[
         &AF_UNIX.to_ne_bytes(),
@@ -111,8 +118,9 @@ pub(crate) fn wait(at: i32, hidden: &CPath, range: [isize; 2]) -> Option<Bytes> 
     sys::sigprocmask(SIG_BLOCK, &ALL_SIGNALS, Some(&mut program_mask));
     let wait_mask = with_deferred_signals(program_mask);
 
-    // Retry while the file is still hidden and some downloader is alive, because that downloader may be taking over. A
-    // request for no bytes never waits.
+    // If nobody answers, a second downloader may be about to take over from one that has exited. So retry while the
+    // file is still hidden and some downloader is alive. A request for no bytes only asks where the file is, and is
+    // never retried.
     let may_retry = || range != NO_BYTES && Fd::open(at, hidden, O_PATH).is_some() && has_downloader(&folder);
     let answer = loop {
         let answer = ask(&address, &request, &wait_mask);
@@ -190,8 +198,10 @@ pub(crate) fn wait_for_input(socket: &Fd) -> bool {
     has_input
 }
 
-/// Waits for input on a descriptor, or for the timeout. Returns false after a signal: unlike a read, ppoll(2) is never
-/// restarted.
+/// Waits for input on a descriptor, or for the timeout. Returns false if a signal interrupted the wait.
+///
+/// The kernel may restart a read after a signal handler has run, but it never restarts ppoll(2). So this function
+/// always notices the signal.
 fn poll(fd: i32, timeout: Option<&Timespec>, blocked: &SignalSet) -> bool {
     const POLLIN: i32 = 1;
     // SAFETY: the array is one `struct pollfd`.
@@ -203,6 +213,7 @@ fn has_downloader(hidden_files: &Fd) -> bool {
     const LOCK_NB: i32 = 4;
     const EWOULDBLOCK: i32 = 11;
 
+    // Downloaders hold shared locks, so an attempt to take the exclusive lock fails while one is alive.
     let is_locked = flock(hidden_files.0, LOCK_EX | LOCK_NB) != 0 && errno().get() == EWOULDBLOCK;
     flock(hidden_files.0, LOCK_UN);
     is_locked

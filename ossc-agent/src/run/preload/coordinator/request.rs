@@ -1,6 +1,7 @@
 //! Reads the request of a process from its connection to the coordinator.
 //!
-//! `ossc_preload::protocol::tree` has the format.
+//! The preloaded library sends such a request before its process uses the model directory, and waits for the answer.
+//! `ossc_preload::protocol::tree` defines the format.
 
 use std::ffi::{OsStr, OsString};
 use std::os::fd::BorrowedFd;
@@ -28,7 +29,7 @@ const MAX_BYTES: usize = 4096;
 pub(super) enum Access {
     /// It examines a file, as `test -f` does.
     Look,
-    /// It lists a folder, or has missed a file.
+    /// It lists a folder, or has looked for a file and not found it.
     List,
     /// It has a path in the directory among its arguments, and has not reached its `main` yet.
     Start,
@@ -46,6 +47,7 @@ pub(super) struct Request {
     pub(super) program_id: u64,
     /// The path below the model directory.
     pub(super) name: String,
+    /// The secret name of the sender's process tree.
     pub(super) tree: String,
     /// The value of `OSS_PATH`.
     pub(super) source: String,
@@ -95,7 +97,10 @@ impl Request {
         self.sender.uid() == geteuid().as_raw()
     }
 
-    /// Whether the process is sudo, which removes `LD_PRELOAD` even with `-E` (sudoers(5), "Command environment").
+    /// Whether the program that the sender starts will run without the preloaded library.
+    ///
+    /// That is the case if the sender is sudo, which removes `LD_PRELOAD` even with `-E` (sudoers(5), "Command
+    /// environment").
     pub(super) fn loses_library(&self) -> bool {
         self.command.first().is_some_and(|program| program_name(&program.to_string_lossy()) == "sudo")
     }

@@ -1,9 +1,11 @@
 //! Tracks how the living processes of a tree use the model.
 //!
-//! A process that has opened weights keeps their version, which means that the directory is not updated. A server reads
-//! its configuration before its workers open the weights. A process that has opened another file therefore keeps the
-//! version, too, but only until some process opens weights. This limit ensures that a supervisor that has read the
-//! configuration does not keep the version after its engine has exited.
+//! A tree is a program with all its descendants. A process that has opened weights *keeps the version*, which means
+//! that the directory is not updated while that process lives.
+//!
+//! A server reads the model's configuration before its workers open the weights, and both must be of one version. So a
+//! process that has opened another file keeps the version too, but only until some process opens weights. Without that
+//! limit, a supervisor that once read the configuration would prevent updates even after its engine had exited.
 
 use std::collections::HashMap;
 
@@ -25,9 +27,10 @@ pub(super) enum Usage {
 struct User {
     /// When the process started, which distinguishes it from a later process with the same id.
     start_time: u64,
+    /// A random number that changes when the process executes another program.
     program_id: u64,
     usage: Usage,
-    /// No process has opened weights since this one began its `usage`.
+    /// Whether no process has opened weights since this process reached its `usage`.
     awaits_weights: bool,
 }
 
@@ -44,12 +47,15 @@ impl Users {
             }
         }
 
-        // While the version is kept, the directory is not compared with the source. A process that starts or lists a
-        // folder during that time must therefore not count as compared (see `has_compared`).
+        // `has_compared` takes `awaits_weights` as a sign that the directory was compared with the source for this
+        // process. No comparison is made while the version is kept. So the flag stays false for a process that only
+        // starts or lists a folder during that time.
         let awaits_weights = usage >= Usage::OpenedFile || !self.keeps_version();
 
         // The process may have exited, or be outside of this pid namespace.
         let Ok(start_time) = procfs::start_time(pid) else { return };
+        // Replace the record if the process has advanced to a later usage. A record of a mere listing is always
+        // replaced.
         let is_new_usage =
             self.0.get(&pid).is_none_or(|user| usage > user.usage || user.usage == Usage::Listed);
         if is_new_usage {

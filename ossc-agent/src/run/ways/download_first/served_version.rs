@@ -24,7 +24,10 @@ struct Difference<'a> {
     added: Option<&'a Object>,
 }
 
-/// Lists the source, unless there is an `answer`, and calls [`compare`] if the source has a whole model.
+/// Lists the source, and compares the served files with that listing (see [`compare`]).
+///
+/// An existing `answer` of the source saves the listing. Nothing is compared if the source is unreachable, or if its
+/// model is incomplete.
 pub(super) async fn check(config: &Config, answer: Option<SourceAnswer>) -> Result<(), LoadError> {
     let plan = ossc_load::plan_from(answer, config, Purpose::Join, Observers::default()).await?;
     if plan.basis != Basis::Current {
@@ -88,8 +91,10 @@ fn compare_records<'a>(served: &'a [Object], objects: &'a [Object], excluded: &[
 /// Compares by modification times, for a user who cannot read the agent's records.
 ///
 /// A load gives each file the modification time of its object, and restores that time after each write. A file with a
-/// different time therefore belongs to another version. The exception is a time that is not earlier than the file's
-/// creation, because a write in progress may have set it.
+/// different time therefore belongs to another version.
+///
+/// There is one exception. Just after a write, a file briefly has the current time. So a time counts only if it is
+/// earlier than the file's creation, because a write cannot have set such a time.
 fn compare_times<'a>(model_dir: &Path, objects: &'a [Object]) -> Difference<'a> {
     let has_other_time = |object: &&Object| {
         let Ok(file) = fs::metadata(model_dir.join(&object.name)) else { return false };
@@ -99,7 +104,7 @@ fn compare_times<'a>(model_dir: &Path, objects: &'a [Object]) -> Difference<'a> 
     Difference { replaced: files(objects).filter(has_other_time).collect(), added: None }
 }
 
-/// The objects without the markers of folders.
+/// The objects that are files. Omits the entries that only mark a folder, whose names end with a slash.
 fn files(objects: &[Object]) -> impl Iterator<Item = &Object> {
     objects.iter().filter(|object| !object.name.ends_with('/'))
 }

@@ -1,4 +1,8 @@
 //! Runs the program of `run --sudo`, and waits for it and for the agent.
+//!
+//! This code runs in the user's unprivileged `run` process, the *launcher*. The agent runs as root under sudo, and
+//! blocks the program's reads until their bytes have arrived. If the agent is killed and the program loses files as a
+//! result, the launcher kills the program.
 
 use std::io::{self, Write as _};
 use std::os::unix::process::ExitStatusExt;
@@ -49,6 +53,7 @@ pub(super) fn run(sudo: Child, config: &Config) -> Result<ExitStatus, Error> {
 
 struct Supervisor<'a> {
     config: &'a Config,
+    /// The model's files that were visible when the program started.
     shown: ShownFiles,
     /// Set if a signal kills the agent. sudo then dies from the same signal (sudo(8), EXIT VALUE).
     is_agent_killed: Arc<AtomicBool>,
@@ -56,7 +61,8 @@ struct Supervisor<'a> {
 
 /// The agent, as its launcher sees it through sudo.
 struct Agent {
-    /// Carries the program's exit status. Closing it stops the agent, as SIGINT would.
+    /// The agent's standard input. The launcher writes the program's exit status to it. Closing it stops the agent, as
+    /// SIGINT would.
     input: Option<ChildStdin>,
     exit: JoinHandle<io::Result<ExitStatus>>,
 }
@@ -67,6 +73,7 @@ impl Supervisor<'_> {
         let mut signals = Signals::listen()?;
         let mut program = self.start_program()?;
 
+        // `is_stopped` means that a signal was sent to end the program.
         let (status, is_stopped) = tokio::select! {
             exited = program.wait_forwarding(&mut signals) => exited,
             () = self.wait_for_lost_files() => {
@@ -75,28 +82,34 @@ impl Supervisor<'_> {
             }
         };
 
-        // After a program that has succeeded, the agent completes a hub's model, and `run` fails if it cannot.
+        // If a program with a hub's client has succeeded, the agent goes on to complete the model. The agent's exit
+        // status then becomes the status of `run`, so that `run` fails if the model cannot be completed.
         let has_hub_client = self.config.hub_client() != HubClient::None;
-        let is_agent_decisive =
+        let uses_agent_status =
             status.success() && !is_stopped && has_hub_client && !agent.exit.is_finished();
 
-        // The agent may continue for programs that remain. The write fails if it has exited.
+        // Tell the agent that the program has exited. The agent may keep running for other programs. The write fails if
+        // the agent has exited already, which is harmless.
         if let Some(input) = &mut agent.input {
             input.write_all(&[shell_status(status)]).ok();
         }
 
-        // Only the agent knows the other programs, so this process assumes that there are some.
+        // Decide whether to let the agent finish or to stop it. Only the agent knows whether other programs still read
+        // the model, so this process assumes that some do.
         let has_joined_program = has_joined_program(&self.config.files.model_dir);
         let evidence = Evidence { is_stopped, has_joined_program, has_programs: true, ..Evidence::default() };
         let agent_status = agent.wait(evidence.need().is_some(), &mut signals).await;
 
         match agent_status {
-            Some(agent_status) if is_agent_decisive => Ok(agent_status),
+            Some(agent_status) if uses_agent_status => Ok(agent_status),
             _ => Ok(status),
         }
     }
 
-    /// Begins to wait for sudo. The runtime waits for that task, even after an error. The agent reports its own errors.
+    /// Starts a task that waits for sudo to exit.
+    ///
+    /// The runtime does not shut down before that task has finished, even if the caller returns early with an error.
+    /// The agent's errors are not reported here, because the agent logs them itself.
     fn watch(&self, mut sudo: Child) -> Agent {
         let input = sudo.stdin.take();
         // The runtime drops this task when the agent has exited.
@@ -135,7 +148,10 @@ impl Supervisor<'_> {
 }
 
 impl Agent {
-    /// Waits for the agent's exit status. Stops the agent at once unless it `is_needed`, and otherwise after a signal.
+    /// Waits for the agent to exit, and returns its status.
+    ///
+    /// If the agent `is_needed`, it may finish its work, unless this process receives a shutdown signal. Otherwise the
+    /// agent is told to stop at once.
     async fn wait(mut self, is_needed: bool, signals: &mut Signals) -> Option<ExitStatus> {
         let mut signal_status = None;
         if is_needed {
@@ -148,7 +164,7 @@ impl Agent {
         drop(self.input);
         let status = self.exit.await.ok()?.ok()?;
 
-        // The agent reports an interruption as SIGINT, whichever signal this process has received.
+        // An agent that was told to stop always reports SIGINT. Report the signal that this process received instead.
         if status.success() { Some(status) } else { signal_status.or(Some(status)) }
     }
 }
