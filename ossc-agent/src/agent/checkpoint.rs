@@ -42,9 +42,9 @@ impl Checkpointer {
 
         let model = Arc::clone(&self.model);
         self.running = Some(spawn_blocking(move || {
-            // `persist` removes the old version of a complete model, which must not happen before the source has been
-            // listed again. The last file may complete during this save, so call `persist` only if the load was
-            // complete beforehand.
+            // If the model is complete, `persist` also removes its old version. That must wait until the event loop has
+            // listed the source again, which it does as soon as the load is complete. The last file may complete during
+            // this save, before that listing. So call `persist` only if the load was complete beforehand.
             let saved = if is_complete {
                 model.persist()
             } else if with_sync {

@@ -52,7 +52,7 @@ impl HeaderPrefetch {
         let (sender, receiver) = unbounded_channel();
         let prefetch = Self { sender, receiver, remaining_parts: Plan::new() };
 
-        // The first and the last bytes of every file.
+        // The small files, and the first and the last bytes of each large file.
         let default: Plan =
             ossc_order::default_plan(model.files().iter().map(|file| (file.id(), file.size())));
 

@@ -3,8 +3,9 @@
 //! Normally, readers of incomplete files are blocked by the agent or by its keeper (the process that takes over while
 //! the agent restarts). After a reset, neither is running, and a reader would see zeros.
 //!
-//! Therefore the agent records each model directory on a disk (`STATE_DIR/model-dirs`) before an incomplete file is
-//! visible there. `ossc-agent hide` runs early at boot, and hides the incomplete files of all recorded directories.
+//! Therefore the agent keeps a list of the model directories that are on a disk, in `STATE_DIR/model-dirs`. It adds a
+//! directory before any incomplete file is visible there. `ossc-agent hide` runs early at boot, and hides the
+//! incomplete files of all listed directories. To *hide* a file is to remove its name, but keep its bytes.
 //! `startup` calls this module, and so does `cli` for `hide`.
 
 use std::fs::{self, File};
@@ -41,6 +42,7 @@ pub fn hide_incomplete(model_dir: &Path) -> Result<HideOutcome, Error> {
         return Ok(HideOutcome::NotFound);
     }
 
+    // A killed agent may have left a kernel lock, which would deny this process access to the incomplete files.
     kernel_lock::exempt(model_dir);
     // `take_over` is called only to find out whether there is a keeper. A keeper whose agent has exited passes its
     // descriptors to this process. Closing them here does no harm, because the keeper remains responsible for the

@@ -44,8 +44,9 @@ struct RunningLoad {
 }
 
 impl<'a> Monitor<'a> {
-    /// Opens the audit log, the trace and the port. The model matters more than a report, so a failure is only logged
-    /// as a warning.
+    /// Opens the audit log, starts the trace, and binds the port of the status server.
+    ///
+    /// The download matters more than its reports, so a failure is only logged as a warning.
     pub(crate) fn start(config: &'a Config) -> Self {
         let mut telemetry = Telemetry::default();
         let mut port = None;
@@ -141,6 +142,7 @@ impl DownloadMonitor for Monitor<'_> {
         self.report(&progress);
     }
 
+    /// Ends the progress bar.
     fn fetched(&mut self) {
         if let Some(mut reporter) = self.reporter.take() {
             reporter.finish();

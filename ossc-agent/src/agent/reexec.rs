@@ -20,7 +20,7 @@ use ossc_config::{Config, Environment};
 /// delay lets one restart cover all changes within this time.
 pub(super) const MIN_UPTIME: Duration = Duration::from_secs(5);
 
-/// Whether this program was restarted in its process.
+/// Whether the agent has re-executed itself. A PROGRAM is the command that the agent has started for the user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StartKind {
     /// The first start in this process.
@@ -31,7 +31,7 @@ pub(super) enum StartKind {
     ReexecWithCommand(u32),
 }
 
-/// Reads from the environment whether this program was restarted.
+/// Reads from the environment whether the agent has re-executed itself.
 pub(super) fn start_kind() -> StartKind {
     match Environment::from_process().get(OSSC_RESTARTED).map(str::parse) {
         Some(Ok(0)) => StartKind::Reexec,
@@ -49,7 +49,10 @@ pub(crate) fn is_restarted() -> bool {
 /// these descriptors are closed on exec. `NOTIFY_SOCKET` stays.
 const LISTEN_VARIABLES: [&str; 4] = ["LISTEN_PID", "LISTEN_FDS", "LISTEN_FDNAMES", "LISTEN_PIDFDID"];
 
-/// Executes the program again, with the secrets that were wiped from the environment. Returns only if that fails.
+/// Re-executes the agent. Returns only if that fails.
+///
+/// The secrets that the agent wiped from its environment are put back, because the new agent needs them. `command` is
+/// the process id of the PROGRAM, if one is running.
 pub(super) fn execute(config: &Config, command: Option<u32>) -> Error {
     // For `start_kind`, the process id 0 means that no PROGRAM is running.
     let command_pid = command.unwrap_or(0).to_string();

@@ -52,8 +52,10 @@ async fn read(client: &ossc_origin::Client, object: &Object) -> Result<Vec<u8>, 
     Ok(text)
 }
 
-/// Offers the learned orders to peers, and asks peers for their orders if this node knows none. `opens_wait` means that
-/// open(2) waits for whole files.
+/// Offers the learned orders to peers, and asks peers for their orders if this node knows none for its command.
+///
+/// `opens_wait` means that open(2) waits for whole files. A peer's order is then used to fetch whole files, one after
+/// the other.
 pub(crate) fn exchange(peers: &Peers, learner: &Arc<AccessLearner>, opens_wait: bool) {
     peers.exchange_orders(Arc::new(Exchange { learner: Arc::clone(learner), opens_wait }));
 }

@@ -17,7 +17,9 @@ use ossc_modeldir::ModelFiles;
 use ossc_status::snapshot::LoaderKind;
 use ossc_status::{LoadComponents, LoadInfo, Server, ServerState, StatusCollector, own_host_names};
 
-/// Binds the port of the status server. Call this first, so that there is nothing to undo if the port is in use.
+/// Binds the TCP port of the status server, if one is configured.
+///
+/// Call this before the load starts, so that there is nothing to undo if the port is in use.
 pub(super) fn listen(config: &Config) -> Result<Option<TcpListener>, Error> {
     let Some(address) = config.status_address else { return Ok(None) };
     let fail = |source| Error::Http { address, source };
@@ -41,8 +43,10 @@ pub(super) fn serve_download(
     (view, start(state, &load.model, port))
 }
 
-/// The status server of a load that is unpacking image layers. It runs until the server for the model's files starts,
-/// so that the load never appears to have ended.
+/// The status server of a load that is unpacking image layers.
+///
+/// The usual server needs the model's files, which do not exist until the layers are unpacked. This server runs until
+/// that one starts, so that a client never sees a gap and concludes that the load has ended.
 pub(super) struct UnpackingServer {
     kind: LoaderKind,
     started: Instant,
@@ -70,7 +74,8 @@ impl UnpackingServer {
         self.server = start(ServerState { view, cancel, evict: None, hosts: hosts(config) }, model, port);
     }
 
-    /// Whether an operator cancelled the agent since the last call. A download receives a signal instead.
+    /// Whether an operator cancelled the agent since the last call. For a download this is never true, because
+    /// `ossc-agent cancel` stops a download with a signal.
     pub(super) fn is_cancelled(&mut self) -> bool {
         self.cancellations.try_recv().is_ok()
     }

@@ -1,5 +1,8 @@
 //! Opens, rotates and flushes the audit log and the trace of a process.
 //!
+//! The audit log records the requests to the store. The trace consists of spans that are sent to an OpenTelemetry
+//! collector.
+//!
 //! An agent reopens its log files on SIGHUP. It handles the signal as soon as it starts, because the default action
 //! would kill the process. The loop of `load` also forwards the signal to the program that the agent started.
 
@@ -20,6 +23,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The log files and the trace. Dropping it flushes the last lines and spans, with a short timeout.
 #[derive(Debug, Default)]
 pub(crate) struct Telemetry {
+    /// The files to reopen on SIGHUP: the log and the audit log.
     files: Vec<Arc<LogFile>>,
     /// The audit log and the trace, in the form that the clients for the store take.
     pub(crate) observers: Observers,

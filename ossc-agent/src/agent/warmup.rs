@@ -1,4 +1,6 @@
 //! Reads the files that were already complete into the page cache.
+//!
+//! This is called *warming*. A program that starts afterwards reads these files from memory instead of from the disk.
 
 use std::fs::File;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -24,6 +26,7 @@ impl AsFd for WarmedFile {
 /// The page cache warming of one load.
 pub(super) struct Warmup {
     warmer: Option<Warmer>,
+    /// Whether the warning about a lack of memory has been logged.
     has_warned: bool,
 }
 
@@ -65,6 +68,7 @@ impl Warmup {
             return inactive;
         }
 
+        // Read in the same order as a download would: small files and headers, and then the learned order.
         let default = ossc_order::default_plan(sources.iter().map(|source| (source.id, source.size)));
         let plan = ossc_order::initial_plan(&default, learner.plan());
         let positions = learner.positions();
@@ -83,7 +87,9 @@ impl Warmup {
         }
     }
 
-    /// Logs the completion and stops the threads, or warns once about a lack of memory. Call this every few seconds.
+    /// Checks the progress. Call this every few seconds.
+    ///
+    /// If all files are read, this logs the completion and stops the threads. If memory has run out, it warns once.
     pub(super) fn tick(&mut self) {
         let Some(warmer) = &self.warmer else { return };
         let progress = warmer.progress();

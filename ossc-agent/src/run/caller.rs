@@ -1,7 +1,7 @@
 //! Tells who has started this `ossc-agent run`, and with which arguments.
 //!
-//! A launcher that runs beside its program moves the program's words from its arguments into an environment variable,
-//! so that `pgrep -f` finds only the program.
+//! Sometimes `run` keeps running beside its program. Its command line would then contain the program's command, and
+//! `pgrep -f` would find both processes. So `run` moves that command from its arguments into an environment variable.
 
 use std::env;
 use std::ffi::OsString;
@@ -15,7 +15,7 @@ use ossc_base::env_vars::internal::{OSSC_RUN_COMMAND, OSSC_RUN_ROLE};
 use ossc_config::Environment;
 use ossc_sys::start_state;
 
-/// The argument that stands for the program's words.
+/// The argument that takes the place of the program's command.
 const PLACEHOLDER: &str = "PROGRAM";
 /// The bytes that are percent-encoded in the program's words. They include the newline, which separates the words in
 /// the environment variable.
@@ -55,7 +55,7 @@ impl Caller {
     }
 }
 
-/// The arguments of this process as the user typed them.
+/// The arguments of this process as the user typed them. This undoes [`hide_command`].
 pub(crate) fn arguments() -> Vec<OsString> {
     let mut arguments: Vec<_> = env::args_os().collect();
     if let Ok(words) = env::var(OSSC_RUN_COMMAND)
@@ -67,7 +67,7 @@ pub(crate) fn arguments() -> Vec<OsString> {
     arguments
 }
 
-/// Executes this program again without the `command` in its arguments.
+/// Re-executes `ossc-agent`, with the `command` moved from its arguments into an environment variable.
 ///
 /// The function returns only if the command is already hidden, or if the execution fails. That happens if the command
 /// is longer than 128 KiB (`MAX_ARG_STRLEN`, execve(2)).

@@ -1,4 +1,7 @@
 //! Reads the program's own files ahead into the page cache, in a helper process.
+//!
+//! These are files such as the program's libraries, not those of its model. A *start record* lists what a program read
+//! while it started. The helper uses the record of the previous start, and writes the record for the next start.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -19,7 +22,9 @@ pub(crate) fn start_records() -> Option<PlanStore> {
     PlanStore::for_start_records(&Environment::from_process().state_home()?)
 }
 
-/// Reads ahead for the process `pid`, which runs `command`, and records its start. Does nothing without a store.
+/// Reads ahead for the process `pid`, which runs `command`, and records what that process reads.
+///
+/// Does nothing if this user has no place for start records.
 pub(crate) fn read_ahead(
     command: &[OsString],
     pid: u32,
@@ -33,13 +38,16 @@ pub(crate) fn read_ahead(
     observe(&store, record, pid, report)
 }
 
-/// The record of the program behind the wrappers of a command. It is empty if the store has none, or a damaged one.
+/// Returns the start record of the command's program. Wrappers such as `env` are skipped to find that program.
+///
+/// The result is a new, empty record if the store has no record for the program, or only a damaged one.
 fn last_record(store: &PlanStore, command: &[OsString]) -> Option<StartRecord> {
     let words = command_line::words(command);
     let (_, words) = command_line::split_wrappers(&words);
     let load = |empty: &StartRecord| store.load_start(&empty.id()).ok().flatten();
 
-    // Earlier releases named the record of a script by its path. Such a record stays in use.
+    // Look for a record under the program's path first, even for a shell script. A script's record is normally
+    // identified by its text, but earlier releases used its path, and such a record stays in use.
     let by_path = StartRecord::new(words, find_in_path)?;
     if let Some(record) = load(&by_path) {
         return Some(record);
@@ -58,7 +66,7 @@ fn script_record(words: &[String]) -> Option<StartRecord> {
         let first_operand = arguments.iter().position(|word| !word.starts_with('-'))?;
         let operands = &arguments[first_operand..];
 
-        // After `-c`, the operand is the text itself.
+        // The first operand is the path of the script. If it is not a file, as after `-c`, it is the script's text.
         let path = Path::new(&operands[0]);
         let text = if path.is_file() { read_script(path) } else { None };
         return Some(StartRecord::for_script(text.as_ref().unwrap_or(&operands[0]), operands));
@@ -85,9 +93,12 @@ fn read_script(path: &Path) -> Option<String> {
     String::from_utf8(bytes.to_vec()).ok()
 }
 
-/// Logs the report of a cold start, and closes the standard error, which the caller of `run` may read until end of file.
+/// Logs the report if the start was cold, and then closes the standard error.
+///
+/// The caller of `run` may read the standard error until end of file, and should not have to wait for this helper.
 pub(crate) fn log(report: StartReport) {
-    // Once the program has exited, a terminal shows the next prompt, so only a log file receives the line.
+    // If the program has exited, a terminal already shows the next prompt. So close the standard error first, and the
+    // line below goes only to a log file.
     if report.has_ended {
         standard_error::close();
     }

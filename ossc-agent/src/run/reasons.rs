@@ -48,10 +48,11 @@ impl Reasons {
         }
     }
 
-    /// The end of the first line of a program that starts after the download.
+    /// Explains why the program starts only after the download. The text ends the first log line of `run`.
     pub(super) fn for_download_first(&self, facts: &Facts, plan: Option<PlanFacts>) -> String {
         let Self { no_agent, obstacle, refusal } = self;
-        // On the disk, the library would not help these programs.
+        // For a model on the disk, the library helps neither a hub's client nor during another user's load. So only an
+        // agent could start the program earlier.
         if facts.client != HubClient::None || facts.occupant == Occupant::OtherUser {
             return no_agent.to_string();
         }

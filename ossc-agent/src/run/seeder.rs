@@ -1,7 +1,8 @@
 //! Serves a complete model to peers for as long as its program runs.
 //!
-//! During the load, the downloader serves the peers, and the seeder then takes over its port. An agent needs no
-//! seeder, because it keeps running.
+//! Peers are other nodes that load the same model. During the load, the downloader process serves blocks to them. When
+//! the load ends, the *seeder*, a helper process of `run`, takes over the downloader's port. An agent needs no seeder,
+//! because it keeps running after its load.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -16,7 +17,8 @@ use ossc_config::Config;
 use ossc_load::seed::Seed;
 use ossc_sys::standard_error;
 
-/// How often to poll the load. Between the end of the load and the next poll, peers read from the store.
+/// How often to check whether the load has ended. Until the seeder notices, nobody serves the peers, and they read from
+/// the store instead.
 const LOAD_INTERVAL: Duration = Duration::from_millis(50);
 /// How often to poll the program.
 const PROGRAM_INTERVAL: Duration = Duration::from_millis(500);

@@ -8,7 +8,7 @@ use ossc_config::{Config, Flags};
 /// The option that takes effect only with an agent or with the library's downloader.
 const EXPIRE_TIME: &str = "--expire-time";
 
-/// Logs the warnings that do not depend on the way.
+/// Logs the warnings that apply however the program starts.
 pub(super) fn warn_about_settings(flags: &Flags, config: &Config) {
     for warning in &config.warnings {
         tracing::warn!(event = "needless_setting_found", "{warning}");
@@ -37,7 +37,9 @@ pub(super) fn warn_about_settings(flags: &Flags, config: &Config) {
     }
 }
 
-/// Warns about `--in-memory` and the `agent_options` of the command line, if a start without an agent ignores them.
+/// Warns about the options that have no effect because the program starts without an agent.
+///
+/// These are `--in-memory`, unless the preloaded library provides it, and the `agent_options` on the command line.
 pub(super) fn warn_about_options(
     config: &Config,
     agent_options: &[&str],
@@ -60,8 +62,8 @@ pub(super) fn warn_about_options(
     }
 
     for option in agent_options {
-        let is_followed_by_library = *option == EXPIRE_TIME && !lacks_library;
-        if !is_followed_by_library {
+        let is_honored_by_library = *option == EXPIRE_TIME && !lacks_library;
+        if !is_honored_by_library {
             let why = explain(None, &reasons.no_agent);
             tracing::warn!(event = "option_ignored", "{option} has no effect here: {why}");
         }

@@ -1,4 +1,7 @@
 //! Moves complete files to their destination, and releases them to a waiting hub client.
+//!
+//! A hub's model is downloaded into a model directory, but belongs in the cache of the hub's client. To *place* a
+//! complete file is to give it its name in that cache. To *unstage* it is to remove its name in the model directory.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -79,7 +79,7 @@ impl FileLock {
         self.status.clone()
     }
 
-    /// Wraps a file in the form that the gate takes, so that the gate's questions about the file also consult this lock.
+    /// Wraps a file in the form that the gate takes. The wrapper consults this lock when the gate asks about the file.
     pub(super) fn wrap(self: &Arc<Self>, file: &Arc<File>) -> Arc<dyn GatedFile> {
         Arc::new(LockedFile { file: Arc::clone(file), lock: Arc::clone(self) })
     }

@@ -1,6 +1,7 @@
 //! Finds the packages for which a Python program had no bytecode.
 //!
-//! Only extension modules are visible in /proc, so the packages that contain them are examined. Python had to compile a
+//! /proc does not show which Python modules a process has imported, but it shows the extension modules, because they
+//! are mapped. So this module examines the packages that contain those extension modules. Python had to compile a
 //! package if the bytecode of its `__init__.py` is missing, or was written during this start (PEP 3147).
 
 use std::collections::BTreeSet;
@@ -14,7 +15,8 @@ use ossc_sys::procfs;
 /// `__pycache__` (python(1)).
 const PREFIX_VARIABLE: &str = "PYTHONPYCACHEPREFIX";
 
-/// The end of the timer's line, if these processes had to compile bytecode since `began`.
+/// Returns the advice to append to the line `ready after ...`, if these processes had to compile bytecode since the
+/// time `began`.
 pub(super) fn advice(processes: &[u32], began: SystemTime) -> Option<String> {
     let libraries = processes.iter().flat_map(|pid| procfs::mapped_paths(*pid));
     let packages: BTreeSet<_> = libraries.filter_map(|library| outermost_package(&library)).collect();
@@ -31,7 +33,8 @@ pub(super) fn advice(processes: &[u32], began: SystemTime) -> Option<String> {
 
 /// The value of [`PREFIX_VARIABLE`] for these processes, unless it is empty.
 fn cache_prefix(processes: &[u32]) -> Option<String> {
-    // A process that sets its title overwrites its environment in /proc, so fall back to the timer's own.
+    // A process that sets its title overwrites its environment in /proc. So fall back to the environment of this
+    // process, which `run` started with the same variables.
     let prefix = processes.iter().find_map(|pid| prefix_in_environment(*pid));
     let prefix = prefix.or_else(|| std::env::var(PREFIX_VARIABLE).ok());
     prefix.filter(|prefix| !prefix.is_empty())

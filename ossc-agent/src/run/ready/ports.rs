@@ -1,7 +1,7 @@
 //! Finds the TCP ports on which a program begins to listen.
 //!
-//! Reading the kernel's table of listeners costs the same for any program. The descriptors of its processes are
-//! searched only when that table has a new entry.
+//! Searching the descriptors of all the program's processes is expensive for a large program. So each poll reads only
+//! the kernel's table of listening sockets. The descriptors are searched only when that table has a new entry.
 
 use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;

@@ -25,10 +25,12 @@ pub(super) struct Sample {
 }
 
 impl Sample {
-    /// Samples these processes, whose model is in `folder`. Skips their mappings if they `had_weights` already.
+    /// Samples the processes in `tree`, whose model is in `folder`.
+    ///
+    /// `had_weights` means that they were already seen to use the weights. Their memory mappings are then not read.
     pub(super) fn take(tree: &BTreeSet<u32>, folder: &Path, had_weights: bool) -> Self {
         let members = members_of(tree);
-        // A download may create the folder after the first sample.
+        // Resolve the path for each sample, because a download may create the folder after the first sample.
         let folder = folder.canonicalize().unwrap_or_else(|_| folder.to_owned());
 
         let mut sample = Self::default();
@@ -45,6 +47,7 @@ impl Sample {
             }
         }
 
+        // Find a thread that is not idle. If it is blocked in a fanotify function of the kernel, it waits for an agent.
         let mut threads = members.iter().flat_map(|pid| procfs::thread_ids(*pid)).flatten();
         if let Some(kernel_function) = threads.find_map(procfs::activity) {
             sample.is_active = true;

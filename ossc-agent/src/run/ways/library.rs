@@ -19,7 +19,10 @@ use crate::run::preload::library::LdPreload;
 use crate::run::preload::report::Report;
 use crate::run::{program, warnings};
 
-/// Returns when each file is visible, at least as a placeholder, or when the downloader has declined.
+/// Installs the library, starts the downloader, and waits for its report.
+///
+/// The downloader reports once each file exists, at least as a placeholder (a link at which the library waits). It may
+/// also decline, and the launcher then tries another way to start the program.
 pub(in crate::run) fn start(
     model: &Model,
     ld_preload: LdPreload,
@@ -55,6 +58,8 @@ async fn start_downloader(model: &Model, helpers: &Helpers) -> io::Result<Report
     let report = receive_report(&socket).await?;
 
     if let Report::Ready = report {
+        // If this process will become the program, the socket is simply inherited. Otherwise the program is already
+        // running, and its coordinator keeps the socket.
         if helpers.program == std::process::id() {
             program::pass_on(socket)?;
         } else {

@@ -26,8 +26,10 @@ use ossc_sys::command::shell_status;
 use ossc_sys::file::FileSystem;
 use ossc_sys::privileges::Capability;
 
-/// Starts the agent, and runs the program until both have exited. `is_source_error` tells the exit statuses with which
-/// an agent reports that no load can get the model.
+/// Starts the agent and the program, and waits until both have exited.
+///
+/// `is_source_error` tells whether the agent's exit status blames the model's source. No other way to start the program
+/// is tried in that case, because it would fail too.
 pub(in crate::run) fn start(model: &Model, is_source_error: fn(u8) -> bool) -> Result<Attempt, Error> {
     let config = model.settings.for_agent()?;
 
@@ -60,7 +62,8 @@ fn start_agent(config: &Config, listing: Option<SavedListing>) -> Result<Child, 
 
 /// Reads the agent's output up to its [`READY_LINE`]. Returns false if the agent exits first.
 ///
-/// All other lines, also later ones, come from `--audit-path -`, and go to this process's standard output.
+/// Any other line is a line of the audit log (`--audit-path -`), and is copied to this process's standard output. After
+/// the ready line, a thread goes on copying.
 fn wait_until_ready(output: ChildStdout) -> io::Result<bool> {
     let mut output = BufReader::new(output);
     let mut line = Vec::new();
@@ -71,7 +74,7 @@ fn wait_until_ready(output: ChildStdout) -> io::Result<bool> {
             return Ok(true);
         }
 
-        // A closed standard output must not stop the start.
+        // Ignore an error, because a closed standard output must not keep the program from starting.
         io::stdout().write_all(&line).ok();
         line.clear();
     }
@@ -82,6 +85,7 @@ fn wait_until_ready(output: ChildStdout) -> io::Result<bool> {
 pub(in crate::run) fn why_no_agent(config: &Config) -> NoAgent {
     let mut folders = config.files.model_dir.ancestors();
     let file_system = folders.find_map(|path| File::open(path).and_then(FileSystem::of).ok());
+    // An agent can block readers only on the file systems that `FileSystem` names, or on the tmpfs that it mounts.
     let can_hold_readers = config.in_memory || !matches!(file_system, Some(FileSystem::Other(_)));
 
     if can_hold_readers && sudo::can_provide(Capability::CAP_SYS_ADMIN) {

@@ -12,7 +12,8 @@ use crate::sys::{self, AT_FDCWD, CPath};
 /// (`copy_reg` in copy.c).
 const COMPARING_PROGRAMS: [&[u8]; 3] = [b"cp", b"install", b"mv"];
 
-/// Waits until a range (offset and length) of an open file is in memory. Returns `None` if no load puts them there.
+/// Waits until a range (offset and length) of an open file is in memory. Returns `None` if no load keeps that file in
+/// memory.
 pub(crate) fn wait(fd: i32, range: [isize; 2]) -> Option<Bytes> {
     let stat = sys::fstat(fd)?;
     if stat.size < MIN_ANONYMOUS_BYTES {
@@ -33,6 +34,8 @@ fn ask(file: ColdFile, range: [isize; 2]) -> Option<Bytes> {
         return None;
     }
 
+    // No file has this path. `placeholder::wait` uses its folder to find the downloader's socket, and sends its last
+    // component as the name of the file.
     let name = CPath::format(format_args!("/.ossc/incoming/{file}"))?;
     placeholder::wait(AT_FDCWD, &CPath::join(&[model_dir, name.bytes()])?, range)
 }

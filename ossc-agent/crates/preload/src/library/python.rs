@@ -1,10 +1,12 @@
 //! Lets a Python program see KeyboardInterrupt when Ctrl-C ends its wait.
 //!
 //! CPython runs signal handlers between bytecodes. But the interrupted call fails first, and its error would unwind the
-//! program before the next bytecode. That error is misleading, because safetensors turns every errno into
-//! FileNotFoundError. So this module runs the handlers itself, and installs a trace function that replaces the call's
-//! error with the handler's exception. That trace function displaces any trace function of a debugger. The calls use
-//! the Python/C API of 3.8 and later.
+//! program before the next bytecode. The user would see a misleading error, because safetensors turns every errno into
+//! FileNotFoundError.
+//!
+//! So this module runs the handlers itself, and saves the exception that they raise. It then installs a trace function,
+//! a callback that Python offers to debuggers. Python calls it at the next event, and it replaces the call's error with
+//! the saved exception. A debugger's own trace function is lost. The calls use the Python/C API of 3.8 and later.
 
 use core::mem::transmute;
 use core::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -17,7 +19,7 @@ static EXCEPTION: [AtomicUsize; 3] = [const { AtomicUsize::new(0) }; 3];
 
 const NO_ARGUMENTS: [usize; 3] = [0; 3];
 
-/// Calls a function of the interpreter. Returns 0 in a process without it.
+/// Calls a function of the Python interpreter. Returns 0 if the process has no such function.
 ///
 /// # Safety
 /// The name ends with a zero, and the arguments are those that the function takes.

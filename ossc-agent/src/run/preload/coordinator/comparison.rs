@@ -15,9 +15,9 @@ use ossc_load::{Listing, Purpose, recorded};
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Difference {
     None,
-    /// The source has not answered with a whole model. The log has the cause.
+    /// The source is unreachable, or its model is incomplete. The cause has been logged.
     Unknown,
-    /// The directory lacks files, as after a load with other patterns.
+    /// The source has files that the directory lacks, for example after a load with other `--include` patterns.
     Additions,
     /// An update replaces or removes loaded files.
     Replacements {
@@ -66,6 +66,7 @@ fn list(config: &Config) -> Option<Listing> {
 /// Whether one of these objects has a regular file that differs from the one that was loaded.
 fn has_edited_file(config: &Config, objects: Vec<Object>) -> bool {
     let model_dir = &config.files.model_dir;
+    // `missing_files` returns the objects whose files are absent or changed. A file that exists is therefore edited.
     let not_intact = recorded::missing_files(model_dir, objects).unwrap_or_default();
     not_intact.iter().any(|object| {
         let path = model_dir.join(&object.name);

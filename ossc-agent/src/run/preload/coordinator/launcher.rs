@@ -1,4 +1,7 @@
 //! Runs `ossc-agent run` for the coordinator, and stops the processes that it leaves.
+//!
+//! That `run` process is called the *launcher*. It starts a downloader in the background, reports through its standard
+//! output that the model can be used, and exits.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -43,13 +46,15 @@ pub(super) fn run(mut command: Command, connection: BorrowedFd<'_>) -> io::Resul
     let status = launcher.wait().ok().and_then(|status| u8::try_from(status.code()?).ok());
     let mut message = [0];
     let mut downloader = None;
-    // Each message is one byte. A length of 0 means that no message is left.
+    // Read the messages that the launcher has left. Each is one byte, and a length of 0 means that no message is left.
+    // `NOT_YET` may bring the downloader's socket. Any other message means success.
     while let (1, mut descriptors) = unix_socket::receive(own_end.as_fd(), &mut message)? {
         if message != [attached::NOT_YET] {
             return Ok(Launched::Ready { downloader });
         }
         downloader = descriptors.pop();
     }
+    // The launcher has not reported a success. Limit its status to the range that the protocol uses for failures.
     Ok(Launched::Failed(status.unwrap_or(1).clamp(1, tree::MAX_STATUS)))
 }
 

@@ -25,8 +25,10 @@ use ossc_config::Config;
 use ossc_load::{SavedListing, SourceAnswer};
 use ossc_sys::systemd;
 
-/// The size limit of a request. Arguments and environment take at most 6 MiB (execve(2)), and JSON makes that four
-/// times as much. The rest is for a listing of a few million objects.
+/// The size limit of a request.
+///
+/// Arguments and environment take at most 6 MiB (execve(2)). JSON writes their bytes as lists of numbers, which takes
+/// up to four times as much. The rest is for a listing of a few million objects.
 const MAX_BYTES: u64 = 1 << 30;
 
 /// What the elevated process needs to become the agent.
@@ -67,7 +69,7 @@ impl Request {
     }
 
     fn receive(socket: UnixStream) -> io::Result<Self> {
-        // The parser's error might quote a secret.
+        // Discard the parser's error, because it might quote a secret from the request.
         serde_json::from_reader(BufReader::new(socket.take(MAX_BYTES)))
             .map_err(|_| io::ErrorKind::InvalidData.into())
     }
@@ -81,7 +83,7 @@ pub(crate) fn execute(socket: UnixStream) -> io::Result<Infallible> {
     let mut command = Command::new(env::current_exe()?);
     command.args(request.arguments).env_clear().envs(request.environment);
 
-    // New entries of a hub cache belong to this user.
+    // Keep sudo's record of the calling user. The agent makes that user the owner of new entries in a hub cache.
     for name in ["SUDO_UID", "SUDO_GID"] {
         if let Some(value) = env::var_os(name) {
             command.env(name, value);
@@ -102,7 +104,8 @@ fn store_listing(listing: &SavedListing) -> io::Result<RawFd> {
 
 /// In the agent: takes the listing that [`execute`] has stored. Without one, the agent lists the source itself.
 pub(crate) fn take_listing() -> Option<SourceAnswer> {
-    // The first start has closed the descriptor, and a restart is meant to list again.
+    // A restarted agent still has the variable, but closed the descriptor before its restart. It should list the source
+    // again anyway.
     if agent::is_restarted() {
         return None;
     }
