@@ -165,8 +165,8 @@ pub fn run() -> Exit {
         return exit::from_system_error("unblock signals", source, exit::NO_LOG_ON_STDERR);
     }
 
-    // The signature in a presigned URL is a secret. In `arguments`, which error messages quote, such signatures are
-    // hidden. Only the parser sees the full URLs.
+    // The shared access signature in an Azure URL is a secret. In `arguments`, which error messages quote, such
+    // signatures are hidden. Only the parser sees the full URLs.
     let arguments = crate::run::caller::arguments();
     let mut full_arguments = signatures::restore(arguments.clone());
     // Strip literal quotes from the values of options, except for `run`. The arguments of its program must stay

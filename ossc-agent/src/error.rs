@@ -14,6 +14,7 @@ pub(crate) fn is_secret_name(name: &str) -> bool {
 
 /// Redacts a command-line word for a message: hides the value of a secret `NAME=VALUE` or `--option VALUE`.
 pub(crate) fn without_secret(word: &str) -> String {
+    // One word may be a whole command in quotes, so each of its space-separated parts is examined.
     let mut follows_secret_option = false;
     let redact = |part: &str| {
         let is_secret_value = follows_secret_option;

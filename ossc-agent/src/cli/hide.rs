@@ -1,7 +1,10 @@
 //! `ossc-agent hide`: hides incomplete files that no agent guards. `ossc-hide.service` runs it early at boot.
 //!
-//! It also removes the kernel locks (eBPF programs that fail reads of incomplete files) whose model directories no
-//! longer exist.
+//! To *hide* a file is to remove its name, so that no program reads zeros in place of its missing bytes. A file is
+//! *guarded* while an agent or its keeper process blocks the file's readers.
+//!
+//! The command also removes the kernel locks (eBPF programs that fail reads of incomplete files) whose model
+//! directories no longer exist.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -82,6 +85,7 @@ fn remove_leftover_locks() {
     }
 }
 
+/// Combines two exit statuses, so that a success never replaces an earlier failure.
 fn last_failure(before: Exit, next: Exit) -> Exit {
     if next == Exit::SUCCESS { before } else { next }
 }

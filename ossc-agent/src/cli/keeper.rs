@@ -1,7 +1,8 @@
 //! `ossc-agent keeper`: runs the keeper service of a node.
 //!
-//! A keeper is the process that keeps readers blocked while an agent restarts. Agents start their own keepers with the
-//! same subcommand.
+//! A keeper is the process that keeps readers blocked while an agent restarts. The service starts a keeper for each
+//! agent that connects to it. Without the service, an agent starts its own keeper. In both cases, the keeper runs this
+//! same subcommand, with hidden flags.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -64,6 +65,7 @@ impl Keeper {
                 clean_up: ossc_load::release_abandoned,
             })
         } else {
+            // Each keeper gets the options of the service. The first two words are the program and the subcommand.
             let own_arguments = std::env::args_os().skip(2);
             let arguments: Vec<OsString> = own_arguments.chain([ACCEPTED.into()]).collect();
             ossc_keeper::run_service(&self.socket, Duration::from_secs(self.linger.into()), &arguments)

@@ -1,8 +1,10 @@
 //! Prints messages and results of subcommands.
 //!
 //! The macros `println!` and `eprintln!` panic if the output is a closed pipe or a file on a full disk. A lost line
-//! must not end a load, so write errors on standard error are ignored. Control characters are escaped, because names in
-//! a text come from stores and from other users. Each hint is printed on its own line after its message.
+//! must not end a load, so this module ignores write errors on standard error.
+//!
+//! Control characters are escaped, because a message may quote names that come from a store or from another user. A
+//! *hint* is the advice at the end of a message, after `; hint: `. Each hint is printed on a line of its own.
 
 use std::fmt::Display;
 use std::io::{ErrorKind, Write as _, stderr, stdout};

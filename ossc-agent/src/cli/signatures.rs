@@ -1,7 +1,7 @@
 //! Removes signed URLs from the process list, where every user could read them.
 //!
-//! The program re-executes itself with redacted URLs in its arguments, and the full URLs in an environment variable.
-//! The copies of itself that it spawns inherit both forms.
+//! `ossc-agent` re-executes itself with redacted URLs in its arguments, and the full URLs in an environment variable.
+//! If it later starts another `ossc-agent` process, that process inherits both the redacted and the full URLs.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
@@ -10,7 +10,8 @@ use std::process::Command;
 use ossc_base::env_vars;
 use ossc_sys::start_state;
 
-/// The argument without its query, if the query contains a shared access signature (SAS).
+/// Replaces the query of a URL with `***`. Returns `None` unless the query contains a shared access signature (SAS),
+/// Azure's form of a signed URL.
 fn without_signature(word: &str) -> Option<OsString> {
     let (url, query) = word.split_once('?')?;
     if query.contains("sig=") { Some(format!("{url}?***").into()) } else { None }

@@ -17,7 +17,7 @@ use ossc_warm::{MemoryUse, Warmer, WarmupFile, WarmupProgress};
 
 /// Interval at which the progress is polled.
 const TICK: Duration = Duration::from_millis(20);
-/// How long to wait for free memory. After this time, the memory is not expected to become free.
+/// How long to wait if there is no free memory for the next read. After this time, the command gives up on the rest.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Arguments of `ossc-agent warm`.
@@ -82,6 +82,7 @@ fn open_files(paths: &[PathBuf]) -> Result<Vec<WarmupFile>, (PathBuf, io::Error)
         found.add(path, |name| name.as_encoded_bytes().starts_with(b"."))?;
     }
 
+    // Open each file, and number the files from 0.
     let open = |((path, metadata), id): ((PathBuf, Metadata), u32)| match File::open(&path) {
         Ok(file) => {
             let name = path.display().to_string();

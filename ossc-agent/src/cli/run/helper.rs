@@ -32,8 +32,9 @@ pub(in crate::cli) struct Helper {
 impl Helper {
     /// Runs the subcommand.
     pub(in crate::cli) fn run(self) -> Exit {
-        // Lower the priority before reading the job. The job contains secrets, so the process must become non-dumpable
-        // before it reads the job. After that, it could no longer lower the priority of its group.
+        // The order of the next three steps matters. The job contains secrets, so the process must become non-dumpable
+        // before it reads the job. A non-dumpable process can no longer lower the priority of its group, so that comes
+        // first. The task is not known until the job is read, so its name is taken from the command line.
         if self.name == job::READ_AHEAD_NAME {
             ossc_sys::process::lower_priority();
         }
@@ -90,6 +91,7 @@ fn carry_out(task: Task, helpers: &Helpers, log_on_stderr: bool) -> Result<(), E
 fn start_log(Helpers { log, is_level_given, .. }: &Helpers) -> bool {
     let started = logging::start_brief(log, *is_level_given)
         .or_else(|_| logging::start_brief(&Log { path: None, ..log.clone() }, *is_level_given));
+    // `start_brief` returns the log file, so `None` means standard error.
     matches!(started, Ok(None))
 }
 

@@ -10,7 +10,7 @@ use crate::cli::run::shell_words;
 use ossc_config::Environment;
 use ossc_trace::{Config, Outcome};
 
-/// Clients whose containers are started by a daemon.
+/// Commands that let a daemon start the container. The container is then not their descendant, so a trace misses it.
 const CONTAINER_CLIENTS: [&str; 2] = ["docker", "nerdctl"];
 /// The systemd slice (a parent cgroup) that the hint proposes for a container. Both cgroup drivers of Docker accept
 /// this name.
@@ -55,6 +55,7 @@ fn line_for_container(command: &[OsString]) -> Option<String> {
     };
 
     let client_index = command.iter().position(is_client)?;
+    // Find the position after `run` or `container run`, where the client takes its options.
     let options_index = match &command[client_index + 1..] {
         [run, ..] if run == "run" => client_index + 2,
         [container, run, ..] if container == "container" && run == "run" => client_index + 3,
