@@ -39,7 +39,7 @@ pub enum Destination {
 }
 
 impl Destination {
-    /// The destination that the settings name. Changes nothing.
+    /// Returns the destination that the settings name. Nothing is created on the disk.
     pub fn of(spec: &LoadSpec) -> Self {
         let model_dir = spec.files.model_dir.clone();
         match spec.hub_cache.clone() {
@@ -48,7 +48,7 @@ impl Destination {
         }
     }
 
-    /// The destination of the last load into a model directory. Changes nothing.
+    /// Returns the destination to which an existing model directory belongs. Nothing is created on the disk.
     pub fn at(model_dir: PathBuf) -> Self {
         match ossc_hub_cache::cache_for_model_dir(&model_dir) {
             Some(cache) => Self::HubCache { cache, model_dir },
@@ -56,8 +56,10 @@ impl Destination {
         }
     }
 
-    /// The destination of a load whose readers are blocked in the kernel. Creates the folders of a cache. Under sudo,
-    /// also creates the model directory on behalf of the user who ran sudo.
+    /// Prepares the destination of a load whose readers are blocked in the kernel.
+    ///
+    /// If the destination is a hub cache, this creates the cache's folders. Under sudo, also creates the model
+    /// directory on behalf of the user who ran sudo.
     pub fn for_readers(spec: &LoadSpec) -> Result<Self> {
         match Self::of(spec) {
             Self::HubCache { cache, .. }
@@ -84,7 +86,7 @@ impl Destination {
         }
     }
 
-    /// The same destination, with its model directory reached through `path`.
+    /// Returns the same destination, with `path` as another path to its model directory.
     pub fn by_path(mut self, path: &Path) -> Self {
         let (Self::Directory(model_dir)
         | Self::HubCache { model_dir, .. }
@@ -127,8 +129,10 @@ impl Destination {
         self.target().is_some()
     }
 
-    /// Creates and opens the model directory if it is inside a hub cache, where another user can change where its path
-    /// leads. Returns `None` for any other destination.
+    /// Creates and opens the model directory if it is inside a hub cache. Returns `None` for any other destination.
+    ///
+    /// The cache may belong to another user, who could redirect the directory's path later. The open descriptor is not
+    /// affected by that.
     pub fn open(&self) -> Result<Option<fs::File>> {
         let Some(cache) = self.target() else { return Ok(None) };
         Ok(Some(ossc_hub_cache::open_model_dir(cache)?))
@@ -139,9 +143,9 @@ impl Destination {
         ossc_hub_cache::cached_commit(self.target()?)
     }
 
-    /// Hands the destination back to its user, who then owns the files.
+    /// Makes the destination's user the owner of the files, which this process may have created as root.
     ///
-    /// If `model` is `None`, the call does nothing while another process holds the model directory.
+    /// If `model` is `None`, the call does nothing while another process holds the lock of the model directory.
     pub fn release(&self, model: Option<&ModelFiles>) {
         let ownership_change = match self {
             Self::HubCache { cache, .. } => return ossc_hub_cache::release_cache(cache, model),
@@ -170,8 +174,8 @@ impl Destination {
 
     /// Cleans up a hub cache: removes the files that only a running program needs.
     ///
-    /// After a load into memory, also points the branch back to the `earlier` commit. If there is no such commit, the
-    /// branch is removed.
+    /// The files of a load into memory do not last. So after such a load, this function also points the cache's branch
+    /// back to `earlier`, the commit from before the load. If there is no such commit, the branch is removed.
     pub fn close(self, spec: &LoadSpec, earlier: Option<&str>) {
         let Some(cache) = self.cache() else { return };
         if spec.in_memory {

@@ -1,8 +1,8 @@
 //! Runs a download, the kind of load that needs no privileges.
 //!
 //! Unlike an agent, a download cannot block readers in the kernel. Therefore a file appears under its name only once it
-//! is complete and its checksum matches (`publisher`). An agent that starts later on the same directory resumes from
-//! these files.
+//! is complete and its checksum matches. The submodule `publisher` takes care of that. An agent that starts later on
+//! the same directory resumes from these files.
 
 mod early_copy;
 mod observer;
@@ -32,7 +32,7 @@ use crate::trace::LoadTrace;
 use ossc_modeldir::Error::NoSpace;
 use ossc_spec::LoadSpec;
 
-/// How many times a download restarts after a load on another node has replaced its files.
+/// How many times a download restarts because a load on another node has replaced its files in a shared directory.
 const MAX_RESTARTS: u32 = 8;
 
 /// Fetches the objects of `spec` that are missing at its destination. Data fetched before an interruption or an error
@@ -62,6 +62,7 @@ pub async fn download_from<O: DownloadObserver>(
     monitor: &mut dyn DownloadMonitor,
 ) -> Result<Download> {
     let observers = monitor.observers();
+    // The names of the files that programs ask for before fetching begins. These files are fetched first.
     let mut demanded = Vec::new();
     let trace = LoadTrace::start(&observers);
 
@@ -69,6 +70,7 @@ pub async fn download_from<O: DownloadObserver>(
     // Never restart under a running program, because it is waiting for the files that the first attempt created.
     // Starting the count at the maximum leaves no restarts.
     let mut restarts = if policy.has_running_program { MAX_RESTARTS } else { 0 };
+    // Whether the download may still give up an update, and use the old version. It does so at most once.
     let mut may_fall_back = policy.accepts_earlier_version && !policy.has_running_program;
 
     loop {
@@ -78,7 +80,8 @@ pub async fn download_from<O: DownloadObserver>(
             return Ok(Download::default());
         };
         let mut plan = planned.inspect_err(|error| {
-            // A killed load may have moved the hub's branch to its new commit. `release` moves the branch back.
+            // An earlier load that was killed may have left the branch in a hub's cache pointing to the new commit.
+            // That commit is refused now, so call `release`, which points the branch back to the old commit.
             if let Error::IncompleteUpdate { .. } = error {
                 Destination::of(spec).release(None);
             }
@@ -91,6 +94,8 @@ pub async fn download_from<O: DownloadObserver>(
         let started = unless_ended(observer, &mut demanded, started).await;
         monitor.fetched();
 
+        // `started` is `None` if the observer has ended the download, `Break` if the model was already complete, and
+        // `Continue` if files must be fetched. The code after this `match` runs only if the load did not start.
         let error = match started {
             Some(Ok(ControlFlow::Break((download, objects)))) => {
                 for object in &objects {
@@ -134,8 +139,8 @@ pub async fn download_from<O: DownloadObserver>(
             && policy.client.is_online()
             && matches!(error, Error::ModelDir(NoSpace { .. }))
         {
-            // Free the space of the incomplete files for the hub's client. An error is harmless, because the client
-            // reports it if space is still short.
+            // Free the space of the incomplete files for the hub's client. An error can be ignored: if space is still
+            // short, the client reports that itself.
             ossc_hub_cache::discard_hidden_files(cache).ok();
         }
 
@@ -152,7 +157,7 @@ pub async fn download_from<O: DownloadObserver>(
     }
 }
 
-/// Passes the plan to the observer, and marks the objects that the observer removes as excluded.
+/// Lets the observer inspect the plan and remove objects from it. The removed objects then count as excluded.
 async fn offer(observer: &mut impl DownloadObserver, plan: &mut Plan<'_>) -> Result<()> {
     let offered = plan.listing.objects.clone();
     observer.planned(plan).await?;
@@ -179,6 +184,7 @@ async fn unless_ended<T>(
     loop {
         tokio::select! {
             biased;
+            // `names` is `None` if the observer ends the download, and `?` then returns from this function.
             names = observer.next_demand() => demanded.extend(names?),
             result = &mut work => return Some(result),
         }

@@ -57,7 +57,8 @@ pub(crate) async fn lay_out(
     let required = required_descriptors(&listing.objects, spec.files.block_size);
     let has_descriptors = required <= limit;
 
-    // In memory, each file needs one more descriptor. If the limit is too low for that, load to the disk instead.
+    // A load into memory needs one more descriptor for each file, for the file's counterpart in memory. If the limit is
+    // too low for that, load to the disk instead.
     let required_in_memory = required + listing.objects.len() as u64;
     let in_memory = options.in_memory && required_in_memory <= limit;
 
@@ -71,7 +72,7 @@ pub(crate) async fn lay_out(
         None
     } else {
         // The budget is the number of files that may be open at once. Divide by two, because a file may need a second
-        // descriptor for its journal.
+        // descriptor for its journal, which records the blocks that have been downloaded.
         usize::try_from(limit.saturating_sub(DESCRIPTORS_BESIDES_FILES) / 2).ok()
     };
 
@@ -88,13 +89,14 @@ pub(crate) async fn lay_out(
         },
     };
     if !listing.excluded.is_empty() {
-        // Do not keep an excluded shard at its old version if the update replaces other shards of the same series.
+        // Files in `listing.excluded` stay on the disk as they are. Drop a shard from that list if the update replaces
+        // other shards of the same checkpoint. The old shard is then removed, so that two versions are not mixed.
         let comparison = update::compare(spec, destination.model_dir(), &listing, update::Loader::Download);
         listing.excluded.retain(|object| !comparison.stale_shards.contains(&object.name));
     }
 
-    // If each source names a single object, the other files in the directory probably belong to the same model. So the
-    // warning about another model's files is left out below.
+    // `names_objects` is true if each URL names a single object instead of a folder. The other files in the directory
+    // then probably belong to the same model, so the warning about another model's files is skipped below.
     let names_objects = shards::names_objects(spec, &listing);
     let replaces_commit = update::replaces_commit(spec, &listing);
     let Listing { objects, excluded, is_recorded, hub, layer_bytes, .. } = listing;
@@ -130,6 +132,7 @@ pub(crate) async fn lay_out(
         resume(&model);
         Ok(model)
     };
+    // The first `?` is for a failure of the thread, and the second for a failure to open the files.
     let model = on_thread(open_and_resume).await??;
     if replaces_commit {
         model.require_sync();
@@ -165,14 +168,15 @@ pub(crate) struct Layout {
     destination: Destination,
     shards: ShardCheck,
     hub: Option<HubFiles>,
-    /// Whether the descriptor limit allows every file to stay open. Uploads to peers require that.
+    /// Whether the descriptor limit allows every file to stay open. Sharing blocks with peers (other nodes that load
+    /// the same model) requires open files.
     has_descriptors: bool,
     started: Instant,
     /// The bytes of OCI image layers that were fetched to find the files.
     layer_bytes: u64,
 }
 
-/// How a load fetches.
+/// The options for fetching the files of a layout.
 pub(crate) struct FetchOptions {
     /// The settings of the fetch threads.
     pub(crate) settings: ossc_fetch::Config,
@@ -191,13 +195,13 @@ pub(crate) struct FetchOptions {
     pub(crate) medium: Medium,
 }
 
-/// Whether a load exchanges blocks with the peers of its settings.
+/// Whether a load exchanges blocks with other nodes (peers), if its settings name any.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PeerUse {
     /// The load never uses peers.
     Off,
-    /// The load continues without peers if the exchange cannot start, for example because a local agent uses the
-    /// address.
+    /// The load continues without peers if the exchange cannot start, for example because an agent on this machine
+    /// already listens on the address.
     Optional,
     /// The load fails if the exchange cannot start.
     Required,
@@ -221,6 +225,8 @@ impl Layout {
 
     fn fetch(self, spec: &LoadSpec, client: Client, options: FetchOptions) -> Result<Load> {
         let Self { stored, stand_in, destination, shards, hub, has_descriptors, started, layer_bytes } = self;
+        // `model` is the set of files that receives the downloaded bytes: the files in memory if there are any, and
+        // otherwise the same files as `stored`.
         let (model, medium) = match stand_in {
             Some(stand_in) => (Arc::new(stand_in), options.medium),
             None => (Arc::clone(&stored), Medium::Disk { suggests_memory: false }),
@@ -255,6 +261,8 @@ impl Layout {
         }
 
         let policy = spec.wait_mode.policy();
+        // Check whether the disk can take a copy of the model. The check is told the size of the old files that this
+        // load replaces or removes.
         let OpenReport { replaced, unlisted, .. } = stored.report();
         let size_of =
             |name| stored.model_dir().join(name).symlink_metadata().map_or(0, |metadata| metadata.len());
@@ -334,6 +342,7 @@ fn log_bottlenecks(spec: &LoadSpec, model: &ModelFiles, medium: Medium) {
     let missing = Vec::from_iter(files.map(|file| file.size() - file.ready().bytes()));
     let directory = matches!(medium, Medium::Disk { .. }).then(|| model.model_dir());
 
+    // The disk's speed has not been measured here, so ask for the general warning about a slow disk too.
     let is_measured = false;
     for (seen, advice) in bottlenecks::find(spec, directory, &missing, is_measured) {
         tracing::warn!(event = "bottleneck_expected", "{seen}; hint: {advice}");
@@ -411,7 +420,8 @@ fn log_report(report: &OpenReport, started: Instant) {
     }
 }
 
-/// Logs one line for each other URL whose weights stay in the directory. `files` are sorted by their URLs.
+/// Warns about weights that were loaded from other URLs and stay in the directory, with one line for each URL. `files`
+/// are sorted by their URLs.
 fn log_other_models(files: &[OtherFile]) {
     for files_of_url in files.chunk_by(|a, b| a.url == b.url) {
         let names = files_of_url.iter().map(|file| file.name.clone());

@@ -23,10 +23,10 @@ use ossc_modeldir::{Location, is_weights};
 use ossc_origin::{Client, LayerEntry, LayerIndexes, Observers};
 use ossc_spec::{LoadSpec, WaitMode};
 
-/// The number of connections that a node with peers opens in advance.
+/// The number of connections to the store that a node opens in advance, if it shares the download with peers.
 ///
-/// The number is small for two reasons. All nodes together need only as many connections to the store as a single node
-/// would. And the nodes may share a NAT.
+/// The number is small, because the nodes split the download: together they need only as many connections as a single
+/// node would. Also, the connections of all nodes may have to pass through one NAT gateway.
 const CONNECTIONS_AMONG_PEERS: u32 = 2;
 
 /// The objects of a model.
@@ -53,7 +53,7 @@ impl Listing {
         Self { objects, is_recorded: true, ..Self::default() }
     }
 
-    /// Logs a listing that was requested at `started`.
+    /// Logs the totals of the listing, and the time since `started`. Warns if all weights were skipped automatically.
     pub(crate) fn log(&self, spec: &LoadSpec, destination: &Destination, started: Instant) {
         let (objects, bytes) = self.totals();
         tracing::info!(
@@ -86,7 +86,7 @@ impl Listing {
         self.objects.iter().any(Object::is_layer)
     }
 
-    /// The name of this version, regardless of which files a hub cache already holds.
+    /// The identifier of the listed version. It covers all objects, including those that a hub cache already holds.
     #[must_use]
     pub fn version(&self) -> String {
         ossc_base::version_of(&Vec::from_iter(self.all_objects().cloned()))
@@ -104,7 +104,7 @@ impl Listing {
     }
 }
 
-/// The connections that are opened during a listing.
+/// Whether to open the connections for the download while the listing is still in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Preconnect {
     /// No connections are opened, because no load follows.
@@ -114,8 +114,10 @@ pub enum Preconnect {
 }
 
 impl Preconnect {
-    /// The number of connections to open, as a range. Its start applies to a near store, and its end to a distant
-    /// store.
+    /// The minimum and the maximum number of connections to open.
+    ///
+    /// The minimum is used if the store responds quickly. The maximum is used for a *distant* store, which is a store
+    /// with a long response time.
     fn connections(self, spec: &LoadSpec) -> RangeInclusive<u32> {
         match (self, &spec.peers) {
             (Self::None, _) => 0..=0,
@@ -154,6 +156,7 @@ pub(crate) async fn ask_source(
     let ask = async {
         let mut listing = client.list_and_connect(connections).await?;
         if !listing.objects.iter().any(Object::is_layer) {
+            // Leave out the files that the program will not read.
             HubFiles::exclude_unread(spec, client, &mut listing).await?;
         }
         Ok::<_, Error>(listing)
@@ -161,6 +164,7 @@ pub(crate) async fn ask_source(
 
     let timeout = spec.wait_mode.policy().listing_timeout.unwrap_or(Duration::MAX);
     let timed_out = |_| Error::ListingTimeout { url: spec.url(), seconds: timeout.as_secs() };
+    // The first `?` is for the timeout, and the second for a failed listing.
     let ossc_origin::Listing { objects, excluded, .. } =
         tokio::time::timeout(timeout, ask).await.map_err(timed_out)??;
 
@@ -171,7 +175,9 @@ pub(crate) async fn ask_source(
     Ok(listed)
 }
 
-/// Continues from a listing that another client made, as if this client had made the listing.
+/// Reuses a listing that another client made, by restoring that client's saved state into `client`.
+///
+/// A container registry is listed again, because its files depend on which layers have been unpacked.
 pub(crate) async fn resume(
     spec: &LoadSpec,
     client: &Client,
@@ -200,7 +206,8 @@ pub(crate) async fn resume(
 
 /// Opens more connections if the store is distant and the `opened` connections are too few for the listed objects.
 ///
-/// That is the case for a model with small objects. The connections open while the files are being created.
+/// The first connections were opened before the sizes were known, on the assumption that the objects are large. A model
+/// with small objects needs more connections. They are established while the files are being created.
 fn connect_if_distant(spec: &LoadSpec, client: &Client, listed: &SavedListing, opened: u32) {
     if spec.peers.is_some() || listed.took <= ossc_origin::DISTANT_FROM {
         return;
@@ -238,9 +245,10 @@ pub(crate) async fn select_missing(
 /// The client of all sources of the model.
 pub(crate) fn connect(spec: &LoadSpec, observers: Observers) -> Result<Client> {
     let client = Client::for_sources(spec.sources.iter(), observers)?;
-    // Stored layer indexes make the client list a layer's files in place of the layer. A pinned version was computed
-    // without them, because there was no model directory yet. A listing with the indexes would not match that version,
-    // so use them only if no version is pinned.
+    // A layer index names the files in a layer of an OCI image. With the indexes from the model directory, the client
+    // lists these files in place of the layer. But a pinned version (`spec.version`) was computed from the layers,
+    // before a model directory existed. A listing of files would not match that version, so use the indexes only if no
+    // version is pinned.
     if spec.version.is_none() {
         use_layer_indexes(&client, &spec.files.model_dir);
     }
@@ -270,7 +278,9 @@ pub fn locations(spec: &LoadSpec) -> Vec<Location> {
         bucket: source.bucket_id(),
         prefix: source.prefix.clone(),
         url: source.url().trim_end_matches('/').to_owned(),
-        // `--offline` also accepts models loaded by a release that recorded no URL.
+        // If the source names a revision, only the recorded URL shows that loaded files belong to that revision.
+        // `--offline` waives this, so that it also accepts a model from an older release of ossc, which recorded no
+        // URL.
         needs_url: source.revision.is_some() && !spec.offline,
     };
     spec.sources.iter().map(location_of).collect()

@@ -1,8 +1,8 @@
 //! Decides whether a model goes to the disk or into memory.
 //!
-//! [`MemoryFacts::choose`] makes the decision, and does no I/O. There is a choice only if the program starts during the
-//! load and uses the preloaded library, because that library can redirect the program's opens to *anonymous files*.
-//! Such files exist only in memory and have no path.
+//! [`MemoryFacts::choose`] makes the decision, and does no I/O. Memory is an option only if the program starts during
+//! the load and runs with ossc's `LD_PRELOAD` library. When the program opens a model file, that library can hand it an
+//! *anonymous file* instead. Such files exist only in memory and have no path.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -18,13 +18,13 @@ use ossc_sys::file::FreeSpace;
 use ossc_sys::memory;
 use ossc_sys::numa::Nodes;
 
-/// Space for the directories and the lock, which a load creates before it checks the space for its files.
+/// The disk space for the directories and the lock file, which a load creates before it checks the space for its files.
 const STATE_BYTES: u64 = 256 << 10;
 /// One twentieth of the free memory is reserved for the load and its program, even with `--in-memory`.
 const MEMORY_RESERVE_DIVISOR: u64 = 20;
-/// The memory that llama.cpp needs for itself and its buffers, in addition to a small model.
+/// The memory that llama.cpp needs for itself and its buffers, even if the model is small.
 const LLAMA_CPP_BYTES: u64 = 256 << 20;
-/// The memory that Python with PyTorch needs, in addition to a small model.
+/// The memory that Python and PyTorch need for themselves, even if the model is small.
 const PYTORCH_BYTES: u64 = 1 << 30;
 
 /// The free space that a load of files of these sizes needs.
@@ -32,7 +32,7 @@ pub fn space_needed(sizes: impl IntoIterator<Item = u64>) -> u64 {
     ossc_modeldir::space_for_files(sizes).saturating_add(STATE_BYTES)
 }
 
-/// The free space of a directory, which need not exist yet.
+/// The free space for a directory. If the directory does not exist yet, its nearest existing ancestor is used.
 fn space_of(directory: &Path) -> Option<FreeSpace> {
     directory
         .ancestors()
@@ -62,7 +62,8 @@ fn numa_nodes(spec: &LoadSpec) -> Option<Nodes> {
 pub enum Medium {
     /// Into the model directory.
     Disk {
-        /// Whether to suggest `--in-memory`, which would help but may leave too little memory for the program.
+        /// Whether to suggest `--in-memory` to the user. Memory would be the better medium, but was not chosen
+        /// automatically, because the model may leave too little memory for the program.
         suggests_memory: bool,
     },
     /// Into anonymous files.
@@ -91,14 +92,17 @@ pub struct MemoryFacts {
     dirty_limit: Option<u64>,
     /// Free memory of the machine or the cgroup.
     free_memory: u64,
-    /// The memory that the program's job and its NUMA nodes allow. Only the automatic choice heeds this limit.
-    /// `--in-memory` is not refused for exceeding it, because the load may still succeed.
+    /// The most memory that the program can use, given the limit of its batch job and the free memory of its NUMA
+    /// nodes. Only the automatic choice heeds this limit. `--in-memory` is not refused for exceeding it, because the
+    /// load may still succeed.
     program_limit: u64,
+    /// How the program uses memory, which determines how much memory must be left for it.
     usage: MemoryUse,
     /// Whether the program can read the model's URL by itself, and so can start even if the disk has no room.
     can_stream: bool,
-    /// Whether the user has turned the disk copy off. The disk is then avoided, because the amount that may really be
-    /// written to it can be far below its free space.
+    /// Whether the user has turned the disk copy off. The disk copy is the copy that is written after a load into
+    /// memory. If the user declines it, the disk is avoided altogether, because the amount that the process is
+    /// permitted to write may be far below the free space.
     declines_copy: bool,
     /// How an earlier load into memory went wrong, if one did.
     setback: Option<Setback>,
@@ -175,8 +179,10 @@ impl MemoryFacts {
     /// # Errors
     /// If the model directory is on a tmpfs with room for the model, but the memory is too small.
     pub fn check_tmpfs(self) -> Result<()> {
+        // The incomplete files of an earlier load are already in the tmpfs, so their bytes need no further memory.
         let need = self.missing.saturating_sub(self.hidden);
         let have = self.free_memory;
+        // Only a directory on a tmpfs has no dirty limit.
         let is_tmpfs_with_room = self.dirty_limit.is_none() && self.missing <= self.free_space;
         // A free memory of 0 means that the amount is unknown.
         let is_too_large = is_tmpfs_with_room && have > 0 && have < need;
@@ -192,9 +198,9 @@ impl MemoryFacts {
         let has_room = self.has_room();
         let usable = free_memory - free_memory / MEMORY_RESERVE_DIVISOR;
         let avoids_disk = self.declines_copy && missing > 0;
-        // Memory is faster if the model exceeds the dirty limit, because writes would then wait for the disk. A
-        // directory on a tmpfs has no dirty limit. Its files are in memory anyway, so anonymous files help there only
-        // if the tmpfs lacks room.
+        // The dirty limit is the amount of written data that the kernel buffers. If the model exceeds that limit,
+        // writes would wait for the disk, so memory is faster. A directory on a tmpfs has no dirty limit. Its files are
+        // in memory anyway, so anonymous files help there only if the tmpfs lacks room.
         let prefers_memory =
             self.dirty_limit.is_some_and(|limit| self.in_memory || missing > limit || avoids_disk);
         let wants_memory = !has_room || prefers_memory;
@@ -210,6 +216,7 @@ impl MemoryFacts {
         }
     }
 
+    /// Whether the missing files fit into the model directory.
     fn has_room(self) -> bool {
         self.missing == 0 || self.needed <= self.free_space
     }
@@ -223,13 +230,15 @@ impl MemoryFacts {
         }
 
         match self.setback {
+            // After a kill, any other way to start is preferred: the disk, or the program's own reading of the URL.
             Some(Setback::Killed) => self.has_room() || self.can_stream,
             Some(Setback::Interrupted) => self.has_room() && !self.declines_copy,
             None => false,
         }
     }
 
-    /// Returns the earlier failure that keeps the model out of memory, if the model would go into memory without it.
+    /// Returns the failure of an earlier load, if that failure is the only reason why the model does not go into
+    /// memory.
     pub(crate) fn decisive_setback(self) -> Option<Setback> {
         let would_use_memory = matches!(Self { setback: None, ..self }.choose(), Ok(Medium::Memory));
         if would_use_memory && self.heeds_setback() { self.setback } else { None }
@@ -242,11 +251,13 @@ impl MemoryFacts {
         let model_sizes_plus =
             |count: u64, extra_bytes: u64| self.whole.saturating_mul(count).saturating_add(extra_bytes);
         let program_needs = match self.usage {
+            // The program moves the weights to a GPU. Leave it half of the free memory.
             MemoryUse::Gpu => free / 2,
             // The program needs one copy of the model, and twice the model's size for its context.
             MemoryUse::Copy => model_sizes_plus(3, LLAMA_CPP_BYTES),
-            // The program sizes its cache by the free memory, so each byte of the model would shrink that cache. Leave
-            // 99 % to the program. The remaining 1 % is no loss, because the free memory varies by that much anyway.
+            // The program fills all free memory with its own cache, so each byte of the model would shrink that cache.
+            // Allow the model only 1 % of the free memory. The program does not miss that amount, because the free
+            // memory varies by that much anyway.
             MemoryUse::AllFree => free - free / 100,
             // The program may convert bfloat16 weights to float32, which takes twice the model's size. Its context may
             // take another two times the model's size.
@@ -255,7 +266,7 @@ impl MemoryFacts {
         self.missing <= free.saturating_sub(program_needs)
     }
 
-    /// Whether a model for which the disk has no room goes into memory, although its program may need that memory.
+    /// Whether to try memory as a last resort, when the disk has no room and the program might need the memory.
     ///
     /// [`Self::can_spare`] assumes that the program needs as much memory as it possibly could. That caution is right
     /// while the disk is an alternative. Without room on the disk, the only alternative is to refuse the load. Trying

@@ -27,10 +27,10 @@ use ossc_sys::lease;
 use ossc_sys::page_cache::cached_bytes;
 
 impl Plan<'_> {
-    /// Whether the program needs the preloaded library to read files in memory.
+    /// Whether the program needs ossc's `LD_PRELOAD` library, without which it cannot read files that are in memory.
     ///
-    /// That is the case if this load puts files into memory. It is also the case while another load into memory has its
-    /// placeholders in the directory, because the program can share that load's memory.
+    /// That is the case if this load puts files into memory. It is also the case while another load into memory is
+    /// running in the directory. The program can then read that load's files in memory.
     #[must_use]
     pub fn needs_library(&self) -> bool {
         let model_dir = self.destination.model_dir();
@@ -88,14 +88,16 @@ impl Plan<'_> {
         Some(facts.with_cold_bytes(cold_bytes, whole).with_replaced_bytes(replaced_bytes))
     }
 
-    /// Whether the disk has room for both versions of an update, and the old one must stay usable.
+    /// Whether an update must go to the disk, so that the old version stays usable meanwhile.
     ///
     /// An update into memory replaces the old files with placeholders. A program that is already running cannot open
     /// these placeholders. If the load is killed, programs that run without ossc cannot open them either. So if the
-    /// disk has room, the old version is hidden only with `--in-memory`, and only if no program is using it.
+    /// disk has room for both versions, the update normally goes to the disk. The exception is that the user has set
+    /// `--in-memory`, and no program is using the old version.
     fn must_keep_old_version_visible(&self) -> bool {
         let model_dir = self.destination.model_dir();
-        // The old version is hidden already, and the running programs read the new version.
+        // Placeholders show that another load has already hidden the old version, and the running programs read the new
+        // version.
         if has_placeholders(model_dir) {
             return false;
         }
@@ -106,7 +108,9 @@ impl Plan<'_> {
         has_room && (!self.spec().in_memory || is_in_use())
     }
 
-    /// The names of the [`Self::slow_files`] if they go into memory, and otherwise an empty set.
+    /// The names of the cold files that this load puts into memory.
+    ///
+    /// These are all [`Self::slow_files`] if the rule of `medium` chooses memory for them. Otherwise there are none.
     pub(crate) fn cold_files(&self) -> HashSet<String> {
         let slow = self.slow_files();
         if slow.is_empty() || matches!(self.medium(&slow), Ok(Medium::Memory)) {
@@ -153,10 +157,11 @@ impl Plan<'_> {
         update::compare(self.spec(), self.destination.model_dir(), &self.listing, Loader::Download)
     }
 
-    /// Whether the files must be on the disk for the sake of a hub's client.
+    /// Whether the layout of a hub's cache requires the files to be on the disk, and so rules out memory.
     ///
     /// There are two cases. First, a client that uses no symbolic links copies the files, so they must be real files.
-    /// Second, an update of ModelScope's snapshot cannot be rolled back if the load into memory ends early.
+    /// Second, the load updates a snapshot in ModelScope's cache. If a load into memory ended early, that update could
+    /// not be rolled back.
     fn has_fixed_files(&self) -> bool {
         self.listing.hub.as_ref().is_some_and(|hub| {
             let is_modelscope = hub.cache.hub == Hub::ModelScope;
@@ -172,6 +177,7 @@ impl Plan<'_> {
 /// disk. The program then need not wait for a listing.
 #[must_use]
 pub fn may_need_library(spec: &LoadSpec) -> bool {
+    // The size of the weights in the cache, if the cache holds a whole version.
     let cached_bytes = |cache| {
         let commit = ossc_hub_cache::cached_commit(cache)?;
         let snapshot = ossc_hub_cache::snapshot_dir(cache, &commit);
@@ -188,6 +194,7 @@ pub fn may_need_library(spec: &LoadSpec) -> bool {
         return false;
     }
 
+    // Placeholders come from a load into memory, whose files the program can read only through the library.
     !stays_on_disk || has_placeholders(&spec.files.model_dir)
 }
 

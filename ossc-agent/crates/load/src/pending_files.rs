@@ -1,7 +1,8 @@
-//! Tracks the files that a load waits for, and why some cannot be loaded.
+//! Tracks the incomplete files of a load, and the reasons why some cannot be loaded.
 //!
-//! `agent` and `download` pass in the fetcher's events. A download fails when the source has refused all remaining
-//! files. Any other load continues, and retries the refused files periodically.
+//! The modules `agent` and `download` pass in the events of the fetcher, which downloads the blocks. A download fails
+//! when the source has refused all remaining files. An agent instead keeps running, and retries the refused files
+//! periodically.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,9 +21,9 @@ pub struct IdleTimeouts {
     refused: Duration,
     /// The timeout while the host refuses connections, and a file is partly fetched.
     refused_within_file: Duration,
-    /// The timeout while no file is partly fetched, so that giving up loses nothing.
+    /// The timeout while the host is silent, and no file is partly fetched. Giving up then loses no downloaded bytes.
     at_start: Duration,
-    /// The timeout while a file is partly fetched.
+    /// The timeout while the host is silent, and a file is partly fetched.
     pub within_file: Duration,
 }
 
@@ -33,12 +34,16 @@ impl IdleTimeouts {
         Self { refused: timeout, refused_within_file: timeout, at_start: timeout, within_file: timeout }
     }
 
-    /// The timeouts for a program with its own hub client, which may have a route to the hub that this process lacks.
+    /// The timeouts for a program whose own hub client, such as huggingface_hub, takes over if the load gives up.
+    ///
+    /// The client may have a network route to the hub that this process lacks. So the load gives up soon if no file is
+    /// partly fetched.
     ///
     /// In the middle of a file, that client retries 5 times with pauses of 1 s, and each attempt waits 10 s on a silent
     /// link (`http_get` in its `file_download.py`). If the load gave up, the client would download that file from its
-    /// start. So the load is more patient than the client: it waits 120 s on a silent link, about twice the client's
-    /// total, and 30 s for a server that restarts. Only the flag `--reader-timeout` raises these timeouts.
+    /// start. So the load is more patient than the client: it waits 120 s on a silent link, which is about twice as
+    /// long as all the client's attempts take. It waits 30 s if the server refuses connections, as a server does while
+    /// it restarts. Only the flag `--reader-timeout` raises these timeouts.
     #[must_use]
     pub fn for_client(spec: &LoadSpec) -> Self {
         if let Some(timeout) = spec.client_timeout {
@@ -101,8 +106,10 @@ impl PendingFiles {
         self.model.files().iter().filter(|file| !self.incomplete.contains(&file.id()))
     }
 
-    /// Records an event of the fetcher. Returns the file that became complete. A file can become complete more than
-    /// once if it is evicted in between.
+    /// Records an event of the fetcher. If the event completes a file, returns that file.
+    ///
+    /// A file can become complete more than once, because its contents may be evicted (freed) and then downloaded
+    /// again.
     pub fn on_event(&mut self, event: Event) -> Option<Arc<File>> {
         match event {
             Event::Complete(id) => {
@@ -134,6 +141,7 @@ impl PendingFiles {
             return;
         }
 
+        // Whether the host has refused a connection since the last progress.
         let is_refused = failure.refused_at.is_some_and(|time| time > self.last_activity);
         let timeout = match (is_refused, self.is_within_file(fetcher)) {
             (true, false) => timeouts.refused,
@@ -157,13 +165,14 @@ impl PendingFiles {
         let Progress { bytes_ready, bytes_in_flight, .. } = fetcher.progress();
         let complete = self.model.files().iter().filter(|file| file.is_complete());
         let complete_bytes: u64 = complete.map(|file| file.size()).sum();
+        // Any downloaded bytes beyond those of the complete files must belong to an incomplete file.
         bytes_ready > complete_bytes || bytes_in_flight > 0
     }
 
     /// Calls [`Self::give_up_if_idle`], and checks that the load can continue.
     ///
     /// # Errors
-    /// If a write has failed, or all files are given up.
+    /// If a write has failed, or the load has given up on all pending files.
     pub fn check(&mut self, fetcher: &Fetcher, timeouts: IdleTimeouts) -> Result<()> {
         if let Some(source) = fetcher.write_error() {
             return Err(ossc_modeldir::Error::io("write to", self.model.model_dir())(source).into());
@@ -184,7 +193,7 @@ impl PendingFiles {
         self.refused.iter().filter_map(|(file, why)| Some((self.name(*file)?, why.clone())))
     }
 
-    /// The error that ends the load, if all of the files are refused.
+    /// Returns the error that ends the load if every pending file has been refused. `None` if no file is pending.
     pub fn completion_error(&self) -> Option<Error> {
         let Self { model, incomplete, refused, .. } = self;
         let are_all_refused = incomplete.iter().all(|file| refused.contains_key(file));

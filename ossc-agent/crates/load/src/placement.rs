@@ -1,7 +1,7 @@
 //! Puts the files of a running load into their destination, and ends the load.
 //!
-//! A *hub's client* is a library such as huggingface_hub, which looks for the files in its cache. A *placeholder* is
-//! the link that has a file's name until the file is complete.
+//! A *hub's client* is a library such as huggingface_hub, which looks for the files in its cache. A *placeholder* is a
+//! symbolic link that occupies a file's name until the file is complete.
 
 #![deny(clippy::wildcard_enum_match_arm)]
 
@@ -20,7 +20,7 @@ use ossc_modeldir::{File, ModelFiles, PlaceholderKind};
 use ossc_preload::protocol::ColdFile;
 use ossc_spec::Policy;
 
-/// The destination of a load whose files are laid out.
+/// The destination of a load, together with the files that have been created for that load.
 #[derive(Debug)]
 pub struct Placement {
     /// Where programs find the files.
@@ -28,7 +28,8 @@ pub struct Placement {
     pub(super) model: Arc<ModelFiles>,
     pub(super) hub: Option<HubFiles>,
     pub(super) policy: Policy,
-    /// The locks at which a hub's client waits for the incomplete files of an agent.
+    /// The lock files that an agent holds for its incomplete files. A hub's client waits until a file's lock is
+    /// released.
     pub(super) locks: Option<BlobLocks>,
 }
 
@@ -46,8 +47,11 @@ impl Placement {
 
     /// Creates the placeholders by which the preloaded library finds the files, and records `program` as their reader.
     ///
-    /// `load` holds the files that receive the bytes. For a load into memory, they stand in for the files on the disk.
-    /// Returns those files of `load` that are still hidden, each under the name by which the library requests it.
+    /// `program` is a process id. `load` holds the files that receive the downloaded bytes, which are the files in
+    /// memory if the model is loaded there.
+    ///
+    /// Returns the files of `load` that are still hidden. The key of each file is the identifier that the library sends
+    /// when it requests that file.
     ///
     /// # Errors
     /// If the folder does not support symbolic links.
@@ -60,6 +64,8 @@ impl Placement {
 
         let kind = if self.hub.is_some() { PlaceholderKind::Dangling } else { PlaceholderKind::Looping };
         let mut ids = self.model.show_placeholders(kind)?;
+        // A cold file is complete on a slow disk, and is also loaded into memory. It has no placeholder, so the library
+        // identifies it by its device, inode and modification time.
         for file in self.model.files().iter().filter(|file| file.is_visible() && file.keeps_descriptor()) {
             let metadata = file.open()?.metadata()?;
             let modified = [metadata.mtime(), metadata.mtime_nsec()];
@@ -77,7 +83,7 @@ impl Placement {
         Ok(ids.into_iter().filter_map(with_file_of_load).filter(is_hidden).collect())
     }
 
-    /// Whether the client of the program waits at its locks.
+    /// Whether this load holds the lock files for which the program's hub client waits.
     pub fn holds_locks(&self) -> bool {
         self.locks.is_some()
     }
@@ -87,7 +93,8 @@ impl Placement {
         self.locks.iter_mut().flat_map(BlobLocks::new_demands).collect()
     }
 
-    /// Releases a complete file to the program's client. After an error, the client fetches the file itself.
+    /// Releases the lock of a complete file, so that the program's hub client can use the file. If this fails, the
+    /// client downloads the file itself.
     pub fn unlock(&mut self, file: &File) -> Result<()> {
         if let Some(locks) = &mut self.locks {
             locks.release_file(file)?;
@@ -95,7 +102,9 @@ impl Placement {
         Ok(())
     }
 
-    /// Opens the model's files that are at the destination but not in the load. Returns their names and sizes, too.
+    /// Opens the model's files that a hub's cache already held, and that are therefore not part of the load.
+    ///
+    /// Returns the name, the size and the open file for each.
     pub fn open_other_files(&self) -> Vec<(String, u64, fs::File)> {
         self.hub.iter().flat_map(HubFiles::open_downloaded).collect()
     }
@@ -108,7 +117,7 @@ impl Placement {
         Ok(())
     }
 
-    /// Removes a file's name from the model directory, if its destination is elsewhere.
+    /// Removes a file's name from the model directory, if the file's destination is a hub cache.
     pub fn unstage(&self, file: &File) -> Result<()> {
         if let Some(cache) = self.destination.target() {
             ossc_hub_cache::unstage(cache, file)?;
@@ -146,7 +155,10 @@ impl Placement {
         }
     }
 
-    /// Handles the files as `end` requires. The locks of a hub's client are released last.
+    /// Ends the load: confirms, keeps or rolls back the new version, depending on how the load ended (`end`).
+    ///
+    /// `readers` are the process ids of the programs that read the files. The locks of a hub's client are released
+    /// last.
     pub(super) fn finish(self, end: End, readers: &[u32]) -> Result<()> {
         let Self { destination, model, .. } = &self;
         let (version, rest) = end.steps(self.policy.client);
@@ -159,6 +171,7 @@ impl Placement {
         }
         destination.release(Some(model));
 
+        // `rest` says what happens to the incomplete files. That matters only in a hub cache.
         match (destination.target(), rest) {
             (None, _) | (_, Rest::Keep) => {}
             (Some(_), Rest::Trim) => ossc_hub_cache::free_missing_blocks(model),

@@ -1,4 +1,4 @@
-//! Plans a load: which objects, on what basis, in which place and medium.
+//! Plans a load: chooses the version of the model, and where its files go.
 //!
 //! The *basis* says why a version of the model was chosen. The *medium* is where the bytes go: the disk or memory. A
 //! *start* is one attempt to provide the model, and may need several plans. A version is *pinned* once programs have
@@ -39,9 +39,11 @@ pub enum Purpose<'a> {
     /// A load whose files are visible at once. The gate (a fanotify listener) blocks readers until their bytes have
     /// arrived.
     Agent(Agent<'a>),
-    /// A program reads the files that another process's agent serves, provided that they match the source's version.
+    /// A program shares the files that an agent of another process already serves. The plan checks that these files
+    /// match the source's version.
     Join,
-    /// Finding the version of a URL, before that version has a model directory in the user's cache.
+    /// The user's cache needs to know which version a URL has. The cache keeps a model directory for each version, so
+    /// the directory is not known yet.
     Cache(&'a dyn CachedVersions),
     /// A comparison of local files with the source.
     Comparison,
@@ -50,30 +52,32 @@ pub enum Purpose<'a> {
     /// Such a plan does not check whether an update is a whole model. The load that follows makes that check, and logs
     /// why it falls back to a copy.
     Launch {
-        /// Whether an agent may do the load. An agent can also fall back to the complete copy in a hub cache.
+        /// Whether an agent may do the load. If so, the plan tolerates an outage of the source, because an agent can
+        /// fall back to the complete copy in a hub cache.
         has_agent: bool,
     },
     /// A program reads the files already in its directory, offline and without an agent.
     LocalFiles,
 }
 
-/// What an agent knows before its plan.
+/// The facts about an agent that affect its plan. An agent is the process that serves files while it loads them.
 #[derive(Debug, Clone, Copy)]
 pub struct Agent<'a> {
     /// Where programs find the files.
     pub destination: &'a Destination,
     /// Whether this agent takes over an unfinished load, whose readers a keeper process has kept blocked.
     pub is_takeover: bool,
-    /// A service manager runs the agent, so no user would see its error.
+    /// Whether a service manager runs the agent. In that case, no user would see its error.
     pub is_service: bool,
-    /// The agent exits when its load ends, so its exit status tells whether the source's version is loaded.
+    /// Whether the agent exits when its load ends. Its exit status must then tell whether the source's version is
+    /// loaded.
     pub is_one_shot: bool,
 }
 
 /// The model directories that a cache holds for one URL.
 pub trait CachedVersions: std::fmt::Debug {
-    /// Returns the newest directory whose files are all complete, and its objects. Returns `None` if no directory may
-    /// be used on this basis.
+    /// Returns the newest directory whose files are all complete, and its objects. Returns `None` if `basis`, the
+    /// reason for using a local copy, permits none of the directories.
     fn newest_complete(&self, basis: Basis) -> Option<(PathBuf, Vec<Object>)>;
     /// The directories that a new version would replace.
     fn replaced(&self) -> Vec<PathBuf>;
@@ -88,21 +92,23 @@ pub struct Plan<'a> {
     pub basis: Basis,
     /// Where programs find the files.
     pub destination: Destination,
-    /// The names of files that are already complete, but are loaded into memory too because their disk is slow. The
-    /// module `start` chooses them.
+    /// The names of the cold files. These files are already complete on the disk, but the disk is slow, so they are
+    /// also loaded into memory. The module `start` chooses them.
     pub(crate) cold_files: HashSet<String>,
     /// Set if an earlier load abandoned an update, and this plan describes the version from before that update. The
     /// files of that version stay hidden until the rollback is carried out.
     pub(crate) rollback: Option<Rollback>,
     /// The source's answer. It is kept only if another plan of the same start follows and can reuse it.
     pub answer: Option<SourceAnswer>,
+    /// The settings and the client with which the plan was made. The start continues to use them.
     pub(crate) planner: Planner<'a>,
 }
 
-/// The rollback that a plan needs.
+/// A pending rollback, which restores the version from before an abandoned update.
 #[derive(Debug)]
 pub(crate) struct Rollback {
-    /// The source's error. The start fails with this error unless the rollback restores a complete model.
+    /// The error that ruled out the source's version, if there was one. The start fails with this error unless the
+    /// rollback restores a complete model.
     cause: Option<Error>,
 }
 
@@ -125,7 +131,7 @@ struct Candidate {
     needs_rollback: bool,
 }
 
-/// Plans a start. The `observers` receive the requests of the plan and of its load.
+/// Plans a start. The `observers` are told about each request that the plan and its load send.
 ///
 /// # Errors
 /// If the source offers no version that the purpose accepts, and there is no copy to fall back to.
@@ -133,7 +139,7 @@ pub async fn plan<'a>(spec: &'a LoadSpec, purpose: Purpose<'a>, observers: Obser
     plan_from(None, spec, purpose, observers).await
 }
 
-/// Like [`plan`], but does not ask the source if an earlier plan has its `answer`.
+/// Like [`plan`], but does not ask the source if `answer` holds the source's response to an earlier plan.
 ///
 /// # Errors
 /// As for [`plan`].
@@ -164,9 +170,9 @@ pub async fn plan_from<'a>(
     });
     let silence = async {
         let time = version::silence(spec, &planner.client, planner.rules().silence_limit).await;
-        // `silence` ends when the source has not responded for so long that this counts as an outage. Once the listing
-        // has arrived, it must never end: `ask` may still be reading index files to check an update, and their bytes
-        // may take longer to arrive.
+        // This future is the timeout for `ask`: it finishes when the source has been silent for long enough to count as
+        // an outage. Once the listing has arrived, the timeout no longer applies, so the future waits forever. `ask`
+        // may then still be reading index files to check an update, which may take longer.
         if arrived_listing.borrow().is_some() { pending().await } else { time }
     };
     let find_copy = |basis| match &*arrived_listing.borrow() {
@@ -175,6 +181,8 @@ pub async fn plan_from<'a>(
     };
 
     let mut choice = version::choose(spec, planner.rules(), ask, silence, find_copy).await?;
+    // Keep the source's answer if another plan will follow, so that the next plan need not ask again. The launcher
+    // passes on even a failure.
     let listed = arrived_listing.take().map(SourceAnswer::Listed);
     let answer = match purpose {
         Purpose::Launch { .. } => listed.or(choice.cause.take().map(SourceAnswer::Failed)),
@@ -241,6 +249,7 @@ impl<'a> Plan<'a> {
         let destination = &self.destination;
         destination.roll_back_abandoned(spec);
 
+        // If the source has failed (`cause`), the restored version is the only one available, so it must be complete.
         let listing = match cause {
             None => recorded::listing(spec, destination)?,
             Some(cause) => {
@@ -267,7 +276,8 @@ impl<'a> Plan<'a> {
             planner.check_update(Candidate { listing, destination, needs_rollback: false }).await
         });
 
-        // Do not fall back to the pinned version, because that is the version that could not be unpacked.
+        // Clearing `is_in_use` rules out a fallback to the pinned version. The pinned version is the one that is being
+        // unpacked here, so it cannot help if unpacking fails.
         let rules = Rules { is_in_use: false, ..planner.rules() };
         let find_copy = |basis| planner.find_copy(basis, &[]);
         let mut choice = version::choose(planner.spec, rules, ask, pending(), find_copy).await?;
@@ -280,7 +290,7 @@ impl<'a> Plan<'a> {
 }
 
 impl<'a> Planner<'a> {
-    /// Lists the source, unless an earlier plan has its answer.
+    /// Lists the source, or reuses the `answer` that the source gave to an earlier plan.
     async fn ask(&self, answer: Option<SourceAnswer>) -> Result<SavedListing> {
         let Self { spec, client, .. } = self;
         match answer {
@@ -318,7 +328,8 @@ impl<'a> Planner<'a> {
             Purpose::Download(Target::Cache) => {
                 Rules { accepts_outage: true, silence_limit: SilenceLimit::RequestTimeout, ..strict }
             }
-            // An outage needs no fallback here, because the hub's client then finds its cached copy without ossc.
+            // This download does not fall back during an outage. The program's own hub client, such as
+            // `huggingface_hub`, then finds its cached copy without ossc.
             Purpose::Download(_) => {
                 Rules { accepts_incomplete_source: policy.client != HubClient::None, ..strict }
             }
@@ -334,19 +345,20 @@ impl<'a> Planner<'a> {
             },
         };
 
-        // `download` has no offline mode, so it ignores that setting, which may come from the configuration file of the
-        // node's agent.
+        // `WaitMode::User` stands for the `download` command, which has no offline mode. `spec.offline` may still be
+        // set, because the command reads the same configuration file as the node's agent. So ignore the setting there.
         Rules { is_offline: spec.offline && spec.wait_mode != WaitMode::User, ..rules }
     }
 
     /// Whether an agent falls back to its complete copy after any retryable error.
     ///
-    /// A service does, because no user would see its error. So does an agent with `--copy-dir` or a hub cache, because
-    /// these exist to keep a model for later starts.
+    /// An agent that runs as a service falls back, because no user would see its error. An agent with `--copy-dir` or a
+    /// hub cache also falls back, because the purpose of those directories is to keep a model for later starts.
     fn relies_on_copy(&self, agent: Agent<'_>) -> bool {
         agent.is_service || self.spec.copy_dir.is_some() || self.spec.hub_cache.is_some()
     }
 
+    /// Whether to open connections in advance. That helps only if this process goes on to download the files.
     fn preconnect(&self) -> Preconnect {
         match self.purpose {
             Purpose::Download(_) | Purpose::Agent(_) => Preconnect::ForLoad,
@@ -393,8 +405,9 @@ impl<'a> Planner<'a> {
         let client = &self.client;
         let destination = match self.purpose {
             Purpose::Download(target) | Purpose::DryRun(target) => {
-                // Add files such as `.gitattributes` only for `download`. A program's client fetches those that it
-                // needs.
+                // Add a repository's auxiliary files, such as `.gitattributes`, only for the `download` command
+                // (`WaitMode::User`). Under a program, the program's own hub client fetches such files if it needs
+                // them.
                 if spec.wait_mode == WaitMode::User
                     && let Some(hub) = &mut listing.hub
                 {
@@ -405,7 +418,9 @@ impl<'a> Planner<'a> {
             _ => self.destination(),
         };
 
-        // The user's cache identifies a version by its layers, so its listing keeps the layers.
+        // List the source again, this time with the indexes of the layers that are already unpacked in the destination.
+        // An index names the files in a layer. The user's cache skips this step, because it identifies a version by the
+        // layers themselves.
         if listing.has_layers() && !matches!(self.purpose, Purpose::Cache(_)) {
             let layered_version = Some(version_of(&listing.objects));
             listing::use_layer_indexes(client, destination.model_dir());
@@ -419,7 +434,8 @@ impl<'a> Planner<'a> {
     /// model.
     async fn check_update(&self, mut candidate: Candidate) -> Result<Candidate> {
         let Candidate { listing, destination, .. } = &mut candidate;
-        // The user's cache gives each URL a directory of its own, so no other model can share that directory.
+        // `shared_dir` is the destination if other models may be in it too. That cannot happen in the user's cache,
+        // which gives each URL a directory of its own.
         let shared_dir = match self.purpose {
             Purpose::Cache(_) => None,
             _ => Some(destination.model_dir()),
@@ -457,8 +473,9 @@ impl<'a> Planner<'a> {
         let is_takeover = matches!(self.purpose, Purpose::Agent(agent) if agent.is_takeover);
 
         let listing = match (self.purpose, basis) {
-            // A commit cannot change, so an agent uses its recorded files without asking the source. A download asks
-            // the source even for a commit, because its patterns may select other files than the earlier load did.
+            // `Basis::Immutable` means that the URL names a fixed version, such as a commit. A commit cannot change, so
+            // an agent uses its recorded files without asking the source. A download asks the source even for a commit,
+            // because its patterns may select other files than the earlier load did.
             (Purpose::Agent(_) | Purpose::Launch { has_agent: true }, Basis::Immutable) => {
                 recorded::immutable_listing(spec, &destination)?
             }
@@ -477,9 +494,12 @@ impl<'a> Planner<'a> {
             (_, Basis::Pinned) if spec.hub_client() == HubClient::Offline => {
                 recorded::complete_listing(spec, &destination)?
             }
+            // Prefer the recorded listing of the pinned version. Without that record, look for a copy of the version.
             (_, Basis::Pinned) => recorded::pinned_listing(spec)
                 .map(|listing| Listing { excluded: excluded.to_vec(), ..listing })
                 .or_else(|| recorded::pinned_copy(spec, &destination)),
+            // An earlier load abandoned an update. Offer the version from before the update, which a rollback must
+            // restore first. An agent that takes over continues the unfinished load instead.
             _ if !is_takeover && let Some(objects) = destination.version_before_abandoned_update(spec) => {
                 return Ok(Some(Candidate {
                     listing: Listing::recorded(objects),
@@ -487,8 +507,8 @@ impl<'a> Planner<'a> {
                     needs_rollback: true,
                 }));
             }
-            // Accept only a snapshot that a load has recorded. For a snapshot that the hub's client fetched, no record
-            // tells whether it is whole.
+            // A snapshot is the folder of one commit in a hub cache. Accept only a snapshot that ossc has loaded and
+            // recorded. If the hub's client fetched the snapshot, no record tells whether it is whole.
             (Purpose::Download(Target::Cache), _) => {
                 recorded::complete_listing(spec, &destination)?.filter(|listing| listing.hub.is_some())
             }
@@ -502,6 +522,7 @@ impl<'a> Planner<'a> {
     /// Turns a choice into a plan.
     fn adopt(self, Choice { version, basis, cause }: Choice<Candidate, Error>) -> Plan<'a> {
         let Candidate { listing, destination, needs_rollback } = version;
+        // If a rollback is needed, `Plan::roll_back` logs the fallback later, once the rollback has succeeded.
         if !needs_rollback && let Some(cause) = &cause {
             self.log_copy(basis, cause);
         }
@@ -523,7 +544,8 @@ impl<'a> Planner<'a> {
         let error = error_chain(cause);
 
         match basis {
-            // The other agent may have credentials or a route that this process lacks.
+            // This process could not compare the files with the source. That is only a warning, because the agent that
+            // serves the files may have credentials or a network route that this process lacks.
             Basis::Pinned if matches!(self.purpose, Purpose::Join) => tracing::warn!(
                 event = "recorded_model_used",
                 "using the model that is already loaded, without comparing it with its source: {error}"

@@ -1,8 +1,9 @@
 //! Finds the versions of a model that earlier loads have recorded.
 //!
-//! A load that cannot use its source needs such a version. The version is usually in the model directory. If that
-//! directory is in memory, the version may also be in a copy on a disk. A *pinned* version is a version that programs
-//! have already been given. `plan` calls this module, which writes nothing.
+//! Each load records which objects it has stored. A later load that cannot reach its source falls back to these
+//! records. The version is usually in the model directory. If that directory is in memory, the version may also be in a
+//! copy on a disk. A *pinned* version is a version that programs have already been given. `plan` calls this module,
+//! which writes nothing.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -17,14 +18,19 @@ use ossc_modeldir::{Completeness, InspectedFile, all_files, listed_version, load
 use ossc_spec::{LoadSpec, is_commit};
 use ossc_sys::file::FileSystem;
 
-/// Whether these objects are the load's pinned version. True if the load is not pinned.
+/// Whether these objects make up the load's pinned version. Also true if the load has no pinned version.
 pub(crate) fn is_pinned_version(spec: &LoadSpec, objects: &[Object]) -> bool {
     spec.version.as_ref().is_none_or(|pinned| {
+        // `listed_version` covers files that were unpacked from image layers. Their version was computed from the
+        // layers, and is recorded in the model directory.
         version_of(objects) == *pinned || listed_version(&spec.files.model_dir, objects) == *pinned
     })
 }
 
-/// The load's pinned version, if an earlier load created its files. Any missing bytes still come from the source.
+/// Lists the load's pinned version, if an earlier load created its files.
+///
+/// The files need not be complete. The listing is not marked as recorded, so the load fetches any missing bytes from
+/// the source.
 pub(crate) fn pinned_listing(spec: &LoadSpec) -> Option<Listing> {
     let model_dir = &spec.files.model_dir;
     let objects = match spec.volume {
@@ -68,7 +74,7 @@ pub(crate) fn immutable_listing(spec: &LoadSpec, destination: &Destination) -> R
 /// The model of an earlier load of the same URL, if it is complete.
 pub(crate) fn complete_listing(spec: &LoadSpec, destination: &Destination) -> Result<Option<Listing>> {
     let Ok(listing) = listing(spec, destination) else { return Ok(None) };
-    // Only the listing of a hub's cache can be empty, and then no file is left to check.
+    // A listing is empty only for a hub's cache, if the cache already holds all files. No file is then left to check.
     if listing.objects.is_empty() {
         return Ok(Some(listing));
     }
@@ -76,7 +82,8 @@ pub(crate) fn complete_listing(spec: &LoadSpec, destination: &Destination) -> Re
     if destination.cache().is_none() {
         let loaded =
             loaded_files(destination.model_dir(), &locations(spec), &listing.objects).unwrap_or_default();
-        // An unfinished update may have recorded files of this URL, while programs still see the version from another
+        // The model is not complete if one of its sources has no records. It is not complete either if an update to
+        // this URL is unfinished: files of this URL are then recorded, but programs still see the version from another
         // URL.
         let shows_other_version = loaded.iter().any(|file| file.is_superseded);
         let recorded_sources: HashSet<_> = listing.objects.iter().map(|object| object.source.0).collect();
@@ -115,8 +122,9 @@ pub(crate) fn listing(spec: &LoadSpec, destination: &Destination) -> Result<List
         Vec::new()
     };
     if spec.sources.iter().all(|source| source.include.is_empty()) {
-        // Drop files such as `.gitattributes`, which only the `download` command fetches. The read order of the model
-        // was learned without these files, and the listing must describe the same model.
+        // Drop files such as `.gitattributes`, which only the `download` command fetches. ossc remembers the order in
+        // which programs read each model, and has learned that order for a listing without these files. With them, the
+        // listing would count as a different model.
         objects.retain(|object| !ossc_origin::is_default_excluded(&object.name));
     }
 
@@ -132,7 +140,7 @@ pub(crate) fn listing(spec: &LoadSpec, destination: &Destination) -> Result<List
     }
 }
 
-/// The objects that earlier loads of this URL have recorded.
+/// Lists the files for a program that runs offline, from the records of earlier loads of this URL.
 ///
 /// Returns `None` if the directory is empty, or if its records describe another model. Returns an empty listing if
 /// there is nothing for ossc to check: another program filled the directory, or the destination is a hub's cache,
@@ -141,6 +149,7 @@ pub(crate) fn local_listing(spec: &LoadSpec, destination: &Destination) -> Optio
     let Destination::Directory(model_dir) = destination else { return Some(Listing::recorded(Vec::new())) };
     let objects = objects(spec, model_dir, None).unwrap_or_default();
     let loaded = loaded_files(model_dir, &locations(spec), &objects).unwrap_or_default();
+    // A file is in scope if it was loaded from one of this load's source locations.
     let has_own_files = !objects.is_empty() || loaded.iter().any(|file| file.is_in_scope);
     // Another program may have filled a directory that has no records.
     let is_of_other_program = loaded.is_empty() && all_files(model_dir).next().is_some();
@@ -157,8 +166,8 @@ pub(crate) fn local_listing(spec: &LoadSpec, destination: &Destination) -> Optio
 pub fn objects(spec: &LoadSpec, model_dir: &Path, copy_dir: Option<&Path>) -> Result<Vec<Object>> {
     for directory in [Some(model_dir), copy_dir].into_iter().flatten() {
         let mut objects = match spec.hub_cache {
-            // All revisions of a repository share its files, so take all records. The cache tells which files belong to
-            // a revision.
+            // In a hub's cache, all revisions of a repository share one model directory, so take all of its records.
+            // The caller then asks the cache which files belong to the wanted revision.
             Some(_) => ossc_modeldir::recorded_objects(directory)?,
             None => ossc_modeldir::objects_loaded_from(directory, &locations(spec))?,
         };
@@ -195,7 +204,9 @@ pub(crate) fn is_copied(spec: &LoadSpec, destination: &Destination, objects: Vec
     }
 }
 
-/// The copy on a disk, if there is one. A model directory that is itself on a disk has no such copy.
+/// The directory with the disk copy of a model in memory, if that directory exists.
+///
+/// Returns `None` if the model directory is itself on a disk, because the copy is then not used.
 pub(crate) fn copy_dir<'a>(spec: &'a LoadSpec, destination: &Destination) -> Option<&'a Path> {
     let is_on_disk =
         || File::open(destination.model_dir()).and_then(FileSystem::of).is_ok_and(FileSystem::is_disk);

@@ -1,11 +1,11 @@
-//! Finds the shards that an index or a numbered series names, but the source lacks.
+//! Detects that the source lacks some shards of a model.
 //!
 //! A *shard* is one of the files into which a model's weights are split, and an *index* is the JSON file that names
-//! them.
+//! them. Numbered file names, such as `model-00001-of-00003.gguf`, also show which shards must exist.
 //!
-//! A first load has no earlier model to lose, so it does not wait for the indexes: [`ShardCheck`] reads them once they
-//! are loaded. For an update, the module `update` reads the indexes from the source beforehand. Neither check applies
-//! if the program's own client asks Hugging Face for the newest commit.
+//! A first load has no earlier model to lose, so it starts without checking the indexes: [`ShardCheck`] reads them once
+//! they are loaded. For an update, the module `update` reads the indexes from the source beforehand. Neither check
+//! applies if the program's own client asks Hugging Face for the newest commit.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs;
@@ -30,11 +30,11 @@ pub(super) type Names = BTreeSet<String>;
 
 #[derive(Deserialize)]
 struct Index {
-    /// The file of each tensor.
+    /// Maps the name of each tensor to the shard that contains it.
     weight_map: HashMap<String, String>,
 }
 
-/// The absent shards of an index.
+/// The shards that an index names, but that do not exist.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Gap {
     /// The description of the missing shards, for messages.
@@ -52,10 +52,10 @@ pub struct ShardCheck {
     indexes: Vec<String>,
     /// The files of the load.
     listed: Names,
-    /// All files of the source.
+    /// All files of the source, including the files that patterns exclude from the load.
     names: Names,
-    /// Whether a missing shard causes only a warning. This is set for a hub, because the hub's client accepts such a
-    /// commit too.
+    /// Whether a missing shard causes only a warning. This is set for a hub, because the hub's own client also
+    /// downloads a commit with missing shards without an error.
     only_warns: bool,
 }
 
@@ -78,8 +78,10 @@ impl ShardCheck {
 
     /// Fails if an index of the complete load names a shard that is neither in the source nor in the directory.
     ///
-    /// Only warns about a gap in numbered shards that no index names. If a `model` is given, the indexes are read
-    /// through its descriptors, because the agent never blocks a read on them.
+    /// If numbered shards are missing that no index names, the function only warns.
+    ///
+    /// If a `model` is given, the indexes are read through the descriptors of that model. Unlike a read by path, such a
+    /// read is never blocked by the agent.
     pub fn run(&self, model: Option<&ModelFiles>) -> Result<()> {
         let mut indexed = Names::new();
         let mut names = self.names.clone();
@@ -130,8 +132,8 @@ impl ShardCheck {
         Some(bytes)
     }
 
-    /// Warns if the directory has an unsplit file for this index, such as `model.safetensors`, that is not from the
-    /// source.
+    /// Warns if the directory has a file that takes precedence over this index, and that is not from the source. For
+    /// `model.safetensors.index.json`, that is the unsplit file `model.safetensors`.
     fn warn_of_foreign_unsplit_file(&self, index: &str) {
         if let Some(single) = index.strip_suffix(".index.json")
             && !self.names.contains(single)
@@ -147,14 +149,15 @@ impl ShardCheck {
     }
 }
 
-/// Whether the checks for a whole model apply. They do only if this load decides which version programs find.
+/// Whether the checks for a whole model apply. They apply only if this load chooses the version that programs find. It
+/// does not if the program's hub client, the CSI driver or an earlier load has made that choice.
 pub(super) fn applies(spec: &LoadSpec, listing: &Listing) -> bool {
     let has_commits = listing.hub.as_ref().is_some_and(|hub| hub.cache.hub == Hub::HuggingFace);
     let is_decided_by_client = has_commits && spec.hub_client().is_online();
     !is_decided_by_client && spec.volume.is_none() && !listing.is_recorded
 }
 
-/// Whether each source is a single object, so that the listing lacks the files beside it.
+/// Whether each source URL names a single object instead of a folder. The listing then lacks the neighbouring objects.
 pub(super) fn names_objects(spec: &LoadSpec, listing: &Listing) -> bool {
     let is_named = |object: &Object| spec.sources.iter().any(|source| source.prefix == object.key);
     listing.hub.is_none() && listing.objects.iter().all(is_named)
@@ -170,7 +173,9 @@ fn is_index(object: &Object) -> bool {
     FileRole::of(&object.name) == FileRole::Index && object.size <= MAX_INDEX_BYTES
 }
 
-/// The paths that an index names in its folder or below it. Empty for a JSON file of another kind.
+/// Returns the paths of the shards that an index names. `index` is the path of the index, and `bytes` are its contents.
+///
+/// Names that lead out of the index's folder are skipped. The result is empty for a JSON file that is not an index.
 pub(super) fn shards_of(index: &str, bytes: &[u8]) -> Names {
     let Ok(Index { weight_map }) = serde_json::from_slice(bytes) else { return Names::new() };
     let leaves: BTreeSet<&str> = weight_map.values().map(|name| name.trim_start_matches("./")).collect();
@@ -185,7 +190,9 @@ pub(super) fn has_unsplit_file(index: &str, names: &Names) -> bool {
     index.rsplit_once(".index.").is_some_and(|(unsplit, _)| names.contains(unsplit))
 }
 
-/// The shards of an index that `names` lacks. `None` also if the folder has the unsplit file.
+/// Finds the shards of an index that are not in `names`.
+///
+/// Returns `None` if no shard is missing, or if the folder also has the model as one unsplit file.
 pub(super) fn find_gap(index: &str, bytes: &[u8], names: &Names) -> Option<Gap> {
     let shards = shards_of(index, bytes);
     let missing: Vec<_> = shards.difference(names).cloned().collect();
@@ -205,7 +212,8 @@ pub(super) fn find_gap(index: &str, bytes: &[u8], names: &Names) -> Option<Gap> 
 /// Finds a gap in numbered shards, and describes it.
 ///
 /// A name such as `model-00001-of-00003.gguf` states the number of shards. There is a gap if a `listed` file states
-/// more shards than `names` contains. The `indexed` files are skipped, because their index decides for them.
+/// more shards than `names` contains. The `indexed` files are skipped, because [`find_gap`] checks them against their
+/// index.
 pub(super) fn find_numbering_gap<'a>(
     listed: impl Iterator<Item = &'a String>,
     names: &Names,

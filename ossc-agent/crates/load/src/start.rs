@@ -1,4 +1,4 @@
-//! Carries out a plan, until the fetch threads of the load are running.
+//! Carries out a plan, up to the point where the load's fetch threads run.
 //!
 //! Every command takes the same steps: it rolls back an abandoned update, unpacks image layers, prepares the
 //! destination, lays out (creates or resumes) the files, and starts to fetch. The commands differ in who waits for the
@@ -23,21 +23,24 @@ use ossc_spec::{LoadSpec, WaitMode};
 /// The part of starting a load that depends on who waits for the files.
 #[expect(async_fn_in_trait, reason = "a start stays on one thread")]
 pub trait Readers {
-    /// What the start returns for a model that needs no load.
+    /// What [`start`] returns if the model is already complete, so that nothing has to be loaded.
     type Complete;
 
-    /// Calls [`Plan::prepare_destination`], and says how the layout treats existing files.
+    /// Prepares the destination. An implementation must call [`Plan::prepare_destination`].
+    ///
+    /// Returns `Break` if no load is needed. Otherwise returns `Continue` with the options that say how existing files
+    /// are treated.
     async fn prepare(&self, plan: &mut Plan<'_>) -> Result<ControlFlow<Self::Complete, StartOptions>>;
 }
 
 /// Starts the load of a plan.
 ///
-/// No new file is visible afterwards. The caller either makes the files visible, or calls [`Load::undo`]. `monitor`
-/// reports the progress of the image layers, which are unpacked first.
+/// When this function returns, the new files are still hidden from programs. The caller either makes the files visible,
+/// or calls [`Load::undo`]. `monitor` reports the progress of the image layers, which are unpacked first.
 ///
 /// # Errors
 /// If layers cannot be unpacked, or the destination cannot store the files. The destination is then unchanged, except
-/// for verified layers.
+/// that image layers which were unpacked and verified are kept.
 pub async fn start<R: Readers>(
     plan: Plan<'_>,
     readers: &R,
@@ -48,6 +51,8 @@ pub async fn start<R: Readers>(
     // If the unpacking failed, the plan may have fallen back to a version that needs a rollback too.
     let mut plan = plan.roll_back()?;
     plan.log_setback();
+    // Cold files are complete files on a slow disk, which the load also puts into memory. A program can read them there
+    // only through the preloaded library.
     if let WaitMode::Preload(_) = plan.spec().wait_mode {
         plan.cold_files = plan.cold_files();
     }
@@ -84,11 +89,14 @@ pub async fn start<R: Readers>(
 
     let policy = spec.wait_mode.policy();
     let peers = match purpose {
-        // The files are restored from the disk copy. Do not fetch or use peers, because the store may not be reachable.
+        // If the objects come from records and some files are incomplete, these files are restored from the disk copy.
+        // Do not fetch or use peers, because the store may not be reachable.
         Purpose::Agent(_) if is_recorded && needs_copy(spec, &destination, &layout.stored)? => PeerUse::Off,
         Purpose::Agent(_) => PeerUse::Required,
         _ => PeerUse::Optional,
     };
+    // Whether a hub's client waits for this load, and would download the files itself if the load gave up. The client's
+    // timeout then replaces the reader timeout.
     let has_client = match purpose {
         Purpose::Agent(_) => policy.holds_locks,
         _ => policy.client.is_online(),
@@ -108,8 +116,8 @@ pub async fn start<R: Readers>(
 impl Plan<'_> {
     /// Prepares the model directory of a hub cache, and returns whether anything was written.
     ///
-    /// Earlier loads have moved complete files from that directory into the cache. Such a file becomes part of the load
-    /// again if `wanted` returns true for its condition.
+    /// Earlier loads have moved complete files from that directory into the cache. Such a file is added to the load
+    /// again if `wanted` returns true for the file's `Condition`.
     ///
     /// # Errors
     /// If a load cannot fill the hub cache.
@@ -131,6 +139,7 @@ impl Plan<'_> {
     }
 }
 
+/// Only an agent has a gate, the fanotify listener that blocks the readers of incomplete files.
 fn gating_of(purpose: Purpose<'_>) -> Gating {
     if let Purpose::Agent(_) = purpose { Gating::Gated } else { Gating::Ungated }
 }
@@ -174,7 +183,7 @@ fn choose_medium(plan: &Plan<'_>) -> Result<Medium> {
     }
 }
 
-/// For a load that does not use the store: whether incomplete files must be restored from the disk copy.
+/// Whether a load that does not use the store has incomplete files, which it must restore from the disk copy.
 ///
 /// If that copy lacks any of them, this function undoes the layout and fails.
 fn needs_copy(spec: &LoadSpec, destination: &Destination, model: &ModelFiles) -> Result<bool> {

@@ -2,10 +2,10 @@
 //!
 //! A layer is an archive in a registry. Layers are unpacked before the load creates its other files.
 //!
-//! An ordinary fetcher downloads the blocks of the layers (see `stream`). Each layer uses two threads: one hashes its
-//! blocks, and the other decodes them and writes the files (see `archive`). The layer itself is never stored. A layer's
-//! files are valid only once the layer's digest matches. The load then takes them as the model's files
-//! (`ossc_modeldir::UnpackedFiles`).
+//! The same kind of fetcher that downloads ordinary files also downloads the layers, block by block (see `stream`).
+//! Each layer uses two threads: one hashes its blocks, and the other decodes them and writes the files (see `archive`).
+//! The layer itself is never stored. A layer's files are valid only once the layer's digest matches. The load then uses
+//! these files as the model's files (`ossc_modeldir::UnpackedFiles`).
 
 mod archive;
 mod stream;
@@ -32,15 +32,15 @@ use ossc_modeldir::{File, Gating, UnpackedFiles, compare_read_only, layer_index,
 use ossc_origin::{Client, PackedLayer};
 use ossc_spec::{LoadSpec, WaitMode};
 
-/// The maximum number of attempts at a layer whose bytes are wrong. The attempts end earlier if the same fault repeats.
+/// How often to fetch a layer whose bytes are wrong. The load gives up earlier if two tries in a row fail alike.
 const TRIES: u32 = 3;
 
-/// Reports the unpacking of layers to an operator. The monitor `()` reports nothing.
+/// Receives the progress of unpacking, for example to display it. Pass `()` to ignore the progress.
 pub trait UnpackMonitor {
     /// Called once the fetch threads run. A load may unpack several times, with different layers each time.
     fn unpacking_started(&mut self, _layers: &LayerStreams) {}
 
-    /// Called several times a second. `Break` ends the load with [`Error::Cancelled`].
+    /// Called several times a second. Returning `Break` ends the load with [`Error::Cancelled`].
     fn unpacking_progressed(&mut self, _progress: &LoadProgress) -> ControlFlow<()> {
         ControlFlow::Continue(())
     }
@@ -61,16 +61,16 @@ struct Job {
     wanted: Option<HashSet<String>>,
 }
 
-/// The place into which a load unpacks.
+/// Unpacks the layers of one load into a model directory.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Unpacker<'a> {
-    /// The load.
+    /// The settings of the load.
     pub(crate) spec: &'a LoadSpec,
     /// The client that made the listing.
     pub(crate) client: &'a Client,
     /// The directory that receives the files.
     pub(crate) model_dir: &'a Path,
-    /// Whether incomplete files will be visible.
+    /// Whether programs will see the files before these are complete, and be blocked when they read missing bytes.
     pub(crate) gating: Gating,
 }
 
@@ -103,6 +103,8 @@ impl Unpacker<'_> {
                 self.lock(&mut files).await?.keep_layer(&layer.id, &index, Vec::new())?;
             }
         }
+        // `files` is open only if an index was taken over. List again, because the client then lists the files of that
+        // layer in place of the layer.
         if files.is_some() {
             listing = list().await?;
         }
@@ -137,6 +139,8 @@ impl Unpacker<'_> {
             fetched_bytes += self.unpack(files, jobs, monitor).await?;
         }
 
+        // A pinned version was computed from the layers, but the listing names their files now, which yields another
+        // version. Record that these files belong to the version of the layers.
         if let Some(version) = layered_version
             && self.spec.version.is_some()
             && listed_version(self.model_dir, &listing.objects) != version
@@ -162,8 +166,8 @@ impl Unpacker<'_> {
 
     /// The files of layers that are neither in the model directory nor in another copy.
     ///
-    /// After a reboot, a file that was not flushed counts as present only if its checksum matches, so such files are
-    /// read.
+    /// This function may have to read files. If a file was not flushed to the disk before a reboot, it counts as
+    /// present only if its contents match its checksum.
     async fn missing_files(self, listing: &Listing) -> Result<Vec<Object>> {
         let objects: Vec<_> = listing
             .objects
@@ -177,6 +181,8 @@ impl Unpacker<'_> {
         on_thread(move || {
             let mut missing = recorded::missing_files(&model_dir, objects.clone()).unwrap_or(objects);
             for other in &others {
+                // If the records of the other copy name some of the missing files, verify these files there.
+                // `compare_read_only` returns `Some` only if all of them are intact.
                 let recorded = ossc_modeldir::complete_etags(other).unwrap_or_default();
                 let (in_other_copy, rest): (Vec<_>, _) =
                     missing.iter().cloned().partition(|object| recorded.contains(object.etag.as_str()));
@@ -184,6 +190,8 @@ impl Unpacker<'_> {
                     missing = rest;
                 }
             }
+            // The remaining files may be intact in the model directory after all, although its records do not prove
+            // that.
             if compare_read_only(&model_dir, &missing).is_some() { Vec::new() } else { missing }
         })
         .await
@@ -201,6 +209,7 @@ impl Unpacker<'_> {
             return Ok(0);
         }
 
+        // Start with the largest layer.
         jobs.sort_by_key(|job| std::cmp::Reverse(job.layer.object.size));
         let objects: Vec<_> = jobs.iter().map(|job| job.layer.object.clone()).collect();
         self.announce(total_size(&objects));
@@ -210,6 +219,7 @@ impl Unpacker<'_> {
         let _abort_on_drop = AbortOnDrop(fetcher);
         monitor.unpacking_started(&layers);
 
+        // `layers.model` has one file for each job, in the same order. That file delivers the bytes of the job's layer.
         let start = |(job, layer): (Job, &Arc<File>)| {
             let layer = Arc::clone(layer);
             let layers = Arc::clone(&layers);
@@ -223,6 +233,7 @@ impl Unpacker<'_> {
         let mut tick = tokio::time::interval(TICK);
         let mut failure = None;
         loop {
+            // Wait until a layer is done, or until it is time to report progress. Either event may yield an error.
             let error = tokio::select! {
                 result = results.next() => match result {
                     Some(result) => result.flatten().err(),
@@ -277,8 +288,10 @@ impl Drop for AbortOnDrop<'_> {
     }
 }
 
-/// Unpacks one layer from its `stream`. Its bytes may be corrupted in transit, so a fault is final only when it
-/// repeats.
+/// Unpacks one layer from its `stream`.
+///
+/// The bytes may have been corrupted in transit, so an invalid layer is fetched again. The function gives up when the
+/// same fault occurs twice in a row, or after [`TRIES`] tries.
 fn unpack_layer(
     job: &Job,
     stream: &File,
@@ -290,6 +303,8 @@ fn unpack_layer(
     let mut last_reason = String::new();
     let is_wanted = |name: &str, etag: &str| match &job.wanted {
         Some(wanted) => wanted.contains(etag),
+        // A layer without a folder is a single file, which is always wanted. The patterns select among the files of an
+        // archive.
         None => layer.folder.is_none() || client.admits(layer, name),
     };
 

@@ -1,7 +1,9 @@
 //! Compares a listing with the loaded version, before a load changes anything.
 //!
-//! A bucket has no commits, so a listing may be taken while an upload is only half done. This module collects the facts
-//! from the destination and the source. The submodule `rules` then decides whether the update may proceed.
+//! A listing names the objects that the source has. An upload to a bucket is not atomic, so a listing may show a model
+//! that is only half uploaded. Loading such a listing would replace a whole model with a broken one. This module
+//! collects the facts from the destination and the source. The submodule `rules` then decides whether the update may
+//! proceed.
 
 mod rules;
 mod truncated;
@@ -28,7 +30,9 @@ use ossc_spec::LoadSpec;
 use ossc_sys::file::FreeSpace;
 use ossc_sys::small_file;
 
-/// Sizes of a Git LFS pointer file (see its specification): 124 bytes, plus the digits of the size.
+/// The possible sizes of a Git LFS pointer, the text file that Git stores in place of a large file.
+///
+/// By its specification, a pointer has 124 bytes, plus the digits of the large file's size.
 const POINTER_BYTES: std::ops::Range<u64> = 125..145;
 
 /// Timeout for [`check_shown`], in which an agent lists the source a second time.
@@ -44,19 +48,21 @@ pub(crate) enum Loader {
     Download,
     /// An agent, which removes all loaded files that its listing lacks, except for the files of other models.
     Agent,
-    /// An agent that continues an unfinished load. Only the version from before that load is at risk.
+    /// An agent that continues an unfinished load. The listing is compared only with the version from before that load.
     Takeover,
 }
 
-/// An update, and where the loaded version is.
+/// The differences between a listing and the loaded version, and the location of the loaded files.
 pub(super) struct Comparison {
+    /// The facts from which the module `rules` decides.
     update: Update,
+    /// The model directory, or the model's folder in a hub cache.
     directory: PathBuf,
     /// The folder with the loaded files, if they are in the cache of a hub.
     snapshot: Option<PathBuf>,
     /// The listed files that this machine already has intact: each name with its local path.
     intact: HashMap<String, PathBuf>,
-    /// Files that patterns leave out, and that stay at an earlier version.
+    /// Loaded files that have changed at the source, but are not updated, because the user's patterns exclude them.
     outdated: Vec<String>,
     /// Shards that patterns leave out, although the load replaces other shards of the same series. They must be
     /// removed, so that shards of two versions are not mixed.
@@ -74,8 +80,10 @@ impl Comparison {
         if self.update.has_weights() { self.update.fetched.into_iter().collect() } else { BTreeSet::new() }
     }
 
-    /// Reads the listed files whose bytes may prove that the source is not whole: the indexes, and any weights that are
-    /// as small as a Git LFS pointer.
+    /// Reads the listed files whose contents may prove that the source is not a whole model.
+    ///
+    /// An index file names the shards of a model, so it reveals a missing shard. A weights file with the size of a Git
+    /// LFS pointer may be such a pointer instead of real weights.
     async fn read_contents(&mut self, client: &Client, listing: &Listing, model_dir: &Path) -> Result<()> {
         let is_replacement = self.update.is_replacement();
         let is_needed = |object: &&Object| {
@@ -119,7 +127,8 @@ impl Comparison {
 
     /// Records in `readable_before` which loaded indexes can be parsed.
     ///
-    /// Only the loaded indexes that an unparsable listed index would replace are examined.
+    /// This matters only if an index at the source cannot be parsed. So the function examines only the predecessors of
+    /// such an index, which are the loaded indexes that it would replace.
     fn read_predecessors(&mut self) {
         let predecessors: BTreeSet<_> =
             self.update.unreadable_indexes().flat_map(|index| self.update.predecessors(index)).collect();
@@ -158,8 +167,9 @@ pub(crate) async fn check(
         return Ok(());
     }
 
-    // A source directory, such as a network share, lists a file while it is still being written. The file's header is
-    // cheap to read there, so always check it.
+    // A source directory, such as a network share, lists a file while it is still being written. The file's header
+    // reveals whether the file is truncated. Reading headers from a directory is cheap, so check them even for a first
+    // load.
     let has_directory_source = spec.sources.iter().any(|source| source.path().is_some());
     if has_directory_source
         && !spec.force_update
@@ -187,8 +197,8 @@ pub(crate) async fn check(
     if !spec.force_update {
         let mut fault = update.find_fault();
         if fault.is_none() && is_replacement && !has_directory_source {
-            // Look for truncated files only among the files whose size has changed. Retrained weights have the same
-            // size as the loaded weights, so checking them would cost requests for nothing.
+            // Look for truncated files only among the files whose size has changed. A retrained file normally has the
+            // same size as the loaded file, and is then not truncated. Checking it would waste a request.
             let resized =
                 listing.objects.iter().filter(|object| update.loaded.get(&object.name) != Some(&object.size));
             fault = truncated::find(client, destination.model_dir(), resized).await;
@@ -254,11 +264,13 @@ pub(super) async fn check_unchanged(spec: &LoadSpec, client: &Client, model: &Mo
     }
 }
 
-/// Lists the source again after an agent completed an update that is already visible.
+/// Lists the source again after an agent has completed an update whose files programs can already see.
 ///
 /// If the source has changed, the update counts as unfinished. If the source does not respond, the update is accepted,
 /// so that no program is stopped.
 pub async fn check_shown(spec: &LoadSpec, client: &Client, model: &ModelFiles) -> Result<()> {
+    // Only a load that replaced or reused files of an earlier version needs the check. In the pattern, the outer `Ok`
+    // means that the listing did not time out, and the inner `Err` that the source has changed.
     if model.is_complete()
         && (model.has_previous_version() || shares_files(spec, model))
         && let Ok(Err(refusal @ Error::IncompleteUpdate { .. })) =
@@ -277,6 +289,7 @@ pub(super) fn shares_files(spec: &LoadSpec, model: &ModelFiles) -> bool {
     spec.has_own_version_dir() && model.files().iter().any(|file| file.has_other_name())
 }
 
+/// Builds the error that refuses an update of `directory`. `cause` says what is wrong with the source.
 fn refusal(spec: &LoadSpec, cause: &str, directory: &Path) -> Error {
     Error::IncompleteUpdate {
         url: spec.urls(),
@@ -311,6 +324,7 @@ pub(super) fn compare(spec: &LoadSpec, model_dir: &Path, listing: &Listing, load
 
 /// Completes `update` with the snapshot that programs find in a hub cache.
 fn compare_with_cache(mut update: Update, hub: &HubFiles, loader: Loader) -> Comparison {
+    // The snapshot is the folder with the files of the cached commit. A takeover is not compared with it.
     let snapshot = match ossc_hub_cache::cached_commit(&hub.cache) {
         Some(commit) if loader != Loader::Takeover => Some(ossc_hub_cache::snapshot_dir(&hub.cache, &commit)),
         _ => None,
@@ -359,6 +373,7 @@ fn compare_with_directory(
     for LoadedFile { object, is_intact, is_in_scope, is_other_model, .. } in loaded {
         // The successor is the source's object of the same name.
         let successor = listed.get(&object.name);
+        // The file is excluded if the source still has it under the same key, but the user's patterns leave it out.
         let is_excluded =
             update.excluded.contains_key(&object.name) && successor.is_some_and(|new| new.key == object.key);
         let is_from_other_url = is_other_model || (loader == Loader::Download && !is_in_scope);
@@ -367,6 +382,7 @@ fn compare_with_directory(
             update.kept.insert(object.name.clone());
         }
 
+        // An equal ETag means that the file has not changed at the source.
         if successor.is_some_and(|new| new.etag == object.etag) {
             update.fetched.remove(&object.name);
             if is_intact {
@@ -402,6 +418,8 @@ pub(crate) fn is_first_load(model_dir: &Path, objects: &[Object]) -> bool {
         let recorded = ossc_modeldir::recorded_objects(model_dir).unwrap_or_default();
         recorded.iter().all(|object| listed.contains(&(&object.name, object.etag.as_str())))
     };
+    // Recorded objects that differ from the listing belong to another version. Programs cannot use that version if it
+    // still has placeholders, which stand in for files that have not been loaded.
     !has_earlier_weights(model_dir) && (matches_records() || ossc_modeldir::has_placeholders(model_dir))
 }
 

@@ -1,13 +1,14 @@
 //! Chooses which version of a model to load.
 //!
 //! A *start* is one attempt to provide the model, and it normally loads the source's current version. [`choose`]
-//! implements every exception to that rule. `plan` calls it for directories and caches, and the CSI driver calls it for
-//! its copies. The caller queries the source, finds the local copies, and logs the result. A *pinned* version is a
-//! version that programs have already been given.
+//! implements every exception to that rule. The module `plan` calls that function for model directories and caches, and
+//! the CSI driver calls it for the models that it keeps on a node. A *copy* is a version of the model that an earlier
+//! load left on this machine. The caller queries the source, finds the local copies, and logs the result. A *pinned*
+//! version is a version that programs have already been given.
 //!
 //! A refusal by the store is treated differently from an outage. If the store rejects the credentials, a start fails
-//! unless programs already use its version. The exception is a refusal that may be temporary, such as status 401: an
-//! agent may then fall back to a copy if its [`Rules`] allow it.
+//! unless programs already use the version that the start is pinned to. The exception is a refusal that may be
+//! temporary, such as status 401: an agent may then fall back to a copy if its [`Rules`] allow it.
 
 use std::future::pending;
 use std::time::Duration;
@@ -29,27 +30,28 @@ const SILENCE: Duration = Duration::from_secs(7);
 pub enum Basis {
     /// The source has this version.
     Current,
-    /// The settings forbid a request, so the start uses what an earlier load recorded.
+    /// The settings forbid requests to the source, so the start uses what an earlier load recorded.
     Offline,
     /// The start names a version that cannot change, and that version is complete here. The source is not asked.
     Immutable,
     /// Programs already use this version, and the source either holds a different version or did not confirm this
     /// version.
     Pinned,
-    /// The source is down, empty or refuses for the moment, and this version is complete here.
+    /// The source is down, is empty, or temporarily refuses requests, and this version is complete here.
     Outage,
     /// The source provably has no whole model, and this version is complete here.
     IncompleteSource,
 }
 
-/// Why a source did not provide a start with its version.
+/// Why a start cannot use the source's current version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Failure {
     /// The source's version differs from the pinned version.
     OtherVersion,
     /// The source is down, silent, or limits requests.
     Outage,
-    /// The source refuses, but a retry may succeed: status 401, or a clock that is not set yet.
+    /// The source refuses, but a retry may succeed. Examples are status 401, and a rejection because this machine's
+    /// clock is not set yet.
     TemporaryRefusal,
     /// The source has no object.
     EmptySource,
@@ -81,7 +83,8 @@ impl SourceError for Error {
 
 /// The cases in which a start may use a version that its source did not confirm.
 ///
-/// By default there is only one case: the version is pinned, and the source has replaced it since.
+/// With the default rules, there is only one such case: the version is pinned, and the source now holds a different
+/// version.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Rules {
     /// The source must not be asked.
@@ -96,7 +99,7 @@ pub struct Rules {
     pub accepts_empty_source: bool,
     /// A complete copy is used while the source has no whole model.
     pub accepts_incomplete_source: bool,
-    /// When a silent source counts as down.
+    /// How long a source may stay silent before it counts as down.
     pub silence_limit: SilenceLimit,
 }
 
@@ -106,7 +109,7 @@ pub enum SilenceLimit {
     /// A few seconds, because a program is waiting to start.
     #[default]
     Short,
-    /// The request timeout, if that is longer.
+    /// The sources' request timeout, but at least as long as `Short`.
     ///
     /// This is for callers that would rather wait than miss the current version. A service keeps its version until it
     /// is restarted, and the purpose of a download is to fetch the current version.
@@ -144,12 +147,12 @@ pub struct Choice<V, E> {
 
 /// Chooses the version of a start.
 ///
-/// `ask` requests the source's version. `silence` resolves, with the time that it waited, once a silent source counts
-/// as down. `find_copy` returns the local version that fits a basis.
+/// `ask` requests the source's version. `silence` is the timeout: it finishes once a silent source counts as down, and
+/// yields the time that it waited. `find_copy` returns the local version that fits a basis.
 ///
 /// # Errors
-/// The error of `ask`, if the rules accept no copy or no copy exists. An error of `find_copy` is returned only before
-/// the source is asked.
+/// The error of `ask`, if the rules accept no copy or no copy exists. An error of `find_copy` is returned only from its
+/// first call, which happens before the source is asked. Later, the source's error is reported instead.
 pub async fn choose<V, E: SourceError>(
     spec: &LoadSpec,
     rules: Rules,
@@ -157,6 +160,7 @@ pub async fn choose<V, E: SourceError>(
     silence: impl Future<Output = Duration>,
     find_copy: impl Fn(Basis) -> Result<Option<V>, E>,
 ) -> Result<Choice<V, E>, E> {
+    // First look for a copy that can be used without asking the source.
     let basis = if rules.is_offline { Basis::Offline } else { Basis::Immutable };
     if let Some(version) = find_copy(basis)? {
         return Ok(Choice { version, basis, cause: None });
@@ -172,8 +176,8 @@ pub async fn choose<V, E: SourceError>(
             Ok(None) | Err(_) => Err(cause),
         }
     };
-    // This future wins only if the source stays silent and a copy exists. Without a copy, it never ends, and the start
-    // keeps waiting for the source.
+    // In the `select!` below, this future finishes first only if the source stays silent and a copy exists. Without a
+    // copy, it never ends, and the start keeps waiting for the source.
     let copy_during_silence = async {
         let cause = Error::ListingTimeout { url: spec.urls(), seconds: silence.await.as_secs() };
         let Ok(choice) = fall_back(Failure::Outage, cause.into()) else { return pending().await };
@@ -209,6 +213,7 @@ pub(crate) async fn silence(spec: &LoadSpec, client: &Client, limit: SilenceLimi
 /// Waits until the client's sources have been silent for `time`, and returns `time`. A response that indicates an
 /// outage counts as silence.
 pub async fn silence_for(client: &Client, time: Duration) -> Duration {
+    // `answers` counts the responses so far. Poll it ten times per `time`, and restart the timer whenever it changes.
     let mut answers = client.answers();
     let mut since = Instant::now();
 

@@ -29,7 +29,8 @@ use ossc_spec::LoadSpec;
 /// a user presses Ctrl-C again.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Hands a complete file to the publisher, and tells the observer which files became visible.
+/// Hands a complete file to the publisher, which decides when programs may see the file. Then tells the observer which
+/// files have become visible.
 fn publish(
     publisher: &mut Publisher,
     load: &Load,
@@ -45,7 +46,8 @@ fn publish(
 /// A download whose files have been created or resumed.
 pub(super) struct RunningDownload {
     load: Load,
-    /// The progress of the whole model. A hub cache may hold files that are not part of the load.
+    /// The progress to report for the whole model at the end. It also counts the files that a hub cache already holds,
+    /// which are not part of the load.
     whole: LoadProgress,
     /// Whether to wait until all files are synced to disk.
     sync: bool,
@@ -54,8 +56,8 @@ pub(super) struct RunningDownload {
 
 impl RunningDownload {
     pub(super) fn new(spec: &LoadSpec, load: Load, Totals { whole, is_cached }: Totals) -> Self {
-        // A file that was never synced must be compared with its checksum after each boot. So also sync if the files
-        // were already cached, to spare later starts that work.
+        // A file that was never synced must be compared with its checksum after each boot. To spare later starts that
+        // work, sync even without the setting if the files were already cached. A load into memory always syncs too.
         let sync = spec.sync_at_exit || is_cached || load.medium == Medium::Memory;
         let timeouts = if spec.hub_client().is_online() {
             IdleTimeouts::for_client(spec)
@@ -81,10 +83,12 @@ impl RunningDownload {
             let stored = &self.load.placement.model;
             stored.publish_all().and_then(|()| stored.persist())?;
         } else if self.load.medium == Medium::Memory {
+            // Leave a note, from which a later start can tell if this load into memory was killed or interrupted.
             setback::record_attempt(self.load.model.model_dir());
         }
 
-        // The observer may start a program, so the status must be available first.
+        // Notify the monitor first, because it provides the load's status. The observer may start a program, and the
+        // status must be available by then.
         monitor.started(&self.load);
         observer.started(&self.load, publisher.is_update);
 
@@ -111,6 +115,7 @@ impl RunningDownload {
 
         // The last blocks may have completed a file, so publish it if the download was merely interrupted. After an
         // error, the next load publishes the file.
+        // The loop runs only for an interrupted download (`Ok(false)`), and ends when no event is left.
         while let (Ok(false), Ok(event)) = (&result, self.load.events.try_recv()) {
             if let Some(file) = self.load.pending.on_event(event) {
                 // The download is already interrupted, and the next load publishes the file if this fails.
@@ -145,14 +150,17 @@ impl RunningDownload {
         let model_dir = placement.destination.visible_dir(placement.hub.as_ref());
         let moves_files = placement.destination.moves_files();
 
+        // `finish` takes the process ids of the readers. The observer knows only whether there are any.
         let readers: &[u32] = if observer.has_readers() { &[UNKNOWN_PID] } else { &[] };
         let finished = self.load.finish(end, readers);
+        // The load had to be finished in any case. Now report the errors, with that of the download first.
         let is_complete = result?;
         finished?;
 
         if is_complete {
             shards.run(Some(&model))?;
         }
+        // The files have moved into a hub cache, so report the totals of the whole model there.
         if is_complete && moves_files {
             progress = LoadProgress { fetched: progress.fetched, ..self.whole };
         }
@@ -185,6 +193,7 @@ impl RunningDownload {
         monitor: &mut dyn DownloadMonitor,
         spec: &LoadSpec,
     ) -> Result<bool> {
+        // Publish the files that need no download.
         for file in self.load.pending.others() {
             publish(publisher, &self.load, file, observer)?;
         }
@@ -230,6 +239,7 @@ impl RunningDownload {
         }
         self.load.trace.record_completion();
 
+        // A load to the disk is done. A load into memory continues, to copy its files to the disk.
         if self.load.medium != Medium::Memory {
             return Ok(true);
         }

@@ -1,8 +1,8 @@
 //! Continues a download whose files are all in memory.
 //!
-//! This module completes the disk copy that `early_copy` began, and makes the copied files visible. If there is no disk
-//! copy, the download keeps running as long as its programs do, because the files in memory disappear when the download
-//! exits.
+//! The module `early_copy` starts to copy the files to the disk during the download. This module finishes that copy,
+//! and makes the copied files visible. If there is no disk copy, the download keeps running as long as its programs do,
+//! because the files in memory disappear when the download exits.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -33,6 +33,7 @@ pub(super) async fn run(
     mut early_copy: EarlyCopy,
     observer: &mut impl DownloadObserver,
 ) -> Result<bool> {
+    // `no_copy` holds the reason why no disk copy is made, if there is such a reason.
     let has_room = load.no_copy.is_none();
     let idle_timeout = spec.idle_timeout;
     tracing::info!(event = "memory_load_completed", has_room, "all files are in memory");
@@ -52,6 +53,7 @@ pub(super) async fn run(
         }
     }
 
+    // There is no disk copy. Keep serving the files from memory until the observer ends the download.
     let mut last_uses = vec![Instant::now(); load.model.files().len()];
     loop {
         tokio::select! {
@@ -79,6 +81,10 @@ pub(super) async fn run(
     }
 }
 
+/// Copies the files in memory to the disk, and returns whether all of them are on the disk afterwards.
+///
+/// `copied_early` is the part that was copied during the download. It is added to the measurement of the disk's speed,
+/// which is recorded together with the speed of the `download`.
 async fn copy(
     load: &Load,
     rule: CopyRule,
@@ -114,7 +120,7 @@ async fn copy(
         while !stored.is_complete() {
             // Check for room repeatedly, because other programs fill the disk too.
             check_room()?;
-            // This wait is also the pause between two checks.
+            // Wait up to one tick for a request to stop. This wait also serves as the pause between two checks.
             let is_stopped = timeout(TICK, observer.stopped()).await.is_ok();
             if is_stopped {
                 return Ok(false);
@@ -122,8 +128,9 @@ async fn copy(
         }
         Ok::<_, Error>(true)
     };
-    // Either the thread ends first, with its `result`, or the wait does. `is_written` is then `Ok(true)` if all files
-    // are on the disk, `Ok(false)` if the download was stopped, and an error if the disk ran out of room.
+    // If the copying thread ends first, `result` is its result and `is_written` is unused. If `wait_until_written` ends
+    // first, `result` is `None`, and `is_written` is `Ok(true)` if all files are on the disk, `Ok(false)` if the
+    // download was stopped, and an error if the disk ran out of room.
     let (result, is_written) = tokio::select! {
         result = &mut copied => (Some(result), Ok(false)),
         is_written = wait_until_written => (None, is_written),
@@ -141,10 +148,12 @@ async fn copy(
     if let Ok(true) = is_written {
         tokio::select! {
             result = &mut copied => return Ok(result??),
+            // This future finishes when the observer ends the download.
             () = async { while observer.next_demand().await.is_some() {} } => {}
         }
     }
 
+    // Stop the thread and wait for it. If the disk ran out of room, return that error.
     is_cancelled.store(true, Ordering::Relaxed);
     let is_complete = matches!(copied.await, Ok(Ok(true)));
     is_written.map(|_| is_complete)
@@ -162,6 +171,7 @@ fn evict_idle(
             continue;
         }
 
+        // `take_use` returns whether a program has used the file since the last call.
         if !file.is_complete() || file.take_use() {
             *last_use = Instant::now();
         } else if last_use.elapsed() >= timeout {

@@ -16,20 +16,21 @@ use ossc_base::{ByteSize, validate_object_name};
 use ossc_modeldir::{UnpackedFile, UnpackedFiles};
 use ossc_origin::{LayerEntry, PackedLayer, SparseFile};
 
-/// The bytes that any layer may unpack to, in addition to [`MAX_RATIO`] times its own size.
+/// The fixed part of the limit on a layer's unpacked size. The limit is this plus [`MAX_RATIO`] times the packed size.
 const BASE_ALLOWANCE_BYTES: u64 = 1 << 30;
-/// The factor by which a layer may grow when it is unpacked.
+/// The factor by which a layer may grow when it is unpacked. The limit stops decompression bombs.
 ///
 /// Weights compress to half their size at best, so no real model reaches this limit. A layer of zeros exceeds it,
 /// because gzip packs zeros 1032 to 1.
 const MAX_RATIO: u64 = 100;
-/// Limits on a layer's entries in the model's folder, and on the bytes of all their names. The limits are needed
-/// because the entries stay in memory.
+/// The maximum number of entries that a layer may have in the model's folder. All entries are kept in memory.
 const MAX_ENTRIES: usize = 100_000;
+/// The maximum total length of the names of these entries, which are kept in memory too.
 const MAX_NAME_BYTES: usize = 16 << 20;
-/// Limit on the header bytes of one entry. The tar library keeps a long name in memory, whatever its length.
+/// Limit on the header bytes of one entry. Without this limit, the tar library would read a name of any length into
+/// memory.
 const MAX_HEADER_BYTES: u64 = 1 << 20;
-/// Size of a write, which fits into the CPU cache.
+/// The number of bytes that are decoded and written at a time. A buffer of this size fits into the CPU cache.
 const WRITE_BYTES: usize = 256 << 10;
 /// The prefix of a whiteout: the entry `.wh.NAME` deletes `NAME` of the lower layers.
 const WHITEOUT: &str = ".wh.";
@@ -54,7 +55,7 @@ impl From<io::Error> for Fault {
 /// The entries of a layer, and its files.
 pub(super) type Unpacked<'a> = (Vec<LayerEntry>, Vec<UnpackedFile<'a>>);
 
-/// A reader that fails once it exceeds the `allowed` bytes.
+/// A reader that fails once more than `allowed` bytes have been read. The owner of the `Cell` can renew the allowance.
 struct Limited<'a, R> {
     inner: R,
     allowed: &'a Cell<u64>,
@@ -84,6 +85,8 @@ pub(super) fn unpack<'a>(
     let mut unpacked = Vec::new();
     let mut buffer = vec![0; WRITE_BYTES];
 
+    // Reads the `size` bytes of one file, and returns its entry. `index` is the entry's position in the layer. A file
+    // that is not kept is still read, because its entry needs a checksum.
     let mut write_file = |index, name: String, size, contents: &mut dyn Read| {
         let etag = layer.etag_of(index);
         let is_kept = size > 0 && is_wanted(&name, etag.as_str());
@@ -123,7 +126,8 @@ pub(super) fn unpack<'a>(
         let sparse = SparseFile::of(&mut entry)?;
         let size = sparse.as_ref().map_or(stored_size, |sparse| sparse.size);
 
-        // The size of a sparse file includes its holes.
+        // Track the unpacked size. The position in the archive also covers the headers so far. For a sparse file,
+        // `size` includes the holes, whereas `stored_size` counts only the bytes in the archive.
         total = total.max(entry.raw_file_position()).saturating_add(size.max(stored_size));
         if total > limit {
             let size = ByteSize(layer.object.size);
@@ -139,6 +143,8 @@ pub(super) fn unpack<'a>(
             None => entry.path_bytes().into_owned(),
         };
         let link = entry.link_name_bytes().unwrap_or_default().into_owned();
+        // If the entry is a file of the model, write it. That replaces the provisional entry from `classify` with one
+        // that has the real size and checksum.
         let change =
             match classify(entry.header().entry_type(), &path, &link, folder).map_err(Fault::Invalid)? {
                 Some(LayerEntry::File { name, .. }) => Some(match sparse {
@@ -168,10 +174,11 @@ pub(super) fn unpack<'a>(
     Ok((entries, unpacked))
 }
 
-/// Chooses the decompressor by the first bytes. zstd refuses a window of more than 128 MiB
-/// (`ZSTD_WINDOWLOG_LIMIT_DEFAULT` in zstd.h).
+/// Chooses the decompressor by the first bytes. Its memory is bounded, because zstd refuses a window of more than 128
+/// MiB (`ZSTD_WINDOWLOG_LIMIT_DEFAULT` in zstd.h).
 fn decoder<'a>(bytes: &'a mut impl BufRead) -> io::Result<Box<dyn Read + 'a>> {
     Ok(match bytes.fill_buf()? {
+        // The magic number of gzip.
         [0x1f, 0x8b, ..] => Box::new(MultiGzDecoder::new(bytes)),
         // The magic number of a zstd frame, or of a skippable frame.
         [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
@@ -194,7 +201,7 @@ fn normalize(path: &str) -> Option<String> {
     Some(parts.join("/"))
 }
 
-/// What an entry of a tar archive changes in `folder`, the model's folder.
+/// Determines what an entry of a tar archive changes in `folder`, the model's folder. `None` means no change.
 ///
 /// For a file, the result has a size and a checksum of 0. The caller fills them in.
 fn classify(kind: EntryType, path: &[u8], link: &[u8], folder: &str) -> Result<Option<LayerEntry>, String> {
@@ -206,7 +213,8 @@ fn classify(kind: EntryType, path: &[u8], link: &[u8], folder: &str) -> Result<O
     };
     let (parent, leaf) = normal.rsplit_once('/').unwrap_or(("", &normal));
 
-    // A file or link with the same name as the model's folder also replaces that whole folder.
+    // Two kinds of top-level entries delete all that lower layers have in the model's folder: an opaque whiteout, and
+    // any file, link or whiteout with the name of that folder.
     let replaces_folder =
         kind != EntryType::Directory && folder.strip_suffix('/') == Some(leaf.trim_start_matches(WHITEOUT));
     if parent.is_empty() && (leaf == OPAQUE || replaces_folder) {
@@ -227,6 +235,7 @@ fn classify(kind: EntryType, path: &[u8], link: &[u8], folder: &str) -> Result<O
     }
     validate_object_name(name).map_err(|reason| format!("{written} cannot be a file: {reason}"))?;
 
+    // Makes a link's target relative to the model's folder, and fails if the target is outside of that folder.
     let in_model = |target: &str| {
         let inside = normalize(target).and_then(|target| Some(target.strip_prefix(folder)?.to_owned()));
         inside.ok_or_else(|| {
@@ -234,6 +243,7 @@ fn classify(kind: EntryType, path: &[u8], link: &[u8], folder: &str) -> Result<O
         })
     };
 
+    // The entry's directory inside the model's folder: `a/` for the name `a/b`.
     let name_prefix = name.strip_suffix(leaf).unwrap_or_default();
     let name = name.to_owned();
     Ok(Some(match (kind, leaf.strip_prefix(WHITEOUT)) {

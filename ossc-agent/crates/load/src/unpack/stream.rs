@@ -1,9 +1,9 @@
-//! Reads layers in order, while an ordinary fetcher downloads their blocks.
+//! Provides the bytes of each layer in order, while a fetcher downloads its blocks.
 //!
 //! A layer is an archive in an OCI registry. Each layer is a streamed file, whose blocks stay in memory only until they
 //! are read. The layer's reader asks the fetcher for a *window* of blocks ahead of its position, and urgently demands
-//! the block that it is waiting for. So retries, rate limits, NICs and metrics work as in any load, and only the
-//! windows take memory.
+//! the block that it is waiting for. Only the blocks in the windows take memory. Because the fetcher is the same as for
+//! ordinary files, retries, rate limits, NICs and metrics work as in any load.
 
 use std::io::{self, BufRead, Read};
 use std::num::NonZeroU32;
@@ -38,7 +38,7 @@ const MIN_WINDOW: u64 = 2;
 pub struct LayerStreams {
     /// A streamed file for each layer. These files do not lock the model directory.
     pub model: Arc<ModelFiles>,
-    /// Fetches their bytes.
+    /// The fetcher that downloads the layers.
     pub fetcher: Fetcher,
     /// Counts the requests to the source.
     pub requests: RequestMetrics,
@@ -47,7 +47,8 @@ pub struct LayerStreams {
 }
 
 impl LayerStreams {
-    /// Starts the fetch threads. The layers are to be read in this order, [`MAX_PARALLEL_LAYERS`] at a time.
+    /// Starts the fetch threads. The caller must read the `layers` in the given order, [`MAX_PARALLEL_LAYERS`] at a
+    /// time.
     pub(super) fn start(
         spec: &LoadSpec,
         client: &Client,
@@ -65,14 +66,15 @@ impl LayerStreams {
             ..spec.fetch.clone()
         };
 
-        // The readers' demands report all failures, so the events need no receiver.
+        // The fetcher gets no peers (`None`), and a channel for its events that has no receiver. The events are not
+        // needed, because a `LayerReader` learns of a failure from the result of its own request.
         let fetcher =
             Fetcher::start(&settings, Arc::clone(&model), client.clone(), None, unbounded_channel().0)?;
         Ok(Self { model, fetcher, requests: client.metrics(), url: spec.urls() })
     }
 
-    /// Lets `consume` read a layer from its start, while another thread hashes it. Also returns whether the layer's
-    /// digest matches, which is known only if `consume` succeeds.
+    /// Lets `consume` read a layer from its start, while another thread hashes it. Returns whether the layer's digest
+    /// matches, and the result of `consume`. The first value is meaningful only if `consume` succeeded.
     pub(super) fn read<T, E>(
         &self,
         layer: &File,
@@ -80,6 +82,7 @@ impl LayerStreams {
     ) -> Result<(bool, Result<T, E>)> {
         layer.rewind();
 
+        // The channel has no buffer, so blocks cannot pile up in memory if hashing is slower than decoding.
         let (hasher, blocks) = sync_channel::<Arc<StreamedBlock>>(0);
         let hash = move || {
             let mut hash = Sha256::default();
@@ -104,13 +107,15 @@ impl LayerStreams {
 
         let consumed = consume(&mut reader);
         if consumed.is_ok() {
-            // The digest also covers what follows the archive. The reader keeps any error in `failure`.
+            // Read to the end, because the digest also covers any bytes after the end of the archive. The result can be
+            // ignored, because the reader keeps any error in `failure`.
             io::copy(&mut reader, &mut io::sink()).ok();
         }
         if let Some(failure) = reader.failure.take() {
             return Err(failure.to_origin_error(&self.url).into());
         }
 
+        // Dropping the reader closes the channel, which lets the hashing thread finish.
         drop(reader);
         let found = hashing.join().map_err(|_| io::Error::other("it panicked")).map_err(failed())?;
         let matches_digest = layer.object().digest.as_ref().is_some_and(|digest| *digest.value() == *found);
@@ -140,6 +145,7 @@ fn window(size: u64, active: &[u64]) -> u32 {
 pub(super) struct LayerReader<'a> {
     streams: &'a LayerStreams,
     layer: &'a File,
+    /// Passes each block to the thread that computes the layer's digest.
     hasher: SyncSender<Arc<StreamedBlock>>,
     /// The index of the block after `current`.
     next: u32,
@@ -160,7 +166,7 @@ impl LayerReader<'_> {
 
         let end = self.next.saturating_add(self.streams.window_of(self.layer)).min(layout.block_count());
         for block in self.planned..end {
-            // A block that fails here is fetched again on demand.
+            // The callback `drop` ignores the outcome. If the block fails, the loop below requests it again.
             fetcher.plan_then(id, layout.range_of(BlockIndex(block)), Box::new(drop));
         }
         self.planned = self.planned.max(end);
@@ -168,6 +174,7 @@ impl LayerReader<'_> {
         while self.next < end && self.failure.is_none() {
             if let Some(block) = self.layer.take_block(BlockIndex(self.next)).map(Arc::new) {
                 self.next += 1;
+                // Sending fails only if the hashing thread has panicked, which `LayerStreams::read` reports.
                 self.hasher.send(Arc::clone(&block)).ok();
                 return Some(block);
             }

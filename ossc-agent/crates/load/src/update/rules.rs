@@ -1,15 +1,16 @@
 //! Decides whether a listing may replace the loaded version.
 //!
-//! An update mirrors its source, so it is refused only on proof that the source is not a whole model. Sizes, formats
-//! and folders may change in any way. This module does no I/O. One kind of proof, a truncated weights file, can be
-//! found only by reading the weights, so the module `truncated` looks for it.
+//! The local model must follow whatever the source contains. So an update is refused only if there is proof that the
+//! source is not a whole model. Sizes, formats and folders may change in any way. This module does no I/O. One kind of
+//! proof, a truncated weights file, can be found only by reading the weights, so the module `truncated` looks for it.
 //!
-//! These rules prevent false refusals. Files that patterns leave out count as present, but are not examined for faults.
-//! Missing shards prove nothing if the index's folder also has the model as a single file. A new file of an unknown
-//! kind counts as possible weights in another format.
+//! The following rules keep a valid update from being refused. Files that patterns leave out count as present, but are
+//! not examined for faults. Missing shards prove nothing if the index's folder also has the model as a single file. A
+//! new file of an unknown kind counts as possible weights in another format.
 //!
-//! An index that cannot be parsed is not proof by itself, because other tools use the same file names for other
-//! formats. It is proof only if it replaces an index that can be parsed.
+//! An index is a JSON file that lists the shards or the components of a model. An index that cannot be parsed is not
+//! proof by itself, because other tools use the same file names for other formats. It is proof only if it replaces an
+//! index that can be parsed.
 
 use std::collections::BTreeMap;
 
@@ -24,8 +25,8 @@ use ossc_origin::may_be_weights;
 const POINTER: &[u8] = b"version https://git-lfs";
 /// The file that lists the components of a diffusers pipeline. Each component has its own folder.
 const PIPELINE_INDEX: &str = "model_index.json";
-/// Formats that make a folder a model even without a configuration. `.bin` and `.npz` are not among them, because data
-/// and compiled kernels also use these extensions.
+/// The file extensions that show a folder to be a model, even if the folder has no configuration file. `.bin` and
+/// `.npz` are not among them, because data and compiled kernels also use these extensions.
 const MODEL_FORMATS: [&str; 6] = ["safetensors", "gguf", "onnx", "pt", "pth", "ckpt"];
 
 /// Paths of files with their sizes.
@@ -49,7 +50,7 @@ pub(super) struct Update {
     /// The loaded indexes that are known to be parsable. A loaded index is examined only if an unparsable listed index
     /// would replace it (see [`Self::predecessors`]).
     pub(super) readable_before: Names,
-    /// Each source is a single object, so the listing says nothing about the files beside it.
+    /// Whether each source URL names a single object. The listing then says nothing about the neighbouring objects.
     pub(super) names_objects: bool,
 }
 
@@ -64,7 +65,7 @@ impl Update {
         self.loaded.iter().filter(|(name, _)| !self.listed.contains_key(*name) && !self.kept.contains(*name))
     }
 
-    /// Whether the load does more than add files.
+    /// Whether the load removes or replaces any loaded file that is not empty.
     pub(super) fn is_replacement(&self) -> bool {
         self.replaced_sizes().any(|size| size > 0)
     }
@@ -102,6 +103,7 @@ impl Update {
     pub(super) fn find_fault(&self) -> Option<String> {
         let present: Names =
             self.listed.keys().chain(self.excluded.keys()).chain(&self.kept).cloned().collect();
+        // A size of 0 makes `is_weights` judge by the name alone.
         let has_new_weights = self.fetched.iter().any(|name| is_weights(name, 0));
 
         for (name, bytes) in &self.contents {
@@ -113,8 +115,9 @@ impl Update {
             }
 
             // A gap is a shard that an index names but the source lacks. A gap normally proves nothing if the source
-            // has other weights. But if the index has changed and no weights have, those other weights are the old
-            // shards: an upload has replaced the index, and has not sent its first shard yet.
+            // has other weights, because those may be the whole model. The exception is an index that has changed
+            // although no weights have. An upload has then replaced the index, but has not sent its first shard yet,
+            // and the other weights are merely the old shards.
             let is_ahead_of_shards =
                 self.loaded.contains_key(name) && self.fetched.contains(name) && !has_new_weights;
             if let Some(gap) =
@@ -124,6 +127,7 @@ impl Update {
             }
         }
 
+        // Even without an index, a name such as `model-00001-of-00003.safetensors` tells how many shards must exist.
         if self.is_replacement() && !self.names_objects {
             let indexed = self.contents.iter().flat_map(|(name, bytes)| shards_of(name, bytes)).collect();
             if let Some(gap) = find_numbering_gap(self.listed.keys(), &present, &indexed) {
@@ -137,7 +141,9 @@ impl Update {
         self.find_last_weights().map(|name| format!("it has no weights at all, and {name} would be removed"))
     }
 
-    /// Finds an unreadable index that would replace a readable one.
+    /// Finds an index that cannot be parsed, and that would replace an index that can.
+    ///
+    /// An index does not count if `names`, the files after the update, also include the model as a single file.
     fn find_broken_index(&self, names: &Names) -> Option<&String> {
         self.unreadable_indexes()
             .filter(|index| !has_unsplit_file(index, names))
@@ -186,6 +192,7 @@ pub(super) fn is_readable_index(name: &str, bytes: &[u8]) -> bool {
     let text = String::from_utf8_lossy(bytes);
     let text = text.trim_start_matches('\u{feff}').replace("NaN", "0").replace("Infinity", "0");
 
+    // `split_folder` returns the folder and the file name. A pipeline's index has its entries at the top level.
     let entries = if split_folder(name).1 == PIPELINE_INDEX {
         serde_json::from_str::<Entries>(&text)
     } else {
@@ -197,10 +204,12 @@ pub(super) fn is_readable_index(name: &str, bytes: &[u8]) -> bool {
 /// Finds a pipeline component whose folder is empty, or holds only a configuration. `None` if `index` is not the index
 /// of a pipeline.
 fn find_absent_component(index: &str, bytes: &[u8], names: &Names) -> Option<String> {
+    // `PIPELINE_INDEX` is a constant, so this pattern matches only a file of that name.
     let (folder, PIPELINE_INDEX) = split_folder(index) else { return None };
     let entries: BTreeMap<String, serde_json::Value> = serde_json::from_slice(bytes).ok()?;
 
-    // The entry of a component has the value `[LIBRARY, CLASS]`. An unused component has `[null, null]`.
+    // The entry of a component has the value `[LIBRARY, CLASS]`. An unused component has `[null, null]`. Keys that
+    // begin with an underscore are metadata.
     let components = entries.iter().filter(|(key, value)| !key.starts_with('_') && value[1].is_string());
     let is_content = |name: &&String| FileRole::of(name) == FileRole::Data && !name.ends_with('/');
     let is_absent = |component: &String| {
