@@ -1,4 +1,4 @@
-//! Finds the cache and the client by which a program reads a hub's model.
+//! Finds where a program looks for a hub's model, and which client library it uses.
 //!
 //! A hub is Hugging Face or ModelScope, and a client is a library such as huggingface_hub. This module writes no files.
 //! `resolve` calls it.
@@ -12,7 +12,7 @@ use super::hub_command::{CacheUse, Program};
 use super::{Environment, HubCache, HubClient, LoadSpec, Weights};
 use ossc_origin::{Hub, Variables as _};
 
-/// If `path` is really the URL of a hub's model, returns the model directory of that model in the cache.
+/// Returns the model directory in a hub's cache, if the user passed the model's URL in place of a `path`.
 pub(super) fn model_dir_of_url(path: &Path, env: &Environment) -> Option<PathBuf> {
     let (kind, location) = ossc_origin::parse_url(path.to_str()?)?;
     let cache = kind.hub?;
@@ -44,8 +44,9 @@ pub(super) fn find_cache(spec: &LoadSpec, command: &[OsString], env: &Environmen
 
 /// Places the model in the cache of its hub's clients.
 ///
-/// The agent stays offline if `own_env` sets one of the hub's offline variables. Returns the client that the program
-/// uses, and the rule for choosing the program's weights, if there is such a rule.
+/// `own_env` is the environment that applies to ossc's own requests. If it sets one of the hub's offline variables,
+/// such as `HF_HUB_OFFLINE`, ossc sends no requests. Returns the client that the program uses, and the rule for
+/// choosing the program's weights, if there is such a rule.
 pub(super) fn use_cache(
     spec: &mut LoadSpec,
     command: &[OsString],
@@ -65,8 +66,10 @@ pub(super) fn use_cache(
         // a command that names one GGUF model.
         (HubClient::Offline, weights.filter(|weights| matches!(weights, Weights::Gguf { .. })))
     } else if program.cache_use == CacheUse::TriesCacheFirst {
+        // The program may use the cache without asking the hub, so the cache must have every format that it may want.
         (HubClient::Offline, Some(Weights::AllFormats))
     } else if found.hub == Hub::HuggingFace && !has_own_client {
+        // The program uses huggingface_hub, which waits for the lock files in the cache.
         (HubClient::Locking, weights)
     } else {
         (HubClient::Online, weights)
@@ -86,7 +89,8 @@ pub(super) fn use_cache(
 
 /// Replaces a URL's path inside a repository with patterns that select the same files.
 ///
-/// As a prefix, that path would be stripped from the file names. In the cache, the files must keep their full paths.
+/// For example, the path `onnx` with the pattern `*.json` becomes the pattern `onnx/*.json`. If the path stayed the
+/// source's prefix, the load would strip it from the file names. In the cache, the files must keep their full paths.
 fn prefix_to_patterns(source: &mut ossc_origin::Config) {
     let subpath = std::mem::take(&mut source.prefix);
     let subpath = subpath.trim_end_matches('/');

@@ -1,7 +1,8 @@
-//! Deserializes settings from JSON with any spelling of keys and any type of values.
+//! Deserializes settings from JSON, and tolerates differently spelled keys and mistyped values.
 //!
 //! `"20"` is accepted as a number, `20` as a string, `"yes"` as true, and a string with commas as a list. An empty
-//! string means that the setting is not given, as the OSS Connector writes it. Unknown keys are collected.
+//! string counts as a setting that is not given, because the configuration files of the OSS Connector use it that way.
+//! Unknown keys are no error. They are returned to the caller.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -52,7 +53,9 @@ pub(super) fn is_off<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool,
     bool::deserialize(deserializer).map(|is_on| !is_on)
 }
 
-/// Whether the requester pays. The value may be `requester`, as in OSS's header.
+/// Deserializes the boolean that says whether the requester pays for requests to the bucket.
+///
+/// The word `requester` also means true, because that is the value of the corresponding HTTP header of OSS.
 pub(super) fn requester<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
     parse_with(deserializer, |text| {
         let is_on = if text.eq_ignore_ascii_case("requester") { Some(true) } else { parse_bool(text) };
@@ -65,7 +68,7 @@ pub(super) fn patterns<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec
     list(deserializer, split_commas)
 }
 
-/// The patterns in a text. Commas outside of braces separate them.
+/// Splits a text into patterns at its commas. A comma inside braces, as in `*.{json,txt}`, does not separate patterns.
 pub(super) fn split_commas(text: &str) -> Vec<String> {
     let mut brace_depth = 0_u32;
     let is_separator = |c: char| {
@@ -79,11 +82,12 @@ pub(super) fn split_commas(text: &str) -> Vec<String> {
     text.split(is_separator).map(str::to_owned).collect()
 }
 
-/// A list of URLs, or a string with them.
+/// Deserializes a list of URLs, or one string that contains several URLs.
 pub(super) fn urls<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
     list(deserializer, source_url::split)
 }
 
+/// Deserializes a list of strings, or a single string that `split` turns into a list.
 fn list<'de, D: Deserializer<'de>>(
     deserializer: D,
     split: impl FnOnce(&str) -> Vec<String>,
@@ -141,7 +145,8 @@ impl<'a, 'de> JsonDeserializer<'a, 'de> {
 
         // Spreadsheets and some languages write whole numbers with `.0` at the end.
         let text = text.strip_suffix(".0").unwrap_or(&text);
-        // Try an unsigned integer, then a signed integer, and then a float.
+        // Try an unsigned integer, then a signed integer, and then a float. The `visit_*` calls determine the types of
+        // the first two `parse` calls.
         match (text.parse(), text.parse(), text.parse::<f64>()) {
             (Ok(number), ..) => visitor.visit_u64(number),
             (_, Ok(number), _) => visitor.visit_i64(number),
@@ -160,7 +165,7 @@ impl<'a, 'de> JsonDeserializer<'a, 'de> {
     }
 }
 
-// Implements each of the given `deserialize_*` methods through `number`.
+// Implements each of the given `deserialize_*` methods as a call of `JsonDeserializer::number`.
 macro_rules! numbers {
     ($($method:ident)*) => {
         $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -247,6 +252,8 @@ impl<'de> Deserializer<'de> for JsonDeserializer<'_, 'de> {
             return self.named(Err(Error::custom("an object in braces is needed")));
         };
 
+        // Match each key to a field, and pass it on under the field's exact name. Leave out the unset values, so that
+        // their fields take the defaults.
         let mut known = Vec::with_capacity(entries.len());
         for (key, value) in entries {
             match fields.iter().find(|field| is_same_key(&self.name, field, key)) {
@@ -287,8 +294,8 @@ impl<'de> Deserializer<'de> for JsonDeserializer<'_, 'de> {
     }
 }
 
-/// Whether two keys of a section are the same. A key may begin with the name of the section: `peersListen` is `listen`
-/// in `peers`.
+/// Whether two keys of a section are the same. A key may repeat the name of its section as a prefix: in the section
+/// `peers`, the keys `peersListen` and `listen` are the same.
 pub(super) fn is_same_key(section: &str, one: &str, other: &str) -> bool {
     let section = normalize_key(section);
     let [one, other] = [one, other].map(normalize_key);

@@ -17,7 +17,9 @@ use ossc_base::env_vars;
 use ossc_base::text::escape_control;
 use ossc_origin::OSS;
 
-/// Keys of the settings that describe one store, and so must not be applied to a source in another store.
+/// The keys of the store settings, which say how to reach and authenticate to one object store.
+///
+/// A model may have sources in several stores. These settings must not be applied to a source in another store.
 const STORE_KEYS: [&str; 10] = [
     "endpoint",
     "region",
@@ -46,14 +48,16 @@ pub(super) struct Merged {
     pub(super) further: Vec<Flags>,
     /// Keys of the file that match no setting.
     pub(super) unknown: Vec<String>,
-    /// Total number of models. These settings describe one of them.
+    /// The number of models that the command loads. A `Merged` describes only one of them.
     pub(super) model_count: usize,
     /// The words of the program's command that name the model, if no setting names it.
     pub(super) named_by: Option<String>,
+    /// What is known about the program that `run` starts.
     pub(super) program: Program,
-    /// The status address from the configuration file, if that address is meant for the node's service. Only an agent
-    /// may listen on it.
+    /// The address of the status page from the configuration file, if that address is meant for the node's service,
+    /// which loads another model (see `is_beside_service`). Only an agent may listen on this address.
     pub(super) service_http: Option<String>,
+    /// The version of the model, if the environment says that one has already been chosen.
     pub(super) chosen_version: Option<ChosenVersion>,
 }
 
@@ -78,6 +82,7 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
     let is_for_hub = urls.first().map_or(names_hub_model, |url| source_url::is_hub_url(url));
     prepare_file(&mut file, flags, is_for_hub);
 
+    // An invalid `from` is ignored here. The full parse in `merge_for` reports it, unless it is overridden.
     let file_urls = match lenient::from_json::<FileSources>(&file) {
         Ok((sources, _)) => sources.from,
         Err(_) => Vec::new(),
@@ -92,7 +97,7 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
     // `a.over(b)` is `a` if that is given, and otherwise `b`.
     let mut urls = merged.select_model(flags, urls.over(file_urls.clone()), named, has_model_dir)?;
     if urls.is_empty() {
-        // The missing URL is reported later.
+        // Use an empty URL, so that the loop below still merges the other settings. The missing URL is reported later.
         urls.push(String::new());
     }
 
@@ -115,6 +120,7 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
         }
     }
 
+    // For a hub's model, check whether the program's scripts switch the hub's client to offline mode.
     if let Some(clients) = layers.sources.first().and_then(|source| source.kind.hub) {
         merged.program.read_scripts(flags, clients.offline_variables);
     }
@@ -131,7 +137,7 @@ fn take_http(file: &mut Json) -> Option<String> {
     settings.http
 }
 
-/// Renames the keys that have two names, and removes the keys that do not apply to this command.
+/// Replaces alternative key names with the current names, and removes the keys that do not apply to this command.
 fn prepare_file(file: &mut Json, flags: &Flags, is_for_hub: bool) {
     remove_placeholders(file, is_for_hub);
 
@@ -143,6 +149,8 @@ fn prepare_file(file: &mut Json, flags: &Flags, is_for_hub: bool) {
         }
     }
 
+    // The default file describes the model of the node's service. If `run` loads a hub's model, keep only the keys that
+    // describe the machine.
     if flags.subcommand.is_run() && flags.config.is_none() && is_for_hub {
         keep_machine_keys(file);
     }
@@ -185,7 +193,8 @@ impl Merged {
             return Ok(vec![selected(urls, flags)?]);
         }
 
-        // If the command names the same URL as the settings, that URL will be replaced with the model's folder.
+        // The program's command may name the same URL as the settings. Remember that, so that the URL in the command is
+        // later replaced with the folder of the loaded model.
         if let Ok(models) = named
             && let Some(model) = models.into_iter().next()
             && urls.iter().any(|url| source_url::is_same(url, &model.url))
@@ -199,8 +208,8 @@ impl Merged {
 /// Whether this command loads a different model than the node's service. The service's model is the one that the
 /// default configuration file names.
 ///
-/// Such a command must leave the status port to the service. The service cannot start without that port, and the
-/// programs that monitor the service would see the status of the wrong model.
+/// Such a command must leave the status port to the service. Otherwise the service could not start, because its port
+/// would be taken, and the programs that monitor the service would see the status of the wrong model.
 fn is_beside_service(flags: &Flags, urls: &[String], file_urls: &[String]) -> bool {
     if flags.subcommand == Subcommand::Service || flags.config.is_some() {
         return false;
@@ -241,7 +250,7 @@ pub(super) fn given_urls(flags: &Flags, env: &Environment) -> Vec<String> {
     flag_urls.over(env_urls.unwrap_or_default())
 }
 
-/// The settings as they are given, and the sources of the model.
+/// The three layers of settings (flags, environment and file) before they are merged, and the model's sources.
 struct Layers<'a> {
     flags: &'a Flags,
     env: &'a Environment,
@@ -262,6 +271,8 @@ struct Override<'a> {
 
 impl Layers<'_> {
     /// Returns the settings for one source, and the keys of the file that match no setting.
+    ///
+    /// `is_further` is true for every source but the first.
     fn merge_for(&self, source: &SourceUrl, is_further: bool) -> Result<(Flags, Vec<String>), Error> {
         // A setting such as `--endpoint` does not say which store it is for. It applies to the store of the first
         // source.
@@ -271,14 +282,15 @@ impl Layers<'_> {
         let overrides = self.overrides_for(source, is_in_first_store);
         for Override { key, text, .. } in &overrides {
             let value = Json::String((*text).to_owned().into());
-            // Each string in a list is taken whole, whereas a plain string is split at commas. So wrap a text with
-            // comments in a list, because a comment may contain a comma.
+            // The list of peers may contain `#` comments, and a comment may contain a comma. The deserializer splits a
+            // plain string at commas, but takes each string in a JSON array whole. So wrap such a text in an array.
             let has_comments = *key == "peers.seeds" && text.contains('#');
             set(&mut combined, key, if has_comments { Json::Array(vec![value]) } else { value });
         }
 
         let flags = if is_in_first_store { self.flags.clone() } else { without_store(self.flags) };
-        // Remove the keys that a flag overrides, so that their values need not be valid.
+        // Remove the keys that a flag overrides, so that their values need not be valid. A flag such as `no_warm`
+        // overrides the key `warm`.
         for name in flags.given("") {
             take(&mut combined, name.trim_start_matches("no_"));
         }
@@ -286,6 +298,8 @@ impl Layers<'_> {
             forget_unused_peers(&mut combined);
         }
 
+        // `combined` mixes the file with the variables. If it is invalid, blame a variable if one is at fault, and
+        // otherwise the file.
         let (given, unknown) = lenient::from_json::<Flags>(&combined).map_err(|problem| {
             invalid_variable(&mut combined, &overrides).unwrap_or_else(|| Error::Invalid {
                 path: self.path.to_owned(),
@@ -295,8 +309,9 @@ impl Layers<'_> {
 
         let region = flags.region.clone().or_else(|| source.location.region.clone());
         let mut settings = flags.over(given);
-        // The URL itself may contain an endpoint and a region. For a source after the first, they override the
-        // settings. Otherwise the URL's endpoint is only a default, and its region overrides everything but the flag.
+        // The URL itself may contain an endpoint and a region. If a source after the first has an endpoint in its URL,
+        // the URL's endpoint and region override all settings. In all other cases, the URL's endpoint is only a
+        // default. The region then comes from the flag, or else from the URL, or else from the environment or the file.
         if is_further && source.location.endpoint.is_some() {
             settings.endpoint.clone_from(&source.location.endpoint);
             settings.region.clone_from(&source.location.region);
@@ -329,7 +344,8 @@ impl Layers<'_> {
         file
     }
 
-    /// The environment variables that are set and apply to this source. A later one overrides an earlier one.
+    /// The environment variables that are set and apply to this source. If two of them set the same key, the later
+    /// entry wins.
     fn overrides_for(&self, source: &SourceUrl, is_in_first_store: bool) -> Vec<Override<'_>> {
         let is_used = |variable| !(source.kind.ignores)(variable, &source.location, self.env);
         let for_kind = source.kind.variables.iter().filter(|(variable, _)| is_used(variable));
@@ -360,9 +376,9 @@ impl Layers<'_> {
             return;
         }
 
-        // Without a profile, a source uses the credentials in the environment. The environment has only one set for
-        // each kind of store, such as S3, and that set belongs to the first store of the kind. Requests to any other
-        // store of that kind are anonymous.
+        // Without a profile, a source uses the credentials in the environment. The environment holds only one set of
+        // credentials for each kind of store, such as S3. They are taken to belong to the first store of that kind.
+        // Requests to any other store of that kind are anonymous.
         let first_of_kind =
             self.sources.iter().find(|other| other.kind == source.kind && other.location.profile.is_none());
         if first_of_kind.is_some_and(|first| !source.is_in_store_of(first)) {
@@ -372,7 +388,8 @@ impl Layers<'_> {
         }
     }
 
-    /// A setting that the CSI driver passes for the sources of this kind.
+    /// Reads a store setting that the CSI driver passes in an environment variable, for sources of the kind of
+    /// `source`.
     fn volume_setting(&self, source: &SourceUrl, key: &str) -> Option<String> {
         self.env.get(&Volume::store_variable(source.kind, key)).map(str::to_owned)
     }
@@ -380,6 +397,8 @@ impl Layers<'_> {
 
 /// Finds an environment variable whose value is invalid and in effect in `combined`, and returns its error.
 fn invalid_variable(combined: &mut Json, overrides: &[Override<'_>]) -> Option<Error> {
+    // Go backwards, because the last variable for a key is the one in effect. `take` removes the key, so an earlier
+    // variable for the same key is skipped.
     for &Override { variable, key, text } in overrides.iter().rev() {
         let is_in_effect = take(combined, key).is_some_and(|value| value.as_str() == Some(text));
         if is_in_effect && let Some(error) = check_alone(variable, key, text) {
@@ -406,6 +425,7 @@ fn without_store(flags: &Flags) -> Flags {
     }
 }
 
+/// Whether the file's endpoint belongs to Alibaba Cloud OSS, and is not one of its S3-compatible endpoints.
 fn has_endpoint_of_oss(file: &Json) -> bool {
     let endpoint = file.get("endpoint").and_then(Json::as_str).unwrap_or_default();
     endpoint.contains(".aliyuncs.com") && !endpoint.contains("s3.")
@@ -432,6 +452,7 @@ fn check_alone(variable: &'static str, key: &str, text: &str) -> Option<Error> {
     let problem = lenient::from_json::<Flags>(&alone).err()?.to_string();
 
     let value = escape_control(text);
+    // The message begins with the key and the value. Drop that part, because the error names the variable instead.
     let wanted = problem.strip_prefix(&format!("{key} = '{value}': ")).unwrap_or(&problem).to_owned();
     Some(Error::invalid_value(variable, value, wanted))
 }

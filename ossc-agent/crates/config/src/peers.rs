@@ -1,4 +1,4 @@
-//! Resolves the settings for sharing blocks into a `peer::Config`.
+//! Validates the settings for sharing blocks with other nodes, and builds a `peer::Config`.
 //!
 //! Sharing is off unless `--peers-listen` sets an address, or a shared key is given ([`has_key`]).
 
@@ -12,14 +12,16 @@ use ossc_base::{Nic, env_vars};
 use ossc_origin::Secret;
 use ossc_peer::{Config, DEFAULT_PORT, ManifestFiles, Name, Security, TestHooks, TlsFiles};
 
-/// The default number of blocks that are sent to peers at a time: two for each of eight nodes. With more slots, each
-/// block would only arrive later.
+/// The default number of blocks that are sent to peers at a time: two for each of eight nodes.
+///
+/// More uploads at a time would share the same bandwidth, so each block would only arrive later.
 const DEFAULT_SERVE_SLOTS: u32 = 16;
 
 /// Whether a shared key is given in a way that turns sharing on.
 ///
-/// A key file that is named only in the node's configuration file does not count, because it may be meant for other
-/// loads.
+/// The variable with the key counts for every command. A key file counts only for `run`, and only if a flag or a
+/// variable names it: a key file in the node's configuration file may be meant for other loads. For a CSI volume, a key
+/// never turns sharing on.
 pub(super) fn has_key(flags: &Flags, env: &Environment) -> bool {
     let has_file = flags.peers.peers_psk_file.is_some() || env.get(env_vars::OSSC_PEERS_PSK_FILE).is_some();
     let is_volume = env.get(env_vars::internal::OSSC_VOLUME_VERSION).is_some();
@@ -29,7 +31,10 @@ pub(super) fn has_key(flags: &Flags, env: &Environment) -> bool {
     !is_volume && (has_key_variable || is_run_with_file)
 }
 
-/// Resolves the settings, or returns `None` if sharing is off. `first_node` is the host of an engine's first node.
+/// Resolves the settings, or returns `None` if sharing is off.
+///
+/// `sources` are the local network interfaces to use. If the inference engine runs on several nodes, `first_node` is
+/// the host of its first node, which is contacted if the settings name no peer.
 pub(super) fn resolve(
     settings: &PeerFlags,
     env: &Environment,
@@ -57,6 +62,7 @@ pub(super) fn resolve(
         seeds.push(with_port(host, listen.port()));
     }
 
+    // The weight determines this node's share of the download from the store. It is the node's network speed.
     let weight = settings.peers_gbps.unwrap_or(1.0);
     if !weight.is_finite() || weight <= 0.0 {
         return Err(Error::invalid_value("peers gbps", weight.to_string(), "write a number above 0"));
@@ -78,12 +84,13 @@ pub(super) fn resolve(
         zone: optional_name(env_vars::OSSC_PEERS_ZONE, settings.peers_zone.as_deref())?,
         weight,
         serve_rate: settings.peers_serve_rate.map(|rate| rate.0),
+        // `1 + (default - 1)` turns the default, which is scaled by the number of CPUs, into a `NonZeroU32`.
         serve_slots: settings
-            // This is the scaled default as a `NonZeroU32`, written as `1 + (default - 1)`.
             .peers_serve_slots
             .unwrap_or(NonZeroU32::MIN.saturating_add(ossc_sys::processors::scaled(DEFAULT_SERVE_SLOTS) - 1)),
         manifest: manifest(settings)?,
-        // The default of 10 minutes is longer than the usual time between the starts of a deployment's nodes.
+        // How long to keep serving peers after the load. The default of 10 minutes covers the usual delay between the
+        // first and the last node of a deployment.
         linger: Duration::from_secs(settings.peers_linger_sec.unwrap_or(600).into()),
         sources: sources.to_vec(),
         security: security(settings)?.or(key).ok_or(Error::InsecurePeers { listen })?,
@@ -91,7 +98,7 @@ pub(super) fn resolve(
     }))
 }
 
-/// Parses lists of addresses. `port` is the default port.
+/// Parses the addresses of the seeds, which are the nodes to contact first. `port` is the default port.
 ///
 /// The addresses may be separated by commas, semicolons, blanks or line breaks. Shells, templates and host files also
 /// add quotes, brackets, YAML's dashes, comments or URL schemes, all of which are accepted.
@@ -108,7 +115,8 @@ fn seeds(texts: &[String], port: u16) -> Result<Vec<String>, Error> {
 fn parse_seed(word: &str, default_port: u16) -> Result<String, Error> {
     let seed = word.split_once("://").map_or(word, |(_, rest)| rest).trim_end_matches([']', '/']);
     let seed = seed.trim_start_matches('[');
-    // The brackets of a list are gone now. A `]` that is left belongs to an IPv6 address, so restore its `[`.
+    // The lines above strip the scheme, and the brackets of a list such as `[a, b]`. A `]` that is left belongs to an
+    // IPv6 address, so restore its `[`.
     let seed = if seed.contains(']') { format!("[{seed}") } else { seed.to_owned() };
 
     if seed.parse::<IpAddr>().is_ok() {
@@ -141,7 +149,7 @@ fn with_port(host: &str, port: u16) -> String {
     }
 }
 
-/// The manifest and its key, if they are set.
+/// The paths of the signed manifest and of the public key that verifies it, if they are set.
 fn manifest(settings: &PeerFlags) -> Result<Option<ManifestFiles>, Error> {
     match (&settings.peers_manifest, &settings.peers_manifest_key) {
         (Some(manifest), Some(public_key)) => {
@@ -179,6 +187,8 @@ fn security(settings: &PeerFlags) -> Result<Option<Security>, Error> {
     let PeerFlags { peers_ca, peers_cert, peers_key, peers_psk_file, insecure, .. } = settings.clone();
     let fail = |value: &str, wanted: &str| Err(Error::invalid_value("peers", value, wanted));
 
+    // There are three methods, of which at most one may be set: the three TLS files, a file with a pre-shared key, or
+    // no authentication.
     match ((peers_ca, peers_cert, peers_key), peers_psk_file, insecure) {
         ((Some(authority), Some(certificate), Some(key)), None, false) => {
             Ok(Some(Security::Tls(TlsFiles { authority, certificate, key })))

@@ -1,6 +1,7 @@
 //! Validates the settings and builds a [`Config`] from them.
 //!
-//! Reads the configuration file and, for S3, the shared files of AWS's clients; creates nothing.
+//! This module reads the configuration file. For an S3 source, it also reads AWS's shared configuration and credentials
+//! files. It creates no files.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -25,7 +26,8 @@ use ossc_telemetry::spans;
 
 /// State directory, unless a setting names another.
 pub const DEFAULT_STATE_DIR: &str = "/var/lib/ossc";
-/// Upper bounds that catch typos; they are far above any real use.
+/// The upper limit for the number of threads. Like the next two limits, it is far above any real use, and only catches
+/// typos.
 const MAX_THREADS: u32 = 1024;
 const MAX_CONNECTIONS: u32 = 1024;
 const MAX_ATTEMPTS: u32 = 1000;
@@ -38,7 +40,7 @@ const MAX_TIMEOUT_SECONDS: u32 = 3600;
 /// The upper limit for the reader timeout: one year.
 const MAX_READER_TIMEOUT_SECONDS: u32 = 365 * 86_400;
 
-/// Builds the configuration of a run. Called by `cli` with the real environment, by tests with made-up ones.
+/// Builds the configuration from the command line, the environment and the configuration file.
 pub fn resolve(flags: &Flags, env: &Environment) -> Result<Config, Error> {
     if flags.subcommand.is_run() {
         return check(flags, &merge_for_run(flags, env)?, env);
@@ -65,8 +67,8 @@ pub(super) fn merge_for_run(flags: &Flags, env: &Environment) -> Result<Merged, 
         check(flags, merged, env)
             .is_ok_and(|config| config.hub_cache.is_some() || config.run.named_by.is_some())
     };
-    // Ignore a file that cannot be read at all. Ignore an invalid file only if the model needs nothing from it, because
-    // the model goes into a hub's cache or the program's command names it.
+    // Ignore a file that cannot be read at all. Ignore an invalid file only if the load needs no setting from that
+    // file. This is the case if the model goes into a hub's cache, or if the program's command names the model.
     if matches!(file_error, Error::Read { .. }) || without_file.as_ref().is_ok_and(needs_no_file) {
         without_file
     } else {
@@ -86,7 +88,8 @@ fn check_directories(spec: &mut LoadSpec, flags: &Flags, env: &Environment) -> R
     for source in &mut spec.sources {
         let Some(path) = source.path() else { continue };
 
-        // Refuse a local path in `OSS_PATH`, because unrelated programs also use a variable of that name.
+        // Refuse a local path that comes from `OSS_PATH`. Unrelated programs also use a variable of that name, so the
+        // path may not be meant as a model source.
         if let Some(text) = env.get("OSS_PATH")
             && text.starts_with(['/', '.'])
             && flags.from.is_empty()
@@ -99,6 +102,8 @@ fn check_directories(spec: &mut LoadSpec, flags: &Flags, env: &Environment) -> R
         let has_no_directory_flag = flags.subcommand == Subcommand::Download && flags.model_dir.is_none();
         let model_dir =
             if has_no_directory_flag { PathBuf::from(&source.prefix) } else { spec.files.model_dir.clone() };
+        // The load writes to the model directory and to the copy directory. Both must be separate from the source.
+        // `keep_apart` checks that, and also records each directory, so that later listings refuse links into it.
         let mut targets = [&model_dir].into_iter().chain(&spec.copy_dir);
         if let Some(written) = targets.find(|target| !source.keep_apart(target)) {
             let wanted = format!(
@@ -131,7 +136,8 @@ fn explain_missing(error: Error, env: &Environment) -> Error {
 
 /// Validates the merged settings, and builds the configuration.
 ///
-/// `flags` holds the command line alone. It shows which settings the user typed there, such as a proxy password.
+/// `flags` holds the command line alone. Some rules depend on where a setting came from: for example, a proxy password
+/// is refused only on the command line.
 pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result<Config, Error> {
     let Merged { settings, program, .. } = merged;
     let mut warnings = config_warnings(env, merged);
@@ -164,7 +170,8 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
 
     paths::normalize_all(&mut config, env)?;
 
-    // Pass an absolute path, because a wrapper may change the working directory before it starts the engine.
+    // If the program's command names the model by its source, rewrite the command to name the local folder. Use an
+    // absolute path, because a wrapper may change the working directory before it starts the inference engine.
     let folder = std::path::absolute(&config.files.model_dir).unwrap_or(config.files.model_dir.clone());
     if let Some(copy) = &program.source_copy {
         config.command = copy.command(&folder);
@@ -178,7 +185,9 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
     Ok(config)
 }
 
-/// Keeps a listening address only for the first model of `run`, because only one load can bind the address.
+/// Returns a `setting` with a listening address for the first model, and `None` for the other models.
+///
+/// `run` starts one load for each of its models, and only one of these loads can bind the address.
 fn for_first_model<T>(setting: Option<T>, flags: &Flags) -> Option<T> {
     if flags.model_index == 0 { setting } else { None }
 }
@@ -190,7 +199,7 @@ struct Placement {
     model_dir: Option<PathBuf>,
     /// The version that has already been chosen for this load, if any.
     chosen: Option<ChosenVersion>,
-    /// Set if `run` must still choose a version in the cache.
+    /// The user's cache for the model's URL. It is set only if `run` must still choose one of the versions there.
     url_cache: Option<UrlCache>,
 }
 
@@ -203,6 +212,8 @@ fn place_model(
     engine_env: &Environment,
 ) -> Result<Placement, Error> {
     let Merged { settings, program, .. } = merged;
+    // The user's cache is used if the program's command names the model by a URL (`local_copy`). It is also used on
+    // request, for a single source that is not a hub.
     let in_cache =
         program.local_copy.is_some() || (flags.in_cache && matches!(sources, [source] if !source.is_hub()));
 
@@ -214,7 +225,8 @@ fn place_model(
 
     let chosen = merged.chosen_version.clone();
 
-    // Only the flag overrides the cache, because many images set MODEL_DIR for a purpose of their own.
+    // The flag `--model-dir` overrides the cache. The variable MODEL_DIR does not, because many container images set it
+    // for a purpose of their own.
     if in_cache
         && flags.model_dir.is_none()
         && let [source] = sources
@@ -231,11 +243,13 @@ fn place_model(
         return Ok(Placement { model_dir, chosen: None, url_cache: Some(url_cache) });
     }
 
-    // A version may be chosen here too. In Connector mode (a program that preloads the library with the OSS Connector's
-    // variables), the coordinator process restarts a load with the version that it chose earlier.
+    // Outside the cache, `chosen` may be set too. That happens in Connector mode, where a program preloads ossc's
+    // library and configures it with the OSS Connector's variables. There, the coordinator process restarts a load with
+    // the version that it chose earlier.
     Ok(Placement { model_dir: settings.model_dir.clone(), chosen, url_cache: None })
 }
 
+/// Decides when a model that is loaded into memory is also copied to the disk.
 fn copy_rule(settings: &Flags, env: &Environment) -> CopyRule {
     match settings.disk_copy.unwrap_or_default() {
         // The kubelet sets this variable in every container, even with `enableServiceLinks: false`.
@@ -289,7 +303,8 @@ fn load_spec(
         offline: settings.offline || chosen.as_ref().is_some_and(|chosen| chosen.is_offline),
         other_copies: chosen.as_ref().map(|chosen| chosen.other_copies.clone()).unwrap_or_default(),
         version: match settings.on_change {
-            // `--on-change restart` asks for later versions than the chosen one.
+            // `version` pins the load to one version. With `--on-change restart`, the load must follow later versions,
+            // so the chosen version is not pinned.
             Some(OnChange::Restart) => volume_version,
             _ => volume_version.or(chosen.map(|chosen| chosen.version)),
         },
@@ -430,7 +445,9 @@ fn anonymous_warnings(sources: &[ossc_origin::Config], merged: &Merged, env: &En
     warnings
 }
 
-/// Lets the engine's rule choose the files that go into the cache, unless `--include` chooses them.
+/// Selects the files for the cache by `weights`, unless `--include` selects them.
+///
+/// `weights` is the engine's rule: it describes which weight files the inference engine reads.
 ///
 /// If the program's command names one GGUF model (`is_named`), the engine's rule applies even with `--include`.
 fn choose_for_command(spec: &mut LoadSpec, weights: Weights, is_named: bool) {
@@ -446,6 +463,7 @@ fn choose_for_command(spec: &mut LoadSpec, weights: Weights, is_named: bool) {
     }
 }
 
+/// Collects the values of the environment variables that hold credentials.
 fn secret_values(env: &Environment) -> SecretVariables {
     let names = source::secret_variables().into_iter().filter_map(|name| name.to_str().ok());
     let values =
@@ -455,7 +473,8 @@ fn secret_values(env: &Environment) -> SecretVariables {
 
 /// Returns the log settings for readahead, or `None` if readahead is off.
 ///
-/// Readahead also serves a program that has no model, so this function works without a model.
+/// Readahead also speeds up a program for which ossc loads no model. So this function does not fail if the settings
+/// name no model.
 pub fn warmup(flags: &Flags, env: &Environment) -> Option<Log> {
     let (file, path) = read_file(flags, env).unwrap_or((Json::Null, PathBuf::new()));
     let merged = merge(&Flags { command: Vec::new(), ..flags.clone() }, env, file, &path);
@@ -469,12 +488,14 @@ pub fn warmup(flags: &Flags, env: &Environment) -> Option<Log> {
 /// The result is `None` if neither a flag nor a variable names peers. It is also `None` if any setting names a model.
 ///
 /// # Errors
-/// If the configuration file is absent or invalid, because it may name a model, or if a setting is invalid.
+/// If a setting is invalid, or if the configuration file is missing or invalid. Without the file, it is unknown whether
+/// the file names a model.
 pub fn peers_without_model(flags: &Flags, env: &Environment) -> Result<Option<ossc_peer::Config>, Error> {
     if flags.peers.seeds.is_empty() && env.get(env_vars::OSSC_PEERS).is_none() {
         return Ok(None);
     }
-    // Use a dummy key if there is none. The peer will refuse it, but the refusal shows that the peer is reachable.
+    // Peers authenticate each other with a shared key. Use a dummy key if this node has none. The peer will refuse it,
+    // but the refusal shows that the peer is reachable.
     let key = env.get(env_vars::OSSC_PEERS_KEY).unwrap_or("this node has no key");
     let env = env.clone().with(env_vars::OSSC_PEERS_KEY, key);
 
@@ -633,8 +654,9 @@ fn fetch(settings: &Flags, is_volume: bool) -> Result<ossc_fetch::Config, Error>
 
 /// Sets shorter retry pauses and more tries, for a program that waits in a hub's client.
 ///
-/// After a failed request, the fetcher pauses. A reader that is blocked in a read asks for its bytes, which shortens
-/// that pause. A hub's client waits at its lock files instead and asks for nothing, so the pause itself must be short.
+/// After a failed request, the fetcher pauses. Normally, a reader that is blocked in read(2) tells the fetcher which
+/// bytes it needs, and that shortens the pause. A hub's client instead waits for the lock files in its cache, and tells
+/// the fetcher nothing. So the pause itself must be short.
 ///
 /// The additional tries let a request outlast an outage. The bytes that it has already received for unfinished blocks
 /// are then not lost.
@@ -649,6 +671,7 @@ fn retry_soon(config: &mut ossc_fetch::Config, settings: &Flags) {
 
 /// Refuses a password on the command line, which every user can see.
 fn refuse_visible_password(flags: &Flags) -> Result<(), Error> {
+    // A proxy address carries credentials in the form `user:password@host`.
     let has_password = flags.origin_proxy.as_ref().is_some_and(|text| text.contains('@'));
     if !has_password {
         return Ok(());
@@ -713,6 +736,7 @@ fn duration(name: &'static str, seconds: u32, max: u32) -> Result<Duration, Erro
     Ok(Duration::from_secs(bounded_count(name, seconds, max)?.get().into()))
 }
 
+/// Checks that the value `given` for the setting `name` is between 1 and `max`.
 fn bounded_count(name: &'static str, given: u32, max: u32) -> Result<NonZeroU32, Error> {
     NonZeroU32::new(given).filter(|count| count.get() <= max).ok_or_else(|| {
         Error::invalid_value(name, given.to_string(), format!("write a number from 1 to {max}"))
@@ -752,7 +776,8 @@ fn status_hosts(settings: &Flags) -> Result<Vec<String>, Error> {
     hosts.iter().map(host_name).collect()
 }
 
-/// Parses an address to listen on. A port alone means the loopback address, or every address if others may connect.
+/// Parses an address to listen on. A port without a host means the loopback address. If `is_remote` allows other
+/// machines to connect, it means all addresses of this machine.
 fn listen_address(text: &str, is_remote: bool) -> Option<SocketAddr> {
     let text = text.trim_start_matches("http://").trim_end_matches('/');
     let (host, port) = text.rsplit_once(':').unwrap_or(("", text));

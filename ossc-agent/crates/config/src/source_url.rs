@@ -1,4 +1,4 @@
-//! Splits and parses the URLs of sources, and explains what is wrong with one.
+//! Splits and parses the URLs of sources, and explains why a URL is invalid.
 
 use super::Error;
 use ossc_base::text::{escape_control, unquote};
@@ -19,7 +19,8 @@ impl Default for SourceUrl {
 }
 
 impl SourceUrl {
-    /// Whether the other source's endpoint and keys also apply to this one.
+    /// Whether both sources are in the same store, so that the endpoint and credentials of `other` also apply to this
+    /// source.
     pub(super) fn is_in_store_of(&self, other: &Self) -> bool {
         let has_same_endpoint = self.location.endpoint == other.location.endpoint;
         let has_same_profile = self.location.profile == other.location.profile;
@@ -36,17 +37,19 @@ pub(super) fn split(text: &str) -> Vec<String> {
         let part_is_url = part.split_once("://").is_some_and(|(scheme, _)| {
             scheme.trim_start_matches(['"', '\'']).chars().all(|c| c.is_ascii_alphanumeric())
         });
+        // A part that begins neither with a scheme nor with `arn:` continues the previous URL.
         match urls.last_mut() {
             Some(last) if !part_is_url && !part.starts_with("arn:") => last.push_str(part),
             _ => urls.push(part.to_owned()),
         }
     }
 
+    // Remove quotes before and after removing a final comma, because the comma may be inside or outside the quotes.
     let urls = urls.iter().map(|url| unquote(unquote(url).trim_end_matches(',')).to_owned());
     urls.filter(|url| !url.is_empty()).collect()
 }
 
-/// Parses the text; an error says what to write instead.
+/// Parses the URL of a source. An error tells the user what to write instead.
 pub(super) fn parse(text: &str) -> Result<SourceUrl, Error> {
     let fail = |kind, why| Error::OssPath { text: shown(text), kind, why };
     if text.contains(char::is_control) {
@@ -82,6 +85,8 @@ pub(super) fn shown(text: &str) -> String {
 fn without_password(url: &str) -> String {
     let (scheme, rest) = url.split_once("://").unwrap_or_default();
     match rest.split_once('@') {
+        // An `@` after a slash belongs to the path. Without a colon, the text before the `@` is hidden only in an HTTP
+        // address, where it may be a token. In other URLs, it is the name of a profile.
         Some((user, place)) if !user.contains('/') && (user.contains(':') || is_address(url)) => {
             format!("{scheme}://***@{place}")
         }
@@ -89,7 +94,7 @@ fn without_password(url: &str) -> String {
     }
 }
 
-/// Whether a hub accepts this as the name of a model.
+/// Whether `name` is a valid name for a model on a hub, such as `ORG/NAME`.
 #[must_use]
 pub fn is_repository(name: &str) -> bool {
     let parsed = ossc_origin::parse_url(&format!("hf://{name}")).and_then(|(_, location)| location.ok());
@@ -107,12 +112,13 @@ pub(super) fn is_hub_url(url: &str) -> bool {
     ossc_origin::parse_url(url).is_some_and(|(kind, _)| kind.hub.is_some())
 }
 
-/// Whether the URL is an address with a signature in its query, which a load does not use.
+/// Whether the URL is a presigned HTTP address, which has a signature in its query. A load ignores that signature.
 pub(super) fn is_presigned(text: &str) -> bool {
     is_address(text)
         && text.split_once('?').is_some_and(|(_, query)| query.to_ascii_lowercase().contains("signature="))
 }
 
+/// Whether the text looks like an HTTP or HTTPS address.
 fn is_address(text: &str) -> bool {
     text.get(..4).is_some_and(|start| start.eq_ignore_ascii_case("http"))
 }

@@ -1,4 +1,4 @@
-//! Names the folders in the user's cache that hold the model of a store's URL.
+//! Computes where the user's cache keeps a model that an object store URL names.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -11,27 +11,27 @@ use crate::{Environment, Error, Weights};
 use ossc_base::env_vars;
 use ossc_origin::Variables as _;
 
-/// Maximum number of characters that a folder name takes from its URL. The name is kept short because transformers
-/// creates a Python package with the folder's name.
+/// Maximum number of characters that a folder name takes from its URL. The name is kept short because the transformers
+/// library reuses it as the name of a Python package.
 const MAX_NAME_LETTERS: usize = 32;
 /// The same limit in the folder names of release 0.4.
 const MAX_LEGACY_LETTERS: usize = 200;
 
-/// The place of a URL in the cache, before `run` has chosen the model directory of a version there.
+/// The folders in which the cache may hold the model of one URL. `run` later chooses one model directory among them.
 #[derive(Debug, Clone)]
 pub struct UrlCache {
     /// The URL's folder. It contains a model directory for each combination of a version and a choice of files. A
     /// *choice of files* is the subset of the source's files that an engine reads.
     pub folder: PathBuf,
-    /// Directories with this program's choice of files are named by this prefix and a number. The prefix contains only
-    /// ASCII letters, digits and `_`, and is the same for all users.
+    /// The name prefix of the model directories that have this program's choice of files. A number follows the prefix.
+    /// The prefix contains only ASCII letters, digits and `_`, and is the same for all users.
     pub dir_prefix: String,
     /// The directory prefixes of `download --cache`, with and without `--all-files`. A copy with such a prefix can be
     /// used in place of a copy with this program's choice of files.
     pub superset_prefixes: Vec<String>,
     /// The prefix of `download --cache --all-files`.
     pub all_files_prefix: String,
-    /// The choice of files.
+    /// This program's choice of files.
     pub weights: Weights,
     /// The URL's folders in the other cache roots, and the root user's folders for the URL. This load only reads them.
     pub other_folders: Vec<PathBuf>,
@@ -44,11 +44,10 @@ impl UrlCache {
     /// transformers.
     pub const WEIGHTS: Weights = Weights::AllSafetensors;
 
-    /// The directories that may contain models. New models go into the first one.
+    /// Returns the cache roots, which are the directories that may contain models. New models go into the first root.
     ///
-    /// In the environment of an engine, `HF_HUB_CACHE` holds the value of its `--download-dir`, if it has that option.
-    /// The folders of Hugging Face are often shared or read-only, so a directory that this user cannot write comes
-    /// last.
+    /// If an engine's command has the option `--download-dir`, `env` holds that value as `HF_HUB_CACHE`. The folders of
+    /// Hugging Face are often shared or read-only, so a directory that this user cannot write comes last.
     ///
     /// # Errors
     /// If `OSSC_CACHE_DIR` is not a path, or the user has no home directory and names no other place.
@@ -57,6 +56,7 @@ impl UrlCache {
         let hub_caches = ["HF_HUB_CACHE", "HF_HOME"].into_iter().filter_map(|name| path_in(name)?.ok());
         let mut roots: Vec<_> =
             hub_caches.chain(env.cache_home()).map(|base| base.join("ossc/models")).collect();
+        // `false` sorts first, so the writable roots come first. The sort keeps the order otherwise.
         roots.sort_by_key(|root| !is_writable(root));
 
         let named_root = path_in(env_vars::OSSC_CACHE_DIR).transpose()?;
@@ -81,7 +81,7 @@ impl UrlCache {
             .is_ok_and(|metadata| metadata.is_dir() && trusted_users().contains(&metadata.uid()))
     }
 
-    /// Returns the same cache entry with the default choice of `download --cache` in place of all files.
+    /// Turns an entry for all files into the entry for the default choice of `download --cache` ([`Self::WEIGHTS`]).
     ///
     /// Returns `None` if this entry does not choose all files, or if `--include` overrides both choices.
     #[must_use]
@@ -111,6 +111,7 @@ impl UrlCache {
 
         let name = url.rsplit('/').next().unwrap_or(url);
         let name = name.replace(|letter: char| !letter.is_ascii_alphanumeric(), "_");
+        // The folder name for each trusted user: this user's name first, and then root's.
         let names = trusted_users().map(|user| {
             let hash = xxh3_64(format!("{user} {endpoint} {url}").as_bytes());
             format!("{name:.MAX_NAME_LETTERS$}_{hash:016x}")
@@ -127,8 +128,9 @@ impl UrlCache {
             _ if !source.include.is_empty() => &[],
             Weights::Consolidated | Weights::Indexed => &[Self::WEIGHTS, Weights::All],
             Weights::AllSafetensors => &[Weights::All],
-            // The default choice is not a true superset, but such a copy may still be whole: most models have no
-            // further files. The Python functions of release 0.5 created such copies.
+            // A copy with the default choice may lack files, so it is not a true superset of all files. But most models
+            // have no further files, so such a copy may still be whole. The Python functions of release 0.5 created
+            // such copies.
             Weights::All => &[Self::WEIGHTS],
             _ => &[],
         };
@@ -137,6 +139,7 @@ impl UrlCache {
         let candidates = roots.iter().flat_map(|root| names.iter().map(|name| root.join(name)));
         let other_folders = candidates.filter(|other| *other != folder && Self::is_trusted(other)).collect();
 
+        // The endpoint in the hash of release 0.4 may have ended with a slash, so both forms are tried.
         let legacy_dir = |slash| {
             let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
             let name = url.replace("://", "/").replace(|letter| !is_plain(letter), "--");
@@ -174,7 +177,7 @@ pub struct ChosenVersion {
     pub model_dir: PathBuf,
     /// See [`ossc_base::version_of`].
     pub version: String,
-    /// The files are complete, and the source is not asked.
+    /// Whether the files are already complete, so that the load does not contact the source.
     pub is_offline: bool,
     /// See [`crate::LoadSpec::other_copies`].
     pub other_copies: Vec<PathBuf>,
@@ -183,8 +186,8 @@ pub struct ChosenVersion {
 impl ChosenVersion {
     /// The environment variable that passes this value, as JSON, to a `run` that ossc itself executes.
     ///
-    /// That `run` is an agent that restarts, the agent behind sudo, or the launcher of the Connector's coordinator. The
-    /// user's program does not inherit the variable.
+    /// ossc executes `run` in three cases: to restart an agent, to start an agent through sudo, and to start a load for
+    /// the coordinator process of Connector mode. The user's program does not inherit the variable.
     pub const VARIABLE: &str = env_vars::internal::OSSC_RUN_VERSION;
 
     pub(crate) fn of(env: &Environment) -> Option<Self> {

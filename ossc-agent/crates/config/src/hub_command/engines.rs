@@ -1,4 +1,4 @@
-//! The table of engines: how each one names its model, and which files it reads.
+//! Describes how each known inference engine names its model, and which files it reads.
 
 use super::arguments::Arguments;
 use ossc_spec::{MemoryUse, Weights};
@@ -17,11 +17,13 @@ pub(super) struct Engine {
     pub(super) is_positional: bool,
     /// Whether the engine treats a model name as a local path if that path exists.
     pub(super) takes_paths: bool,
-    /// Settings that name the model, and its revision.
+    /// The settings that name the model.
     pub(super) model: Names,
+    /// The settings that name the model's revision.
     pub(super) revision: Names,
-    /// Settings that name the draft model of speculative decoding, and its revision.
+    /// The settings that name the draft model, a small second model for speculative decoding.
     pub(super) draft: Names,
+    /// The settings that name the draft model's revision.
     pub(super) draft_revision: Names,
     /// Settings that are equivalent to an environment variable of huggingface_hub, each paired with that variable.
     pub(super) variables: &'static [(&'static str, &'static str)],
@@ -30,7 +32,7 @@ pub(super) struct Engine {
     pub(super) option_variables: &'static [(&'static str, &'static str)],
     /// Switches that keep the engine offline.
     pub(super) offline: Names,
-    /// Settings that make the engine bypass the cache.
+    /// Settings with which the engine does not use the hub's usual cache, for example because they name another folder.
     pub(super) other_places: Names,
     /// The environment variable that selects ModelScope, and the values that turn it on.
     pub(super) modelscope: (&'static str, Names),
@@ -41,8 +43,8 @@ pub(super) struct Engine {
     pub(super) has_own_client: bool,
     /// How the engine uses host memory, unless all weights go to a discrete GPU.
     pub(super) host_memory: MemoryUse,
-    /// The settings for the number of layers on the GPU. The weights count as being on the GPU only if such a setting
-    /// covers all layers. `None` if the engine always puts all layers on the GPU.
+    /// The settings for the number of layers on the GPU. ossc assumes that the weights go to the GPU only if such a
+    /// setting asks for all layers. `None` if the engine always puts all layers on the GPU.
     pub(super) gpu_layers: Option<Names>,
     /// Selects the weights that the engine reads, given its options and the `TAG` of a model name `ORG/NAME:TAG`.
     pub(super) weights: fn(&Arguments, Option<&str>) -> Weights,
@@ -91,7 +93,8 @@ const SGLANG: Engine = Engine {
     draft_revision: &["--speculative-draft-model-revision"],
     variables: &[("--download-dir", "HF_HUB_CACHE")],
     modelscope: ("SGLANG_USE_MODELSCOPE", &["1", "true", "yes", "y", "on"]),
-    // In any other served name, SGLang reads the text after a colon as the name of an adapter.
+    // Only these URLs are usable as a served name. In any other served name, SGLang reads the text after a colon as the
+    // name of an adapter.
     served_urls: &["s3://", "gs://", "az://"],
     weights: |arguments, _| by_load_format(arguments, &["auto", "safetensors"], Weights::AllSafetensors),
     ..DEFAULTS
@@ -117,6 +120,8 @@ pub(super) const LLAMA_CPP: Engine = Engine {
     gpu_layers: Some(&["-ngl", "--gpu-layers", "--n-gpu-layers", "LLAMA_ARG_N_GPU_LAYERS"]),
     weights: |arguments, tag| Weights::Gguf {
         tag: arguments.value("-hff").or_else(|| arguments.value("--hf-file")).or(tag).map(str::to_owned),
+        // The engine loads the repository's projector (the part of a multimodal model that encodes images), unless one
+        // of these options turns the projector off or names another file.
         has_projector: !["--no-mmproj", "--no-mmproj-auto", "-mm", "--mmproj", "-mmu", "--mmproj-url"]
             .iter()
             .any(|option| arguments.has(option)),
@@ -127,7 +132,7 @@ pub(super) const LLAMA_CPP: Engine = Engine {
 pub(super) static ENGINES: &[Engine] = &[
     Engine {
         programs: &["vllm", "vllm.entrypoints.cli.main"],
-        // `bench serve` is only a client.
+        // `bench serve` is not listed, because it only sends requests to a server and loads no model.
         subcommands: &["serve", "run-batch", "preload", "bench latency", "bench throughput", "bench startup"],
         is_positional: true,
         ..VLLM
@@ -144,7 +149,7 @@ pub(super) static ENGINES: &[Engine] = &[
     Engine { programs: &["sglang"], subcommands: &["serve"], is_positional: true, ..SGLANG },
     Engine { programs: &["sglang.launch_server"], ..SGLANG },
     LLAMA_CPP,
-    // `app/llama.cpp`.
+    // The combined program of llama.cpp, from its `app/llama.cpp`.
     Engine { programs: &["llama"], subcommands: &["serve", "server", "cli", "client"], ..LLAMA_CPP },
     Engine {
         programs: &["text-generation-launcher", "tgi-entrypoint.sh"],
@@ -153,7 +158,8 @@ pub(super) static ENGINES: &[Engine] = &[
         other_places: &["--huggingface-hub-cache"],
         ..DEFAULTS
     },
-    // `cli/serve.py`. The name is `ORG/NAME[@REVISION][:FILE.gguf]`.
+    // The server of transformers, from its `cli/serve.py`. The model's name has the form
+    // `ORG/NAME[@REVISION][:FILE.gguf]`.
     Engine {
         programs: &["transformers"],
         subcommands: &["serve"],
@@ -171,7 +177,7 @@ pub(super) static ENGINES: &[Engine] = &[
         weights: |_, _| Weights::AllSafetensors,
         ..DEFAULTS
     },
-    // `get_model` in `utils.py` fetches all files but `*.pth`.
+    // In LMDeploy's `utils.py`, `get_model` fetches all files except `*.pth`.
     Engine {
         programs: &["lmdeploy"],
         subcommands: &["serve api_server"],
@@ -199,6 +205,8 @@ pub(super) static ENGINES: &[Engine] = &[
             "--dry-run",
         ],
         weights: |arguments, _| {
+            // Without further arguments, the command downloads the whole repository. Any other argument may select
+            // files.
             if arguments.has_only_name_and(&["--revision", "--token"]) {
                 Weights::All
             } else {

@@ -6,14 +6,14 @@ use crate::Environment;
 use ossc_base::command_line::{self, program_name};
 use ossc_spec::{MemoryUse, ProgramMemory};
 
-/// Variables of CUDA and ROCm with the list of the GPUs that a program may use.
+/// The environment variables of CUDA and ROCm that list the GPUs that a program may use.
 const VISIBLE_DEVICES: [&str; 3] = ["CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"];
 /// Settings of vLLM, SGLang, transformers and llama.cpp that choose a device.
 const DEVICE_SETTINGS: [&str; 4] = ["--device", "-dev", "VLLM_TARGET_DEVICE", "LLAMA_ARG_DEVICE"];
 /// Settings of these engines that keep weights or a cache in host memory.
 ///
-/// The list need not be complete. If the kernel kills an engine with another such setting, the next start loads the
-/// model to the disk.
+/// The list need not be complete. With a setting that is missing here, the model may go into memory and the kernel may
+/// kill the engine for lack of memory. The next start then loads the model to the disk.
 const HOST_SETTINGS: [&str; 23] = [
     "--cpu-offload-gb",
     "--offload-group-size",
@@ -52,13 +52,17 @@ const NUMA_OPTIONS: [(&str, &str); 6] = [
     ("-N", "--cpunodebind"),
 ];
 
-/// Describes how the command will use memory. `gpus` is the number of discrete GPUs that this process may open.
+/// Describes how the command will use memory.
+///
+/// `start` describes how the command starts a known engine, if it does. `gpus` is the number of discrete GPUs that this
+/// process may open.
 pub(super) fn of(
     words: &[String],
     start: Option<&Start<'_>>,
     env: &Environment,
     gpus: usize,
 ) -> ProgramMemory {
+    // Wrappers are commands such as `env` or `numactl` that precede the program, and may change its environment.
     let (leading_wrappers, _) = command_line::split_wrappers(words);
     let wrappers = start.map_or(leading_wrappers, |start| start.wrappers);
     let env = environment(wrappers, env);
@@ -69,7 +73,8 @@ pub(super) fn of(
         Some(start) if has_gpu && start.loads_to_gpu() => MemoryUse::Gpu,
         Some(start) => start.engine.host_memory,
         // The engine is unknown, but the command may be a script that starts one. With a GPU, such an engine sizes its
-        // cache by the GPU's memory, so it does not take all free memory of the host.
+        // cache by the GPU's memory, so it does not take all free memory of the host. It may still convert the weights
+        // there.
         None if has_gpu => MemoryUse::Conversion,
         None => MemoryUse::AllFree,
     };
@@ -82,6 +87,7 @@ pub(super) fn of(
 /// Only the first entry matters, because CUDA stops reading at an entry that is neither a GPU's index nor its UUID.
 fn shows_a_gpu(list: &str, gpus: usize) -> bool {
     let first = list.split(',').next().unwrap_or_default().trim();
+    // A UUID begins with `GPU-`, or with `MIG-` for a partition of a GPU.
     first.parse().is_ok_and(|index: usize| index < gpus)
         || first.starts_with("GPU-")
         || first.starts_with("MIG-")
@@ -96,6 +102,7 @@ impl Start<'_> {
         let uses_host_memory = self.setting(&HOST_SETTINGS).is_some();
         let runs_on_cpu =
             self.setting(&DEVICE_SETTINGS).is_some_and(|(_, device)| ["cpu", "none"].contains(&device));
+        // An engine without a setting for the number of GPU layers always puts all layers on the GPU.
         self.engine.gpu_layers.is_none_or(has_all_layers) && !uses_host_memory && !runs_on_cpu
     }
 }
@@ -108,6 +115,7 @@ fn slurm_limit(env: &Environment) -> Option<u64> {
     mebibytes.checked_mul(1 << 20)
 }
 
+/// The list of NUMA nodes that the command passes to numactl(8), if numactl is among its wrappers.
 fn numa_nodes(wrappers: &[String]) -> Option<String> {
     let after_numactl = wrappers.iter().skip_while(|word| program_name(word) != "numactl").skip(1);
     // The arguments of numactl end at the next program, which is the first word that begins with a letter. `all` is an
@@ -118,6 +126,7 @@ fn numa_nodes(wrappers: &[String]) -> Option<String> {
     let options = Arguments::new(&numactl_arguments);
 
     let nodes = NUMA_OPTIONS.iter().find_map(|(short, long)| {
+        // A short option may have its value attached, as in `-m0`.
         let attached_value = || numactl_arguments.iter().find_map(|word| word.strip_prefix(short));
         options.value(long).or_else(|| options.value(short)).or_else(attached_value)
     });

@@ -1,6 +1,7 @@
 //! Turns the model names in an engine's command into URLs to load.
 //!
-//! If the engine would not read what a load stores, the result is the reason instead.
+//! Sometimes a load would be useless, because the engine would not read the loaded files. The functions then return a
+//! [`NoModel`] with the reason.
 
 use std::path::Path;
 
@@ -10,14 +11,14 @@ use crate::source_url;
 use ossc_base::text::escape_control;
 use ossc_spec::Weights;
 
-/// A model that a PROGRAM names.
+/// A model that the command line of the user's program (the PROGRAM of `run`) names.
 pub(crate) struct NamedModel {
     /// The URL of the model, in the form that `--from` takes.
     pub(crate) url: String,
     /// The words of the command that name the model, for the log.
     pub(crate) argument: String,
     pub(crate) weights: Weights,
-    /// Set if the model is named by the URL of a store.
+    /// How to point the command to a local folder. It is set if the command names the model by an object store URL.
     pub(crate) local_copy: Option<LocalCopy>,
 }
 
@@ -25,10 +26,10 @@ pub(crate) struct NamedModel {
 #[derive(Debug, Default)]
 pub(crate) struct NoModel {
     pub(crate) reason: String,
-    /// The engine reads a model of a hub, but not from the cache.
+    /// Whether the command does name a hub's model, which the engine would not read from the hub's cache.
     pub(crate) is_hub_model: bool,
-    /// The engine names a model that it has to read by itself. No option of ossc would help, so the error gives no
-    /// advice.
+    /// Whether the command names a model that only the engine itself can read. No option of ossc would help then, so
+    /// the error gives no advice.
     pub(crate) is_final: bool,
 }
 
@@ -39,6 +40,8 @@ impl Start<'_> {
         let no_name = |reason| NoModel { reason: format!("{program} {reason}"), ..NoModel::default() };
         let (named, argument) = self.named().map_err(no_name)?;
 
+        // If the name is an object store URL and the engine accepts such URLs, ossc copies the model to a local folder.
+        // Any other name is treated as the name of a model on a hub.
         let main = match ossc_origin::parse_url(named) {
             Some((kind, _))
                 if kind.hub.is_none() && named.contains("://") && !engine.served_urls.is_empty() =>
@@ -61,7 +64,7 @@ impl Start<'_> {
     /// The draft model of speculative decoding, if it differs from the main model and can be loaded.
     fn draft_model(&self, main_name: &str) -> Option<NamedModel> {
         let (option, name) = self.setting(self.engine.draft)?;
-        // A name without an organization is a method, such as vLLM's `ngram`.
+        // A name without `ORG/` is not a model but a method of speculation, such as vLLM's `ngram`.
         if !name.contains('/') || name == main_name {
             return None;
         }
@@ -76,7 +79,10 @@ impl Start<'_> {
         Some(model)
     }
 
-    /// The model with this name, at the revision that one of these settings specifies.
+    /// Returns the hub's model with the name `named`.
+    ///
+    /// `argument` is the text that named the model, for the log. `revision` lists the settings that may specify the
+    /// model's revision.
     fn model(&self, named: &str, argument: &str, revision: &[&'static str]) -> Result<NamedModel, NoModel> {
         let Self { program, engine, .. } = self;
         let not_on_hub =
@@ -124,22 +130,23 @@ impl Start<'_> {
             return Err("the workers of Ray may run on machines without the model's folder; each node gets one from `ossc-agent run --from URL --model-dir FOLDER ray start`".to_owned());
         }
         if format == Some("remote") || (format.is_none() && arguments.has("--model-loader-extra-config")) {
-            // ossc would replace the URL with a folder. For a URL, vLLM chooses its streamer. For a folder, it chooses
-            // its default loader, which refuses the streamer's settings.
+            // ossc would replace the URL with a folder, and that would break this command. For a URL, vLLM chooses its
+            // streaming loader, to which the extra settings belong. For a folder, it chooses its default loader, which
+            // refuses these settings.
             return Err(format!(
                 "with these options, {program} reads no folder; --load-format runai_streamer does"
             ));
         }
         if has_draft_url && format.is_none_or(|format| format == "auto") {
-            // The draft model uses the main model's loader. For a folder, that is the default loader, which reads no
-            // URL.
+            // The draft model uses the main model's loader. Once the main model is a folder, that is the default
+            // loader, which cannot read the draft model's URL.
             return Err(format!(
                 "beside a folder, {program} reads no draft model from a URL unless it has --load-format runai_streamer"
             ));
         }
 
-        // ossc loads a URL into a folder that is private to this user and this machine, regardless of the engine's
-        // cache.
+        // ossc loads a URL into a folder that is private to this user and this machine, so an engine that runs as
+        // another user or on another machine could not read that folder.
         if let Some(wrapper) = self.nonlocal_wrapper() {
             return Err(format!("{wrapper} may start the engine as another user, or on another machine"));
         }

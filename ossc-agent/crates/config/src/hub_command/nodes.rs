@@ -9,10 +9,10 @@ use crate::Environment;
 use ossc_base::command_line::strip_command;
 use ossc_preload::protocol::VLLM_READY_TIMEOUT;
 
-/// Options of vLLM, SGLang and torchrun with the address of the first node.
+/// The options of vLLM, SGLang and torchrun that give the address of the first node.
 const OPTIONS: [&str; 5] =
     ["--master-addr", "--data-parallel-address", "-dpa", "--dist-init-addr", "--nccl-init-addr"];
-/// Environment variables of LeaderWorkerSet, Ray and PyTorch's launchers with that address.
+/// The environment variables of LeaderWorkerSet, Ray and PyTorch's launchers that give the address of the first node.
 const VARIABLES: [&str; 3] = ["LWS_LEADER_ADDRESS", "RAY_ADDRESS", "MASTER_ADDR"];
 
 /// What the program's command and environment say about other machines.
@@ -22,9 +22,9 @@ pub(crate) struct Nodes {
     pub(crate) first: Option<String>,
     /// Whether the engine also runs on other machines.
     pub(crate) has_others: bool,
-    /// The PROGRAM is `ray start`.
+    /// Whether the program is `ray start`, which starts a node of a Ray cluster.
     pub(crate) is_ray_node: bool,
-    /// Environment variables that make the engine wait for its model.
+    /// Environment variables to set for the engine, so that it does not time out while its model is still loading.
     #[serde(skip)]
     pub(crate) variables: Vec<(&'static str, OsString)>,
 }
@@ -49,12 +49,13 @@ impl Nodes {
         let is_remote = |host: &str| {
             host != "localhost" && !host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
         };
-        // Take the first remote host, which `min_by_key` finds because false sorts before true. A loopback address
-        // names no other machine, so it is used only if there is no other address.
+        // Take the first host that is not a loopback address. If there is no such host, take the first host.
+        // `min_by_key` does both, because it returns the first minimum, and false sorts before true.
         let hosts = addresses.filter_map(host_of).map(str::to_owned).chain(slurm_host);
         let first = hosts.min_by_key(|host| !is_remote(host));
         let has_several_nodes = arguments.value("--nnodes").is_some_and(|count| count != "1");
 
+        // Set vLLM's startup timeout, unless the user has set it.
         let (name, seconds) = VLLM_READY_TIMEOUT;
         let is_vllm = start.is_some_and(|start| start.program.contains("vllm"));
         let variables =
@@ -94,6 +95,7 @@ fn host_of(address: &str) -> Option<&str> {
 fn first_of_slurm(list: &str) -> Option<String> {
     let mut host = String::new();
     let mut rest = list;
+    // Replace each `[RANGES]` with its first number. A comma before the next bracket ends the first host.
     while let Some((head, tail)) = rest.split_once('[').filter(|(head, _)| !head.contains(',')) {
         let (ranges, after) = tail.split_once(']')?;
         let first_number = ranges.split([',', '-']).next()?;
