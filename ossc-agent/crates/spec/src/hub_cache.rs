@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use ossc_origin::Hub;
 
-/// Where the clients of a hub keep a model, and engines look for it by its name.
+/// The place where a hub's clients keep one model. An inference engine looks there when it is given the model's name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HubCache {
     /// The hub.
@@ -15,8 +15,8 @@ pub struct HubCache {
     pub folder: PathBuf,
     /// Branch, tag or commit.
     pub revision: String,
-    /// Whether the folder directly holds the files of one revision, without snapshots. ModelScope's client before 1.38
-    /// uses this layout, in `models/ORG/NAME`.
+    /// Whether the folder directly holds the files of one revision, instead of a subfolder (a snapshot) for each
+    /// revision. ModelScope's client before 1.38 uses this layout, in `models/ORG/NAME`.
     pub is_flat: bool,
     /// Whether this process runs as root but has the umask of the cache's user. This is true for the agent of `run
     /// --sudo`.
@@ -31,16 +31,16 @@ pub struct HubCache {
 }
 
 impl HubCache {
-    /// The name of the subfolder of the model's folder that holds the files while they are loaded. Clients ignore it.
+    /// The name of ossc's own subfolder in [`Self::folder`], which holds the files during the load. Clients ignore it.
     pub const MODEL_DIR: &'static str = "ossc";
 
-    /// Path of the model directory.
+    /// The path of the subfolder [`Self::MODEL_DIR`], which serves as the load's model directory.
     #[must_use]
     pub fn model_dir(&self) -> PathBuf {
         self.folder.join(Self::MODEL_DIR)
     }
 
-    /// Describes the cache in which the model is stored in this folder.
+    /// Describes the cached model in `folder`. The layout is inferred from the folder's path.
     #[must_use]
     pub fn new(hub: Hub, folder: PathBuf, revision: String) -> Self {
         // ModelScope's layout with snapshots is `models/ORG--NAME`, so the folder's path shows which layout is in use.

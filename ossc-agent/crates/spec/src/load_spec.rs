@@ -11,25 +11,26 @@ use crate::weights::Weights;
 /// The complete input of a load. With only `sources` and `files` set, it describes a plain download into a directory.
 #[derive(Debug, Clone, Default)]
 pub struct LoadSpec {
-    /// Location and settings of each source of the model, by `SourceId`. There is at least one.
+    /// The location and settings of each source of the model, indexed by `SourceId`. There is at least one source.
     pub sources: Vec<ossc_origin::Config>,
     /// The block size, and the model directory as the settings name it. The files may really go elsewhere, such as into
     /// a hub's cache, so code in `load` asks its `Destination` for the actual directory.
     pub files: ossc_modeldir::Config,
     /// The hub's cache, if the model is loaded into it. Engines look there for a model by its name.
     pub hub_cache: Option<HubCache>,
-    /// The weights that the program reads, either from a hub's cache or from the local copy of the URL in its command.
-    /// `None` if the choice of files does not depend on a program.
+    /// The rule that selects the weight files that the program reads. It applies if the program reads a hub's cache, or
+    /// a local copy of the URL in its command. `None` if the choice of files does not depend on a program.
     pub weights: Option<Weights>,
-    /// What the program does with memory.
+    /// How much memory the program needs and may use. This decides whether the model may be loaded into memory.
     pub program_memory: ProgramMemory,
     /// Who waits for the load, and how.
     pub wait_mode: WaitMode,
-    /// Threads, connections, source addresses.
+    /// The settings of the download, such as its threads, its connections and the local addresses that it sends from.
     pub fetch: ossc_fetch::Config,
-    /// Sharing blocks with other nodes; None = off.
+    /// The settings for sharing blocks with other nodes. `None` turns sharing off.
     pub peers: Option<ossc_peer::Config>,
-    /// The directory for state that outlives this process, such as learned read orders and sockets.
+    /// The directory for state that outlives this process, such as sockets and the order in which programs read the
+    /// files in earlier starts.
     pub state_dir: PathBuf,
     /// Start from the files on disk without requests to the store.
     pub offline: bool,
@@ -38,21 +39,21 @@ pub struct LoadSpec {
     pub version: Option<String>,
     /// Set if the CSI driver chose the objects. The load then skips the check that they form a whole model.
     pub volume: Option<VolumeLayout>,
-    /// Model directories with other versions from the same source. Identical files are copied from there instead of
-    /// fetched.
+    /// The model directories that hold other versions from the same source. The load copies identical files from these
+    /// directories, and does not fetch them.
     pub other_copies: Vec<PathBuf>,
     /// The model's folder in the cache of its hub's clients, if the model is loaded somewhere else. Identical files are
     /// copied from there instead of fetched.
     pub cached_copy: Option<HubCache>,
-    /// Keep files that were edited after they were loaded, if the bucket still has the same version. Without this
-    /// setting, edited files are renamed.
+    /// Whether to keep a file that was edited after it was loaded, provided that its object in the bucket has not
+    /// changed. Without this setting, the edited file is renamed to make way for the original.
     pub keep_edited: bool,
-    /// Replace a loaded model without evidence that the source has a whole one.
+    /// Whether to replace a loaded model even if the source does not seem to hold a whole model.
     pub force_update: bool,
     /// Keep the model in memory.
     ///
-    /// An agent uses a tmpfs, which it mounts at the model directory if there is none. A download for the preloaded
-    /// library uses anonymous files, which exist only in memory and have no path.
+    /// An agent uses a tmpfs, and mounts one at the model directory if necessary. A download that serves a program
+    /// through ossc's `LD_PRELOAD` library uses anonymous files, which exist only in memory and have no path.
     pub in_memory: bool,
     /// Load into the model directory, even if memory would be faster or the disk is too small.
     pub on_disk: bool,
@@ -60,12 +61,12 @@ pub struct LoadSpec {
     pub copy_rule: CopyRule,
     /// Idle time after which an anonymous file is evicted, if the disk has no room for it.
     pub idle_timeout: Option<Duration>,
-    /// Directory on a disk for a copy of a model in memory; None = no copy.
+    /// The directory on a disk to which a model in memory is copied. With `None`, no such copy is made.
     pub copy_dir: Option<PathBuf>,
     /// How long the program's hub client waits while no byte arrives. `None` means the default timeouts.
     ///
-    /// The reader timeout in `fetch` cannot take the place of this field. It may be meant for the readers of a service,
-    /// so it can shorten the default timeouts but never lengthen them.
+    /// This is separate from the reader timeout in `fetch`, which may have been configured for the readers of a service
+    /// and not for this program. The reader timeout can therefore only shorten the client's default timeouts.
     pub client_timeout: Option<Duration>,
     /// Before the load ends, wait until the disk has stored all complete files.
     pub sync_at_exit: bool,
@@ -77,7 +78,7 @@ pub struct LoadSpec {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum CopyRule {
     /// The rule for a Kubernetes pod. Copy the model only if the disk then still has the free space that the kubelet
-    /// demands. Never copy it into the pod's writable layer.
+    /// demands, below which it evicts pods. Never copy it into the pod's writable layer.
     InPod,
     /// Copy the model if it fits.
     #[default]
@@ -89,14 +90,14 @@ pub enum CopyRule {
 /// How the files are arranged in a model directory that the CSI driver mounts as volumes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VolumeLayout {
-    /// The subfolder of the model directory that contains the files, or `None` for the directory itself. With a
-    /// subfolder, volumes do not show the state directory `.ossc`.
+    /// The subfolder of the model directory that contains the files, or `None` for the directory itself. A volume shows
+    /// only that subfolder, so pods do not see the state directory `.ossc` beside it.
     pub folder: Option<String>,
 }
 
 impl LoadSpec {
-    /// Whether `run` created a model directory for just this version. It may share files with the directory of an
-    /// earlier version.
+    /// Whether `run` created a model directory for just this version. Such a directory may contain hard links to the
+    /// files of an earlier version.
     #[must_use]
     pub fn has_own_version_dir(&self) -> bool {
         self.version.is_some() && self.volume.is_none()
@@ -131,6 +132,7 @@ impl LoadSpec {
         let first = self.sources.first().map_or("", |source| source.prefix.as_str());
         let is_common = |prefix: &&str| self.sources.iter().all(|source| source.prefix.starts_with(prefix));
 
+        // Try each prefix of the first source's prefix. `get` skips the lengths that would split a UTF-8 character.
         let mut longest_first = (0..=first.len()).rev().filter_map(|length| first.get(..length));
         longest_first.find(is_common).unwrap_or_default()
     }

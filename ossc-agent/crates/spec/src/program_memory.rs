@@ -1,4 +1,4 @@
-//! What the program of `run` does with memory, as far as its command shows.
+//! Describes how the program that `run` starts uses memory, judging by its command line.
 
 /// How much host memory a program needs for a model, in addition to the model's files.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -9,7 +9,7 @@ pub enum MemoryUse {
     Copy,
     /// The program may convert the weights to a wider type.
     Conversion,
-    /// The program may convert the weights, and may size its cache by the free memory.
+    /// The program may convert the weights, and may take all remaining free memory for its own cache.
     #[default]
     AllFree,
 }
@@ -19,11 +19,12 @@ pub enum MemoryUse {
 pub struct ProgramMemory {
     /// How much memory the program may take.
     pub usage: MemoryUse,
-    /// The program reads the URL in its command by itself if the load cannot start.
+    /// Whether the program can read the model directly from the URL in its command. If so, it can run even if ossc
+    /// cannot load the model.
     pub can_stream: bool,
     /// Memory limit of the program's Slurm job, in bytes. It comes from environment variables, because a process in a
     /// container does not see the cgroup that enforces it.
     pub job_limit: Option<u64>,
-    /// The NUMA nodes that numactl(8) names in the command, such as `0-1,3`.
+    /// The NUMA nodes that the command passes to numactl(8), such as `0-1,3`.
     pub numa_nodes: Option<String>,
 }

@@ -1,29 +1,31 @@
 //! Who waits for a load, and how.
 //!
-//! A load has one [`WaitMode`]. `config` sets the mode that needs no privileges, and `run` may choose a different mode
-//! before the load begins.
+//! A load has one [`WaitMode`]. The crate `config` sets an initial mode that needs no privileges. The command `run` may
+//! choose a different mode before the load begins.
 //!
 //! Most code does not look at the mode itself, but at the [`Policy`] that follows from it. The crate `load` also
 //! matches on the mode, for steps that only the preloaded library, `download` or the service needs.
 
 use std::time::Duration;
 
-/// How long the listing of a hub may delay a program. huggingface_hub waits equally long before it falls back to its
-/// cache (`DEFAULT_ETAG_TIMEOUT` in its `constants.py`).
+/// How long a program may be delayed while ossc lists the files of a hub's model. huggingface_hub waits equally long
+/// before it falls back to its cache (`DEFAULT_ETAG_TIMEOUT` in its `constants.py`).
 const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The client by which the program of `run` finds a model in the cache of a hub.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HubClient {
-    /// There is no client: the program reads a model directory, or `run` did not start the program. Nothing else
-    /// fetches the files if the load fails.
+    /// There is no client, because the program reads a model directory, or because `run` did not start the program. So
+    /// no client can fetch the files if the load fails.
     None,
-    /// The client may read the cache without asking the hub, so it needs a whole snapshot.
+    /// The client may read the cache without asking the hub, so the cache must hold all files of the commit (a whole
+    /// snapshot).
     Offline,
     /// The client asks the hub, and fetches the files that the cache lacks.
     Online,
-    /// The client is huggingface_hub. It is online, waits for the lock of each blob (a cached file), and links the
-    /// blobs that it finds into its snapshot.
+    /// The client is huggingface_hub. It behaves as in `Online`, but also waits for the lock file of each blob (the
+    /// contents of one cached file). If it then finds the blob, it links the blob into its snapshot folder instead of
+    /// downloading it.
     Locking,
 }
 
@@ -49,7 +51,8 @@ pub enum WaitMode {
     AgentLocks,
     /// The program's huggingface_hub waits for lock files that a background download holds.
     DownloadLocks,
-    /// The program of `run` waits in the preloaded library, until a background download answers the library's request.
+    /// The program of `run` waits in ossc's `LD_PRELOAD` library. That library asks a background download for the file,
+    /// and blocks until the download answers.
     Preload(HubClient),
     /// `run` itself waits, and starts its program after the download.
     Launcher(HubClient),
@@ -63,13 +66,14 @@ pub struct Policy {
     /// The load holds the client's lock file for each incomplete file, so that the client waits. Incomplete files do
     /// not appear in the cache.
     pub holds_locks: bool,
-    /// New files reserve no disk space, because the client needs that space for its own download if the load is killed.
+    /// Whether new files are created without reserving their disk space. If the load is killed, the hub's client
+    /// downloads the files itself, and needs that space.
     pub is_sparse: bool,
     /// How long the listing may delay a program that can start without the load.
     pub listing_timeout: Option<Duration>,
     /// A download waits for another download in its directory to finish, instead of failing.
     pub awaits_other_download: bool,
-    /// Programs run before the load is complete.
+    /// Whether a program may already be running while the load is incomplete.
     pub has_running_program: bool,
     /// If the source is down, the program starts with the complete files that are already in its directory.
     pub accepts_earlier_version: bool,
@@ -89,6 +93,7 @@ impl WaitMode {
                 has_running_program: true,
                 accepts_earlier_version: client == HubClient::None,
             },
+            // Each of the remaining policies is written as its differences from the policy of another mode.
             Self::Service => {
                 Policy { accepts_earlier_version: false, ..Self::Kernel(HubClient::None).policy() }
             }

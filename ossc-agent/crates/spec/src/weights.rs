@@ -1,6 +1,9 @@
-//! The rules by which engines choose their weights in a repository.
+//! The rules by which inference engines choose their weight files in a model repository.
 
-/// The weights that a program reads from the repository of a hub. `hub-cache` finds them in the listing.
+/// Which weight files a program reads from the repository of a hub.
+///
+/// A repository often has the same weights in several formats. The crate `hub-cache` applies this rule to the
+/// repository's list of files.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Weights {
     /// The program is not a known engine.
@@ -12,18 +15,18 @@ pub enum Weights {
     /// The files that `model.safetensors.index.json` lists. Without that index, all safetensors files, or else all
     /// `.bin` files.
     Indexed,
-    /// The files of [`Self::Indexed`], plus all other safetensors files. If the cached snapshot already contains the
-    /// indexed files, the other files are not fetched.
+    /// The files of [`Self::Indexed`], plus all other safetensors files. If the cache already contains the files of
+    /// `Indexed`, the other safetensors files are not fetched.
     AllSafetensors,
     /// One GGUF model.
     Gguf {
         /// The model's quantization, or the name of its file. `None` means the default of llama.cpp.
         tag: Option<String>,
-        /// Whether the engine loads the `mmproj` file of the repository.
+        /// Whether the engine loads the repository's `mmproj` file, the projector of a multimodal model.
         has_projector: bool,
     },
-    /// Every file, but only one GGUF model. This is for a script that tries the cache first, and assumes that the cache
-    /// contains the whole repository.
+    /// Every file, except that only one of several GGUF models is chosen. This rule is for a script that looks in the
+    /// cache before it asks the hub, and that assumes the cache to contain the whole repository.
     AllFormats,
     /// Every file of the repository.
     All,
