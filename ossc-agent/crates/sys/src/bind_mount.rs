@@ -21,8 +21,10 @@ use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 
 use super::selinux::{self, SHARED_LABEL};
 
-/// Name of the directory where the source is mounted when the top level consists of links. The kubelet uses the same
-/// name in ConfigMap volumes.
+/// The subdirectory of a volume in which the source is mounted, if the volume's top level only holds links to the
+/// files.
+///
+/// The kubelet uses the same name in ConfigMap volumes.
 pub const DATA: &str = "..data";
 /// An absent argument of mount(2). The constant supplies the type, which a bare `None` would lack.
 const NONE: Option<&str> = None;
@@ -38,13 +40,14 @@ pub enum Protection {
     /// The volume's top level is a read-only file system that holds symbolic links. The links point into a mount of the
     /// source. The read-only flag of that inner mount is locked, so the runtime cannot clear it.
     Locked,
-    /// Also stays read-only if the runtime clears the flag, but needs no user namespace: the mount is an overlay with
-    /// no upper layer. The mount table shows the path of the files as the overlay's source. The files must not change
-    /// afterwards (Documentation/filesystems/overlayfs.rst, "Changes to underlying filesystems").
+    /// Stays read-only like `Locked`, but does not need the user namespace with which `Locked` locks the flag. The
+    /// mount is an overlay with no upper layer, so it has no place to write to. The mount table shows the path of the
+    /// files as the overlay's source. The files must not change afterwards (Documentation/filesystems/overlayfs.rst,
+    /// "Changes to underlying filesystems").
     Overlay,
 }
 
-/// Mounts `source` read-only at `target`, and hides the entry `masked` of the source behind an empty folder.
+/// Mounts `source` read-only at `target`, and covers the source's subdirectory named `masked` with an empty folder.
 ///
 /// If `fill` is given, the source is mounted in the folder [`DATA`], and `fill` writes the other entries of the
 /// read-only top level.
@@ -63,11 +66,13 @@ pub fn mount_read_only(
         unshare(CloneFlags::CLONE_NEWNS)?;
         mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE)?;
 
+        // `overlay` and `bind` are functions with the same signature.
         let mount_files = if protection == Protection::Overlay { overlay } else { bind };
         if fill.is_none() && protection != Protection::Locked {
             return mount_files(source, target, masked);
         }
 
+        // Build the top level in a new tmpfs, with the source in its folder `DATA`.
         mount_new(source, target, "tmpfs", MsFlags::empty(), "mode=0755")?;
         fs::create_dir(target.join(DATA))?;
         match fill {
@@ -77,8 +82,8 @@ pub fn mount_read_only(
         mount_files(source, &target.join(DATA), masked)?;
 
         // Make the tmpfs itself (its super block) read-only. The first call also sets the read-only flag of the mount,
-        // and the second call clears that flag again. Otherwise the flag would be locked too, and runc would refuse the
-        // container because it cannot clear the flag.
+        // and the second call clears that flag again. The tmpfs stays read-only without the flag. If the flag stayed
+        // set, `lock_flags` would lock it too. runc would then fail to clear the flag, and refuse the container.
         mount(NONE, target, NONE, MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY, NONE)?;
         mount(NONE, target, NONE, MsFlags::MS_REMOUNT | MsFlags::MS_BIND, NONE)?;
 
@@ -92,6 +97,8 @@ pub fn mount_read_only(
 /// to this namespace. The call blocks while the directory's file system does not respond.
 pub fn mount_from_host(path: &Path) -> io::Result<()> {
     attach(path, || {
+        // A thread may enter another mount namespace only if it does not share its root and working directory with
+        // other threads (setns(2)).
         unshare(CloneFlags::CLONE_FS)?;
         setns(File::open("/proc/1/ns/mnt")?, CloneFlags::CLONE_NEWNS)?;
         fs::create_dir_all(path)
@@ -108,6 +115,7 @@ fn attach(target: &Path, prepare: impl FnOnce() -> io::Result<()> + Send) -> io:
     let built = std::thread::scope(|scope| {
         std::thread::Builder::new().spawn_scoped(scope, build).map(|thread| thread.join())
     });
+    // Three things can fail: spawning the thread, the thread itself (by a panic), and the work that it does.
     let joined = built?;
     let Ok(result) = joined else { return Err(io::Error::other("the thread that mounts panicked")) };
     let tree = result?;
@@ -133,6 +141,7 @@ fn bind(source: &Path, target: &Path, masked: &str) -> io::Result<()> {
     Ok(mount(NONE, target, NONE, MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY, NONE)?)
 }
 
+/// Covers the subdirectory `masked` of `target` with an empty tmpfs, if the source has such a subdirectory.
 fn mask(source: &Path, target: &Path, masked: &str) -> io::Result<()> {
     if source.join(masked).is_dir() {
         mount_new(source, &target.join(masked), "tmpfs", MsFlags::MS_RDONLY, "mode=0555")?;
@@ -141,7 +150,7 @@ fn mask(source: &Path, target: &Path, masked: &str) -> io::Result<()> {
 }
 
 /// Mounts a new file system. Under SELinux, all its files carry the label that every container may read, so that the
-/// kubelet does not ask for another label.
+/// kubelet does not ask for the files to be relabeled.
 fn mount_new(source: &Path, target: &Path, kind: &str, flags: MsFlags, options: &str) -> io::Result<()> {
     let mount_with = |options: &str| mount(Some(source), target, Some(kind), flags, Some(options));
 
@@ -167,6 +176,7 @@ fn overlay(source: &Path, target: &Path, masked: &str) -> io::Result<()> {
     mask(source, target, masked)
 }
 
+/// Creates a symbolic link in `target` for each entry of `source`. Each link points into the folder [`DATA`].
 fn link_entries(source: &Path, target: &Path, masked: &str) -> io::Result<()> {
     for entry in fs::read_dir(source)? {
         let name = entry?.file_name();
@@ -200,6 +210,8 @@ fn lock_flags() -> io::Result<()> {
     };
     drop(writer);
 
+    // The child reports 0 or the errno of unshare(2). Do not return on an error yet, because the child must be killed
+    // first.
     let mut errno = [0; size_of::<i32>()];
     let namespace = reader.read_exact(&mut errno).and_then(|()| match i32::from_ne_bytes(errno) {
         0 => File::open(format!("/proc/{child}/ns/mnt")),

@@ -1,7 +1,7 @@
 //! Runs the program given after `--` as a child process.
 //!
 //! The program is paused before its first instruction, until the probes (the eBPF programs that record its file
-//! accesses) watch it. The agent then forwards signals to the program and waits for it to exit.
+//! accesses) have been told its process id. The agent then forwards signals to the program and waits for it to exit.
 //!
 //! Used by `agent`, which starts the program once the files are visible, and by `trace`. If the program cannot be
 //! started, the caller reports the error.
@@ -20,7 +20,7 @@ use super::privileges;
 use super::signals::{OtherSignals, Signals, is_from_terminal};
 use super::spawn::{kill_with_parent, spawn_paused};
 
-/// A program that is killed by a signal exits with this number plus the signal's number, as in shells.
+/// If a signal kills a program, shells report this number plus the signal's number as its exit status.
 pub const SIGNAL_STATUS_BASE: i32 = 128;
 
 /// An exit status as a shell reports it.
@@ -33,6 +33,7 @@ pub fn shell_status(status: ExitStatus) -> u8 {
 /// The status of a program that exited with this code (wait(2)).
 #[must_use]
 pub fn exit_status(code: u8) -> ExitStatus {
+    // A raw wait status has the exit code in its second byte.
     ExitStatus::from_raw(i32::from(code) << 8)
 }
 
@@ -41,7 +42,8 @@ pub fn exit_status(code: u8) -> ExitStatus {
 pub enum OnParentDeath {
     /// The program keeps running.
     Continue,
-    /// The program is killed too, because whoever started this process treats it as the program.
+    /// The program is killed too. This is for a process that stands in for the program, so that its own parent expects
+    /// a signal to this process to reach the program.
     ///
     /// For the same reason, the less common signals are also forwarded. Only the main thread may start a program with
     /// this setting, because the kernel kills the program when the thread that started it exits.
@@ -95,12 +97,14 @@ impl ChildProcess {
         let pid = spawn_paused(&mut command, watch)?.id();
         tracing::info!(event = "command_started", program = %program.to_string_lossy(), pid, "command started");
 
-        // Pass `Continue`, so that `from_pid` does not listen for the other signals a second time.
+        // `other_signals` already listens for the less common signals. Pass `Continue`, so that `from_pid` does not
+        // create a second listener.
         let child = Self::from_pid(pid, OnParentDeath::Continue)?;
         Ok(Some(Self { other_signals, ..child }))
     }
 
-    /// Takes over a child that this process started. The child may date from before this process re-executed itself.
+    /// Tracks an existing child of this process, such as a child that was started before this process re-executed
+    /// itself.
     ///
     /// # Errors
     /// If a thread cannot be started.
@@ -131,12 +135,13 @@ impl ChildProcess {
         self.pid.as_raw().unsigned_abs()
     }
 
-    /// Waits until the program exits. Cancel safe.
+    /// Waits until the program exits, and forwards the less common signals meanwhile. This method is cancel safe.
     pub async fn wait(&mut self) -> ExitStatus {
         let waited = loop {
             let Self { exit_status, other_signals, .. } = self;
             tokio::select! {
                 biased;
+                // Without `other_signals`, the future yields `None`, which disables this branch.
                 Some(number) = async { Some(other_signals.as_mut()?.next().await) } => self.forward(number),
                 waited = exit_status => break waited,
             }
@@ -152,6 +157,7 @@ impl ChildProcess {
                 );
                 return exit_status(u8::MAX);
             }
+            // The waiting thread has ended without sending a result.
             Err(_) => return exit_status(u8::MAX),
         };
 
@@ -175,7 +181,8 @@ impl ChildProcess {
         }
     }
 
-    /// Forwards a signal to the program, unless the terminal already sent it to their shared process group.
+    /// Forwards a signal to the program, unless the program has received it already. That happens if the terminal sent
+    /// the signal, and the program is in the same process group as this process.
     pub fn forward_signal(&mut self, signal: Signal) {
         self.forward(signal as libc::c_int);
     }

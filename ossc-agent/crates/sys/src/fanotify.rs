@@ -37,8 +37,8 @@ use record::{EventRecords, RANGE_RECORD_LEN};
 
 /// `FAN_PRE_ACCESS` of include/uapi/linux/fanotify.h (Linux 6.14); not in libc yet.
 const FAN_PRE_ACCESS: u64 = 0x0010_0000;
-/// The events that an earlier version of the agent may have requested instead of `FAN_OPEN_PERM`. A group that was
-/// taken over from such an agent may still have marks for them.
+/// The events that an earlier release of the agent may have requested instead of `FAN_OPEN_PERM`. A new agent can
+/// inherit the group of an agent that it replaces, so the group may still have marks for these events.
 const LEGACY_MASK: u64 = libc::FAN_ACCESS_PERM | libc::FAN_OPEN_EXEC_PERM;
 /// Where `FAN_DENY_ERRNO` puts the errno in a response (include/uapi/linux/fanotify.h, `FAN_ERRNO_SHIFT`).
 const FAN_ERRNO_SHIFT: u32 = 24;
@@ -80,10 +80,11 @@ impl Mark {
 /// A permission event, whose reader waits for the response.
 #[derive(Debug)]
 pub struct PermissionEvent {
-    /// A descriptor of the accessed file. It raises no events itself, and is closed with the event.
+    /// A descriptor of the accessed file. Accesses through this descriptor raise no events. Dropping the event closes
+    /// the descriptor.
     pub fd: OwnedFd,
-    /// Thread id of the reader, or its process id ([`Group::reports_threads`]); 0 if it is outside the agent's pid
-    /// namespace.
+    /// The thread id of the reader, or its process id if [`Group::reports_threads`] is false. It is 0 if the reader is
+    /// outside the agent's pid namespace.
     pub pid: u32,
     /// The requested bytes; `None` if the kernel did not report them.
     pub range: Option<EventRange>,
@@ -91,10 +92,11 @@ pub struct PermissionEvent {
     pub is_open: bool,
 }
 
-/// A fanotify group in the pre-content class.
+/// A fanotify group: a queue of events, and the marks that say which files raise them.
 ///
-/// Only this class supports `FAN_PRE_ACCESS`. In this class, the denial of a `FAN_OPEN_PERM` event may carry an errno,
-/// too (seen on Linux 6.18). The class also exists in kernels before 6.14.
+/// Groups for permission events use the class `FAN_CLASS_PRE_CONTENT`, because only this class supports
+/// `FAN_PRE_ACCESS`. The class also lets the denial of a `FAN_OPEN_PERM` event carry an errno (seen on Linux 6.18). The
+/// class also exists in kernels before 6.14.
 #[derive(Debug)]
 pub struct Group {
     fd: OwnedFd,
@@ -104,8 +106,8 @@ impl Group {
     /// Creates a group, whose events report thread ids (Linux 4.20). Fails without `CAP_SYS_ADMIN` (EPERM), and on
     /// kernels built without `CONFIG_FANOTIFY_ACCESS_PERMISSIONS` (EINVAL) or without fanotify (ENOSYS).
     pub fn new() -> io::Result<Self> {
-        // The queue is unbounded, because a full queue drops events, and the kernel lets the reader of a dropped event
-        // through.
+        // Ask for an unlimited queue. If a queue is full, the kernel drops the event and lets its reader continue
+        // without permission.
         let flags = libc::FAN_CLASS_PRE_CONTENT
             | libc::FAN_UNLIMITED_QUEUE
             | libc::FAN_UNLIMITED_MARKS
@@ -113,7 +115,7 @@ impl Group {
         Self::with_flags(flags, libc::O_RDONLY)
     }
 
-    /// Creates a group as version 0.1.0 did, whose events report process ids. For tests.
+    /// Creates a group whose events report process ids, as ossc 0.1.0 did. Only tests use this function.
     #[cfg(debug_assertions)]
     pub fn reporting_processes() -> io::Result<Self> {
         Self::with_flags(libc::FAN_CLASS_PRE_CONTENT, libc::O_RDONLY)
@@ -125,7 +127,9 @@ impl Group {
         Ok(group.is_some_and(|group| group.flags & libc::FAN_REPORT_TID != 0))
     }
 
-    /// Creates a group that only receives notifications. The kernel consults groups with permission events first.
+    /// Creates a group that is notified of accesses, but cannot block them.
+    ///
+    /// The kernel notifies this group only after it has consulted the groups with permission events.
     pub fn for_notifications() -> io::Result<Self> {
         Self::with_flags(libc::FAN_CLASS_NOTIF, libc::O_RDONLY)
     }
@@ -207,12 +211,13 @@ impl Group {
     /// Reads up to `max_events` waiting events, and never more than `MAX_BATCH_EVENTS`. Returns `WouldBlock` if no
     /// event waits.
     ///
-    /// The kernel opens a descriptor for each event. If that fails (`EMFILE`), the kernel denies the event by itself,
-    /// so `max_events` must not exceed the number of free descriptors.
+    /// The kernel opens a descriptor in this process for each event. If that fails (`EMFILE`), the kernel denies the
+    /// event by itself, so `max_events` must not exceed the number of free descriptors.
     ///
-    /// `mark` is the kind of mark that the group is used with. It determines the expected length of a record, and so
-    /// the number of bytes to read. With pre-content marks, records are expected to have a range. A record without a
-    /// range is only half as long, so the call may then return up to twice `max_events` events.
+    /// `mark` is the kind of mark that the group is used with. read(2) takes a number of bytes and not of events, so
+    /// this function multiplies `max_events` by the record length that `mark` implies. For a mark with
+    /// `FAN_PRE_ACCESS`, that is the length of a record with a byte range. A record without a range is only half as
+    /// long, so the call may then return up to twice `max_events` events.
     ///
     /// The caller must consume all events. Otherwise the descriptors of the remaining events leak.
     pub fn read<'b>(
@@ -239,12 +244,12 @@ impl Group {
         }))
     }
 
-    /// Lets the reader continue. `NotFound` if no reader waits for this response.
+    /// Lets the reader continue. Fails with `NotFound` if no reader waits for this response.
     pub fn allow(&self, event: &PermissionEvent) -> io::Result<()> {
         self.respond(event.fd.as_raw_fd(), libc::FAN_ALLOW)
     }
 
-    /// Fails the reader's call, with `errno` if the kernel supports it.
+    /// Makes the reader's system call fail, with `errno` if the kernel supports it.
     ///
     /// Linux 6.14 and later accept EPERM, EIO, EBUSY, ETXTBSY, EAGAIN, ENOSPC and EDQUOT (`process_access_response`).
     /// This function replaces any other errno with EIO. On older kernels, the reader always receives EPERM.
@@ -292,8 +297,8 @@ pub fn map_and_unmap(file: BorrowedFd<'_>, range: ByteRange) -> io::Result<()> {
     Mapping::new(file, range, ProtFlags::PROT_READ).map(drop)
 }
 
-/// Buffer for one batch of event records. The records can also be kept in shared memory, where a later process finds
-/// them.
+/// Buffer for one batch of event records. The records can also be kept in shared memory, so that another process can
+/// respond to the events if this process is killed.
 ///
 /// The kernel writes a record into the buffer before it counts the event as read (`fanotify_read`). So every event that
 /// has been read has its record in shared memory, no matter when this process is killed. The records stay there until
@@ -308,6 +313,7 @@ pub struct EventBuffer {
 #[derive(Debug)]
 struct SharedBatchArea {
     memory: Arc<SharedMemory>,
+    /// The index of the word in `memory` at which the area begins.
     first_word: usize,
     /// Number of words that currently hold records.
     used_words: usize,

@@ -47,7 +47,7 @@ pub const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 /// Unit of st_blocks, whatever the block size of the file system (stat(3type)).
 const STAT_BLOCK_BYTES: u64 = 512;
 
-/// The type of a file system. The types that are tested for a model directory have their own variants.
+/// The type of a file system. Each type on which ossc supports a model directory has its own variant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileSystem {
     /// ext2, ext3 and ext4 share one magic number.
@@ -104,7 +104,7 @@ impl FileSystem {
         })
     }
 
-    /// Its name as mount(8) shows it.
+    /// The name of the file system type, as mount(8) shows it.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -221,7 +221,7 @@ impl FileStat {
 /// Fetches a file's metadata from its server. An NFS or FUSE client otherwise caches metadata for up to a minute
 /// (statx(2), nfs(5)).
 pub fn current_metadata(file: &File) -> io::Result<fs::Metadata> {
-    // This call only refreshes the client's cache.
+    // The result of statx is not needed. The call refreshes the client's cache, from which `metadata` then reads.
     statx(file, c"", AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC, StatxFlags::BASIC_STATS)?;
 
     file.metadata()
@@ -278,8 +278,10 @@ pub fn create_public_dirs(path: &Path, mut on_created: impl FnMut(&Path)) -> io:
     Ok(())
 }
 
-/// Reserves space for the first `bytes` of a file. Returns `false` if the file system does not support this. The file
-/// is then sparse.
+/// Reserves disk space for the first `bytes` of a file.
+///
+/// Returns `false` if the file system cannot reserve space. The file then stays sparse: it takes space only as it is
+/// written.
 pub fn preallocate(file: &File, bytes: u64) -> io::Result<bool> {
     let len = i64::try_from(bytes).map_err(|_| Errno::EFBIG)?;
     match uninterrupted(|| fallocate(file, FallocateFlags::empty(), 0, len)) {
@@ -291,11 +293,12 @@ pub fn preallocate(file: &File, bytes: u64) -> io::Result<bool> {
 
 /// Checks whether writing any byte of this file to disk failed.
 ///
-/// Reports the errors that occurred since the file was opened or last checked. Also reports an earlier error if no
-/// process has received it yet.
+/// Reports the errors that occurred since the file was opened or last checked. Also reports an error from before the
+/// file was opened, if the kernel has not yet reported that error to any process.
 ///
-/// The call waits only for the first page, whereas fsync(2) would wait for all pages and flush the disk's cache. One
-/// page is enough, because file_fdatawait_range() in mm/filemap.c checks the whole file for errors, whatever the range.
+/// The call waits only for the writeback of the file's first page, whereas fsync(2) would wait for all pages and flush
+/// the disk's cache. One page is enough, because file_fdatawait_range() in mm/filemap.c checks the whole file for
+/// errors, whatever the range.
 pub fn check_writeback(file: &File) -> io::Result<()> {
     // SAFETY: plain numbers and a descriptor that `file` keeps open; no memory is touched.
     let outcome = unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 1, libc::SYNC_FILE_RANGE_WAIT_BEFORE) };
@@ -338,8 +341,8 @@ pub fn set_owner_xattr(file: &File, value: &[u8]) -> io::Result<()> {
 
 /// Reads the attribute that marks a file as the agent's own.
 ///
-/// Returns `None` if the attribute is missing, or is too long to be the agent's. An `O_PATH` descriptor is enough, so
-/// the caller need not open the file, and no fanotify group receives an event.
+/// Returns `None` if the attribute is missing, or is too long to be the agent's. An `O_PATH` descriptor is enough.
+/// Unlike an ordinary open, an open with `O_PATH` raises no fanotify event, so it cannot block.
 pub fn owner_xattr(file: &impl AsFd) -> io::Result<Option<Vec<u8>>> {
     use rustix::io::Errno;
 
@@ -377,8 +380,8 @@ pub const ALIGNMENT: usize = 4096;
 /// Memory that begins at a multiple of [`ALIGNMENT`]. Pages that are never used take no memory.
 ///
 /// Alignment also speeds up ordinary reads. The kernel copies into the buffer with `rep movsb`, which is three times as
-/// fast on AMD's CPUs if the address is a multiple of 64. A plain allocation misses that, because malloc(3) returns
-/// large blocks 16 bytes after the start of a page.
+/// fast on AMD's CPUs if the address is a multiple of 64. A plain allocation does not have such an address, because
+/// malloc(3) returns large blocks 16 bytes after the start of a page.
 #[derive(Debug, Default)]
 pub struct AlignedBuffer {
     bytes: Vec<u8>,
@@ -390,6 +393,8 @@ impl AlignedBuffer {
     /// Allocates a buffer of `len` bytes.
     #[must_use]
     pub fn new(len: usize) -> Self {
+        // Allocate extra bytes, so that `len` bytes remain after the first aligned address. `align_offset` may return
+        // `usize::MAX` if it cannot compute the offset, so its result is capped.
         let mut bytes = vec![0; len + ALIGNMENT];
         let start = bytes.as_ptr().align_offset(ALIGNMENT).min(ALIGNMENT);
         bytes.truncate(start + len);
@@ -426,7 +431,7 @@ struct CacheStatRange {
     length: u64,
 }
 
-/// `struct cachestat`, in pages.
+/// The kernel's `struct cachestat`. Each field is a number of pages.
 #[repr(C)]
 #[derive(Default)]
 struct CacheStat {
@@ -459,6 +464,7 @@ pub fn cached_bytes_in_range(file: BorrowedFd<'_>, offset: u64, length: u64) -> 
 
 /// Drops the file from the page cache, except pages that are mapped or not yet on the disk (posix_fadvise(2)).
 pub fn drop_page_cache(file: &File) -> io::Result<()> {
+    // An offset of 0 and a length of 0 stand for the whole file.
     Ok(posix_fadvise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?)
 }
 
@@ -476,13 +482,15 @@ pub fn punch_hole(file: &File, size: u64) -> io::Result<()> {
     Ok(uninterrupted(|| fallocate(file, flags, 0, size))?)
 }
 
-/// The ioctl that lists the extents of a file. This and the following definitions come from linux/fiemap.h and
-/// linux/fs.h.
+/// The ioctl that lists the extents of a file, which are its contiguous ranges on the disk. This and the following
+/// definitions come from linux/fiemap.h and linux/fs.h.
 const FS_IOC_FIEMAP: u32 = 0xc020_660b;
+/// The flag of an extent that another file also uses, for example after a reflink copy.
 const FIEMAP_EXTENT_SHARED: u32 = 0x2000;
 /// Maximum number of extents that one FIEMAP call returns.
 const EXTENTS_PER_CALL: usize = 64;
 
+/// The kernel's `struct fiemap_extent`. `logical` is the offset in the file, and `physical` the offset on the disk.
 #[repr(C)]
 #[derive(Clone, Copy, Default)]
 struct Extent {
@@ -494,6 +502,8 @@ struct Extent {
     reserved: [u32; 3],
 }
 
+/// The kernel's `struct fiemap`. `extent_count` is the capacity of `extents`. The kernel sets `mapped_extents` to the
+/// number of entries that it has filled.
 #[repr(C)]
 struct Fiemap {
     start: u64,

@@ -1,15 +1,17 @@
 //! Finds, queries and removes the kernel locks of incomplete files.
 //!
-//! A kernel lock is a set of eBPF programs. It makes reads of incomplete files fail once no process is left that could
-//! block the readers. `ossc-bpf` builds the locks. This module is used by the agent, by the commands, and by the keeper
-//! (the process that keeps readers blocked while the agent restarts).
+//! A kernel lock is a set of eBPF programs. Normally, the agent blocks the readers of an incomplete file through a
+//! fanotify group. If every process with that group dies, the readers would continue and read zeros. The lock makes
+//! their reads fail instead. `ossc-bpf` builds the locks. This module is used by the agent, by the commands, and by the
+//! keeper (the process that keeps readers blocked while the agent restarts).
 //!
-//! A lock is pinned as a directory in the bpf file system. The lock works as long as that directory exists, whatever
-//! happens to the processes that created it. The directory's name contains the device and inode number of the model
-//! directory.
+//! Each lock has a directory in the bpf file system. Its programs are pinned there, which keeps them loaded. The lock
+//! works as long as that directory exists, whatever happens to the processes that created it. The directory's name
+//! contains the device and inode number of the model directory.
 //!
 //! The names of the directory's entries begin with the lock's id. Every request to the lock must carry that id, and
-//! only root can read the directory to learn it. All releases use this layout.
+//! only root can read the directory to learn it. All releases of ossc use this layout, so one release can find the
+//! locks of another.
 
 mod search;
 
@@ -35,14 +37,16 @@ const ROOT: &str = "/sys/fs/bpf";
 const MAX_LOCKS: u32 = 64;
 /// How long to wait for another process that is creating a lock. Attaching the programs takes a fraction of this time.
 const EXCLUSION_TIMEOUT: Duration = Duration::from_secs(5);
-/// How many times to send a request if no eBPF program answers it. A retry can help, because a preemptive kernel
-/// occasionally does not run a program for a call.
+/// How many times to send a request if no eBPF program answers it. A retry can help, because a kernel with preemption
+/// occasionally skips an eBPF program for one system call.
 const ATTEMPTS: u32 = 4;
 /// Pause between two attempts.
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// The state of an agent's lock: whether the kernel accepted the lock, or why not. The state is `None` while no file
-/// needs a lock.
+/// The shared result of an agent's attempt to install its lock.
+///
+/// The state is `Some(Ok(()))` if the kernel accepted the lock, and `Some(Err(reason))` if it did not. It is `None`
+/// while no file needs a lock.
 #[derive(Debug, Clone, Default)]
 pub struct LockState(Arc<Mutex<Option<Result<(), String>>>>);
 
@@ -75,6 +79,7 @@ pub struct PinnedLock {
     /// lock.
     id: u64,
     model_dir: DirectoryId,
+    /// Whether the lock's directory belongs to the user of this process.
     is_own: bool,
 }
 
@@ -87,6 +92,7 @@ impl PinnedLock {
         let model_dir = DirectoryId::of(model_dir)?;
         let DirectoryId { device, inode } = model_dir;
 
+        // Use the lowest number whose directory does not exist yet.
         for number in 0..MAX_LOCKS {
             let path = Path::new(ROOT).join(format!("ossc-{device:x}-{inode:x}-{number}"));
             match DirBuilder::new().mode(0o700).create(&path) {
@@ -105,7 +111,7 @@ impl PinnedLock {
             return Ok(None);
         }
 
-        // The name of every entry begins with the id.
+        // Read the id from the first entry. Any entry will do, because all are named `ID-NAME`, with a hexadecimal id.
         let name = match fs::read_dir(&path)?.next() {
             Some(entry) => entry?.file_name(),
             None => OsString::new(),
@@ -173,7 +179,8 @@ impl PinnedLock {
             // SAFETY: the argument is a number. No file system treats it as an address, because no file system knows
             // this request.
             match unsafe { libc::ioctl(fd.as_raw_fd(), libc::c_ulong::from(request), self.id) } {
-                // The lock reports success as the error number `LOCK_DONE`. ENOTTY means that no program answered.
+                // The lock answers by making the ioctl fail, so even success arrives as an error number, `LOCK_DONE`.
+                // ENOTTY means that no eBPF program answered and the request reached the file system, so try again.
                 -1 if Errno::last_raw() == LOCK_DONE => return Ok(()),
                 -1 if Errno::last() != Errno::ENOTTY => return Err(io::Error::last_os_error()),
                 _ => thread::sleep(PAUSE),
@@ -220,10 +227,12 @@ impl PinnedLock {
     }
 }
 
+/// Whether [`PinnedLock::request`] failed because no eBPF program answered.
 fn is_unanswered(error: &io::Error) -> bool {
     error.raw_os_error() == Some(libc::ENOTTY)
 }
 
+/// Identifies the model directory from the name of a lock's directory, which is `ossc-DEVICE-INODE-NUMBER`.
 fn model_dir_in_name(lock: &Path) -> Option<DirectoryId> {
     let mut numbers = lock.file_name()?.to_str()?.strip_prefix("ossc-")?.split('-');
     let mut next_number = || u64::from_str_radix(numbers.next()?, 16).ok();
@@ -232,7 +241,8 @@ fn model_dir_in_name(lock: &Path) -> Option<DirectoryId> {
 
 /// Keeps other processes from creating locks and from removing unfinished locks.
 ///
-/// The exclusion lasts until the returned file is dropped. Returns `None` if waiting for another process times out.
+/// The exclusion is an flock(2) on the root of the bpf file system, and lasts until the returned file is dropped.
+/// Returns `None` if waiting for another process times out.
 #[must_use]
 pub fn exclude_others() -> Option<File> {
     let root = File::open(ROOT).ok()?;
@@ -308,7 +318,8 @@ fn try_exempt(model_dir: &Path) -> io::Result<()> {
 
 /// Removes a lock that did not answer, unless an agent is still creating it.
 fn remove_unfinished(lock: &PinnedLock) -> io::Result<()> {
-    // A process holds the exclusion while it creates a lock. So take the exclusion, and then ask the lock again.
+    // A process holds the exclusion while it creates a lock. So take the exclusion, and then ask the lock again. If the
+    // lock still does not answer (`None`), no process is going to finish it.
     let _exclusion = exclude_others();
     match unless_absent(PinnedLock::open(lock.path.clone()))?.flatten() {
         Some(lock) if lock.is_abandoned()?.is_none() => lock.remove(),
@@ -336,8 +347,8 @@ pub fn remove_guarded_by(model_dir: &Path, group: BorrowedFd<'_>) -> io::Result<
 
 /// Removes the locks that killed agents left behind, and returns whether all of them are gone.
 ///
-/// The locks stay if a process has one of their files open, because that process would otherwise read zeros. Call this
-/// function after [`exempt`], once the incomplete files are in the directory `hidden`.
+/// The locks stay if a process has one of the incomplete files open, because without a lock that process would read
+/// zeros. Call this function after [`exempt`], once the incomplete files are in the directory `hidden`.
 ///
 /// # Errors
 /// As for [`find`] and [`PinnedLock::remove`], or a hidden file cannot be opened.

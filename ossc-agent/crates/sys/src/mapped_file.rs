@@ -2,9 +2,10 @@
 //!
 //! A call of pwrite(2) locks the inode, so only one thread at a time can write. A page fault takes no such lock.
 //!
-//! The kernel writes the bytes into the mapping, in recv(2) or process_vm_writev(2). If the file system is full, or
-//! another program has shortened the file, these calls just write fewer bytes. A direct access to the mapping would
-//! raise SIGBUS instead (mmap(2)). Only the checksum reads the mapping directly, and `bus_error` protects that read.
+//! This process never stores bytes into the mapping itself. It lets the kernel write them, through recv(2) or
+//! process_vm_writev(2). If the file system is full, or another program has shortened the file, these calls just write
+//! fewer bytes. A direct access to the mapping would raise SIGBUS instead (mmap(2)). Only the checksum reads the
+//! mapping directly, and `bus_error` protects that read.
 
 use std::fs::File;
 use std::io::{self, IoSlice};
@@ -31,8 +32,8 @@ const MADV_COLLAPSE: libc::c_int = 25;
 #[derive(Debug)]
 pub struct MappedFile {
     mapping: Mapping,
-    /// Whether parts of the file were found missing. Private memory may have replaced these parts, so the mapping must
-    /// not be used again.
+    /// Whether a read of the mapping has hit a part of the file that no longer exists. `bus_error` may have mapped
+    /// private memory over that part, so later writes would not reach the file. The mapping must not be used again.
     is_lost: AtomicBool,
 }
 
@@ -56,11 +57,12 @@ impl MappedFile {
         process_vm_writev(getpid(), &[IoSlice::new(bytes)], &[target]) == Ok(bytes.len())
     }
 
-    /// Receives at most `len` bytes from a socket to this offset, without waiting.
+    /// Reads at most `len` bytes from a socket directly into the file at `offset`. Does not block.
     ///
     /// # Errors
-    /// Returns the errors of recv(2). EFAULT means that the file did not accept the bytes, which remain in the socket.
-    /// The caller can then write them with pwrite(2) to learn the reason.
+    /// Returns the errors of recv(2). EFAULT means that the bytes could not be written to the mapping, for example
+    /// because the file system is full. The bytes then remain in the socket. The caller can then write them with
+    /// pwrite(2) to learn the reason.
     pub fn receive_at(&self, socket: BorrowedFd<'_>, offset: u64, len: usize) -> io::Result<usize> {
         let address = self.address_of(offset, len).ok_or(Errno::EFAULT)?;
         let target = ptr::with_exposed_provenance_mut(address);
@@ -102,6 +104,7 @@ impl MappedFile {
     /// # Errors
     /// EINVAL before Linux 6.1, and ENOMEM if the memory is too fragmented.
     pub fn collapse(&self, range: ByteRange) -> io::Result<()> {
+        // Round the length down to whole huge pages.
         let whole = ByteRange::at(range.start(), range.len() - range.len() % PIECE_SIZE);
 
         // The kernel does not collapse a range without pages, so fault in one page of each huge page first.
@@ -136,12 +139,13 @@ impl MappedFile {
 
 /// The offset of the page to fault in first for the huge page with this index.
 ///
-/// The kernel allocates the huge page on the NUMA node of that first page. It assigns pages to the nodes in turn, by
-/// their index in the file (`shmem_get_pgoff_policy`). With 512 pages per huge page and 2 nodes, the first page of
-/// every huge page would therefore be on the same node.
+/// The kernel allocates the huge page on the NUMA node of that first page. With an interleaved memory policy, the
+/// kernel assigns pages to the nodes in turn, by their index in the file (`shmem_get_pgoff_policy`). With 512 pages per
+/// huge page and 2 nodes, the first page of every huge page would therefore be on the same node.
 ///
 /// To spread the huge pages too, this function chooses a page whose index equals the huge page's index, modulo every
-/// usual number of nodes.
+/// usual number of nodes. With 2 nodes, for example, it chooses an even page in huge page 0, an odd page in huge page
+/// 1, and so on.
 fn seed_offset(huge_page: u64) -> u64 {
     // A multiple of every usual number of nodes: 2, 3, 4, 6, 8, 12, 16 and others.
     const MULTIPLE_OF_NODES: u64 = 240;

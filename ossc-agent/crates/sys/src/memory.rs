@@ -15,7 +15,7 @@ pub fn available_bytes() -> Option<u64> {
     meminfo_field(&fs::read_to_string(MEMINFO).ok()?, "MemAvailable:")
 }
 
-/// Memory that this process can still use, in bytes.
+/// The total and the free memory that is available to this process, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct FreeMemory {
     /// All memory of the machine, or the cgroup's limit if that is lower.
@@ -58,6 +58,7 @@ pub fn free_memory() -> Option<FreeMemory> {
 #[must_use]
 pub fn dirty_limit() -> Option<u64> {
     let free = free_memory()?.reclaimable;
+    // Reads a threshold from `NAME_bytes`. If that setting is 0, the percentage in `NAME_ratio` applies instead.
     let threshold = |name, default_percent| {
         let setting = |unit| read_number::<u64>(format!("/proc/sys/vm/{name}_{unit}"));
         match setting("bytes") {
@@ -68,7 +69,8 @@ pub fn dirty_limit() -> Option<u64> {
 
     let hard = threshold("dirty", 20);
     let background = threshold("dirty_background", 10);
-    // The background threshold must be below the hard one. The kernel corrects it likewise in `domain_dirty_limits`.
+    // If the background threshold is not below the hard threshold, use half of the hard threshold, as the kernel does
+    // in `domain_dirty_limits`.
     let background = if background < hard { background } else { hard / 2 };
     Some(hard.midpoint(background))
 }
@@ -91,9 +93,9 @@ pub fn throttles_writers() -> bool {
 pub fn cgroup_limit() -> Option<(PathBuf, u64)> {
     limited_cgroups(&own_cgroups().ok()?, &own_mount_table().ok()?)
         .iter()
-        // A v1 cgroup also reports the limits of its ancestors, so the same limit can appear several times.
-        // `min_by_key` returns the first of equal limits. Start at the root, to name the file that really sets the
-        // limit.
+        // A v1 cgroup also reports the limits of its ancestors, so the same limit can appear several times. Of equal
+        // limits, `min_by_key` returns the first. So reverse the list to start at the root: the first cgroup with a
+        // limit is then the one that really sets it.
         .rev()
         .filter_map(|cgroup| cgroup.limit().map(|(file, limit)| (cgroup.dir.join(file), limit)))
         .min_by_key(|(_, limit)| *limit)
@@ -106,7 +108,8 @@ pub struct FullCgroup {
     pub dir: PathBuf,
     /// Its limit in bytes.
     pub limit: u64,
-    /// How many evicted pages it has read again. Older kernels do not count them in cgroup v1.
+    /// How many pages the cgroup had to read again after the kernel had evicted them. `None` if the kernel does not
+    /// count these pages, as with cgroup v1 on older kernels.
     pub refaults: Option<u64>,
 }
 
@@ -127,6 +130,7 @@ pub fn full_cgroup_of(pid: u32) -> Option<FullCgroup> {
 
         let stat = fs::read_to_string(cgroup.dir.join("memory.stat")).ok()?;
         let names = &cgroup.files.refaults;
+        // If the first field is absent, the kernel does not count refaults. Report `None` then, instead of a sum of 0.
         let refaults = field(&stat, names[0]).map(|_| sum_of_fields(&stat, names));
         return Some(FullCgroup { dir: cgroup.dir, limit, refaults });
     }
@@ -166,7 +170,8 @@ impl OomCounter {
 /// Names of a memory cgroup's files and fields.
 #[derive(Debug)]
 struct MemoryFiles {
-    /// Files with a limit: the kernel reclaims memory above it, and with `memory.high` also slows the processes down.
+    /// The files that each hold a limit. Above a limit, the kernel reclaims memory. Above `memory.high`, it also slows
+    /// the processes down.
     limits: &'static [&'static str],
     usage: &'static str,
     /// The file with the field `oom_kill`.
@@ -177,7 +182,7 @@ struct MemoryFiles {
     refaults: [&'static str; 2],
 }
 
-/// Documentation/admin-guide/cgroup-v1/memory.rst.
+/// The names in cgroup v1 (Documentation/admin-guide/cgroup-v1/memory.rst).
 const V1: MemoryFiles = MemoryFiles {
     limits: &["memory.limit_in_bytes"],
     usage: "memory.usage_in_bytes",
@@ -185,7 +190,7 @@ const V1: MemoryFiles = MemoryFiles {
     page_cache: ["total_inactive_file", "total_active_file"],
     refaults: ["total_workingset_refault_file", "total_workingset_refault_anon"],
 };
-/// Documentation/admin-guide/cgroup-v2.rst.
+/// The names in cgroup v2 (Documentation/admin-guide/cgroup-v2.rst).
 const V2: MemoryFiles = MemoryFiles {
     limits: &["memory.max", "memory.high"],
     usage: "memory.current",
@@ -257,7 +262,9 @@ fn limited_cgroups(cgroups: &str, mounts: &str) -> Vec<MemoryCgroup> {
     found
 }
 
-/// Mount point of the cgroup tree of this kind; for v1, of the one with the memory controller.
+/// The mount point of the cgroup tree whose file system type is `kind`.
+///
+/// Cgroup v1 has several trees, so for v1 this is the tree with the memory controller.
 fn cgroup_mount<'t>(mounts: &'t str, kind: &str) -> Option<&'t Path> {
     let has_memory = |options: &str| options.split(',').any(|option| option == "memory");
     parse_mounts(mounts)

@@ -1,9 +1,9 @@
 //! Reads ranges of files into the page cache. Nothing is copied to this process.
 //!
-//! There are two methods. Since Linux 5.18, a page fault in a mapping with `MADV_HUGEPAGE` reads a whole huge page
-//! (`do_sync_mmap_readahead` in mm/filemap.c). This pays off on file systems that cache files in large units (large
-//! folios): XFS since Linux 5.18, and ext4 since 6.16. There, reading a huge page takes far less CPU time than reading
-//! single pages, and programs can later map the file with few page faults.
+//! There are two methods: page faults and posix_fadvise(2). Since Linux 5.18, a page fault in a mapping with
+//! `MADV_HUGEPAGE` reads a whole huge page (`do_sync_mmap_readahead` in mm/filemap.c). This pays off on file systems
+//! that cache files in large units (large folios): XFS since Linux 5.18, and ext4 since 6.16. There, reading a huge
+//! page takes far less CPU time than reading single pages, and programs can later map the file with few page faults.
 //!
 //! On older kernels, posix_fadvise(2) with `POSIX_FADV_WILLNEED` starts the reads and returns. Each call reads at most
 //! one disk request (`force_page_cache_ra` in mm/readahead.c), whose size is the larger of `max_sectors_kb` and
@@ -29,11 +29,11 @@ use ossc_base::ByteRange;
 
 /// The smallest size of a disk request that this module assumes. It is the default of `read_ahead_kb`.
 pub const MIN_READAHEAD: u64 = 128 << 10;
-/// The largest size of a disk request. A larger request is no faster, and the page faults of readers would wait behind
-/// it.
+/// The largest size of a disk request. A larger request is no faster, and would delay the disk reads that other
+/// programs are waiting for.
 const MAX_READAHEAD: u64 = 1 << 20;
 
-/// Bytes of this file that the kernel reads with one request; a power of two.
+/// The number of bytes that the kernel reads from this file's disk with one request. The result is a power of two.
 #[must_use]
 pub fn readahead_size(file: &impl AsFd) -> u64 {
     let Ok(stat) = fstat(file) else { return MIN_READAHEAD };
@@ -58,7 +58,8 @@ fn map_huge_pages(file: BorrowedFd<'_>, range: ByteRange) -> Option<Mapping> {
     // Without `MADV_RANDOM`, the kernel would read the next huge page as well.
     //
     // Huge pages are not used if they are larger than `PIECE_SIZE`, because the kernel would read far beyond the range.
-    // Little is lost: such a kernel also has larger normal pages, which cause fewer page faults anyway.
+    // That costs little, because a kernel with such large huge pages also has larger normal pages, which cause fewer
+    // page faults anyway.
     let use_huge_pages = huge_page_size(page_size() as u64) <= PIECE_SIZE;
     let advise = |advice| {
         // SAFETY: exactly the mapping just made; the advice changes neither memory nor file.
@@ -72,7 +73,8 @@ fn map_huge_pages(file: BorrowedFd<'_>, range: ByteRange) -> Option<Mapping> {
     Some(mapping)
 }
 
-/// Reads the page at this offset of a mapping, and its huge page.
+/// Faults in the page at this offset of a mapping, and waits for it. With `MADV_HUGEPAGE`, the kernel reads the whole
+/// huge page around it.
 fn populate_page(mapping: &Mapping, offset: usize) -> nix::Result<()> {
     let size = page_size();
     let page = mapping.start().as_ptr().wrapping_byte_add(offset / size * size);
@@ -103,11 +105,13 @@ pub fn populate(file: &impl AsFd, range: ByteRange, request: u64) -> io::Result<
     // Request the whole range. The kernel skips what the page fault above already read, which is everything on a new
     // kernel and a single page on an old kernel.
     for at in (range.start()..range.end()).step_by(step) {
-        // If the file system does not support this (ESPIPE, EINVAL), only the page of the read below is loaded.
+        // If the file system does not support this (ESPIPE, EINVAL), ignore the error. Only the last page is then
+        // loaded, by the code below.
         posix_fadvise(file, to_off_t(at)?, len, PosixFadviseAdvice::POSIX_FADV_WILLNEED).ok();
     }
 
-    // Wait for the last page. Unlike pread(2), a page fault does not start to read the next huge page.
+    // Wait for the last page. Prefer a page fault for that, because pread(2) would also start to read the next huge
+    // page.
     let has_last_page = mapping.is_some_and(|mapping| populate_page(&mapping, mapping.len() - 1).is_ok());
     if has_last_page {
         return Ok(());
@@ -124,6 +128,7 @@ pub fn populate(file: &impl AsFd, range: ByteRange, request: u64) -> io::Result<
 /// lease.
 pub fn open_stored(path: &Path) -> Option<(fs::File, u64)> {
     let open = |path: &Path, flags| fs::File::options().read(true).custom_flags(flags).open(path).ok();
+    // Examine the file through `O_PATH` first, because a real open of a FIFO or a device may block or have effects.
     let found = open(path, libc::O_PATH)?;
     let metadata = found.metadata().ok()?;
     if !metadata.is_file() || metadata.blocks() == 0 {
@@ -148,8 +153,8 @@ pub fn read_ahead(path: &Path, start: u64, length: u64) -> Option<u64> {
     let advice = PosixFadviseAdvice::POSIX_FADV_WILLNEED;
     posix_fadvise(&file, start.cast_signed(), length.cast_signed(), advice).ok()?;
 
-    // Wait for the last page. `populate_page` needs Linux 5.14. On older kernels, mlock(2) is the only call that waits
-    // for a page without counting as a read.
+    // Wait for the last page. `populate_page` needs Linux 5.14. On older kernels, use mlock(2). It is the only call
+    // there that waits for a page without raising the `IN_ACCESS` event of a read.
     let last_page = ByteRange::new((start + length - 1) / page * page, start + length);
     let mapping = Mapping::new(&file, last_page, ProtFlags::PROT_READ).ok()?;
     if populate_page(&mapping, 0).is_err() {
@@ -197,6 +202,7 @@ fn resident_pages(file: BorrowedFd<'_>, range: ByteRange) -> Option<usize> {
     // SAFETY: the range is the mapping just made, and there is a byte for each of its pages.
     let status = unsafe { libc::mincore(mapping.start().as_ptr(), mapping.len(), pages.as_mut_ptr()) };
     Errno::result(status).ok()?;
+    // mincore(2) sets the lowest bit of a page's byte if the page is resident.
     Some(pages.iter().filter(|page| *page & 1 == 1).count())
 }
 

@@ -3,10 +3,10 @@
 //! Each process or thread gives up its capabilities as soon as possible (capabilities(7)). This module also limits what
 //! other users can see of the process.
 //!
-//! Called by `cli`, `agent` and `keeper`, and by every module that starts a thread. Capabilities belong to a thread,
-//! and a new thread inherits the capabilities of the thread that started it. So [`spawn`] starts each long-lived thread
-//! with only the capabilities that it needs, and the main threads call [`retain_capabilities`] when their set-up is
-//! done.
+//! The modules `cli`, `agent` and `keeper` call these functions, and so does every module that starts a thread.
+//! Capabilities belong to a thread, and a new thread inherits the capabilities of the thread that started it. So
+//! [`spawn`] starts each long-lived thread with only the capabilities that it needs, and the main threads call
+//! [`retain_capabilities`] when their set-up is done.
 //!
 //! docs/reference/privileges.md explains what each capability is for. If a capability cannot be dropped, that is only
 //! logged, because the program works the same with the capability.
@@ -50,8 +50,8 @@ pub const AGENT: &[Capability] = &[
     Capability::CAP_SYS_PTRACE,
     Capability::CAP_SYS_RESOURCE,
 ];
-/// The capabilities of the keeper. It hides files, checks whether they are in use, and changes their owner to the user
-/// who owns a model hub's cache.
+/// The capabilities of the keeper. The keeper moves incomplete files out of the readers' view, checks whether they are
+/// in use, and changes their owner to the user who owns a model hub's cache.
 pub const KEEPER: &[Capability] = &[
     Capability::CAP_SYS_ADMIN,
     Capability::CAP_DAC_OVERRIDE,
@@ -59,8 +59,8 @@ pub const KEEPER: &[Capability] = &[
     Capability::CAP_CHOWN,
     Capability::CAP_LEASE,
 ];
-/// The capability of a thread that reads ahead in files of any user. Without it, mincore(2) does not report which pages
-/// of these files are cached.
+/// The capability of a thread that reads the files of any user into the page cache. Without this capability, mincore(2)
+/// does not report which pages of these files are cached.
 pub const WARMUP: &[Capability] = &[Capability::CAP_FOWNER];
 /// The capability of a thread that uses the network. The thread reads credentials files, which may belong to another
 /// user.
@@ -73,8 +73,8 @@ pub const NONE: &[Capability] = &[];
 /// The capabilities of the gate, which reads /proc/PID/syscall to tell whether a reader maps or reads a file.
 ///
 /// Reading /proc/PID/syscall needs the right to trace the reader (proc_pid_syscall(5)). The file also has mode 0400 and
-/// belongs to the reader (fs/proc/base.c), so the gate needs `DAC_READ_SEARCH`. If that is missing, the gate keeps the
-/// broader `DAC_OVERRIDE`, which container runtimes grant by default.
+/// belongs to the reader (fs/proc/base.c), so the gate needs `DAC_READ_SEARCH`. If the process lacks that capability,
+/// the gate instead keeps the broader `DAC_OVERRIDE`, which container runtimes grant by default.
 #[must_use]
 pub fn caller_inspection() -> &'static [Capability] {
     if has(Capability::CAP_DAC_READ_SEARCH) {
@@ -90,8 +90,8 @@ pub fn has(capability: Capability) -> bool {
     caps::has_cap(None, CapSet::Effective, capability).unwrap_or(false)
 }
 
-/// Whether a set-user-ID program such as sudo would gain this capability if this thread started it. Containers forbid
-/// that by default.
+/// Whether a set-user-ID program such as sudo would gain this capability if this thread started it. By default,
+/// containers forbid such a gain.
 #[must_use]
 pub fn may_gain(capability: Capability) -> bool {
     prctl::get_no_new_privs() == Ok(false)
@@ -141,11 +141,11 @@ pub fn spawn<T: Send + 'static>(
     })
 }
 
-/// Makes this thread access files as `user`, with that user's supplementary groups. Threads that it starts do the same.
+/// Makes this thread access files as `user`, with that user's supplementary groups. New threads inherit these ids.
 ///
-/// By default, only the effective ids change. With `all_ids`, the real and the saved ids change, too. Access to a FUSE
-/// mount without `allow_other` requires that (`fuse_allow_current_process()` in fs/fuse/dir.c). The drawback is that
-/// the user can then send signals to this process (kill(2)).
+/// By default, only the effective ids change. With `all_ids`, the real and the saved ids change, too. A FUSE mount
+/// without `allow_other` can be accessed only if all three ids match its owner (`fuse_allow_current_process()` in
+/// fs/fuse/dir.c). The drawback is that the user can then send signals to this process (kill(2)).
 pub fn access_files_as(user: u32, group: u32, all_ids: bool) -> io::Result<()> {
     let groups =
         groups_of_ancestor(user).unwrap_or_else(|| groups_of_account(user, group).unwrap_or_default());
@@ -174,7 +174,8 @@ fn groups_of_account(user: u32, group: u32) -> Option<Vec<libc::gid_t>> {
 
 /// The supplementary groups of the nearest ancestor process that runs as `user` (proc_pid_status(5)).
 ///
-/// These groups are preferred to the account database. The accounts may be in LDAP, which a static build cannot query.
+/// These groups are more reliable than those in the account database, because the accounts may be in LDAP, which a
+/// static build cannot query.
 fn groups_of_ancestor(user: u32) -> Option<Vec<libc::gid_t>> {
     let mut pid = std::os::unix::process::parent_id();
     loop {
@@ -184,6 +185,7 @@ fn groups_of_ancestor(user: u32) -> Option<Vec<libc::gid_t>> {
             line.split_whitespace().map(|number| number.parse().ok()).collect()
         };
 
+        // The first number is the real user id. The loop ends above process 1, whose parent 0 has no status file.
         if numbers("Uid:")?.first() == Some(&user) {
             return numbers("Groups:");
         }

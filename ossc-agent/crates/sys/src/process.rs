@@ -16,8 +16,8 @@ use rustix::process::{nice, setpriority_process};
 
 /// The path of a program, as execvp(3) finds it with this `PATH` and working directory.
 pub fn find_program(name: &Path, folders: &std::ffi::OsStr, directory: &Path) -> Option<PathBuf> {
-    // A name with a slash is not searched in `PATH`. An empty list yields one empty folder, which leaves the name
-    // relative to `directory`.
+    // A name with a slash is not searched in `PATH`, so use an empty list of folders for it. `split_paths` turns that
+    // list into one empty folder, and the name is then resolved relative to `directory`.
     let folders = if name.components().count() > 1 { "".as_ref() } else { folders };
     let mut paths = std::env::split_paths(folders).map(|folder| directory.join(folder).join(name));
     std::path::absolute(paths.find(|path| path.is_file())?).ok()
@@ -25,15 +25,16 @@ pub fn find_program(name: &Path, folders: &std::ffi::OsStr, directory: &Path) ->
 
 /// Maximum number of descriptors that the agent opens.
 ///
-/// This is the kernel's default limit (`fs.nr_open`). It is also the number of slots in the record of unanswered
-/// fanotify events, which has one slot per descriptor.
+/// This is the kernel's default limit (`fs.nr_open`). It is also the number of slots in the agent's table of unanswered
+/// fanotify events. That table has one slot per descriptor, so the agent must not use a higher descriptor.
 pub const MAX_OPEN_FILES: usize = 1 << 20;
 
-/// The number of descriptors for which the kernel's table is grown in advance. It is enough for 1,280 connections and
-/// some thousand files, and the table then takes 64 KiB.
+/// The number of descriptors for which the kernel's table is grown in advance. It is enough for 1,280 connections and a
+/// few thousand files. The table then takes 64 KiB.
 const RESERVED_FDS: u16 = 8192;
 
-/// A soft limit that this process changes for itself. The programs that it starts inherit the initial value.
+/// A soft limit that this process changes for itself. The initial value is kept, so that it can be restored for the
+/// programs that this process starts.
 struct OwnLimit {
     resource: Resource,
     initial: OnceLock<u64>,
@@ -103,7 +104,9 @@ pub(crate) fn restore_limits() -> io::Result<()> {
     CORE_BYTES.restore()
 }
 
-/// Lowers the calling thread's share of a busy CPU to a tenth of that of other threads (nice(2), sched(7)).
+/// Lowers the priority of the calling thread.
+///
+/// On a busy CPU, the thread then receives about a tenth of the time that a normal thread does (nice(2), sched(7)).
 pub fn lower_thread_priority() {
     // Best effort: after a failure, the thread keeps its priority.
     nice(10).ok();
@@ -118,8 +121,8 @@ pub fn ignore_signals(signals: &[Signal]) -> io::Result<()> {
     Ok(())
 }
 
-/// Kills this process with a signal, so that its parent sees that signal. Returns if this is the first process of a pid
-/// namespace, which the kernel protects from such signals (pid_namespaces(7)).
+/// Kills this process with a signal, so that its parent sees that signal. The function returns only in the first
+/// process of a pid namespace, because the kernel protects that process from such signals (pid_namespaces(7)).
 pub fn end_by_signal(number: i32) {
     // SAFETY: no handler is installed.
     unsafe { libc::signal(number, libc::SIG_DFL) };
@@ -192,7 +195,8 @@ pub fn monotonic_ns() -> u64 {
 ///
 /// Call this function before starting threads. Call it only in a process with its own session: the scheduler may treat
 /// a session as one group (sched(7), The autogroup feature), and this function lowers the priority of that whole group.
-/// The process must still be dumpable, because its files in /proc otherwise belong to root (proc_pid(5)).
+/// The process must still be dumpable. Otherwise its files in /proc belong to root, and it cannot write
+/// /proc/self/autogroup (proc_pid(5)).
 pub fn lower_priority() {
     // Fails only if the priority is already lower.
     setpriority_process(None, 10).ok();

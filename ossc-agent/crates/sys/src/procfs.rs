@@ -30,7 +30,7 @@ const INITIAL_PID_NAMESPACE: &str = "pid:[4026531836]";
 /// Value of [`ptrace_scope`] with which no process may inspect another one, whatever its capabilities.
 pub const NO_PTRACE: u32 = 3;
 
-/// All processes. Some that start or exit during the call may be missing.
+/// The ids of all processes. A process that starts or exits during the call may be missing.
 pub fn process_ids() -> io::Result<Vec<u32>> {
     numeric_entries("/proc")
 }
@@ -60,7 +60,9 @@ pub fn is_own_thread(tid: u32) -> bool {
     fs::metadata(format!("/proc/self/task/{tid}")).is_ok()
 }
 
-/// Whether this process sees all processes of the machine, by the ids that eBPF programs see.
+/// Whether this process is in the initial pid namespace.
+///
+/// If so, it sees all processes of the machine, under the same ids that eBPF programs see.
 #[must_use]
 pub fn is_initial_pid_namespace() -> bool {
     fs::read_link("/proc/self/ns/pid").is_ok_and(|namespace| namespace.as_os_str() == INITIAL_PID_NAMESPACE)
@@ -72,7 +74,7 @@ pub fn ptrace_scope() -> Option<u32> {
     read_number("/proc/sys/kernel/yama/ptrace_scope")
 }
 
-/// The effective user of a process, who owns its directory (proc_pid(5)).
+/// The effective user of a process, which is read as the owner of /proc/PID (proc_pid(5)).
 pub fn user_of(pid: u32) -> io::Result<u32> {
     Ok(fs::metadata(format!("/proc/{pid}"))?.uid())
 }
@@ -114,7 +116,7 @@ pub fn cgroup_v2_path(pid: u32) -> io::Result<Option<String>> {
 /// The file that [`meminfo_field`] parses.
 pub const MEMINFO: &str = "/proc/meminfo";
 
-/// A field in bytes; the file counts in KiB. `name` includes the colon.
+/// Reads a field from `table`, the text of /proc/meminfo, and converts it from KiB to bytes. `name` includes the colon.
 #[must_use]
 pub fn meminfo_field(table: &str, name: &str) -> Option<u64> {
     let number = field(table, name)?.trim_end_matches("kB").trim();
@@ -122,7 +124,7 @@ pub fn meminfo_field(table: &str, name: &str) -> Option<u64> {
     kibibytes.checked_mul(1024)
 }
 
-/// Signals of a thread. Signal N is bit N - 1.
+/// The signal state of a thread, as bit masks. Signal N is bit N - 1.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SignalMasks {
     /// Pending for the thread or for its process (`SigPnd`, `ShdPnd`).
@@ -138,7 +140,7 @@ pub fn process_id_of(tid: u32) -> io::Result<u32> {
     parse_field(tid, &read(tid, "status")?, "Tgid", |value| value.parse().ok())
 }
 
-/// The parent of a process (`PPid`); 0 for the first one of the pid namespace.
+/// The parent of a process (`PPid`); 0 for the first process of the pid namespace.
 pub fn parent_pid(pid: u32) -> io::Result<u32> {
     parse_field(pid, &read(pid, "status")?, "PPid", |value| value.parse().ok())
 }
@@ -146,19 +148,22 @@ pub fn parent_pid(pid: u32) -> io::Result<u32> {
 /// Whether a process exists and has not exited (`State`).
 #[must_use]
 pub fn is_alive(pid: u32) -> bool {
+    // The state `Z` means a zombie, and `X` means dead.
     let is_running = |state: &str| Some(!state.starts_with(['Z', 'X']));
     read(pid, "status").and_then(|status| parse_field(pid, &status, "State", is_running)).unwrap_or(false)
 }
 
 /// Whether a process holds `CAP_SYS_ADMIN` and runs in this pid namespace, not in a nested one (`CapEff`, `NSpid`).
 pub fn is_local_administrator(pid: u32) -> io::Result<bool> {
-    // `NSpid` lists the id of a process in each nested pid namespace, separated by tabs.
+    // `NSpid` lists the id of a process in each nested pid namespace, separated by tabs. The list starts at the
+    // namespace of /proc, so a single id means that the process is in that namespace.
     let has_one_id = |status: &str| parse_field(pid, status, "NSpid", |ids| Some(!ids.contains('\t')));
     let status = read(pid, "status")?;
     let capabilities = parse_field(pid, &status, "CapEff", |value| u64::from_str_radix(value, 16).ok())?;
 
     let has_sys_admin = capabilities & caps::Capability::CAP_SYS_ADMIN.bitmask() != 0;
-    // If this process has several ids, /proc belongs to another namespace, and `pid` is another process there.
+    // Check this process too. If it has several ids, /proc was mounted for an outer namespace. The number `pid` then
+    // refers to a different process in /proc than the caller means.
     let own_status = read(OWN, "status")?;
     Ok(has_one_id(&own_status)? && has_one_id(&status)? && has_sys_admin)
 }

@@ -1,7 +1,8 @@
 //! TCP sockets that are bound to a NIC, their options, and their statistics.
 //!
-//! [`HappyEyeballs`] connects them. Binding fails with EADDRNOTAVAIL if no interface of this machine owns the source
-//! address, and with ENODEV if the interface is unknown. The caller adds the name of the NIC to the error.
+//! [`HappyEyeballs`] connects these sockets to a server. Binding fails with EADDRNOTAVAIL if no interface of this
+//! machine owns the source address, and with ENODEV if the interface is unknown. The caller adds the name of the NIC to
+//! the error.
 
 mod happy_eyeballs;
 
@@ -18,7 +19,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 pub use happy_eyeballs::{HappyEyeballs, Remote};
 use ossc_base::{Nic, TcpSample};
 
-/// Bit of `tcpi_options` (include/uapi/linux/tcp.h).
+/// The bit of `tcpi_options` that says whether the connection uses TCP timestamps (include/uapi/linux/tcp.h).
 const TCPI_OPT_TIMESTAMPS: u8 = 1;
 /// The size of the largest IP packet (RFC 791). It caps the computed mean size of a segment, which would be far too
 /// high once the kernel's counter of segments has wrapped.
@@ -27,11 +28,12 @@ const MAX_PACKET_BYTES: u64 = 65_535;
 const INT_LEN: libc::socklen_t = 4;
 const _: () = assert!(size_of::<libc::c_int>() == INT_LEN as usize);
 
-/// An unconnected, non-blocking TCP socket for `remote`. If `source` is given, the socket is bound to its address, or
-/// to the interface itself (`SO_BINDTODEVICE`, socket(7)), which then carries all of its packets.
+/// An unconnected, non-blocking TCP socket for `remote`. If `source` is an address, the socket is bound to that
+/// address. If `source` is an interface, the socket is bound to it with `SO_BINDTODEVICE` (socket(7)), so that all
+/// packets use that interface.
 ///
-/// The port is chosen by connect(2), not by bind(2) (`IP_BIND_ADDRESS_NO_PORT`, ip(7)). The kernel then counts
-/// ephemeral ports per destination, so many connections from one source address do not run out of ports.
+/// The port is chosen by connect(2), not by bind(2) (`IP_BIND_ADDRESS_NO_PORT`, ip(7)). The kernel can then use the
+/// same local port for different destinations, so many connections from one source address do not run out of ports.
 ///
 /// `TCP_NODELAY` is set, because a request is one small write, after which the agent waits for the response.
 fn tcp_socket(remote: SocketAddr, source: Option<&Nic>) -> io::Result<TcpStream> {
@@ -73,8 +75,9 @@ pub fn set_low_watermark(socket: &impl AsFd, bytes: usize) -> io::Result<()> {
     set_int(socket, libc::SOL_SOCKET, libc::SO_RCVLOWAT, bytes)
 }
 
-/// Bounds the window that the socket advertises (`TCP_WINDOW_CLAMP`, tcp(7)). Older kernels only keep the window from
-/// growing.
+/// Limits the receive window that the socket advertises (`TCP_WINDOW_CLAMP`, tcp(7)).
+///
+/// Older kernels do not shrink a window that is already larger, but only keep it from growing.
 pub fn clamp_window(socket: &impl AsFd, bytes: u32) -> io::Result<()> {
     /// The largest window that TCP can advertise (RFC 7323, 2.3).
     const MAX_WINDOW: u32 = 65_535 << 14;
@@ -89,10 +92,12 @@ fn set_int(socket: &impl AsFd, level: libc::c_int, name: libc::c_int, value: lib
     Ok(())
 }
 
-/// The counters of one socket at its last sample.
+/// Measures how many bytes a socket receives between samples. The fields hold the counters of the last sample.
 #[derive(Debug, Default)]
 pub struct TcpSampler {
+    /// The number of data segments received.
     segments: u32,
+    /// The number of segments that arrived out of order.
     out_of_order: u32,
     in_order_bytes: u64,
     /// Bytes that earlier samples already reported, but that the kernel has not yet counted as received in order.
@@ -107,10 +112,12 @@ impl TcpSampler {
     }
 
     fn record(&mut self, info: &libc::tcp_info) -> TcpSample {
-        // Use the mean segment size if it exceeds the MSS. The host of a virtio NIC may coalesce packets, and a
+        // Estimate the size of a segment, to convert counts of segments to bytes. Normally that is the maximum segment
+        // size (MSS), but use the mean size if it is larger. The host of a virtio NIC may coalesce packets, and a
         // coalesced packet counts as one segment (`tcp_segs_in()` in include/net/tcp.h).
         let mean_size = info.tcpi_bytes_received / u64::from(info.tcpi_data_segs_in.max(1));
         let segment_size = mean_size.min(MAX_PACKET_BYTES).max(info.tcpi_rcv_mss.into());
+        // Converts the growth of a segment counter to bytes, and stores the new count in `last`.
         let bytes_since = |last: &mut u32, count: u32| {
             let new_segments = count.wrapping_sub(*last);
             *last = count;
@@ -123,11 +130,12 @@ impl TcpSampler {
         self.in_order_bytes = info.tcpi_bytes_received;
 
         // There are two counts of the new bytes, and neither is exact. The estimate from the segments is too high if
-        // segments are shorter than the maximum. `in_order` stalls while a lost segment is missing, and jumps when it
-        // arrives.
+        // segments are shorter than the maximum. The kernel's count `in_order` stalls while a lost segment is missing,
+        // and jumps when that segment is retransmitted.
         //
-        // So use the estimate while segments arrive out of order. Otherwise keep it between `in_order` and the part of
-        // `in_order` that earlier samples have not reported yet.
+        // So use the estimate while segments arrive out of order. Otherwise clamp the estimate. It can be at most
+        // `in_order`. It must be at least `in_order - self.ahead`, which is the part of `in_order` that earlier samples
+        // have not reported yet.
         let bytes = if out_of_order_bytes == 0 {
             estimate_from_segments.clamp(in_order.saturating_sub(self.ahead), in_order)
         } else {

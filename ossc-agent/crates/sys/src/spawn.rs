@@ -78,12 +78,14 @@ pub(super) fn kill_with_parent(command: &mut Command) {
     unsafe { command.pre_exec(request_kill) };
 }
 
-/// Spawns `command` as a daemon (daemon(7)). It is not a child of this process, receives no signals from the terminal,
-/// and inherits only the standard streams.
+/// Spawns `command` as a daemon (daemon(7)). The daemon is not a child of this process, receives no signals from the
+/// terminal, and inherits only the standard streams.
 ///
 /// # Errors
 /// Those of [`Command::spawn`].
 pub fn spawn_detached(command: &mut Command) -> io::Result<()> {
+    // This closure runs in the child. It forks again and lets the child exit, so that the program runs in an orphaned
+    // grandchild. It also marks every descriptor from 3 on as close-on-exec.
     let detach = || {
         // SAFETY: this child has one thread, and both processes only make system calls until they exit or execute.
         if let ForkResult::Parent { .. } = unsafe { fork() }? {
@@ -107,8 +109,9 @@ pub fn spawn_detached(command: &mut Command) -> io::Result<()> {
 ///
 /// Process 1 adopts all orphans, so an ordinary daemon would become the caller's child again.
 ///
-/// Instead, the program's parent is an intermediate child that stays alive. That child has no exit signal, so the
-/// caller's wait(2) does not see it (`__WCLONE`). It sleeps until the namespace ends, so it never becomes a zombie.
+/// Instead, the program's parent is an intermediate child that stays alive. That child is created without an exit
+/// signal. wait(2) ignores such a child unless it is given `__WCLONE`, so the caller does not see it. The child sleeps
+/// until the namespace ends, so it never becomes a zombie.
 ///
 /// The program's standard output is /dev/null. Its standard input is `input`, or else /dev/null. A failure of execve(2)
 /// goes unnoticed.
@@ -159,8 +162,9 @@ pub fn spawn_detached_from_init(
     }
 }
 
-/// Like fork(2), with a custom exit signal. Returns true in the child, which may only make system calls, and must not
-/// return.
+/// Like fork(2), but the parent receives `exit_signal` when the child exits. 0 means no signal.
+///
+/// Returns true in the child. The child may only make system calls, and must never return to the rest of the program.
 fn clone_process(exit_signal: libc::c_int) -> io::Result<bool> {
     // SAFETY: without flags and a stack, the child has a copy of the memory. The C library does not know about the
     // child, so the only caller allocates nothing and takes no lock in the child.

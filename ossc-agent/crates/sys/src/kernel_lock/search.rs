@@ -37,7 +37,8 @@ impl DirectoryId {
     /// Whether this directory is gone: no process can reach it, and no process has a locked file of its file system
     /// open.
     ///
-    /// Inode numbers are reused, so a directory with the right number counts only if it contains the entry `marker`.
+    /// Inode numbers are reused, so an unrelated directory may have the same number. A directory therefore counts as
+    /// this one only if it also contains an entry named `marker`.
     ///
     /// # Errors
     /// This process cannot see all other processes, or the deadline has passed.
@@ -47,8 +48,9 @@ impl DirectoryId {
         }
 
         // The subtrees that were searched, as pairs of a device and the root of a mount. Many namespaces show the same
-        // one.
+        // subtree, which is searched only once.
         let mut walked = HashSet::new();
+        // Whether any mount of the directory's device was found.
         let mut is_mounted = false;
         for thread in one_thread_of_each_view()? {
             let root = PathBuf::from(format!("/proc/{thread}/root"));
@@ -59,7 +61,7 @@ impl DirectoryId {
 
             for mount in procfs::parse_mounts(&table) {
                 let is_device = makedev(mount.device.0.into(), mount.device.1.into()) == self.device;
-                // Each btrfs subvolume uses its own anonymous device, which no mount table shows.
+                // Each btrfs subvolume uses its own anonymous device (major number 0), which no mount table shows.
                 let may_be_subvolume = mount.file_system == "btrfs" && major(self.device) == 0;
                 let subtree = (mount.device, mount.root.to_owned());
                 let may_contain_directory = is_device || may_be_subvolume;
@@ -72,7 +74,8 @@ impl DirectoryId {
                     return Ok(false);
                 }
 
-                // If the thread exited, the walk ended early and proves nothing. This call fails in that case.
+                // Check that the thread still exists. If it has exited, the paths below its root have vanished, so the
+                // search ended early and proves nothing.
                 fs::read_link(&root)?;
                 walked.insert(subtree);
             }
@@ -117,6 +120,8 @@ impl DirectoryId {
     fn has_refused_open_file(self, is_mounted: bool) -> io::Result<bool> {
         let is_refused = |descriptor: &Path| -> io::Result<bool> {
             let target = fs::read_link(descriptor)?;
+            // The kernel appends ` (deleted)` to the path of an unlinked file. A target that is not an absolute path is
+            // a pipe, a socket or the like.
             let has_path = is_mounted && !target.as_os_str().as_encoded_bytes().ends_with(b" (deleted)");
             if has_path || !target.is_absolute() {
                 return Ok(false);

@@ -1,6 +1,6 @@
 //! Connects to a host whose addresses may not all answer (Happy Eyeballs, RFC 8305).
 //!
-//! The agent opens all its TCP connections here, for `http` and `peer`.
+//! The crates `http` and `peer` open all their TCP connections through this module.
 //!
 //! Each address is tried 250 ms after the previous address, or as soon as the previous attempt fails. The first
 //! connection that succeeds is used. Addresses that worked are remembered and tried first. They are used round-robin,
@@ -36,7 +36,7 @@ pub struct HappyEyeballs {
     outcomes: Arc<Outcomes>,
 }
 
-/// What an address did.
+/// The result of the last attempt to use an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outcome {
     /// It answered a request.
@@ -46,7 +46,7 @@ enum Outcome {
     /// It did not accept a connection in time.
     Unreachable,
     /// The address accepted a connection, but did not answer on that connection. This is the worst outcome, because
-    /// only a timeout reveals it.
+    /// each further attempt would seem to succeed, and then waste a whole request timeout.
     Silent,
 }
 
@@ -137,8 +137,10 @@ impl Drop for Wait<'_> {
 }
 
 impl HappyEyeballs {
-    /// Connects to one of these addresses of a host within `limit`, from `source` if given. Returns the address as
-    /// well. The error names each address and what is wrong with it.
+    /// Connects to one of a host's `addresses`, and returns the connection with the address that was used.
+    ///
+    /// `source` is the local address or interface to connect from, and `limit` is the timeout for all attempts
+    /// together. The error names each address and what is wrong with it.
     pub async fn connect(
         &self,
         addresses: &[SocketAddr],
@@ -171,6 +173,8 @@ impl HappyEyeballs {
             // Wait until an attempt finishes, or until the next one is due.
             let next_at =
                 if untried.len() > 0 { deadline.min(Instant::now() + ATTEMPT_DELAY) } else { deadline };
+            // From the outside in, the layers of the result are: the timeout, whether any attempt was running, whether
+            // its task finished normally, and the result of connect(2).
             match timeout_at(next_at, attempts.join_next()).await {
                 Ok(Some(Ok((address, Ok(stream))))) => {
                     self.outcomes.record(address, Outcome::Connected);
@@ -210,9 +214,9 @@ impl HappyEyeballs {
 
     /// Orders the addresses that `source` can reach.
     ///
-    /// The addresses are sorted into four ranks. First come the working addresses, together with untried addresses
-    /// whose family (IPv4 or IPv6) has a working address. Then come the other untried addresses, then the unreachable
-    /// addresses, and last the silent addresses.
+    /// The addresses are sorted into four ranks. Rank 0 has the addresses that have worked. It also has each untried
+    /// address if another address of the same family (IPv4 or IPv6) has worked. Rank 1 has the other untried addresses,
+    /// rank 2 the unreachable addresses, and rank 3 the silent addresses.
     ///
     /// Within each rank the families alternate, beginning with the family that the resolver prefers.
     fn order(&self, addresses: &[SocketAddr], source: Option<&Nic>) -> Vec<SocketAddr> {
@@ -260,6 +264,7 @@ fn failure(order: &[SocketAddr], failures: Vec<(SocketAddr, io::Error)>, limit: 
         order.iter().filter(is_pending).map(|address| format!("{address}: timed out after {limit:?}"));
     let timed_out: Vec<String> = timed_out.collect();
 
+    // If every attempt failed outright, use the kind of the last error. Otherwise report a timeout.
     let kind = match failures.last() {
         Some((_, error)) if timed_out.is_empty() => error.kind(),
         _ => io::ErrorKind::TimedOut,
