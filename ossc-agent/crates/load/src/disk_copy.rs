@@ -1,7 +1,7 @@
-//! Decides whether to copy a model from memory to disk, and records the speed.
+//! Decides whether to copy a model from memory to disk, and remembers slow disks.
 //!
 //! Later loads rely on that copy, so the copy is made whenever it fits. The exception is a pod, where the copy must not
-//! make the kubelet evict anything.
+//! fill the disk so far that the kubelet evicts pods.
 //!
 //! If the copy was slower than the download, a marker file records that. A later load then fetches the model again
 //! instead of reading it from the slow disk (see `memory_load`).
@@ -52,7 +52,9 @@ pub(crate) fn missing_bytes(stored: &ModelFiles) -> u64 {
     stored.files().iter().map(|file| file.size() - file.ready().bytes()).sum()
 }
 
-/// Checks that the disk can store the bytes that `stored` lacks, once an earlier version frees `replaced_bytes`.
+/// Checks that `rule` permits a copy, and that the disk has room for the bytes that `stored` lacks.
+///
+/// `replaced_bytes` is the size of an earlier version that will be removed. That space counts as free.
 pub(crate) fn check(rule: CopyRule, stored: &ModelFiles, replaced_bytes: u64) -> Result<(), NoCopy> {
     let missing = missing_bytes(stored);
     if missing == 0 {
@@ -60,11 +62,13 @@ pub(crate) fn check(rule: CopyRule, stored: &ModelFiles, replaced_bytes: u64) ->
     }
 
     let folder = File::open(stored.model_dir()).ok();
+    // The writable layer of a container is an overlay file system.
     let is_overlay = || {
         let file_system = folder.as_ref().and_then(|folder| FileSystem::of(folder).ok());
         file_system.is_some_and(|file_system| file_system.name() == "overlayfs")
     };
 
+    // If the free space is unknown, assume that the copy fits.
     let space = folder.as_ref().and_then(|folder| FreeSpace::of(folder).ok());
     let free = space.and_then(|space| space.bytes).unwrap_or(u64::MAX).saturating_add(replaced_bytes);
     let reserve = space.map_or(0, |space| space.total / 100 * RESERVE_PERCENT);
@@ -94,7 +98,7 @@ fn is_slower(copy: Transfer, download: Transfer) -> Option<bool> {
 
     // How long the download would have taken for as many bytes as were copied.
     let download_seconds = download.time.as_secs_f64() * copy.bytes as f64 / download.bytes as f64;
-    // "Clearly" means by 10 %, in addition to the minimum delay.
+    // The copy is clearly slower if it took more than 10 % longer than that, plus `MIN_DELAY`.
     Some(copy.time.saturating_sub(MIN_DELAY).as_secs_f64() > download_seconds * 1.1)
 }
 

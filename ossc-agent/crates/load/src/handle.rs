@@ -32,9 +32,9 @@ pub struct Load {
     /// The files that receive the bytes. For a load into memory, they stand in for the files on the disk, which
     /// `placement` manages.
     pub model: Arc<ModelFiles>,
-    /// Where the bytes go.
+    /// Whether the downloaded bytes go to the disk or into memory.
     pub medium: Medium,
-    /// Why the files in memory will not be copied to disk.
+    /// The reason why the files in memory will not be copied to the disk. `None` if nothing prevents the copy.
     pub no_copy: Option<NoCopy>,
     /// Moves the files to their destination.
     pub placement: Placement,
@@ -51,15 +51,16 @@ pub struct Load {
     pub source: Option<Client>,
     /// Counts the requests to the source.
     pub requests: RequestMetrics,
-    /// Records a span for each file.
+    /// Records the load for tracing, with a span for each file.
     pub trace: LoadTrace,
     /// When the load began, before its listing.
     pub started: Instant,
-    /// Bytes that were ready before anything was fetched.
+    /// The bytes that the files already had when this load began to fetch.
     pub initial_bytes_ready: u64,
     /// Lets the driver send itself a [`LoadEvent::Fetch`], for a file that it completes without the fetcher.
     pub event_sender: UnboundedSender<Event>,
-    /// Does what [`Self::cancel`] does, from any thread. A clone does not keep the load alive.
+    /// Sending on this channel cancels the load, like [`Self::cancel`]. Another thread can hold a clone of the sender
+    /// without holding the load itself.
     pub cancel_sender: UnboundedSender<()>,
     /// The bytes of OCI image layers that were fetched before the files were created.
     pub(super) layer_bytes: u64,
@@ -105,7 +106,8 @@ impl Load {
 
     /// The path of the marker file that records a slow disk.
     ///
-    /// Returns `None` unless this load, because of that marker, fetches files that are already on the disk.
+    /// The marker makes a load fetch files into memory although they are complete on the disk. Returns `None` if this
+    /// load fetches no such file.
     #[must_use]
     pub fn slow_disk_record(&self) -> Option<PathBuf> {
         let stored = &self.placement.model;
@@ -116,7 +118,8 @@ impl Load {
 
     /// Fetches the files of these names before all others, in this order. Ignores unknown names.
     pub fn prioritize(&self, names: &[String]) {
-        // A hub's file with the same contents as another is not loaded itself, so find that other file.
+        // A hub cache stores identical contents only once, so the load fetches only one of several identical files.
+        // Given the name of a duplicate, find the file that is fetched.
         let find_identical = |name: &String| {
             let duplicate =
                 self.placement.hub.as_ref()?.duplicates.iter().find(|object| object.name == *name)?;
@@ -133,15 +136,18 @@ impl Load {
 
     /// Makes [`LoadEvent::Cancelled`] the next event. Fetched data is kept for the next load.
     pub fn cancel(&self) {
+        // Sending cannot fail, because `self` holds the receiver.
         self.cancel_sender.send(()).ok();
     }
 
-    /// Ends the span of the load, which is complete or stopped.
+    /// Ends the tracing span of the load. Call it when the load is complete or has been stopped.
     pub fn end_trace(&self) {
         self.trace.end(&self.progress(), self.pending.count());
     }
 
-    /// Lets the peers fetch the blocks that were assigned to this node. This node keeps serving the blocks that it has.
+    /// Gives up this node's share of the download, so that the peers fetch those blocks from the store themselves.
+    ///
+    /// This node keeps serving the blocks that it has.
     pub fn drain_peers(&self) {
         if let Some(peers) = &self.peers {
             peers.drain();

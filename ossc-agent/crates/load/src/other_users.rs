@@ -1,7 +1,7 @@
 //! Examines the load of another process or user, whose state directory may be inaccessible.
 //!
-//! Other users cannot enter the state directory until its load is complete. A *keeper* is the process that keeps
-//! readers blocked while an agent restarts.
+//! The state directory is the folder in a model directory where a load keeps its records. Other users cannot enter that
+//! folder until the load is complete. A *keeper* is the process that keeps readers blocked while an agent restarts.
 
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -41,13 +41,14 @@ pub fn is_abandoned(model_dir: &Path) -> bool {
 }
 
 /// Whether the state directory belongs to another user and is inaccessible, as it is from the start of a load until its
-/// completion. Only that user can query the agent.
+/// completion. Only that user can then reach the agent's socket, which is in the state directory.
 pub fn is_loaded_by_other_user(model_dir: &Path) -> bool {
     let state = model_dir.join(STATE_DIR);
     owner_of(&state).is_some_and(|owner| owner != geteuid()) && fs::read_dir(state).is_err()
 }
 
-/// Whether a load of this user was killed before it removed its hidden files, and this process can remove them.
+/// Whether a load of this user was killed before it cleaned up its state directory, and this process may do the
+/// cleanup.
 pub(super) fn has_own_leftovers(model_dir: &Path) -> bool {
     let state = model_dir.join(STATE_DIR);
     is_abandoned(model_dir)
@@ -71,6 +72,7 @@ fn is_taken(model_dir: &Path) -> bool {
     let state = model_dir.join(STATE_DIR);
     let is_loading = is_unfinished(model_dir) && UsageLock::is_held(model_dir);
     let has_socket = || {
+        // An unreadable directory or entry is skipped.
         let mut entries = fs::read_dir(&state).into_iter().flatten().flatten();
         // Count only the sockets of the directory's owner. A keeper that ran as root leaves its socket behind when it
         // returns the state directory to a user.
@@ -85,7 +87,8 @@ fn is_taken(model_dir: &Path) -> bool {
 
 /// Waits until the other download that caused this error ends. Returns false if no other download caused the error.
 ///
-/// `is_served` says whether an agent answers for the directory. Such an agent is not a download to wait for.
+/// `is_served` says whether an agent is serving the directory and answers queries. This function does not wait for such
+/// an agent.
 pub(super) async fn wait_for_other_download(
     error: &Error,
     model_dir: &Path,
@@ -96,8 +99,9 @@ pub(super) async fn wait_for_other_download(
     // The agent of another user cannot be queried, so it counts as a download until its load is complete.
     let has_other_download = async || is_taken(model_dir) && !is_served(model_dir).await;
     if !has_other_download().await {
-        // No other download is running now, but one may have ended since the error, so that a retry would succeed. In a
-        // hub cache, a download also releases the lock briefly between two steps, which is why it is looked for again.
+        // No other download is running now, but one may have ended since the error, so that a retry would succeed. So
+        // retry if the error was about the lock, and the lock is free now. Also retry if the other download has
+        // reappeared: in a hub cache, a download releases the lock briefly between two steps.
         let should_retry = matches!(error, DirError::Busy { .. } | DirError::HeldByKeeper { .. })
             && (!ossc_modeldir::is_locked(model_dir) || has_other_download().await);
         tokio::time::sleep(if should_retry { POLL_INTERVAL } else { Duration::ZERO }).await;

@@ -51,6 +51,7 @@ impl IdleTimeouts {
         }
 
         let seconds =
+            // A configured reader timeout can only shorten these defaults.
             |count| Duration::from_secs(count).min(spec.fetch.reader_timeout.unwrap_or(Duration::MAX));
         Self {
             refused: seconds(5),

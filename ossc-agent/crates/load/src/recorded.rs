@@ -149,7 +149,7 @@ pub(crate) fn local_listing(spec: &LoadSpec, destination: &Destination) -> Optio
     let Destination::Directory(model_dir) = destination else { return Some(Listing::recorded(Vec::new())) };
     let objects = objects(spec, model_dir, None).unwrap_or_default();
     let loaded = loaded_files(model_dir, &locations(spec), &objects).unwrap_or_default();
-    // A file is in scope if it was loaded from one of this load's source locations.
+    // A file is in scope if this load is responsible for it: a download would remove it if the source dropped it.
     let has_own_files = !objects.is_empty() || loaded.iter().any(|file| file.is_in_scope);
     // Another program may have filled a directory that has no records.
     let is_of_other_program = loaded.is_empty() && all_files(model_dir).next().is_some();

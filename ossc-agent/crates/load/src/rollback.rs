@@ -3,8 +3,8 @@
 //! An agent makes a new version visible before its bytes arrive. What happens if the load then ends early depends on
 //! the destination.
 //!
-//! In a Hugging Face cache, the branch always returns to its earlier commit ([`Destination::release`]). A ModelScope
-//! snapshot cannot be rolled back.
+//! In a Hugging Face cache, each commit has its own folder, so the branch is always pointed back to its earlier commit
+//! ([`Destination::release`]). A ModelScope snapshot cannot be rolled back.
 //!
 //! In a plain directory, both versions use the same names. After a rollback, a program that has begun to read the new
 //! version would continue with files of the old one. So the directory is rolled back only if no such program is alive.
@@ -16,18 +16,22 @@ use ossc_spec::LoadSpec;
 use crate::destination::Destination;
 use crate::listing;
 
-/// Stands for readers whose process ID is unknown, such as those in another PID namespace. They always count as alive.
+/// The value that stands for a reader's process ID if that ID is unknown, for example in another PID namespace. Such a
+/// reader always counts as alive.
 pub(crate) const UNKNOWN_PID: u32 = 0;
 
 impl Destination {
-    /// Finds a running process among `readers`, or among the processes that read an earlier attempt at the update.
+    /// Finds a running process that has read files of the new version.
+    ///
+    /// The candidates are the process IDs in `readers`, and the readers that earlier loads of the same update recorded.
     pub fn living_reader(&self, readers: &[u32]) -> Option<u32> {
         let own_reader =
             readers.iter().copied().find(|pid| *pid == UNKNOWN_PID || ossc_sys::procfs::is_alive(*pid));
         own_reader.or_else(|| ossc_modeldir::reader_of_update(self.model_dir()))
     }
 
-    /// Records the programs that have read an update. The next loads need this record if this load is killed or fails.
+    /// Records the programs that have read an update. If this load is killed or fails, later loads check this record
+    /// before they roll the update back.
     pub fn add_readers(&self, model: &ModelFiles, readers: &[u32]) {
         if let Err(error) = model.add_update_readers(readers) {
             tracing::warn!(
@@ -68,6 +72,7 @@ impl Destination {
         let has_previous_version =
             loaded.iter().any(|file| file.is_previous && file.object.key.starts_with(spec.key_prefix()));
         let is_superseded = loaded.iter().any(|file| file.is_superseded);
+        // The update is abandoned if the previous version still exists, and no load is running in the directory.
         let is_abandoned =
             has_previous_version && !is_superseded && !ossc_modeldir::is_locked(self.model_dir());
         is_abandoned.then(|| loaded.into_iter().map(|file| file.object).collect())
@@ -87,8 +92,8 @@ impl Destination {
     /// Makes the earlier version visible again, after the program of an incomplete load has ended. `commit` is the
     /// commit that the hub's branch named before the load.
     pub fn withdraw_load(&self, spec: &LoadSpec, commit: Option<&str>) {
-        // Wait for the lock, because the load's threads may still hold it. If another load holds it, that load
-        // withdraws its own files.
+        // Wait for the lock, because the load's threads may still hold it. If the wait times out, another load holds
+        // the lock. Leave the directory to that load, which withdraws its own files.
         if ossc_modeldir::check_unlocked(self.model_dir(), ossc_modeldir::LOCK_TIMEOUT).is_err() {
             return;
         }
@@ -104,6 +109,7 @@ impl Destination {
                     ossc_hub_cache::return_to_commit(cache, commit).ok();
                 }
             }
+            // In a plain directory, roll back only if no program that has read the new version is alive.
             None if self.living_reader(&[]).is_some() => {}
             None => {
                 log_failure(roll_back_update(self.model_dir(), spec.key_prefix(), NewFiles::Keep).map(drop))
@@ -127,6 +133,7 @@ fn log_reader(pid: u32) {
     );
 }
 
+/// Warns if a rollback has failed. A rollback that found another load in the directory does not count as failed.
 fn log_failure(result: Result<(), ossc_modeldir::Error>) {
     match result {
         Ok(()) | Err(ossc_modeldir::Error::Busy { .. }) => {}

@@ -18,7 +18,7 @@ use ossc_origin::Observers;
 use ossc_peer::{CompleteFile, Peers};
 use ossc_spec::LoadSpec;
 
-/// A model that another process may still be loading.
+/// A model that this process serves to peers, once it is complete. Another process may still be loading it.
 #[derive(Debug)]
 pub struct Seed<'a> {
     spec: &'a LoadSpec,
@@ -28,12 +28,13 @@ pub struct Seed<'a> {
 }
 
 impl<'a> Seed<'a> {
-    /// Lists the model if it is in the cache of a hub.
+    /// Creates the seed. If the model is in the cache of a hub, this also determines the model's files.
     pub async fn new(spec: &'a LoadSpec) -> Result<Self> {
         if spec.hub_cache.is_none() {
             return Ok(Self { spec, listing: None });
         }
 
+        // Ask the hub for the files. If that is forbidden or fails, use the records of an earlier load.
         let planned = if spec.offline {
             None
         } else {
@@ -46,7 +47,8 @@ impl<'a> Seed<'a> {
         Ok(Self { spec, listing: Some(listing) })
     }
 
-    /// Starts serving. Returns `None` while a load holds the model directory, or a file is missing.
+    /// Starts serving. Returns `None` if sharing is off, if a load is running in the model directory, or if a file is
+    /// missing.
     pub fn start(&mut self) -> Result<Option<Peers>> {
         let spec = self.spec;
         let model_dir = &spec.files.model_dir;
@@ -72,6 +74,9 @@ impl<'a> Seed<'a> {
 /// The records of complete files, by their names.
 type Records<'a> = HashMap<&'a str, &'a FileRecord>;
 
+/// Opens the model's files in a plain directory. Returns `None` if any file is not recorded as complete.
+///
+/// A file that has changed since it was loaded, or that cannot be opened, is left out.
 fn open_in_directory(spec: &LoadSpec, records: &Records<'_>) -> Option<Vec<CompleteFile>> {
     let model_dir = &spec.files.model_dir;
     let mut files = Vec::new();
@@ -87,6 +92,7 @@ fn open_in_directory(spec: &LoadSpec, records: &Records<'_>) -> Option<Vec<Compl
     Some(files)
 }
 
+/// Opens the model's files in a hub cache. Returns `None` if the cache still lacks any file.
 fn open_in_cache(spec: &LoadSpec, listing: &mut Listing, records: &Records<'_>) -> Option<Vec<CompleteFile>> {
     let Listing { objects, excluded, hub, .. } = listing;
     let hub = hub.as_mut()?;
@@ -103,10 +109,13 @@ fn open_in_cache(spec: &LoadSpec, listing: &mut Listing, records: &Records<'_>) 
     let to_complete_file = |(name, size, file): (String, u64, File)| {
         let object: &Object = objects.get(&name).filter(|object| object.size == size)?;
         let layout = Layout::new(size, block_size)?;
+        // `blocks()` returns a file's division into blocks, and the checksum of each block. The recorded checksums are
+        // usable only if the division is the one that the peers use.
         let crcs = match records.get(name.as_str()).filter(|record| record.object().etag == object.etag) {
             Some(record) if !is_unchanged(record, &file) => return None,
             Some(record) if record.blocks().0 == layout => record.blocks().1,
-            // Without checksums for the blocks, offer the file only if the object has a digest.
+            // Without checksums for the blocks, offer the file only if the object has a digest, with which a peer can
+            // verify the whole file.
             _ if object.digest.is_some() => &[][..],
             _ => return None,
         };

@@ -1,10 +1,11 @@
 //! Remembers loads into memory that went wrong, so that the next start avoids memory.
 //!
 //! The kernel may kill a whole container at once, so no process can be relied on to record its own end. Instead, a load
-//! writes a marker *before* it takes a risk, and removes the marker when the risk has passed. A marker that is left
-//! behind shows that the load went wrong.
+//! writes a marker file *before* it fills the memory, and removes the marker once nothing can go wrong anymore. A
+//! marker that is left behind shows that the load went wrong.
 //!
-//! Errors are ignored throughout: without a marker, the next load merely makes the same choice as the first load did.
+//! This module ignores errors in reading and writing the markers: without a marker, the next load merely makes the same
+//! choice as the first load did.
 
 use std::path::Path;
 
@@ -22,9 +23,9 @@ const KILLED: &str = "killed";
 const ATTEMPTS: Marker = Marker::MemoryAttempts;
 /// The number of interrupted loads after which memory is avoided.
 ///
-/// One interruption is often a typo in the engine's options, after which memory is still the fastest way. Repeated
-/// interruptions suggest that a health check kills the program. Each restart would then spend its time refilling
-/// memory, and the load might never finish.
+/// A single interruption is often caused by a typo in the engine's options, and memory is then still the fastest
+/// choice. Repeated interruptions suggest that a health check kills the program. Each restart would then spend its time
+/// refilling memory, and the load might never finish.
 const MAX_ATTEMPTS: u32 = 2;
 
 /// What went wrong with earlier loads into memory.
@@ -67,7 +68,8 @@ impl Setback {
 /// Whether the text of the [`OOM`] marker shows a kill.
 ///
 /// If the process that watches the program saw the kill, it wrote [`KILLED`]. If that process was killed too, the
-/// marker still holds the count of kills, and a higher count in the same boot shows the kill.
+/// marker still holds `BOOT_ID COUNT`, the machine's count of kills from before. If the machine has not rebooted and
+/// its count is higher now, there was a kill.
 fn shows_kill(text: &str) -> bool {
     let Some((boot, recorded_kills)) = text.split_once(' ') else { return text == KILLED };
     let Ok(recorded_kills) = recorded_kills.parse::<u64>() else { return false };

@@ -1,10 +1,10 @@
 //! Decides when the complete files of a download become visible under their names.
 //!
-//! An update on disk publishes nothing until all of its files are complete, so programs see the old version until then.
-//! Any other load publishes each file immediately.
+//! To *publish* a file is to make it visible under its name. An update on disk publishes nothing until all of its files
+//! are complete, so programs see the old version until then. Any other load publishes each file immediately.
 //!
-//! To *publish* a file is to make it visible under its name. In a directory, the index files are published first. An
-//! engine that found some shards without their index would mistake these shards for the whole model.
+//! In a directory, the index files, which list the shards of the weights, are published first. An engine that found
+//! some shards without their index would mistake these shards for the whole model.
 
 use std::sync::Arc;
 
@@ -27,8 +27,9 @@ pub(super) struct Publisher {
     pub(super) is_update: bool,
     /// The number of incomplete weight files.
     ///
-    /// It is `None` unless the source is listed again at the end, to detect an upload in progress. When the number
-    /// reaches 0, the last weight file is held back until that listing.
+    /// Some loads list the source again at the end, to detect that an upload was in progress. Only these loads keep
+    /// this count, and it is `None` for all others. When the count reaches 0, the last weight file stays hidden until
+    /// the second listing, so that no program can finish reading a mixed model.
     missing_weights: Option<usize>,
 }
 
@@ -60,6 +61,8 @@ impl Publisher {
         // A load into memory does not hold files back: its placeholders (links that stand in for incomplete files)
         // replace the old version's files immediately.
         let is_update = replaces_files && matches!(load.medium, Medium::Disk { .. });
+        // The source must be listed again if the load replaces files as it goes, or if it reuses files of an earlier
+        // version. In both cases, the first listing may have mixed two versions.
         let replaces_files_at_once = replaces_files && !is_update;
         let is_listed_again = replaces_files_at_once || update::shares_files(spec, &load.model);
         let missing_weights = is_listed_again.then_some(hidden_weights);
@@ -83,7 +86,8 @@ impl Publisher {
         if must_wait { Ok(Vec::new()) } else { self.show_waiting(load) }
     }
 
-    /// Switches to the new version, whose files are all complete. Returns the files for which a program may be waiting.
+    /// Switches to the new version, whose files are all complete. Returns the files that were held back for the second
+    /// listing, because a program may be waiting for them.
     pub(super) async fn finish(&mut self, load: &Load, spec: &LoadSpec) -> Result<Vec<Arc<File>>> {
         let mut shown_files = Vec::new();
         if self.missing_weights.is_some() && !self.is_update {
@@ -119,6 +123,7 @@ impl Publisher {
 
     fn show_waiting(&mut self, load: &Load) -> Result<Vec<Arc<File>>> {
         let mut files = std::mem::take(&mut self.waiting);
+        // Publish the files in the order of the variants of `FileRole`.
         files.sort_by_key(|file| FileRole::of(file.name()));
 
         for file in &files {

@@ -28,11 +28,11 @@ use ossc_spec::LoadSpec;
 /// The [`Readers`] of a download. No reader is blocked, because programs see only complete files.
 #[derive(Debug, Default)]
 pub(super) struct Ungated {
-    /// Set by [`Readers::prepare`].
+    /// The size of the model. [`Readers::prepare`] stores it here, and the download reads it afterwards.
     pub(super) totals: Cell<Totals>,
 }
 
-/// The size of a model. A hub cache may hold files that are not part of the load.
+/// The size of a whole model, including the files that a hub cache already holds and the load therefore skips.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Totals {
     /// The progress to report once the model is complete.
@@ -55,7 +55,8 @@ impl Readers for Ungated {
         self.totals.set(Totals { whole, is_cached });
 
         let has_cold_files = !plan.cold_files.is_empty();
-        // Whether a file that is already at the destination still needs a load, to be synced or put into memory.
+        // Whether a file that is already at the destination must still be part of the load. It must if it has to be
+        // synced to the disk, or if the load puts cold files (complete files on a slow disk) into memory.
         let needs_load = |condition| match condition {
             Condition::Complete { durable, .. } => has_cold_files || (spec.sync_at_exit && !durable),
             condition => condition == Condition::Unsynced,
@@ -69,6 +70,8 @@ impl Readers for Ungated {
         };
 
         let Plan { listing, destination, planner, .. } = plan;
+        // `None` means that a load is needed. `Some` means that the model is complete, and holds the number of files
+        // that were never compared with a checksum from the source.
         let unverified = match destination {
             Destination::Directory(_) if has_cold_files => None,
             Destination::Directory(model_dir) => {
@@ -118,8 +121,8 @@ async fn unverified_if_complete(
         return Ok(None);
     }
 
-    // If the records do not prove that the files are complete, a load can examine them. That needs a writable
-    // directory, so compare the files of a read-only directory here.
+    // If the records do not prove that the files are complete, leave it to a load to examine them. A load needs a
+    // writable directory, though. So if the directory is read-only, compare the files with their checksums here.
     let recorded = unverified_if_recorded(spec, model_dir, listing);
     if recorded.is_some() || other_users::is_writable(model_dir) {
         return Ok(recorded);
@@ -134,8 +137,8 @@ async fn unverified_if_complete(
     on_thread(move || ossc_modeldir::compare_read_only(&model_dir, &objects)).await
 }
 
-/// The number of unverified files, if the ready files prove that every object's file is complete and visible.
-/// With `--fsync`, each file must also be durable.
+/// The number of unverified files, if the ready files prove that every object's file is complete and visible. With
+/// `--fsync`, each file must also have been synced to the disk.
 fn unverified_if_recorded(spec: &LoadSpec, model_dir: &Path, listing: &Listing) -> Option<usize> {
     let found = ossc_modeldir::inspect(model_dir, spec.key_prefix(), listing.objects.clone()).ok()?;
 
