@@ -1,10 +1,11 @@
-//! Finds the models that the user's command names, and the weights that it reads.
+//! Finds the models that the user's command names, and the weights that the command reads.
 //!
 //! In this module, PROGRAM is the command that ossc starts for the user. The module is the reason why `ossc-agent run
 //! vllm serve ORG/NAME` needs no `--from`.
 //!
-//! It never guesses. It accepts only a known argument of a known engine, whose value is the name of a hub's model or
-//! the URL of a store. For any other command, it returns the reason why it found no model. `merge` calls it.
+//! The module never guesses. It accepts only a known argument of a known engine, whose value is the name of a hub's
+//! model or the URL of a store. For any other command, it returns the reason why it found no model. The module `merge`
+//! is its caller.
 
 mod arguments;
 mod engines;
@@ -42,14 +43,14 @@ pub(super) struct Program {
     pub(super) cache_use: CacheUse,
     /// See [`engines::Engine::has_own_client`].
     pub(super) has_own_client: bool,
-    /// How to give the command a local folder in place of a URL. Set if only the command names the model, by a store's
-    /// URL.
+    /// How to rewrite the command, so that it names a local folder in place of a URL. This is set if the command names
+    /// the model by an object store URL, and no setting of ossc names a model.
     pub(super) local_copy: Option<LocalCopy>,
     /// Like `local_copy`, for a command that repeats a URL from the settings. The URL in the command is replaced with
     /// the folder, but only the settings describe the load.
     pub(super) source_copy: Option<LocalCopy>,
     /// What the preloaded library can do for the program. This field is not passed to helper processes, because only
-    /// the launcher starts the program.
+    /// the launcher (the `run` process that the user started) starts the program.
     #[serde(skip)]
     pub(super) preload: Preload,
     pub(super) nodes: Nodes,
@@ -73,6 +74,7 @@ impl Program {
     pub(super) fn read_scripts(&mut self, flags: &Flags, offline_variables: &[&str]) {
         let command = &flags.command;
         let is_run = flags.subcommand.is_run();
+        // Under `run`, `local_files_only` does not count as offline here. `tries_cache` below examines the script.
         let is_offline = script::sets_any(command, offline_variables)
             || (!is_run && script::sets_any(command, &[script::LOCAL_FILES_ONLY]));
 
@@ -107,6 +109,7 @@ pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<Nam
         return (program, Err(NoModel { reason, ..NoModel::default() }));
     };
 
+    // If the command names no model, pass an empty name, which yields the weights that the options alone select.
     let (_, weights) = start.split_tag(start.named().map_or("", |(named, _)| named));
     // A foreign wrapper is a program that may run the engine on another machine or as another user. The folders in the
     // engine's settings would then not be valid here, so ignore these settings.
@@ -134,7 +137,8 @@ pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<Nam
 
 /// Explains that the program of this command is not a known engine.
 fn unknown_engine_reason(command: &[String]) -> String {
-    // Show only the program's name, because a whole command in quotes may contain a secret.
+    // Show only the program's name. The user may have quoted a whole command line as one word, and its arguments may
+    // contain a secret.
     let word = command.first().map_or("", String::as_str);
     let name = match word.split(' ').next() {
         Some(first) if !first.contains('/') => first,

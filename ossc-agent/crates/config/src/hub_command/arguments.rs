@@ -1,11 +1,11 @@
-//! The arguments of an engine, with those in its `--config` file.
+//! Parses the arguments of an inference engine, including those in its `--config` file.
 
 use std::path::Path;
 
 use ossc_base::text::unquote;
 use ossc_sys::small_file;
 
-/// Size limit of an engine's `--config` file. A larger file cannot be meant as a configuration.
+/// Size limit of an engine's `--config` file. No real configuration file is larger.
 const MAX_CONFIG_BYTES: u64 = 1 << 20;
 /// Prefixes of the options that take no value, in vLLM, transformers and `hf download`.
 const SWITCHES: [&str; 11] = [
@@ -35,11 +35,11 @@ const LISTS: [&str; 7] = [
 /// A parsed command line: options and positional arguments.
 #[derive(Default)]
 pub(super) struct Arguments {
-    /// Names and values; the value of a switch is empty.
+    /// The options on the command line, as pairs of a name and a value. An option without a value has an empty string.
     options: Vec<(String, String)>,
     /// Options from the file and from environment variables, which the command line overrides.
     defaults: Vec<(String, String)>,
-    /// The words that are not the value of an option. The flag of each word says whether it comes before all options.
+    /// The words that are not the value of an option. Each word is paired with whether it comes before all options.
     positionals: Vec<(String, bool)>,
 }
 
@@ -52,7 +52,7 @@ impl Arguments {
     /// Parses `--option VALUE` and `--option=VALUE`. An unknown option takes a value if one follows.
     ///
     /// If a value is a JSON object, each string in it is also recorded as the option `--option.KEY`, because vLLM
-    /// treats the two forms as equivalent.
+    /// treats `--option.KEY VALUE` as equivalent to that JSON object.
     pub(super) fn new(words: &[String]) -> Self {
         let mut parsed = Self::default();
         let is_value = |word: &&str| !word.starts_with('-');
@@ -71,8 +71,10 @@ impl Arguments {
             };
             let name = option_name(name);
             let is_one_of = |starts: &[&str]| starts.iter().any(|start| name.starts_with(start));
+            // Without `=`, the next word is the value, unless that word is an option or this option takes no value.
             let value = value.or_else(|| words.next_if(|next| is_value(next) && !is_one_of(&SWITCHES)));
-            // Skip the remaining values of a list.
+            // Only the first value of a list is kept. Skip the others, so that they are not mistaken for positional
+            // arguments.
             let takes_several_values = is_one_of(&LISTS) && !word.contains('=');
             while takes_several_values && words.peek().is_some_and(is_value) {
                 words.next();
@@ -122,12 +124,12 @@ impl Arguments {
         self.value(option).is_some()
     }
 
-    /// Whether the option is on the command line itself.
+    /// Whether the option is on the command line itself, and not merely in the `--config` file or a variable.
     pub(super) fn is_given(&self, option: &str) -> bool {
         self.options.iter().any(|(name, _)| name == option)
     }
 
-    /// Whether there is exactly one positional argument, and only these options have a value.
+    /// Whether the command has one positional argument (the model's name), and no option with a value except `options`.
     pub(super) fn has_only_name_and(&self, options: &[&str]) -> bool {
         self.positionals.len() == 1
             && self.options.iter().all(|(name, value)| value.is_empty() || options.contains(&name.as_str()))
@@ -135,9 +137,9 @@ impl Arguments {
 
     /// Returns the positional argument, which is usually the first word.
     ///
-    /// The argument may also follow options, unless `is_first_only` is set. A word in such a position could be another
-    /// value of an unknown option. So it is accepted only if no other word could be a name. A word without letters,
-    /// such as a number, is never a name there.
+    /// The argument may also follow options, unless `is_first_only` is set. But a word that follows options could also
+    /// be a further value of an unknown option. So such a word is accepted only if it is the only candidate. Words
+    /// without letters, such as numbers, are not candidates in that position.
     pub(super) fn positional(&self, is_first_only: bool) -> Option<&str> {
         let mut names = self
             .positionals

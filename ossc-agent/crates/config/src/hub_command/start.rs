@@ -67,8 +67,8 @@ impl<'a> Start<'a> {
 
         for &(name, variable) in self.engine.variables {
             // A setting that stands for a variable of huggingface_hub, such as `--hf-token`, is copied into that
-            // variable. Booleans are skipped: to vLLM, `--hf-token true` means to use the stored token, and is not a
-            // token itself.
+            // variable. Boolean values are skipped, because vLLM reads `--hf-token true` as a request to use the stored
+            // token. The word `true` is not a token.
             if let Some((_, value)) = self.setting(&[name])
                 && !value.is_empty()
                 && parse_bool(value).is_none()
@@ -95,8 +95,8 @@ impl<'a> Start<'a> {
     /// Returns the name of the model, and the words of the command that specify it (for the log).
     pub(super) fn named(&self) -> Result<(&str, String), &'static str> {
         // The model may be named by an option such as `--model`, or by a positional argument. If the option is present,
-        // a word counts as a second name only if it comes before all options. A later word is more likely one of
-        // several values of an unknown option.
+        // a positional word counts as a second, conflicting name only if it comes before all options. A later word is
+        // more likely one of several values of an unknown option.
         let has_option = self.engine.model.iter().any(|option| self.arguments.is_given(option));
         let positional = if self.engine.is_positional { self.arguments.positional(has_option) } else { None };
         // An empty string among the subcommands means that the subcommand is optional. A word without a slash may then
@@ -130,6 +130,7 @@ impl<'a> Start<'a> {
         self.env.get(variable).is_some_and(|value| enabling_values.contains(&&*value.to_lowercase()))
     }
 
+    /// Whether the engine runs its workers through Ray, which may place them on other machines.
     pub(super) fn has_ray_workers(&self) -> bool {
         let backends = ["--distributed-executor-backend", "--data-parallel-backend", "-dpb"];
         backends.iter().any(|option| self.arguments.value(option) == Some("ray"))

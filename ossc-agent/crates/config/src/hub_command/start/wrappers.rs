@@ -1,6 +1,7 @@
 //! Decides whether an engine behind a wrapper, such as gosu, finds the loaded model.
 //!
-//! The model that a command names is loaded only into a cache that the engine will read. If gosu starts the engine,
+//! A *wrapper* is a program that starts the engine: gosu, for example, starts it as another user. ossc loads the model
+//! that a command names only if it can put the model into a cache that the engine will read. If gosu starts the engine,
 //! that is the target user's cache. If a job scheduler starts it, the cache must be on a shared file system.
 //! `ossc_base::command_line` lists the wrappers.
 
@@ -20,15 +21,15 @@ use ossc_sys::file::FileSystem;
 const CACHE_VARIABLES: [&str; 3] = ["HF_HUB_CACHE", "HF_HOME", "XDG_CACHE_HOME"];
 
 impl Start<'_> {
-    /// The first wrapper after which the engine may not find the cache that a load would fill.
+    /// The name of the first wrapper that may keep the engine from finding the cache that a load would fill.
     pub(crate) fn foreign_wrapper(&self) -> Option<&'static str> {
         known_wrappers(self.wrappers).find_map(|(wrapper, name, arguments)| {
             let finds_cache = match wrapper {
                 Wrapper::Local(_) => true,
                 Wrapper::OtherUser => user_finds_cache(user_of(arguments), &self.env),
-                // A scheduler may start the engine on another machine. `run` can skip the load and start the engine
-                // anyway, so it loads only into a shared cache. A service has nothing to do but load, so it always
-                // loads.
+                // A scheduler may start the engine on another machine. That engine finds the cache only on a shared
+                // file system. With any other cache, `run` skips the load and just starts the engine. A service exists
+                // only to load, so it loads in any case.
                 Wrapper::Scheduler => !self.is_run || self.has_shared_cache(),
                 Wrapper::Elsewhere => false,
             };
@@ -54,7 +55,7 @@ impl Start<'_> {
             return false;
         };
 
-        // The cache may not exist yet.
+        // The cache may not exist yet, so examine its nearest existing ancestor.
         let Some(existing) = folder.ancestors().find(|path| path.is_dir()) else {
             return false;
         };
@@ -62,18 +63,21 @@ impl Start<'_> {
     }
 }
 
-/// The environment after each env(1) among the wrappers has changed it.
+/// Applies the arguments of each env(1) command among the `wrappers` to `env`, and returns the result.
 pub(crate) fn environment(wrappers: &[String], env: &Environment) -> Environment {
     let mut words = wrappers.iter().map(String::as_str);
     let mut env = env.clone();
+    // Whether the current word is an argument of an env(1) command.
     let mut is_inside_env = false;
 
     while let Some(word) = words.next() {
         match (word, word.split_once('=')) {
             ("-u" | "--unset", _) if is_inside_env => env = env.without(words.next().unwrap_or_default()),
             (_, Some(("--unset", name))) if is_inside_env => env = env.without(name),
+            // This option does not affect the environment. Skip its value.
             ("-C" | "--chdir", _) if is_inside_env => _ = words.next(),
-            // Keep `HOME`: the program falls back to the user's home directory.
+            // These options clear the environment. Keep `HOME` anyway: without the variable, the program looks up the
+            // user's home directory, and so normally finds the same cache.
             ("-i" | "-" | "--ignore-environment", _) if is_inside_env => {
                 env = env.get("HOME").map(|home| ("HOME", home)).into_iter().collect();
             }
@@ -90,6 +94,7 @@ pub(crate) fn environment(wrappers: &[String], env: &Environment) -> Environment
 /// The environment that the engine inherits from its wrappers: env(1) changes variables, and gosu sets `HOME`.
 pub(super) fn engine_environment(wrappers: &[String], inherited: &Environment, is_run: bool) -> Environment {
     let env = environment(wrappers, inherited);
+    // If env(1) sets `HOME` explicitly, use that value.
     if env.get("HOME") != inherited.get("HOME") {
         return env;
     }
@@ -100,9 +105,9 @@ pub(super) fn engine_environment(wrappers: &[String], inherited: &Environment, i
         return env;
     };
 
-    // Decide whether to use the target user's home directory. If a variable names the cache, `HOME` only determines
-    // which token is used: a service then keeps its own token, and `run` takes the token of the engine's user.
-    // Otherwise `HOME` also determines the cache, so the user must really have a home directory.
+    // Decide whether to use the target user's home directory. If a variable such as `HF_HOME` names the cache, `HOME`
+    // only determines which stored access token is used: a service then keeps its own token, and `run` takes the token
+    // of the engine's user. Otherwise `HOME` also determines the cache, so the user must really have a home directory.
     let takes_home = if names_cache(&env) { is_run } else { owns_home(&user) };
     if takes_home { env.with("HOME", &user.dir.to_string_lossy()) } else { env }
 }
@@ -133,6 +138,7 @@ fn user_of(arguments: &[String]) -> Option<User> {
         .value("-u")
         .or_else(|| options.value("--user"))
         .or_else(|| options.positional(is_first_only))?;
+    // The argument has the form `USER[:GROUP]`, where the user is a name or a number.
     let name = named.split(':').next()?;
 
     let user = match name.parse::<u32>() {
