@@ -11,11 +11,13 @@ use std::task::Poll;
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, raise, sigaction};
 use tokio::signal::unix::{Signal as Listener, SignalKind, signal};
 
-/// The signals of Ctrl-C and Ctrl-\. The flag of each signal says whether its latest delivery came from the terminal.
+/// The signals of Ctrl-C and Ctrl-\. Each signal is paired with a boolean that says whether its latest delivery came
+/// from the terminal.
 static KEYS: [(libc::c_int, AtomicBool); 2] =
     [(libc::SIGINT, AtomicBool::new(false)), (libc::SIGQUIT, AtomicBool::new(false))];
 
-/// Whether the last such signal came from the terminal, which sends it to the whole foreground process group.
+/// Whether the latest delivery of `signal` came from the terminal. The terminal sends a signal to the whole foreground
+/// process group.
 pub(super) fn is_from_terminal(signal: libc::c_int) -> bool {
     KEYS.iter().any(|(number, is_key)| *number == signal && is_key.load(Ordering::SeqCst))
 }
@@ -34,7 +36,8 @@ pub fn unblock() -> io::Result<()> {
 
 /// Runs `work`, and defers any SIGINT until it returns.
 ///
-/// This is for `work` that waits for another program, which must restore the terminal before this process exits.
+/// Use this function while waiting for another program that has changed the terminal's settings. After Ctrl-C, that
+/// program must restore the terminal before this process exits.
 ///
 /// # Errors
 /// Those of `work`, and of sigaction(2).
@@ -65,6 +68,7 @@ pub fn defer_interrupt<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T>
 /// Otherwise SIGXFSZ kills the process without a message (setrlimit(2), `RLIMIT_FSIZE`). Call it inside a tokio
 /// runtime. Programs that this process starts revert to the default action.
 pub fn catch_file_size_signal() -> io::Result<()> {
+    // tokio keeps its handler installed even after the listener is dropped.
     signal(SignalKind::from_raw(Signal::SIGXFSZ as i32)).map(drop)
 }
 
@@ -114,8 +118,8 @@ impl Signals {
 
 /// Receives the signals that would kill a process and that [`Signals`] does not cover.
 ///
-/// A signal counts only if another process sent it. This process also causes SIGPIPE, SIGIO and SIGXFSZ itself, and
-/// those are not meant for the program.
+/// A signal counts only if another process sent it. These signals are forwarded to the program. The system calls of
+/// this process can also raise SIGPIPE, SIGIO and SIGXFSZ, and those deliveries must not be forwarded.
 #[derive(Debug)]
 pub(super) struct OtherSignals(Vec<CountedSignal>);
 
@@ -140,6 +144,7 @@ impl OtherSignals {
             let count = move |info: &libc::siginfo_t| {
                 // SAFETY: a signal that a process sent carries the sender's pid, and a code below 1 (sigaction(2)).
                 let is_from_other = info.si_code <= libc::SI_USER && unsafe { info.si_pid() } != own_pid;
+                // Adds 1 for a signal from another process, and otherwise 0.
                 counted.fetch_add(is_from_other.into(), Ordering::SeqCst);
             };
 
@@ -162,6 +167,7 @@ impl OtherSignals {
                 // Drain the listener, which also registers the waker.
                 while listener.poll_recv(context) == Poll::Ready(Some(())) {}
 
+                // Take one pending delivery. The update fails if the count is 0.
                 let taken =
                     pending.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |count| count.checked_sub(1));
                 if taken.is_ok() {

@@ -5,9 +5,9 @@
 //! Used by the keeper (the process that keeps readers blocked while the agent restarts), and by `modeldir` for named
 //! sockets.
 //!
-//! The caller passes the directory of a listening socket as a descriptor, so the length of the directory's path never
-//! matters (`sun_path` has only 108 bytes). The caller also decides what a message means and which peer to trust. The
-//! functions return the kernel's errors.
+//! The address of a Unix socket has room for only 108 bytes (`sun_path`). So the caller passes the directory of a
+//! listening socket as a descriptor, and the socket is reached through a short path in /proc/self/fd. The caller also
+//! decides what a message means and which peer to trust. The functions return the kernel's errors.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
@@ -57,7 +57,7 @@ pub fn accept(listener: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
-/// User of the process at the other end when it connected, or began to listen (`SO_PEERCRED`).
+/// The user id that the process at the other end had when it connected, or when it began to listen (`SO_PEERCRED`).
 pub fn peer_uid(socket: BorrowedFd<'_>) -> io::Result<u32> {
     Ok(getsockopt(&socket, sockopt::PeerCredentials)?.uid())
 }
@@ -67,7 +67,7 @@ pub fn peer_pid(socket: BorrowedFd<'_>) -> io::Result<u32> {
     Ok(getsockopt(&socket, sockopt::PeerCredentials)?.pid().unsigned_abs())
 }
 
-/// Sets the timeout of each later send and receive.
+/// Sets the timeout of each later send and receive. It is rounded down to whole seconds, and 0 means no timeout.
 pub fn set_timeout(socket: BorrowedFd<'_>, timeout: Duration) -> io::Result<()> {
     let time = TimeVal::new(i64::try_from(timeout.as_secs()).unwrap_or(i64::MAX), 0);
     setsockopt(&socket, sockopt::SendTimeout, &time)?;
@@ -85,6 +85,7 @@ pub fn send(
 ) -> io::Result<()> {
     let numbers: Vec<RawFd> = descriptors.iter().map(AsRawFd::as_raw_fd).collect();
     let rights = [ControlMessage::ScmRights(&numbers)];
+    // Send no control message if there are no descriptors.
     let control = if numbers.is_empty() { &rights[..0] } else { &rights[..] };
 
     let flags = if wait { MsgFlags::MSG_NOSIGNAL } else { MsgFlags::MSG_NOSIGNAL | MsgFlags::MSG_DONTWAIT };
@@ -124,7 +125,7 @@ pub fn shut_down(socket: BorrowedFd<'_>) -> io::Result<()> {
     Ok(shutdown(socket.as_raw_fd(), Shutdown::Both)?)
 }
 
-/// Shuts down the sending direction. The other end reads the end of the file, and can still send.
+/// Shuts down the sending direction. The other end then sees end-of-file, but can still send.
 pub fn shut_down_writing(socket: BorrowedFd<'_>) -> io::Result<()> {
     Ok(shutdown(socket.as_raw_fd(), Shutdown::Write)?)
 }
@@ -148,7 +149,7 @@ fn new_socket(kind: SockType) -> io::Result<OwnedFd> {
     Ok(socket(AddressFamily::Unix, kind, SockFlag::SOCK_CLOEXEC, None)?)
 }
 
-/// A path of `name` in `dir` that is short, however deep `dir` is.
+/// Returns a short path to `name` in `dir`, no matter how long the real path of `dir` is.
 #[must_use]
 pub fn path_in(dir: BorrowedFd<'_>, name: &str) -> String {
     format!("/proc/self/fd/{}/{name}", dir.as_raw_fd())

@@ -1,7 +1,7 @@
-//! Parser of /proc/PID/syscall (proc_pid_syscall(5)): what a thread does, and which bytes a waiting one reads.
+//! Parses /proc/PID/syscall (proc_pid_syscall(5)), which shows the system call of a waiting thread.
 //!
-//! A `FAN_ACCESS_PERM` event does not say which bytes are read, so the range is taken from the arguments of the
-//! reader's system call. These arguments cannot change while the thread waits.
+//! fanotify's `FAN_ACCESS_PERM` event does not say which bytes are read, so the range is taken from the arguments of
+//! the reader's system call. These arguments cannot change while the thread waits.
 
 use std::os::unix::fs::MetadataExt;
 use std::{fs, io};
@@ -30,7 +30,7 @@ pub struct WaitingCall {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Start {
     Offset(u64),
-    /// At the position of this descriptor.
+    /// At the current file position of the descriptor with this number.
     Position(u64),
 }
 
@@ -54,7 +54,7 @@ impl WaitingCall {
         self.arguments
     }
 
-    /// Whether it is open(2) or openat(2) for reads through the page cache.
+    /// Whether the call is open(2) or openat(2) without `O_DIRECT`, so that reads will go through the page cache.
     #[must_use]
     pub fn is_buffered_open(self) -> bool {
         let Some([_, second, third, ..]) = self.arguments else { return false };
@@ -67,14 +67,16 @@ impl WaitingCall {
         flags & u64::from(libc::O_DIRECT.cast_unsigned()) == 0
     }
 
-    /// Whether the caller wants an error rather than to wait (`RWF_NOWAIT`).
+    /// Whether the call is preadv2(2) with `RWF_NOWAIT`, which asks the kernel to fail instead of waiting.
+    ///
+    /// The flags are the sixth argument of that system call.
     #[must_use]
     pub fn is_nowait(self) -> bool {
         self.number == libc::SYS_preadv2 && self.arguments.is_some_and(|arguments| arguments[5] & NOWAIT != 0)
     }
 
-    /// The offset and length that the thread `tid` is reading. `dev` and `ino` identify the file that it should be
-    /// reading.
+    /// The offset and length that the thread `tid` is reading. `dev` and `ino` identify the file that the caller
+    /// expects the thread to be reading.
     ///
     /// Returns `None` for calls whose range is not in their arguments, such as readv(2) and those of io_uring.
     #[must_use]
@@ -96,9 +98,10 @@ impl WaitingCall {
         Some((offset, length))
     }
 
+    /// Where the call begins to read, and how many bytes it asks for.
     fn range(self) -> Option<(Start, u64)> {
         let [first, second, third, fourth, ..] = self.arguments?;
-        // The kernel takes a descriptor as 32 bits.
+        // The kernel uses only the lower 32 bits of a descriptor argument, so ignore the upper bits.
         let position_of = |descriptor: u64| Start::Position(descriptor & u64::from(u32::MAX));
         match self.number {
             libc::SYS_read => Some((position_of(first), third)),

@@ -1,6 +1,7 @@
 //! SHA-256 with the rotations and the ternary logic of AVX-512.
 //!
-//! Names and section numbers are those of FIPS 180-4. The message schedules of eight blocks are computed side by side.
+//! Names and section numbers are those of FIPS 180-4. SHA-256 expands each 64-byte block into 64 words, its *message
+//! schedule*. The schedules of eight blocks are computed side by side.
 //!
 //! Each round of SHA-256 computes two new variables, `e` and `a`. Here, both are computed at once, in two lanes (32-bit
 //! elements) of one vector. The code avoids 512-bit vectors, which would lower the CPU's clock.
@@ -47,6 +48,7 @@ pub(super) struct Sha256 {
     state: [i32; 8],
     /// Bytes that do not fill a block yet.
     pending: Vec<u8>,
+    /// The number of bytes hashed so far.
     length: u64,
 }
 
@@ -60,7 +62,7 @@ impl Sha256 {
     pub(super) fn update(&mut self, bytes: &[u8]) {
         self.length += bytes.len() as u64;
 
-        // The bytes that would fill the pending block, or 0 if no bytes are pending.
+        // The number of bytes that the pending block still lacks, or 0 if no bytes are pending.
         let missing = (BLOCK_BYTES - self.pending.len()) % BLOCK_BYTES;
         let (head, rest) = bytes.split_at(missing.min(bytes.len()));
         self.pending.extend(head);
@@ -107,6 +109,7 @@ fn fractions_of_primes<const N: usize>(root: fn(f64) -> f64) -> [i32; N] {
 /// 512-bit vectors.
 #[target_feature(enable = "avx512f,avx512vl")]
 fn compress(state: &mut [i32; 8], blocks: &[Block], words: &mut [Words; ROUNDS]) {
+    // `state` is `[a, b, c, d, e, f, g, h]`. Pack it into the vectors `(e, a)`, `(f, b)`, `(g, c)` and `(h, d)`.
     let pair = |at: usize| _mm_setr_epi32(state[at + 4], state[at], 0, 0);
     let mut pairs = [pair(0), pair(1), pair(2), pair(3)];
 
@@ -123,7 +126,10 @@ fn compress(state: &mut [i32; 8], blocks: &[Block], words: &mut [Words; ROUNDS])
     }
 }
 
-/// Reads the 16 words of each block. If this were inlined, the compiler could use 512-bit vectors for the loop.
+/// Reads the 16 words of each block, so that `words[t]` holds word `t` of every block.
+///
+/// This function must not be inlined. Its caller enables AVX-512, so the compiler could then use 512-bit vectors for
+/// the loop.
 #[inline(never)]
 fn read_words(batch: &[Block], words: &mut [Words; ROUNDS]) {
     for (block, bytes) in (0..BATCH).zip(batch) {
@@ -150,6 +156,8 @@ fn schedule(words: &mut [Words; ROUNDS]) {
     }
 }
 
+/// The functions σ0 and σ1 (4.1.2): the XOR of `x` rotated by `I` bits, rotated by `J` bits, and shifted by `SHIFT`
+/// bits.
 #[target_feature(enable = "avx512f,avx512vl")]
 fn small_sigma<const I: i32, const J: i32, const SHIFT: i32>(x: __m256i) -> __m256i {
     _mm256_ternarylogic_epi32::<XOR>(
@@ -169,8 +177,11 @@ fn rounds(state: [__m128i; 4], words: &[Words; ROUNDS], block: usize) -> [__m128
     // instruction.
     let lanes = black_box([LANE_E, LANE_A]);
     let next = |latest, t: usize| round(latest, words[t].0[block], lanes);
+    // Combines the lane of `e` from the first vector with the lane of `a` from the second.
     let join = |e, a| _mm_mask_blend_epi32(LANE_A, e, a);
 
+    // `latest` holds the last four vectors, newest first. The lane of `a` starts two rounds back, at `c` and `d`. In
+    // the first two rounds, its results are overwritten with the known values `b` and `a`.
     let mut latest = [join(state[0], state[2]), join(state[1], state[3]), state[2], state[3]];
     for t in 0..2 {
         latest = next(latest, t);
@@ -184,6 +195,7 @@ fn rounds(state: [__m128i; 4], words: &[Words; ROUNDS], block: usize) -> [__m128
         latest = next(next(next(next(latest, t), t + 1), t + 2), t + 3);
     }
 
+    // Run the two extra rounds for the lane of `a`, which does not use `word`. Then add the results to the state.
     let of_a = round(round(latest, 0, lanes), 0, lanes);
     let sum = |at: usize| _mm_add_epi32(state[at], join(latest[at], of_a[at]));
     [sum(0), sum(1), sum(2), sum(3)]
@@ -206,6 +218,7 @@ fn round([ea, fb, gc, hd]: [__m128i; 4], word: i32, [lane_e, lane_a]: [u8; 2]) -
     let older = _mm_mask_add_epi32(older, lane_e, older, _mm_set1_epi32(word));
     let older = optimization_barrier(_mm_add_epi32(older, _mm_shuffle_epi32::<SWAP>(fb)));
 
+    // Each lane is rotated by its own number of bits: 6, 11 and 25 for Σ1(e), and 2, 13 and 22 for Σ0(a).
     let rotated = |e, a| _mm_rorv_epi32(ea, _mm_setr_epi32(e, a, 0, 0));
     let sigma = _mm_ternarylogic_epi32::<XOR>(rotated(6, 2), rotated(11, 13), rotated(25, 22));
     let ch = _mm_mask_ternarylogic_epi32::<CH>(ea, lane_e, fb, gc);
