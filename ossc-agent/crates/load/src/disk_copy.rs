@@ -91,7 +91,7 @@ pub(crate) struct Transfer {
 
 /// Whether the network would have delivered the copied bytes clearly sooner than the disk stored them. `None` if the
 /// transfers are too small.
-fn is_slower(copy: Transfer, download: Transfer) -> Option<bool> {
+fn is_copy_slower(copy: Transfer, download: Transfer) -> Option<bool> {
     if copy.bytes.min(download.bytes) < MIN_SAMPLE_BYTES {
         return None;
     }
@@ -109,7 +109,7 @@ pub(crate) fn record_path(model_dir: &Path) -> PathBuf {
 
 /// Records whether the copy was slower than the download. Without such a record, a later load simply reads the disk.
 pub(crate) fn record_speed(model_dir: &Path, copy: Transfer, download: Transfer) {
-    let Some(is_slow) = is_slower(copy, download) else { return };
+    let Some(is_slow) = is_copy_slower(copy, download) else { return };
 
     // The record only affects the speed of later starts, so errors are ignored.
     if is_slow {
@@ -140,7 +140,7 @@ mod tests {
             ((1000, 60), (100, 10), Some(false)),
             ((31, 60), (1000, 10), None),
         ] {
-            assert_eq!(is_slower(transfer(copy), transfer(download)), expected, "{copy:?} {download:?}");
+            assert_eq!(is_copy_slower(transfer(copy), transfer(download)), expected, "{copy:?} {download:?}");
         }
     }
 }

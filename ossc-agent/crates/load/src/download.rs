@@ -86,7 +86,7 @@ pub async fn download_from<O: DownloadObserver>(
                 Destination::of(spec).release(None);
             }
         })?;
-        offer(observer, &mut plan).await?;
+        offer_plan_to_observer(observer, &mut plan).await?;
 
         let destination = plan.destination.clone();
         let readers = Ungated::default();
@@ -158,7 +158,7 @@ pub async fn download_from<O: DownloadObserver>(
 }
 
 /// Lets the observer inspect the plan and remove objects from it. The removed objects then count as excluded.
-async fn offer(observer: &mut impl DownloadObserver, plan: &mut Plan<'_>) -> Result<()> {
+async fn offer_plan_to_observer(observer: &mut impl DownloadObserver, plan: &mut Plan<'_>) -> Result<()> {
     let offered = plan.listing.objects.clone();
     observer.planned(plan).await?;
 

@@ -43,7 +43,7 @@ impl Plan<'_> {
 
         self.uses_source()
             && is_writable(model_dir)
-            && !self.has_fixed_files()
+            && !self.requires_files_on_disk()
             && (fills_memory() || has_other_load())
     }
 
@@ -134,7 +134,9 @@ impl Plan<'_> {
 
         let missing = self.large_missing_files();
         let cold = self.listing.all_objects().filter(|object| {
-            is_large(object) && !missing.contains(&object.name) && is_cold(&path_of(object), object.size)
+            is_eligible_for_memory(object)
+                && !missing.contains(&object.name)
+                && is_cold(&path_of(object), object.size)
         });
         cold.map(|object| object.name.clone()).collect()
     }
@@ -144,8 +146,11 @@ impl Plan<'_> {
     fn large_missing_files(&self) -> HashSet<String> {
         let listing = &self.listing;
         let model_dir = self.destination.model_dir();
-        let large =
-            listing.objects.iter().filter(|object| is_large(object)).map(|object| object.name.clone());
+        let large = listing
+            .objects
+            .iter()
+            .filter(|object| is_eligible_for_memory(object))
+            .map(|object| object.name.clone());
         if listing.hub.is_some() || update::is_first_load(model_dir, &listing.objects) {
             return large.collect();
         }
@@ -162,7 +167,7 @@ impl Plan<'_> {
     /// There are two cases. First, a client that uses no symbolic links copies the files, so they must be real files.
     /// Second, the load updates a snapshot in ModelScope's cache. If a load into memory ended early, that update could
     /// not be rolled back.
-    fn has_fixed_files(&self) -> bool {
+    fn requires_files_on_disk(&self) -> bool {
         self.listing.hub.as_ref().is_some_and(|hub| {
             let is_modelscope = hub.cache.hub == Hub::ModelScope;
             hub.cache.has_no_symlinks
@@ -215,7 +220,7 @@ fn has_open_weights(model_dir: &Path) -> bool {
 
 /// Whether an object is eligible for memory. Small files are not, and the files of compressed image layers are always
 /// unpacked onto the disk.
-fn is_large(object: &Object) -> bool {
+fn is_eligible_for_memory(object: &Object) -> bool {
     object.size >= MIN_ANONYMOUS_BYTES && !object.is_layer() && !object.is_unpacked()
 }
 

@@ -68,7 +68,7 @@ pub fn is_writable(model_dir: &Path) -> bool {
 ///
 /// That is the case while an unfinished load is running. It is also the case if the directory is locked by a process
 /// that has no socket in the state directory, and so cannot be queried.
-fn is_taken(model_dir: &Path) -> bool {
+fn is_occupied(model_dir: &Path) -> bool {
     let state = model_dir.join(STATE_DIR);
     let is_loading = is_unfinished(model_dir) && UsageLock::is_held(model_dir);
     let has_socket = || {
@@ -97,7 +97,7 @@ pub(super) async fn wait_for_other_download(
     let Error::ModelDir(error) = error else { return false };
 
     // The agent of another user cannot be queried, so it counts as a download until its load is complete.
-    let has_other_download = async || is_taken(model_dir) && !is_served(model_dir).await;
+    let has_other_download = async || is_occupied(model_dir) && !is_served(model_dir).await;
     if !has_other_download().await {
         // No other download is running now, but one may have ended since the error, so that a retry would succeed. So
         // retry if the error was about the lock, and the lock is free now. Also retry if the other download has

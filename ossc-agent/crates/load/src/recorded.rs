@@ -152,13 +152,13 @@ pub(crate) fn local_listing(spec: &LoadSpec, destination: &Destination) -> Optio
     // A file is in scope if this load is responsible for it: a download would remove it if the source dropped it.
     let has_own_files = !objects.is_empty() || loaded.iter().any(|file| file.is_in_scope);
     // Another program may have filled a directory that has no records.
-    let is_of_other_program = loaded.is_empty() && all_files(model_dir).next().is_some();
+    let is_filled_by_other_program = loaded.is_empty() && all_files(model_dir).next().is_some();
     let is_superseded = loaded.iter().any(|file| file.is_superseded);
     if is_superseded {
         return None;
     }
 
-    let is_usable = has_own_files || is_of_other_program;
+    let is_usable = has_own_files || is_filled_by_other_program;
     is_usable.then(|| Listing::recorded(objects))
 }
 

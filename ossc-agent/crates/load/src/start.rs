@@ -91,19 +91,21 @@ pub async fn start<R: Readers>(
     let peers = match purpose {
         // If the objects come from records and some files are incomplete, these files are restored from the disk copy.
         // Do not fetch or use peers, because the store may not be reachable.
-        Purpose::Agent(_) if is_recorded && needs_copy(spec, &destination, &layout.stored)? => PeerUse::Off,
+        Purpose::Agent(_) if is_recorded && must_restore_from_copy(spec, &destination, &layout.stored)? => {
+            PeerUse::Off
+        }
         Purpose::Agent(_) => PeerUse::Required,
         _ => PeerUse::Optional,
     };
     // Whether a hub's client waits for this load, and would download the files itself if the load gave up. The client's
     // timeout then replaces the reader timeout.
-    let has_client = match purpose {
+    let has_waiting_client = match purpose {
         Purpose::Agent(_) => policy.holds_locks,
         _ => policy.client.is_online(),
     };
     let is_takeover = matches!(purpose, Purpose::Agent(agent) if agent.is_takeover);
 
-    let client_timeout = has_client.then(|| IdleTimeouts::for_client(spec).within_file);
+    let client_timeout = has_waiting_client.then(|| IdleTimeouts::for_client(spec).within_file);
     let settings = ossc_fetch::Config {
         is_paused: peers == PeerUse::Off,
         reader_timeout: client_timeout.or(spec.fetch.reader_timeout),
@@ -186,7 +188,7 @@ fn choose_medium(plan: &Plan<'_>) -> Result<Medium> {
 /// Whether a load that does not use the store has incomplete files, which it must restore from the disk copy.
 ///
 /// If that copy lacks any of them, this function undoes the layout and fails.
-fn needs_copy(spec: &LoadSpec, destination: &Destination, model: &ModelFiles) -> Result<bool> {
+fn must_restore_from_copy(spec: &LoadSpec, destination: &Destination, model: &ModelFiles) -> Result<bool> {
     let incomplete: Vec<_> = model.files().iter().filter(|file| !file.is_complete()).collect();
     let objects = incomplete.iter().map(|file| file.object().clone()).collect();
     if recorded::is_copied(spec, destination, objects).unwrap_or(false) {

@@ -306,10 +306,10 @@ pub(super) fn replaces_commit(spec: &LoadSpec, listing: &Listing) -> bool {
 
 /// Collects the facts about what the listing changes in `model_dir`, or in the cache of its hub.
 pub(super) fn compare(spec: &LoadSpec, model_dir: &Path, listing: &Listing, loader: Loader) -> Comparison {
-    let sized = |object: &Object| (object.name.clone(), object.size);
+    let name_and_size = |object: &Object| (object.name.clone(), object.size);
     let update = Update {
-        listed: listing.all_objects().filter(shards::is_uploaded).map(sized).collect(),
-        excluded: listing.excluded.iter().filter(shards::is_uploaded).map(sized).collect(),
+        listed: listing.all_objects().filter(shards::is_uploaded).map(name_and_size).collect(),
+        excluded: listing.excluded.iter().filter(shards::is_uploaded).map(name_and_size).collect(),
         // Start with all files. The comparison below removes the files that are already loaded.
         fetched: listing.all_objects().map(|object| object.name.clone()).collect(),
         names_objects: shards::names_objects(spec, listing),

@@ -215,14 +215,14 @@ pub(crate) async fn silence(spec: &LoadSpec, client: &Client, limit: SilenceLimi
 pub async fn silence_for(client: &Client, time: Duration) -> Duration {
     // `answers` counts the responses so far. Poll it ten times per `time`, and restart the timer whenever it changes.
     let mut answers = client.answers();
-    let mut since = Instant::now();
+    let mut silent_since = Instant::now();
 
-    while since.elapsed() < time {
+    while silent_since.elapsed() < time {
         sleep(time / 10).await;
         let current = client.answers();
         if current != answers {
             answers = current;
-            since = Instant::now();
+            silent_since = Instant::now();
         }
     }
     time

@@ -116,8 +116,9 @@ async fn unverified_if_complete(
 
     // If identical files came from another URL, a load must rewrite their ready files (the per-file records of
     // downloaded blocks) to name this URL.
-    let needs_records = loaded.iter().any(|file| file.is_superseded) && other_users::is_writable(model_dir);
-    if loaded.iter().any(is_unlisted) || needs_records || other_users::has_own_leftovers(model_dir) {
+    let needs_new_records =
+        loaded.iter().any(|file| file.is_superseded) && other_users::is_writable(model_dir);
+    if loaded.iter().any(is_unlisted) || needs_new_records || other_users::has_own_leftovers(model_dir) {
         return Ok(None);
     }
 

@@ -110,7 +110,7 @@ async fn copy(
     let is_cancelled = Arc::new(AtomicBool::new(false));
     let model = Arc::clone(stored);
     let cancel_flag = Arc::clone(&is_cancelled);
-    let mut copied = pin!(on_thread(move || {
+    let mut copy_thread = pin!(on_thread(move || {
         // An error is harmless, because the copy also works at normal priority.
         IoPriority::Idle.apply().ok();
         model.write_behind(&stand_in, &cancel_flag).map(|()| model.is_complete())
@@ -132,7 +132,7 @@ async fn copy(
     // first, `result` is `None`, and `is_written` is `Ok(true)` if all files are on the disk, `Ok(false)` if the
     // download was stopped, and an error if the disk ran out of room.
     let (result, is_written) = tokio::select! {
-        result = &mut copied => (Some(result), Ok(false)),
+        result = &mut copy_thread => (Some(result), Ok(false)),
         is_written = wait_until_written => (None, is_written),
     };
 
@@ -147,7 +147,7 @@ async fn copy(
     // running program benefits from that, so wait for the thread only while the program runs.
     if let Ok(true) = is_written {
         tokio::select! {
-            result = &mut copied => return Ok(result??),
+            result = &mut copy_thread => return Ok(result??),
             // This future finishes when the observer ends the download.
             () = async { while observer.next_demand().await.is_some() {} } => {}
         }
@@ -155,7 +155,7 @@ async fn copy(
 
     // Stop the thread and wait for it. If the disk ran out of room, return that error.
     is_cancelled.store(true, Ordering::Relaxed);
-    let is_complete = matches!(copied.await, Ok(Ok(true)));
+    let is_complete = matches!(copy_thread.await, Ok(Ok(true)));
     is_written.map(|_| is_complete)
 }
 

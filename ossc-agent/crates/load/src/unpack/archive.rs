@@ -207,11 +207,11 @@ fn normalize(path: &str) -> Option<String> {
 fn classify(kind: EntryType, path: &[u8], link: &[u8], folder: &str) -> Result<Option<LayerEntry>, String> {
     let written = String::from_utf8_lossy(path);
     let target = String::from_utf8_lossy(link);
-    let normal = match normalize(&written) {
-        Some(normal) if !written.split('/').any(|part| part == "..") => normal,
+    let normalized = match normalize(&written) {
+        Some(normalized) if !written.split('/').any(|part| part == "..") => normalized,
         _ => return Err(format!("{written} has '..' in its name")),
     };
-    let (parent, leaf) = normal.rsplit_once('/').unwrap_or(("", &normal));
+    let (parent, leaf) = normalized.rsplit_once('/').unwrap_or(("", &normalized));
 
     // Two kinds of top-level entries delete all that lower layers have in the model's folder: an opaque whiteout, and
     // any file, link or whiteout with the name of that folder.
@@ -221,7 +221,7 @@ fn classify(kind: EntryType, path: &[u8], link: &[u8], folder: &str) -> Result<O
         return Ok(Some(LayerEntry::Opaque { name: String::new() }));
     }
 
-    let Some(name) = normal.strip_prefix(folder) else { return Ok(None) };
+    let Some(name) = normalized.strip_prefix(folder) else { return Ok(None) };
     if matches!(kind, EntryType::Directory | EntryType::XGlobalHeader) {
         return Ok(None);
     }
@@ -236,7 +236,7 @@ fn classify(kind: EntryType, path: &[u8], link: &[u8], folder: &str) -> Result<O
     validate_object_name(name).map_err(|reason| format!("{written} cannot be a file: {reason}"))?;
 
     // Makes a link's target relative to the model's folder, and fails if the target is outside of that folder.
-    let in_model = |target: &str| {
+    let target_in_model = |target: &str| {
         let inside = normalize(target).and_then(|target| Some(target.strip_prefix(folder)?.to_owned()));
         inside.ok_or_else(|| {
             format!("{written} is a link that points outside the model's folder; hint: pack the file itself")
@@ -252,15 +252,16 @@ fn classify(kind: EntryType, path: &[u8], link: &[u8], folder: &str) -> Result<O
         (EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse, _) => {
             LayerEntry::File { name, size: 0, crc64: 0 }
         }
-        (EntryType::Link, _) => LayerEntry::HardLink { name, target: in_model(&target)? },
+        (EntryType::Link, _) => LayerEntry::HardLink { name, target: target_in_model(&target)? },
         // An absolute target is meaningful only in an image, which has a root directory. An empty `folder` means that
-        // the layer is not part of such an image. To refuse the link in that case, pass `..`, which `in_model` always
-        // rejects.
-        (EntryType::Symlink, _) if target.starts_with('/') => {
-            LayerEntry::Symlink { name, target: in_model(if folder.is_empty() { ".." } else { &target })? }
-        }
+        // the layer is not part of such an image. To refuse the link in that case, pass `..`, which `target_in_model`
+        // always rejects.
+        (EntryType::Symlink, _) if target.starts_with('/') => LayerEntry::Symlink {
+            name,
+            target: target_in_model(if folder.is_empty() { ".." } else { &target })?,
+        },
         (EntryType::Symlink, _) => {
-            LayerEntry::Symlink { name, target: in_model(&format!("{parent}/{target}"))? }
+            LayerEntry::Symlink { name, target: target_in_model(&format!("{parent}/{target}"))? }
         }
         _ => return Err(format!("{written} is a device or another special file")),
     }))

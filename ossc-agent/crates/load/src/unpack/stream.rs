@@ -117,8 +117,9 @@ impl LayerStreams {
 
         // Dropping the reader closes the channel, which lets the hashing thread finish.
         drop(reader);
-        let found = hashing.join().map_err(|_| io::Error::other("it panicked")).map_err(failed())?;
-        let matches_digest = layer.object().digest.as_ref().is_some_and(|digest| *digest.value() == *found);
+        let computed_digest = hashing.join().map_err(|_| io::Error::other("it panicked")).map_err(failed())?;
+        let matches_digest =
+            layer.object().digest.as_ref().is_some_and(|digest| *digest.value() == *computed_digest);
         Ok((matches_digest, consumed))
     }
 
