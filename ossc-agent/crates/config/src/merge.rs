@@ -178,7 +178,7 @@ impl Merged {
             })?;
             self.model_count = named.len();
 
-            let model = selected(named, flags)?;
+            let model = selected_model(named, flags)?;
             self.named_by = Some(model.argument);
             self.program.weights = model.weights;
             self.program.local_copy = model.local_copy;
@@ -190,7 +190,7 @@ impl Merged {
         let are_several_hub_urls = urls.len() > 1 && urls.iter().all(|url| source_url::is_hub_url(url));
         if flags.subcommand.is_run() && are_several_hub_urls && !has_model_dir {
             self.model_count = urls.len();
-            return Ok(vec![selected(urls, flags)?]);
+            return Ok(vec![selected_model(urls, flags)?]);
         }
 
         // The program's command may name the same URL as the settings. Remember that, so that the URL in the command is
@@ -223,7 +223,7 @@ fn is_beside_service(flags: &Flags, urls: &[String], file_urls: &[String]) -> bo
 
 /// The model at `flags.model_index`. The model may be missing, because an engine's `--config` file may have changed
 /// since the models were counted.
-fn selected<T>(models: Vec<T>, flags: &Flags) -> Result<T, Error> {
+fn selected_model<T>(models: Vec<T>, flags: &Flags) -> Result<T, Error> {
     models.into_iter().nth(flags.model_index).ok_or(Error::NoModel {
         reason: "the command names fewer models than when it started".to_owned(),
         advice: "start it again",
@@ -401,7 +401,7 @@ fn invalid_variable(combined: &mut Json, overrides: &[Override<'_>]) -> Option<E
     // variable for the same key is skipped.
     for &Override { variable, key, text } in overrides.iter().rev() {
         let is_in_effect = take(combined, key).is_some_and(|value| value.as_str() == Some(text));
-        if is_in_effect && let Some(error) = check_alone(variable, key, text) {
+        if is_in_effect && let Some(error) = check_variable_alone(variable, key, text) {
             return Some(error);
         }
     }
@@ -446,7 +446,7 @@ fn forget_unused_peers(combined: &mut Json) {
 }
 
 /// Checks one environment variable in isolation. Returns the error if its value is invalid for this key.
-fn check_alone(variable: &'static str, key: &str, text: &str) -> Option<Error> {
+fn check_variable_alone(variable: &'static str, key: &str, text: &str) -> Option<Error> {
     let mut alone = Json::Object(Vec::new());
     set(&mut alone, key, Json::String(text.to_owned().into()));
     let problem = lenient::from_json::<Flags>(&alone).err()?.to_string();

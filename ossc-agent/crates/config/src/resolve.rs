@@ -31,9 +31,10 @@ pub const DEFAULT_STATE_DIR: &str = "/var/lib/ossc";
 const MAX_THREADS: u32 = 1024;
 const MAX_CONNECTIONS: u32 = 1024;
 const MAX_ATTEMPTS: u32 = 1000;
-/// The number of tries, 32, that [`retry_soon`] sets. With the pauses between them, the tries last about a minute.
+/// The number of tries, 32, that [`shorten_retry_pauses`] sets. With the pauses between them, the tries last about a
+/// minute.
 const CLIENT_TRIES: NonZeroU32 = NonZeroU32::MIN.saturating_add(31);
-/// The longest pause between two tries that [`retry_soon`] sets.
+/// The longest pause between two tries that [`shorten_retry_pauses`] sets.
 const CLIENT_RETRY_PAUSE: Duration = Duration::from_secs(4);
 /// The upper limit for the request timeout and the retry pause: one hour.
 const MAX_TIMEOUT_SECONDS: u32 = 3600;
@@ -359,7 +360,7 @@ fn load_spec(
             spec.client_timeout =
                 if flags.reader_timeout_sec.is_some() { spec.fetch.reader_timeout } else { None };
             if client != HubClient::None {
-                retry_soon(&mut spec.fetch, settings);
+                shorten_retry_pauses(&mut spec.fetch, settings);
             }
         }
     }
@@ -396,7 +397,7 @@ fn agent_settings(settings: &Flags, env: &Environment, client: HubClient) -> Res
         secret_variables: secret_values(env),
         eviction: EvictionLimits {
             idle_timeout: settings.expire_time_sec.filter(|seconds| *seconds > 0).map(Duration::from_secs),
-            memory_budget: above_zero(
+            memory_budget: nonzero_size(
                 "memory budget",
                 "write a number of bytes above 0, such as 64G",
                 settings.memory_budget,
@@ -647,8 +648,8 @@ fn fetch(settings: &Flags, is_volume: bool) -> Result<ossc_fetch::Config, Error>
     }
 
     let wanted = "write a number of bytes per second above 0, such as 500M";
-    config.bandwidth_limit = above_zero("bandwidth limit", wanted, settings.bandwidth_limit)?;
-    config.origin_max_rate = above_zero("origin max rate", wanted, settings.origin_max_rate)?;
+    config.bandwidth_limit = nonzero_size("bandwidth limit", wanted, settings.bandwidth_limit)?;
+    config.origin_max_rate = nonzero_size("origin max rate", wanted, settings.origin_max_rate)?;
     Ok(config)
 }
 
@@ -660,7 +661,7 @@ fn fetch(settings: &Flags, is_volume: bool) -> Result<ossc_fetch::Config, Error>
 ///
 /// The additional tries let a request outlast an outage. The bytes that it has already received for unfinished blocks
 /// are then not lost.
-fn retry_soon(config: &mut ossc_fetch::Config, settings: &Flags) {
+fn shorten_retry_pauses(config: &mut ossc_fetch::Config, settings: &Flags) {
     if settings.request_tries.is_none() {
         config.tries = CLIENT_TRIES;
     }
@@ -685,7 +686,7 @@ fn refuse_visible_password(flags: &Flags) -> Result<(), Error> {
 }
 
 /// Checks that the size in the setting `name` is not 0. `advice` tells the user what to write instead.
-fn above_zero(
+fn nonzero_size(
     name: &'static str,
     advice: &str,
     given: Option<ByteSize>,

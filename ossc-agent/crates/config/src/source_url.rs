@@ -60,7 +60,7 @@ pub(super) fn parse(text: &str) -> Result<SourceUrl, Error> {
         Some((kind, location)) => {
             Ok(SourceUrl { kind, location: location.map_err(|why| fail(kind.url_noun, why))? })
         }
-        None if is_address(text) => Err(fail(
+        None if is_http_address(text) => Err(fail(
             "the URL of a model",
             "its host is not a known store or hub; hint: for another server, name it with --endpoint, and the model \
              as s3://BUCKET/PREFIX/",
@@ -76,7 +76,7 @@ pub(super) fn parse(text: &str) -> Result<SourceUrl, Error> {
 /// Returns the URL as messages may show it. The password is removed, and so is the query of an HTTP address, because
 /// the query may contain a signature.
 pub(super) fn shown(text: &str) -> String {
-    let has_query = is_address(text) || text.contains("sig=");
+    let has_query = is_http_address(text) || text.contains("sig=");
     let url = if has_query { text.split('?').next().unwrap_or(text) } else { text };
     escape_control(&without_password(url))
 }
@@ -87,7 +87,7 @@ fn without_password(url: &str) -> String {
     match rest.split_once('@') {
         // An `@` after a slash belongs to the path. Without a colon, the text before the `@` is hidden only in an HTTP
         // address, where it may be a token. In other URLs, it is the name of a profile.
-        Some((user, place)) if !user.contains('/') && (user.contains(':') || is_address(url)) => {
+        Some((user, place)) if !user.contains('/') && (user.contains(':') || is_http_address(url)) => {
             format!("{scheme}://***@{place}")
         }
         _ => url.to_owned(),
@@ -114,12 +114,12 @@ pub(super) fn is_hub_url(url: &str) -> bool {
 
 /// Whether the URL is a presigned HTTP address, which has a signature in its query. A load ignores that signature.
 pub(super) fn is_presigned(text: &str) -> bool {
-    is_address(text)
+    is_http_address(text)
         && text.split_once('?').is_some_and(|(_, query)| query.to_ascii_lowercase().contains("signature="))
 }
 
 /// Whether the text looks like an HTTP or HTTPS address.
-fn is_address(text: &str) -> bool {
+fn is_http_address(text: &str) -> bool {
     text.get(..4).is_some_and(|start| start.eq_ignore_ascii_case("http"))
 }
 

@@ -52,14 +52,15 @@ impl UrlCache {
     /// # Errors
     /// If `OSSC_CACHE_DIR` is not a path, or the user has no home directory and names no other place.
     pub fn roots(env: &Environment) -> Result<Vec<PathBuf>, Error> {
-        let path_in = |name| env.get(name).map(|text| env.path(name, text.as_ref()));
-        let hub_caches = ["HF_HUB_CACHE", "HF_HOME"].into_iter().filter_map(|name| path_in(name)?.ok());
+        let path_in_variable = |name| env.get(name).map(|text| env.path(name, text.as_ref()));
+        let hub_caches =
+            ["HF_HUB_CACHE", "HF_HOME"].into_iter().filter_map(|name| path_in_variable(name)?.ok());
         let mut roots: Vec<_> =
             hub_caches.chain(env.cache_home()).map(|base| base.join("ossc/models")).collect();
         // `false` sorts first, so the writable roots come first. The sort keeps the order otherwise.
         roots.sort_by_key(|root| !is_writable(root));
 
-        let named_root = path_in(env_vars::OSSC_CACHE_DIR).transpose()?;
+        let named_root = path_in_variable(env_vars::OSSC_CACHE_DIR).transpose()?;
         // Make the paths absolute, because the processes of `run` change their working directory.
         let roots: Vec<_> = named_root.into_iter().chain(roots).flat_map(std::path::absolute).collect();
         if roots.is_empty() {

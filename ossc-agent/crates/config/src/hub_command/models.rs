@@ -99,7 +99,7 @@ impl Start<'_> {
             return Err(not_on_hub(&reason));
         }
 
-        if let Some(reason) = self.other_place() {
+        if let Some(reason) = self.reason_to_bypass_cache() {
             return Err(not_cached(&reason));
         }
         let is_modelscope = self.uses_modelscope();
@@ -150,7 +150,7 @@ impl Start<'_> {
         if let Some(wrapper) = self.nonlocal_wrapper() {
             return Err(format!("{wrapper} may start the engine as another user, or on another machine"));
         }
-        if let Some(reason) = self.other_place() {
+        if let Some(reason) = self.reason_to_bypass_cache() {
             return Err(reason);
         }
         source_url::parse(url).map_err(|error| error.to_string())?;
@@ -162,7 +162,7 @@ impl Start<'_> {
     }
 
     /// Returns the reason why the engine would not read the model from the cache, if there is one.
-    fn other_place(&self) -> Option<String> {
+    fn reason_to_bypass_cache(&self) -> Option<String> {
         let Self { program, engine, arguments, .. } = self;
         if let Some(wrapper) = self.foreign_wrapper() {
             return Some(format!("{wrapper} may start the engine as another user, or with another cache"));

@@ -44,7 +44,7 @@ impl Nodes {
             .chain(ray_options)
             .filter_map(|name| arguments.value(name))
             .chain(VARIABLES.iter().filter_map(|name| env.get(name)));
-        let slurm_host = env.get("SLURM_JOB_NODELIST").and_then(first_of_slurm);
+        let slurm_host = env.get("SLURM_JOB_NODELIST").and_then(first_slurm_host);
 
         let is_remote = |host: &str| {
             host != "localhost" && !host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
@@ -92,7 +92,7 @@ fn host_of(address: &str) -> Option<&str> {
 /// The first host of a Slurm node list. Returns `None` if the list is a single host name.
 ///
 /// For `rack[1-2]-gpu[03-05,9],login`, the result is `rack1-gpu03` (scontrol(1), `hostnames`).
-fn first_of_slurm(list: &str) -> Option<String> {
+fn first_slurm_host(list: &str) -> Option<String> {
     let mut host = String::new();
     let mut rest = list;
     // Replace each `[RANGES]` with its first number. A comma before the next bracket ends the first host.

@@ -108,8 +108,8 @@ pub(super) fn engine_environment(wrappers: &[String], inherited: &Environment, i
     // Decide whether to use the target user's home directory. If a variable such as `HF_HOME` names the cache, `HOME`
     // only determines which stored access token is used: a service then keeps its own token, and `run` takes the token
     // of the engine's user. Otherwise `HOME` also determines the cache, so the user must really have a home directory.
-    let takes_home = if names_cache(&env) { is_run } else { owns_home(&user) };
-    if takes_home { env.with("HOME", &user.dir.to_string_lossy()) } else { env }
+    let uses_target_home = if names_cache(&env) { is_run } else { owns_home(&user) };
+    if uses_target_home { env.with("HOME", &user.dir.to_string_lossy()) } else { env }
 }
 
 /// If the words begin with a wrapper such as gosu, sets `HOME` to the home directory of that wrapper's target user.
