@@ -263,11 +263,11 @@ pub fn exclude_others() -> Option<File> {
 /// # Errors
 /// The bpf file system cannot be read.
 pub fn all() -> io::Result<Vec<PinnedLock>> {
-    let Some(entries) = unless_absent(fs::read_dir(ROOT))? else { return Ok(Vec::new()) };
+    let Some(entries) = none_if_inaccessible(fs::read_dir(ROOT))? else { return Ok(Vec::new()) };
 
     let mut locks = Vec::new();
     for entry in entries {
-        if let Some(lock) = unless_absent(PinnedLock::open(entry?.path()))?.flatten() {
+        if let Some(lock) = none_if_inaccessible(PinnedLock::open(entry?.path()))?.flatten() {
             locks.push(lock);
         }
     }
@@ -279,12 +279,12 @@ pub fn all() -> io::Result<Vec<PinnedLock>> {
 /// # Errors
 /// The model directory or the bpf file system cannot be read.
 pub fn find(model_dir: &Path) -> io::Result<Vec<PinnedLock>> {
-    let Some(model_dir) = unless_absent(DirectoryId::of(model_dir))? else { return Ok(Vec::new()) };
+    let Some(model_dir) = none_if_inaccessible(DirectoryId::of(model_dir))? else { return Ok(Vec::new()) };
     Ok(all()?.into_iter().filter(|lock| lock.model_dir == model_dir).collect())
 }
 
 /// Turns the errors for a missing or forbidden path into `None`.
-fn unless_absent<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+fn none_if_inaccessible<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => Ok(None),
         result => result.map(Some),
@@ -321,7 +321,7 @@ fn remove_unfinished(lock: &PinnedLock) -> io::Result<()> {
     // A process holds the exclusion while it creates a lock. So take the exclusion, and then ask the lock again. If the
     // lock still does not answer (`None`), no process is going to finish it.
     let _exclusion = exclude_others();
-    match unless_absent(PinnedLock::open(lock.path.clone()))?.flatten() {
+    match none_if_inaccessible(PinnedLock::open(lock.path.clone()))?.flatten() {
         Some(lock) if lock.is_abandoned()?.is_none() => lock.remove(),
         _ => Ok(()),
     }

@@ -109,7 +109,7 @@ impl MappedFile {
 
         // The kernel does not collapse a range without pages, so fault in one page of each huge page first.
         for huge_page in whole.start() / PIECE_SIZE..whole.end() / PIECE_SIZE {
-            self.advise(ByteRange::at(seed_offset(huge_page), 1), MADV_POPULATE_READ)?;
+            self.advise(ByteRange::at(first_fault_offset(huge_page), 1), MADV_POPULATE_READ)?;
         }
 
         self.advise(whole, MADV_COLLAPSE)
@@ -146,7 +146,7 @@ impl MappedFile {
 /// To spread the huge pages too, this function chooses a page whose index equals the huge page's index, modulo every
 /// usual number of nodes. With 2 nodes, for example, it chooses an even page in huge page 0, an odd page in huge page
 /// 1, and so on.
-fn seed_offset(huge_page: u64) -> u64 {
+fn first_fault_offset(huge_page: u64) -> u64 {
     // A multiple of every usual number of nodes: 2, 3, 4, 6, 8, 12, 16 and others.
     const MULTIPLE_OF_NODES: u64 = 240;
     let pages = PIECE_SIZE / page_size() as u64;

@@ -46,7 +46,7 @@ pub fn free_memory() -> Option<FreeMemory> {
         reclaimable: meminfo_field(&table, "MemAvailable:")?,
     };
 
-    let cgroups = limited_cgroups(&own_cgroups().ok()?, &own_mount_table().ok()?);
+    let cgroups = memory_cgroups(&own_cgroups().ok()?, &own_mount_table().ok()?);
     Some(cgroups.iter().filter_map(MemoryCgroup::free_memory).fold(machine, FreeMemory::min))
 }
 
@@ -91,7 +91,7 @@ pub fn throttles_writers() -> bool {
 /// The lowest memory limit of this process's cgroups, v1 and v2, with the file that sets it.
 #[must_use]
 pub fn cgroup_limit() -> Option<(PathBuf, u64)> {
-    limited_cgroups(&own_cgroups().ok()?, &own_mount_table().ok()?)
+    memory_cgroups(&own_cgroups().ok()?, &own_mount_table().ok()?)
         .iter()
         // A v1 cgroup also reports the limits of its ancestors, so the same limit can appear several times. Of equal
         // limits, `min_by_key` returns the first. So reverse the list to start at the root: the first cgroup with a
@@ -118,7 +118,7 @@ pub struct FullCgroup {
 pub fn full_cgroup_of(pid: u32) -> Option<FullCgroup> {
     let membership = super::procfs::read(pid, "cgroup").ok()?;
 
-    for cgroup in limited_cgroups(&membership, &own_mount_table().ok()?) {
+    for cgroup in memory_cgroups(&membership, &own_mount_table().ok()?) {
         let Some(limit) = cgroup.files.limits.iter().filter_map(|file| cgroup.number(file)).min() else {
             continue;
         };
@@ -146,7 +146,7 @@ impl OomCounter {
     #[must_use]
     pub fn find() -> Self {
         let cgroups =
-            limited_cgroups(&own_cgroups().unwrap_or_default(), &own_mount_table().unwrap_or_default());
+            memory_cgroups(&own_cgroups().unwrap_or_default(), &own_mount_table().unwrap_or_default());
         let mut files = cgroups.iter().map(|cgroup| cgroup.dir.join(cgroup.files.events));
         match files.find(|file| file.exists()) {
             Some(file) => Self(file),
@@ -243,7 +243,7 @@ fn sum_of_fields(stat: &str, names: &[&str]) -> u64 {
 /// The cgroups that may limit a process's memory, from its own cgroup up to the root (cgroups(7)).
 ///
 /// `cgroups` is the text of the process's /proc/PID/cgroup, and `mounts` is the mount table.
-fn limited_cgroups(cgroups: &str, mounts: &str) -> Vec<MemoryCgroup> {
+fn memory_cgroups(cgroups: &str, mounts: &str) -> Vec<MemoryCgroup> {
     let mut found = Vec::new();
     for cgroup in parse_cgroup(cgroups) {
         let (kind, files) = match cgroup.controllers {
@@ -284,7 +284,7 @@ mod tests {
                       42 32 0:39 / /sys/fs/cgroup/unified rw - cgroup2 cgroup2 rw\n";
         let limit_file =
             |cgroup: &MemoryCgroup| cgroup.dir.join(cgroup.files.limits[0]).display().to_string();
-        let files: Vec<_> = limited_cgroups(membership, mounts).iter().map(limit_file).collect();
+        let files: Vec<_> = memory_cgroups(membership, mounts).iter().map(limit_file).collect();
         assert_eq!(
             files,
             [
@@ -295,7 +295,7 @@ mod tests {
                 "/sys/fs/cgroup/unified/memory.max",
             ]
         );
-        assert!(limited_cgroups("garbage\n", mounts).is_empty());
+        assert!(memory_cgroups("garbage\n", mounts).is_empty());
     }
 
     #[test]

@@ -13,13 +13,15 @@ use tokio::signal::unix::{Signal as Listener, SignalKind, signal};
 
 /// The signals of Ctrl-C and Ctrl-\. Each signal is paired with a boolean that says whether its latest delivery came
 /// from the terminal.
-static KEYS: [(libc::c_int, AtomicBool); 2] =
+static TERMINAL_SIGNALS: [(libc::c_int, AtomicBool); 2] =
     [(libc::SIGINT, AtomicBool::new(false)), (libc::SIGQUIT, AtomicBool::new(false))];
 
 /// Whether the latest delivery of `signal` came from the terminal. The terminal sends a signal to the whole foreground
 /// process group.
 pub(super) fn is_from_terminal(signal: libc::c_int) -> bool {
-    KEYS.iter().any(|(number, is_key)| *number == signal && is_key.load(Ordering::SeqCst))
+    TERMINAL_SIGNALS
+        .iter()
+        .any(|(number, came_from_terminal)| *number == signal && came_from_terminal.load(Ordering::SeqCst))
 }
 
 /// Unblocks all signals for this thread and the threads that it starts, and resets SIGCHLD.
@@ -86,10 +88,11 @@ impl Signals {
         use Signal::{SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
         crate::start_state::resume_handlers()?;
 
-        for (number, is_key) in &KEYS {
+        for (number, came_from_terminal) in &TERMINAL_SIGNALS {
             // A signal from the terminal has the code `SI_KERNEL`, whereas kill(2) sends `SI_USER` (sigaction(2)).
-            let record =
-                |info: &libc::siginfo_t| is_key.store(info.si_code == libc::SI_KERNEL, Ordering::SeqCst);
+            let record = |info: &libc::siginfo_t| {
+                came_from_terminal.store(info.si_code == libc::SI_KERNEL, Ordering::SeqCst)
+            };
             // SAFETY: the handler only stores an atomic value, which is async-signal-safe.
             unsafe { signal_hook_registry::register_sigaction(*number, record) }?;
         }

@@ -56,7 +56,7 @@ impl DirectoryId {
             let root = PathBuf::from(format!("/proc/{thread}/root"));
             let table = procfs::mount_table_of(thread).unwrap_or_default();
             let below_root = |point: &str| root.join(unescape(point.trim_start_matches('/')));
-            let points: HashSet<_> =
+            let mount_points: HashSet<_> =
                 procfs::parse_mounts(&table).map(|mount| below_root(mount.mount_point)).collect();
 
             for mount in procfs::parse_mounts(&table) {
@@ -70,7 +70,7 @@ impl DirectoryId {
                 }
 
                 is_mounted |= is_device;
-                if self.is_below(below_root(mount.mount_point), &points, marker, deadline)? {
+                if self.is_in_mount(below_root(mount.mount_point), &mount_points, marker, deadline)? {
                     return Ok(false);
                 }
 
@@ -84,11 +84,11 @@ impl DirectoryId {
         Ok(!self.has_refused_open_file(is_mounted)?)
     }
 
-    /// Searches the mount at `top` for this directory, without entering the other mounts at `points`.
-    fn is_below(
+    /// Searches the mount at `top` for this directory, without entering the other mounts at `mount_points`.
+    fn is_in_mount(
         self,
         top: PathBuf,
-        points: &HashSet<PathBuf>,
+        mount_points: &HashSet<PathBuf>,
         marker: &str,
         deadline: Instant,
     ) -> io::Result<bool> {
@@ -106,7 +106,7 @@ impl DirectoryId {
             for entry in unless_gone(fs::read_dir(&directory))?.into_iter().flatten() {
                 let Some(entry) = unless_gone(entry)? else { break };
                 let is_directory = entry.file_type().is_ok_and(|kind| kind.is_dir());
-                if is_directory && !points.contains(&entry.path()) {
+                if is_directory && !mount_points.contains(&entry.path()) {
                     queue.push_back(entry.path());
                 }
             }
@@ -201,8 +201,8 @@ mod tests {
         fs::create_dir(top.path().join("a")).unwrap();
         let id = DirectoryId::of(&first).unwrap();
         let later = Instant::now() + Duration::from_secs(600);
-        let search = |points: &[PathBuf], deadline| {
-            id.is_below(top.path().to_owned(), &points.iter().cloned().collect(), "marker", deadline)
+        let search = |mount_points: &[PathBuf], deadline| {
+            id.is_in_mount(top.path().to_owned(), &mount_points.iter().cloned().collect(), "marker", deadline)
         };
         fs::rename(first, &second).unwrap();
         assert!(search(&[], later).unwrap());

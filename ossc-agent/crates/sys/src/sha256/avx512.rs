@@ -196,8 +196,8 @@ fn rounds(state: [__m128i; 4], words: &[Words; ROUNDS], block: usize) -> [__m128
     }
 
     // Run the two extra rounds for the lane of `a`, which does not use `word`. Then add the results to the state.
-    let of_a = round(round(latest, 0, lanes), 0, lanes);
-    let sum = |at: usize| _mm_add_epi32(state[at], join(latest[at], of_a[at]));
+    let final_a = round(round(latest, 0, lanes), 0, lanes);
+    let sum = |at: usize| _mm_add_epi32(state[at], join(latest[at], final_a[at]));
     [sum(0), sum(1), sum(2), sum(3)]
 }
 

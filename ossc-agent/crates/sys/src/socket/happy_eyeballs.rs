@@ -171,11 +171,11 @@ impl HappyEyeballs {
             }
 
             // Wait until an attempt finishes, or until the next one is due.
-            let next_at =
+            let wait_until =
                 if untried.len() > 0 { deadline.min(Instant::now() + ATTEMPT_DELAY) } else { deadline };
             // From the outside in, the layers of the result are: the timeout, whether any attempt was running, whether
             // its task finished normally, and the result of connect(2).
-            match timeout_at(next_at, attempts.join_next()).await {
+            match timeout_at(wait_until, attempts.join_next()).await {
                 Ok(Some(Ok((address, Ok(stream))))) => {
                     self.outcomes.record(address, Outcome::Connected);
                     return Ok((stream, Remote { address, outcomes: Arc::clone(&self.outcomes) }));
