@@ -41,7 +41,9 @@ pub fn is_abandoned(model_dir: &Path) -> bool {
 }
 
 /// Whether the state directory belongs to another user and is inaccessible, as it is from the start of a load until its
-/// completion. Only that user can then reach the agent's socket, which is in the state directory.
+/// completion.
+///
+/// Only that user can then reach the agent's socket, which is in the state directory.
 pub fn is_loaded_by_other_user(model_dir: &Path) -> bool {
     let state = model_dir.join(STATE_DIR);
     owner_of(&state).is_some_and(|owner| owner != geteuid()) && fs::read_dir(state).is_err()
