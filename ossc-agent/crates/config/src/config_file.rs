@@ -9,15 +9,16 @@ use nix::unistd::geteuid;
 use ossc_base::{Json, text};
 use ossc_sys::small_file;
 
-/// The size limit of the configuration file. A larger file cannot be meant as a configuration.
+/// The size limit of the configuration file. No real configuration file is larger.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 /// Write permission of others (inode(7)).
 const WORLD_WRITABLE: u32 = 0o002;
-/// Placeholders of `packaging/examples/config.json`, which packages installed as the default file.
+/// The placeholder values in `packaging/examples/config.json`. Packages of ossc have installed that example as the
+/// default configuration file, so these values must not be taken for the user's settings.
 const EXAMPLE_SOURCE: &str = "oss://BUCKET/PREFIX/";
 const EXAMPLE_ENDPOINT: &str = "https://oss-REGION-internal.aliyuncs.com";
 const EXAMPLE_MODEL_DIR: &str = "/srv/model";
-/// Keys that describe the machine and its network, and no model.
+/// The keys that describe the machine and its network, and do not depend on a model.
 const MACHINE_KEYS: [&str; 6] = ["originProxy", "caFile", "nics", "bandwidthLimit", "stateDir", "diskCopy"];
 
 /// Reads and parses the file. The file decides where root writes files and which servers root connects to, so it is
@@ -46,7 +47,7 @@ pub(super) fn read(path: &Path) -> Result<Json, Error> {
     parse(&text).map_err(invalid)
 }
 
-/// Parses the text of a configuration file. An empty one has no settings.
+/// Parses the text of a configuration file. An empty file is valid, and has no settings.
 pub(super) fn parse(text: &str) -> Result<Json, String> {
     if text.trim().is_empty() {
         return Ok(Json::Null);
@@ -60,6 +61,7 @@ pub(super) fn parse(text: &str) -> Result<Json, String> {
 /// a bucket has no such default, so it keeps that directory.
 pub(super) fn remove_placeholders(file: &mut Json, is_for_hub: bool) {
     let Json::Object(entries) = file else { return };
+    // Removes `key` if it has exactly this value, and returns whether it did.
     let mut remove = |key, value| {
         let is_placeholder = |(known, found): &mut (String, Json)| {
             is_same_key("", known, key) && found.as_str() == Some(value)
@@ -82,7 +84,8 @@ pub(super) fn keep_machine_keys(file: &mut Json) {
     }
 }
 
-/// Removes a key, which may be `section.key`, however it is spelled.
+/// Removes a key and returns its value. `name` is `key` or `section.key`, and matches any accepted spelling in the
+/// file.
 pub(super) fn take(object: &mut Json, name: &str) -> Option<Json> {
     let (section, key) = name.split_once('.').unwrap_or(("", name));
     let parent = if section.is_empty() { object } else { value_of(object, section)? };
@@ -95,7 +98,7 @@ pub(super) fn take(object: &mut Json, name: &str) -> Option<Json> {
     Some(value)
 }
 
-/// Sets a key, which may be `section.key`.
+/// Sets a key, and replaces any earlier value. `name` is `key` or `section.key`. A missing section is created.
 pub(super) fn set(object: &mut Json, name: &str, value: Json) {
     take(object, name);
     let (section, key) = name.split_once('.').unwrap_or(("", name));
@@ -109,6 +112,7 @@ pub(super) fn set(object: &mut Json, name: &str, value: Json) {
     }
 }
 
+/// Finds the value of a top-level key, in any accepted spelling.
 pub(super) fn value_of<'a>(object: &'a mut Json, key: &str) -> Option<&'a mut Json> {
     let Json::Object(entries) = object else { return None };
     entries.iter_mut().find(|(known, _)| is_same_key("", known, key)).map(|(_, value)| value)

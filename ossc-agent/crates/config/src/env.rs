@@ -1,4 +1,5 @@
-//! Snapshot of the process environment, from which all settings are read. Tests build one from pairs.
+//! Snapshot of the process environment, from which all settings are read. Tests build their own snapshot from pairs of
+//! a name and a value.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -26,6 +27,7 @@ impl Environment {
         self.base_directory("XDG_CACHE_HOME", ".cache")
     }
 
+    /// The absolute path in `variable`, or else the folder `in_home` in the user's home directory.
     fn base_directory(&self, variable: &str, in_home: &str) -> Option<PathBuf> {
         let named = self.get(variable).filter(|path| path.starts_with('/'));
         named.map(Into::into).or_else(|| Some(self.home_dir()?.join(in_home)))
@@ -41,7 +43,7 @@ impl Environment {
         )
     }
 
-    /// The variable as set; may be empty.
+    /// The unmodified value of the variable, which may be empty.
     #[must_use]
     pub fn get_raw(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str)
@@ -78,7 +80,8 @@ impl Environment {
         }
     }
 
-    /// Home directory of the user of this process. System services have no HOME.
+    /// The home directory of this process's user. Falls back to the account database, because system services have no
+    /// HOME variable.
     pub(super) fn home_dir(&self) -> Option<PathBuf> {
         let from_passwd = || User::from_uid(geteuid()).ok().flatten().map(|user| user.dir);
         self.get("HOME").map(PathBuf::from).or_else(from_passwd)
@@ -106,7 +109,8 @@ impl Variables for Environment {
         Self::get(self, name)
     }
 
-    /// Accepts `~`, `file://` and quotes, and refuses values that cannot be a path. A non-UTF-8 path is left unchanged.
+    /// Cleans up the path `given` for the setting `name`: expands `~`, and removes `file://` and quotes. Refuses values
+    /// that cannot be a path. A non-UTF-8 path is left unchanged.
     fn path(&self, name: &'static str, given: &Path) -> Result<PathBuf, SettingError> {
         let Some(text) = given.to_str() else { return Ok(given.to_owned()) };
         let refuse = |problem: &str| {
@@ -142,6 +146,8 @@ impl Variables for Environment {
 ///
 /// A `#` begins a comment only if it has a blank on both sides, because a path may contain ` #1`.
 fn strip_comment(value: &str) -> &str {
+    // Takes the text before and after a `#`. An odd number of quotes before the `#` means that it is inside a quoted
+    // string.
     let is_comment = |(before, after): (&str, &str)| {
         let is_quoted = ['"', '\''].iter().any(|quote| before.matches(*quote).count() % 2 == 1);
         let is_blank = |c: Option<char>| c.is_none_or(char::is_whitespace);

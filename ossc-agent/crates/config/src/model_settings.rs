@@ -1,8 +1,8 @@
 //! The settings of one model of `run`, which the launcher passes to its helpers.
 //!
 //! The launcher is the `run` process that the user starts. It reads the command line, the configuration file and the
-//! program's scripts once. Each process then derives the [`Config`] for its own part, which differs mainly in how the
-//! program waits.
+//! program's scripts once. Each helper process then derives its own [`Config`] from these settings. The configurations
+//! differ mainly in how the program waits for the files.
 
 use std::fmt;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use super::{
     ChosenVersion, Config, DEFAULT_STATE_DIR, Environment, Error, Flags, HubClient, OnChange, WaitMode,
 };
 
-/// How long readers wait while an agent that sudo started re-executes itself.
+/// How long readers stay blocked while an agent under sudo restarts by re-executing itself.
 const REEXEC_DEADLINE: Duration = Duration::from_secs(10);
 
 /// All the input from which a model's configuration is built. It includes the secrets in the environment.
@@ -42,8 +42,8 @@ impl ModelSettings {
         Ok(Self { flags: flags.clone(), merged: merge_for_run(flags, env)?, env: env.clone() })
     }
 
-    /// Pins the model to a version in the cache of URLs. Configurations that are built afterwards use the directory of
-    /// that version.
+    /// Pins the model to one of the versions that the user's cache holds for its URL. Configurations that are built
+    /// afterwards use the directory of that version.
     pub fn set_version(&mut self, version: ChosenVersion) {
         self.merged.chosen_version = Some(version);
     }
@@ -67,13 +67,14 @@ impl ModelSettings {
         Ok(config)
     }
 
-    /// The configuration of the helper that serves the preloaded library.
+    /// The configuration of the helper process that answers the requests of ossc's `LD_PRELOAD` library in the program.
     pub fn for_library(&self) -> Result<Config, Error> {
         let mut config = self.for_launcher()?;
         config.load.wait_mode = WaitMode::Preload(config.hub_client());
         config.load.idle_timeout = config.agent.eviction.idle_timeout;
         audit_to_standard_error(&mut config);
 
+        // The default state directory is a system directory, so use the user's own instead.
         if let Some(home) = self.env.state_home()
             && config.state_dir == *DEFAULT_STATE_DIR
         {
@@ -85,6 +86,7 @@ impl ModelSettings {
     /// The configuration of an agent, whose readers wait in the kernel.
     pub fn for_agent(&self) -> Result<Config, Error> {
         let mut merged = self.merged.clone();
+        // Only an agent may use the status address that the configuration file has for the node's service.
         merged.settings.http = merged.settings.http.or(merged.service_http.take());
 
         let mut config = check(&self.flags, &merged, &self.env)?;
@@ -103,8 +105,8 @@ impl ModelSettings {
         }
 
         // If this agent dies, `run` cannot start another, because sudo has forgotten the password by then. So by
-        // default, readers do not wait for a next agent. The exception is an agent that may re-execute itself to load a
-        // changed object.
+        // default, blocked readers do not wait for a new agent to take over. The exception is an agent that may
+        // re-execute itself to load a changed object.
         if self.merged.settings.takeover_deadline_sec.is_none() {
             let restarts = config.agent.on_change == OnChange::Restart;
             config.agent.takeover_deadline = if restarts { REEXEC_DEADLINE } else { Duration::ZERO };
@@ -113,7 +115,7 @@ impl ModelSettings {
     }
 }
 
-/// Redirects `--audit-path -`, because a detached process has no standard output.
+/// Sends the audit log to standard error if `--audit-path -` asks for standard output, which a detached helper lacks.
 fn audit_to_standard_error(config: &mut Config) {
     if let Some(path) = &mut config.audit_path
         && *path == *"/dev/stdout"

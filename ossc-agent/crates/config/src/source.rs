@@ -1,4 +1,6 @@
-//! Validates the settings of one source, and lets the source's kind complete them.
+//! Validates the settings of one source, and builds its configuration.
+//!
+//! The source's *kind*, such as S3 or Hugging Face, fills in the rest, for example the endpoint and the credentials.
 
 use std::ffi::CStr;
 use std::time::Duration;
@@ -96,7 +98,7 @@ pub(super) fn patterns(name: &'static str, given: &[String]) -> Result<Vec<Strin
     }
 }
 
-/// Whether signature V1 is requested.
+/// Whether the settings ask for requests to be signed with signature version 1 instead of version 4.
 fn signature_v1(settings: &Flags) -> Result<bool, Error> {
     let Some(text) = &settings.signature_version else { return Ok(false) };
     match text.trim_start_matches(['v', 'V']) {
@@ -114,9 +116,9 @@ pub fn secret_variables() -> Vec<&'static CStr> {
 
 /// Returns the secret variables that only this load needs, so that the program need not inherit them.
 ///
-/// The program still inherits the keys of any store that the load does not use. The keys of OSS are the exception, and
-/// count as the load's own even if it does not use OSS. The program also inherits the tokens of hubs, because an engine
-/// needs them to request the model by its name.
+/// The program still inherits the keys of any store that the load does not use. The keys of Alibaba Cloud OSS are the
+/// exception: they are withheld from the program even if the load does not use OSS. The program also inherits the
+/// tokens of hubs, because an engine needs them to request the model by its name.
 #[must_use]
 pub fn secret_variables_of(config: &Config) -> Vec<&'static CStr> {
     let is_used = |kind: &Kind| config.sources.iter().any(|source| source.kind == kind);
@@ -125,11 +127,12 @@ pub fn secret_variables_of(config: &Config) -> Vec<&'static CStr> {
         *kind == OSS || (is_used(kind) && !is_needed_by_program)
     };
 
-    // If the engine's command names the model's URL, the engine may read further files from that store, and keeps all
-    // keys.
+    // If the engine's command names the model's URL, the engine may read further files from that store by itself. So
+    // the keys of no store are withheld from it.
     secrets_of(|kind| is_own(kind) && config.run.command_with_url.is_none())
 }
 
+/// The secret variables of the selected kinds of sources, plus the secret variables of ossc itself.
 fn secrets_of(is_selected: impl Fn(&Kind) -> bool) -> Vec<&'static CStr> {
     let kind_secrets = KINDS.iter().filter(|kind| is_selected(kind)).flat_map(|kind| kind.secret_variables);
     kind_secrets
