@@ -1,4 +1,4 @@
-//! Loads, attaches and pins eBPF programs of the kinds that aya does not support (bpf(2)).
+//! Loads, attaches and pins eBPF programs of the kinds that the crate aya does not support (bpf(2)).
 //!
 //! `ossc-bpf` uses this module for the kernel lock: the eBPF programs that refuse reads of incomplete files when no
 //! process is left to block their readers. All other work with eBPF is done with the crate aya.
@@ -24,11 +24,11 @@ const BPF_LSM_MAC: u32 = 27;
 /// Size of the buffer in which the kernel's verifier explains why it rejected a program.
 const LOG_BYTES: usize = 1 << 18;
 
-/// Where a program runs. A function is identified by its id in the kernel's BTF.
+/// Where a program runs. Each `u32` identifies a kernel function by its id in BTF, the kernel's type information.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AttachPoint {
-    /// Before a function that can be skipped (`security_*`). If the program returns anything but 0, the function does
-    /// not run, and its caller receives that value.
+    /// Before a kernel function that eBPF programs may override, such as the `security_*` functions. If the program
+    /// returns anything but 0, the function does not run, and its caller receives that value.
     ModifyReturn(u32),
     /// At a function of the BPF security module (`bpf_lsm_*`). Its caller receives the program's return value.
     SecurityModule(u32),
@@ -42,7 +42,7 @@ pub enum AttachPoint {
 #[derive(Debug, thiserror::Error)]
 #[error("{source}")]
 pub struct LoadError {
-    /// The verifier's explanation; empty if the kernel did not get that far.
+    /// The verifier's explanation; empty if the kernel rejected the program before it ran the verifier.
     pub log: String,
     /// The error of the call.
     pub source: io::Error,
@@ -75,8 +75,8 @@ struct LoadAttributes {
     attach_function: u32,
 }
 
-/// `union bpf_attr` of `BPF_RAW_TRACEPOINT_OPEN` and of `BPF_OBJ_PIN`. Both take a string and a descriptor, with
-/// different meanings.
+/// `union bpf_attr` of `BPF_RAW_TRACEPOINT_OPEN` and of `BPF_OBJ_PIN`. The first command takes a tracepoint's name and
+/// a program. The second takes a path and the object to pin.
 #[repr(C)]
 struct StringAndFd {
     string: u64,
@@ -136,12 +136,15 @@ pub fn load(
     }
 }
 
-/// Attaches a program, and returns its link. The kernel detaches the program when the link is closed and all pins of
-/// the link are removed.
+/// Attaches a program, and returns its link, which is the descriptor that represents the attachment.
+///
+/// The kernel detaches the program when the link is closed and all pins of the link are removed.
 ///
 /// # Errors
 /// There is no such tracepoint, or too many programs are attached to the function.
 pub fn attach(program: BorrowedFd<'_>, at: AttachPoint) -> io::Result<OwnedFd> {
+    // Only a raw tracepoint is named here. The other kinds of programs were given their function when they were loaded,
+    // so pass a null pointer for them.
     let name = match at {
         AttachPoint::RawTracepoint(name) => address(name.as_ptr()),
         _ => 0,

@@ -43,11 +43,11 @@ impl LogFile {
     /// # Errors
     /// Returns the errors of mkdir(2) and open(2).
     pub fn open(path: &Path) -> io::Result<Self> {
-        // The working directory may change before the file is reopened.
+        // Make the path absolute, because the working directory may change before the file is reopened.
         let path = std::path::absolute(path)?;
 
-        // Create the folder. The config.json of Alibaba Cloud's OSS Connector names files in /var/log/oss-connector,
-        // and only the Connector's own package creates that folder.
+        // Create the folder, because it is often missing. The config.json of Alibaba Cloud's OSS Connector names files
+        // in /var/log/oss-connector, and only the Connector's own package creates that folder.
         if let Some(parent) = path.parent() {
             fs::create_dir_all(parent)?;
         }
@@ -56,7 +56,10 @@ impl LogFile {
         Ok(Self { path, auto_reopen: false, open })
     }
 
-    /// Like [`Self::open`], for a process that writes little and receives no signal when the file is renamed.
+    /// Like [`Self::open`], but each write first reopens the file if it has been renamed.
+    ///
+    /// This is for a process that receives no signal after a rotation. The check costs time, so the process should
+    /// write little.
     ///
     /// # Errors
     /// Returns the errors of open(2).
@@ -102,6 +105,7 @@ impl LogFile {
         written
     }
 
+    /// Whether the path still names the open file, which it does not after a rename.
     fn is_at_path(&self) -> bool {
         let open = lock(&self.open);
         let inode = |metadata: io::Result<fs::Metadata>| metadata.map(|file| (file.dev(), file.ino())).ok();

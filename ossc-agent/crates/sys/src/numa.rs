@@ -1,4 +1,4 @@
-//! Chooses the NUMA nodes of a model in memory, and interleaves files over them.
+//! Chooses the NUMA nodes for a model in memory, and spreads its pages over them.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -19,16 +19,17 @@ const MAX_NUMBER: usize = 8192;
 /// The fields of a node's `meminfo` that add up to its unused and reclaimable memory.
 const FREE_FIELDS: [&str; 4] = ["MemFree:", "Active(file):", "Inactive(file):", "SReclaimable:"];
 
-/// A non-empty set of nodes with memory. It is displayed as a list for the option `mpol` of tmpfs(5).
+/// A non-empty set of NUMA nodes that have memory. `Display` writes a list such as `0,1`, which suits the option `mpol`
+/// of tmpfs(5).
 #[derive(Debug)]
 pub struct Nodes(BTreeSet<usize>);
 
 impl Nodes {
     /// Chooses the nodes for a model. Returns `None` on a machine with one node.
     ///
-    /// The first choice is the list `named`, and the second is the nodes of this process's memory policy. The third
-    /// choice is the nodes that contain this process's CPUs. That choice leaves out the memory of GPUs and CXL devices,
-    /// whose nodes have no CPUs.
+    /// The first choice is `named`, a list of nodes such as `0-1` from the program's command, and the second is the
+    /// nodes of this process's memory policy. The third choice is the nodes that contain this process's CPUs. That
+    /// choice leaves out the memory of GPUs and CXL devices, whose nodes have no CPUs.
     #[must_use]
     pub fn for_model(named: Option<&str>) -> Option<Self> {
         let list_in = |file: &str| parse_list(&fs::read_to_string(format!("{NODES_DIR}/{file}")).ok()?);
@@ -38,6 +39,7 @@ impl Nodes {
         let allowed = field(&status, "Mems_allowed_list:").and_then(parse_list).unwrap_or(all);
 
         let cpus = parse_list(field(&status, "Cpus_allowed_list:")?)?;
+        // A node is near if it contains a CPU on which this process may run.
         let is_near = |node: &usize| {
             list_in(&format!("node{node}/cpulist")).is_some_and(|node_cpus| !node_cpus.is_disjoint(&cpus))
         };
@@ -50,7 +52,7 @@ impl Nodes {
         };
 
         let preferences = [named, own_policy(), Some(near)].into_iter().flatten();
-        // Take the first choice that contains an allowed node, reduced to its allowed nodes.
+        // Intersect each choice with the allowed nodes, and take the first result that is not empty.
         let chosen = preferences.map(|nodes| &nodes & &allowed).find(|nodes| !nodes.is_empty());
         Some(Self(chosen.unwrap_or(allowed)))
     }
@@ -68,13 +70,15 @@ impl Nodes {
         self.0.iter().map(free_on_node).sum()
     }
 
-    /// Spreads the future pages of an in-memory file over these nodes, whichever process writes the pages. Pages that
-    /// do not fit go to other nodes (mbind(2)).
+    /// Makes the kernel spread the pages that it later allocates for an in-memory file over these nodes.
+    ///
+    /// This applies no matter which process writes the pages. Pages that do not fit go to other nodes (mbind(2)).
     ///
     /// # Errors
-    /// EPERM in a container whose seccomp profile reserves the call for `CAP_SYS_NICE`.
+    /// EPERM in a container whose seccomp profile allows mbind(2) only with `CAP_SYS_NICE`.
     pub fn interleave(&self, file: &File, size: u64) -> io::Result<()> {
         const BITS: usize = c_ulong::BITS as usize;
+        // mbind(2) takes the nodes as a bit mask, with bit N set for node N.
         let mut mask: [c_ulong; MAX_NUMBER / BITS] = [0; _];
         for node in &self.0 {
             mask[node / BITS] |= 1 << (node % BITS);

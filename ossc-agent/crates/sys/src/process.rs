@@ -121,8 +121,10 @@ pub fn ignore_signals(signals: &[Signal]) -> io::Result<()> {
     Ok(())
 }
 
-/// Kills this process with a signal, so that its parent sees that signal. The function returns only in the first
-/// process of a pid namespace, because the kernel protects that process from such signals (pid_namespaces(7)).
+/// Kills this process with a signal, so that its parent sees that signal.
+///
+/// The function returns only in the first process of a pid namespace, because the kernel protects that process from
+/// such signals (pid_namespaces(7)).
 pub fn end_by_signal(number: i32) {
     // SAFETY: no handler is installed.
     unsafe { libc::signal(number, libc::SIG_DFL) };

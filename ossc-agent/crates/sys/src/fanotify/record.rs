@@ -1,13 +1,13 @@
 //! Parser for the records that a read from a fanotify group returns (include/uapi/linux/fanotify.h).
 //!
-//! Any input yields a finite list of records and errors, never a panic.
+//! For any input, the parser yields a finite list of records and errors, and does not panic.
 //!
 //! A record has a fixed part, and an optional part with the byte range. If only the optional part cannot be parsed, the
-//! record is still yielded, because its reader is waiting for a response. The record then has no range, and callers
-//! assume that the reader needs the whole file.
+//! record is still yielded, because the process that accessed the file (the reader) is blocked until the event is
+//! answered. The record then has no range, and callers assume that the reader needs the whole file.
 //!
-//! The list ends after a record with an impossible length. The bytes after that record cannot be interpreted, and a
-//! guess could make the caller close unrelated descriptors.
+//! The list ends after a record with an impossible length. The bytes after that record cannot be interpreted, and
+//! guessing is dangerous: each record contains a descriptor number, which the caller later closes.
 
 use std::os::fd::RawFd;
 
@@ -73,8 +73,8 @@ pub struct EventRecord {
 #[derive(Debug)]
 pub(super) struct EventRecords<'b> {
     rest: &'b [u8],
-    /// An error to yield next. A record with an impossible length is still yielded first, so that its reader can be
-    /// answered.
+    /// The error that the next call of `next` returns. For a record with an impossible length, the iterator first
+    /// yields the record, so that its reader can be answered, and then this error.
     pending: Option<MalformedRecord>,
 }
 
@@ -136,6 +136,7 @@ struct Metadata {
 
 impl Metadata {
     fn parse(bytes: &[u8]) -> Option<Self> {
+        // The numbers are the byte offsets of the fields in the kernel's struct.
         Some(Self {
             length: u32::from_ne_bytes(field(bytes, 0)?) as usize,
             version: u8::from_ne_bytes(field(bytes, 4)?),
@@ -147,7 +148,9 @@ impl Metadata {
     }
 }
 
-/// The first range among the info records of one event.
+/// Finds the byte range in the optional part of an event.
+///
+/// That part is a sequence of *info records*. Each begins with a header that holds its type and its length.
 fn find_range(mut infos: &[u8]) -> Option<EventRange> {
     loop {
         let kind = u8::from_ne_bytes(field(infos, 0)?);

@@ -43,7 +43,7 @@ pub fn path_mapped_at(pid: u32, address: u64) -> io::Result<Option<PathBuf>> {
     Ok(line.and_then(path_in_line).map(PathBuf::from))
 }
 
-/// Finds the parts of its programs and libraries that a process touched.
+/// Finds which parts of its executable and its libraries a process has accessed.
 ///
 /// Each file is divided into chunks of `chunk_bytes`. The result has one entry per mapped range: the file's path, and
 /// the indexes of the chunks that the process touched. At most 8 GiB of each range are examined.
@@ -55,6 +55,8 @@ pub fn touched_code(pid: u32, chunk_bytes: u64) -> io::Result<Vec<(String, Vec<u
     let pagemap = File::open(format!("/proc/{pid}/pagemap"))?;
 
     let files = || maps.lines().filter_map(|line| Some((line, path_in_line(line)?)));
+    // A file counts as code if it has an executable mapping. All mappings of such a file are examined below, including
+    // those of its data.
     let executable_paths: HashSet<_> =
         files().filter(|(line, _)| line.contains(" r-xp ")).map(|(_, path)| path).collect();
 
@@ -100,6 +102,7 @@ fn path_in_line(line: &str) -> Option<&str> {
 fn parse_line(line: &str) -> Option<FileMapping> {
     let mut fields = line.split(' ');
     let (start, end) = fields.next()?.split_once('-')?;
+    // `nth(1)` skips the mode.
     let offset = fields.nth(1)?;
     let (major, minor) = fields.next()?.split_once(':')?;
     let inode = fields.next()?.parse().ok().filter(|inode| *inode != 0)?;
