@@ -19,6 +19,7 @@ const LARGE: u64 = 16 << 30;
 /// The approximate number of files that must be written in parallel for a disk to keep up with 100 Gbit/s
 /// (docs/bench/large.md).
 const FILES_FOR_LINK: u64 = 8;
+/// The advice for every bottleneck of the disk.
 const IN_MEMORY: &str = "if the link is faster than that, load into memory, with --in-memory or on a tmpfs";
 
 /// The description of a bottleneck, and the advice for it.
@@ -26,8 +27,10 @@ pub type Bottleneck = (String, &'static str);
 
 /// Finds the bottlenecks of a load into `dir`, or into memory if `dir` is `None`.
 ///
-/// `missing` lists the bytes that each file lacks. `is_measured` means that the caller has measured the disk's speed,
-/// so the general warning about the dirty limit is left out.
+/// `missing` lists the number of bytes that each file lacks.
+///
+/// The dirty limit is the amount of written data that the kernel buffers, beyond which writers wait for the disk. The
+/// warning about that limit is left out if the caller has measured the disk's speed itself (`is_measured`).
 #[must_use]
 pub fn find(spec: &LoadSpec, dir: Option<&Path>, missing: &[u64], is_measured: bool) -> Vec<Bottleneck> {
     let total: u64 = missing.iter().sum();
@@ -79,7 +82,9 @@ fn disk_bottlenecks(missing: &[u64], dirty_limit: Option<u64>) -> Vec<Bottleneck
         found.push((seen, IN_MEMORY));
     }
 
-    // A file is a bottleneck if it is large, and is still being written when the other files could be finished.
+    // A single file is written more slowly than several files in parallel. So the largest file is a bottleneck if it is
+    // large, and holds at least one part in `FILES_FOR_LINK` of all missing bytes. It is then still being written when
+    // the other files are finished.
     if let Some(&largest) = missing.iter().max()
         && largest >= LARGE.max(total / FILES_FOR_LINK)
     {

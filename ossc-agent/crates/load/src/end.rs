@@ -10,11 +10,12 @@ use ossc_spec::HubClient;
 pub enum End {
     /// Every file is complete.
     Complete,
-    /// The program succeeded without the incomplete files.
+    /// The program exited successfully, and did not need the files that are still incomplete.
     Unneeded,
     /// A signal, an error or the program's failure ended the load.
     Stopped,
-    /// Like `Stopped`, but the container or machine is shutting down, so there is no time for copies.
+    /// Like `Stopped`, but the container or machine is shutting down, so there is no time to copy the incomplete files
+    /// for the client.
     Shutdown,
     /// The load cannot fetch the remaining files, and leaves them to the client of a program that is running or about
     /// to start.
@@ -39,8 +40,8 @@ pub(super) enum Rest {
     Keep,
     /// The files stay, but the disk space that was reserved for their missing blocks is freed.
     Trim,
-    /// The files are trimmed, and the beginning of each file becomes a partial download from which the client can
-    /// resume.
+    /// As for `Trim`. In addition, the beginning of each file is stored as a partial download in the client's own
+    /// format, so that the client can resume from it.
     Offer,
     /// The client receives the beginning of each file as a partial download. The files are then removed, to free their
     /// space for the client.
@@ -48,7 +49,7 @@ pub(super) enum Rest {
 }
 
 impl End {
-    /// What this end means for a load whose program has this client.
+    /// Decides what happens to the version and to the incomplete files, given the `client` that the program uses.
     pub(super) fn steps(self, client: HubClient) -> (Version, Rest) {
         let version = match self {
             Self::Complete => Version::Confirm,

@@ -6,14 +6,14 @@ use crate::destination::Destination;
 use ossc_base::Object;
 use ossc_spec::LoadSpec;
 
-/// What the command line says about the place of a download.
+/// The kind of target that the command line of `download` names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Target {
     /// The model directory of the settings.
     ModelDir,
     /// The model directory of the settings, inside a cache where `run` finds the model.
     Cache,
-    /// A path that, for a single object, may name a file.
+    /// A path from the command line. It names a directory, or possibly a file if the URL names a single object.
     Path,
     /// No target: a folder named after the model in the current directory. A single object goes directly into the
     /// current directory.
@@ -24,6 +24,7 @@ pub enum Target {
 pub(super) fn resolve(spec: &LoadSpec, kind: Target, objects: &mut [Object]) -> Destination {
     let Some(source) = spec.sources.first() else { return Destination::of(spec) };
     let target = &spec.files.model_dir;
+    // The object, if the URL names exactly one object and not a folder.
     let single = match objects {
         [object] if object.key == source.prefix => Some(object),
         _ => None,
@@ -39,6 +40,7 @@ pub(super) fn resolve(spec: &LoadSpec, kind: Target, objects: &mut [Object]) -> 
         && let Some(name) = file_name(target, &object.name)
     {
         name.clone_into(&mut object.name);
+        // The parent of a bare file name is an empty path, which stands for the current directory.
         let parent = target.parent().filter(|parent| !parent.as_os_str().is_empty());
         return Destination::Directory(parent.unwrap_or(Path::new(".")).to_owned());
     }
@@ -61,9 +63,9 @@ fn file_name<'a>(target: &'a Path, object: &str) -> Option<&'a str> {
 
 /// The default directory of a download: the last part of the URL, as with `git clone`.
 ///
-/// Each tag or digest of a registry has a directory of its own.
+/// For an image in a registry, the tag or digest is appended unless it is `latest`, so that each has its own directory.
 fn default_dir(bucket: &str, prefix: &str, revision: Option<&str>) -> String {
-    // The prefix has no file name if it ends in `..`.
+    // Use the bucket's name if the prefix has no last part, because it is empty or ends in `..`.
     let name = Path::new(prefix).file_name().or(Path::new(bucket).file_name()).unwrap_or_default().display();
     match revision {
         None | Some("latest") => name.to_string(),

@@ -18,7 +18,7 @@ use ossc_spec::CopyRule;
 use ossc_sys::file::AlignedBuffer;
 use ossc_sys::io_priority::IoPriority;
 
-/// How often to poll for new blocks while the copy is up to date.
+/// How often to poll for new blocks after the copy has caught up with the download.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The thread that copies the blocks. Dropping this value stops the thread.
@@ -52,6 +52,7 @@ impl EarlyCopy {
         self.is_stopped.store(true, Ordering::Relaxed);
         let Some(thread) = self.thread.take() else { return Transfer::default() };
 
+        // Wake the thread, in case it is sleeping between two polls.
         thread.thread().unpark();
         thread.join().unwrap_or_default()
     }
@@ -63,6 +64,9 @@ impl Drop for EarlyCopy {
     }
 }
 
+/// Copies blocks from the files in memory (`stand_in`) to the files on the disk (`stored`).
+///
+/// Runs until `is_stopped` is set, the disk has no room, or a write fails.
 fn copy(stand_in: &ModelFiles, stored: &ModelFiles, rule: CopyRule, is_stopped: &AtomicBool) -> Transfer {
     // An error is harmless, because the copy also works at normal priority.
     IoPriority::Idle.apply().ok();
@@ -75,6 +79,7 @@ fn copy(stand_in: &ModelFiles, stored: &ModelFiles, rule: CopyRule, is_stopped: 
 
         let began = Instant::now();
         match stored.save_blocks(stand_in, &mut buffer) {
+            // No new block has arrived.
             Ok(0) => thread::park_timeout(POLL_INTERVAL),
             Ok(bytes) => {
                 copied.bytes += bytes;

@@ -1,8 +1,8 @@
 //! Requests the checksums of objects whose files already exist.
 //!
-//! With these checksums, `ModelFiles` can adopt a file that matches its object instead of fetching it. A bucket returns
-//! the checksum in its response to HEAD. If the source provides none and another tool created the file, the checksum is
-//! computed from the source's bytes.
+//! With these checksums, a load can keep an existing file that matches its object, instead of fetching the object. A
+//! bucket returns the checksum in its response to HEAD. If the source provides none and another tool created the file,
+//! the checksum is computed from the source's bytes.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -13,7 +13,7 @@ use crate::error::Result;
 use ossc_base::Object;
 use ossc_sys::crc64::Crc64;
 
-/// Maximum number of concurrent requests before a load.
+/// The maximum number of concurrent requests while a load is being prepared.
 pub(crate) const MAX_PARALLEL_REQUESTS: usize = 32;
 
 /// Adds the checksums of the objects whose files already exist. Skips an object that changed since the listing.
@@ -44,8 +44,9 @@ pub(crate) async fn add_checksums(
         }
         object.digest = current.digest;
 
-        // Read the source's bytes only for a file that another tool created. If an earlier load left a file that cannot
-        // be identified, that file is simply fetched again. Comparing it would need the same download.
+        // If the source has no checksum, compute it from the source's bytes, but only for a file that another tool
+        // created. A file from an earlier load is simply fetched again, because computing the checksum would download
+        // just as much.
         let is_foreign = !recorded.contains(&object.name) && model_dir.join(&object.name).exists();
         if object.digest.is_none() && is_foreign {
             let mut crc64 = Crc64::new(object.polynomial);
@@ -63,7 +64,7 @@ pub(crate) async fn add_checksums(
         .await
 }
 
-/// These objects as the store describes them, in the same order.
+/// Sends a HEAD request for each object, and returns the objects' current metadata in the same order.
 pub async fn head_objects(
     client: &ossc_origin::Client,
     objects: impl Iterator<Item = &Object>,
