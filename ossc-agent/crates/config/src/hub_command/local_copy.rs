@@ -1,4 +1,4 @@
-//! Gives an engine a local folder in place of the URL of a store.
+//! Rewrites an engine's command to name a local folder instead of an object store URL.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -16,7 +16,7 @@ const STREAMED_URLS: [&str; 3] = ["s3://", "gs://", "az://"];
 #[derive(Clone, serde::Serialize, serde::Deserialize)]
 pub(crate) struct LocalCopy {
     words: Vec<Word>,
-    /// Whether the engine could also start on the URL.
+    /// Whether the engine could also read the model directly from the original URL.
     pub(crate) can_stream: bool,
 }
 
@@ -24,7 +24,7 @@ pub(crate) struct LocalCopy {
 #[derive(Clone, serde::Serialize, serde::Deserialize)]
 struct Word {
     text: String,
-    /// Whether the folder is appended to the text.
+    /// Whether the folder's path is appended to `text`. The path is filled in later, by [`LocalCopy::command`].
     has_folder: bool,
 }
 
@@ -61,7 +61,8 @@ impl LocalCopy {
             }
         }
 
-        // If no word contains the URL, the `--config` file names the model.
+        // If no word contains the URL, it comes from the engine's `--config` file. Override that file by appending the
+        // engine's model option.
         if !words.iter().any(|word| word.has_folder)
             && let Some(option) = start.engine.model.first()
         {
@@ -87,7 +88,8 @@ impl LocalCopy {
     }
 }
 
-/// Whether env(1) would run the program that follows these words.
+/// Whether the words end with `env`, followed only by assignments such as `NAME=VALUE`. env(1) would then run the next
+/// word as a program.
 fn ends_in_env(words: &[Word]) -> bool {
     words.iter().rfind(|word| !word.text.contains('=')).is_some_and(|word| word.text == "env")
 }

@@ -1,7 +1,7 @@
 //! Decides from a command whether the preloaded library can serve the program.
 //!
-//! `run` injects that library with `LD_PRELOAD`. The library makes a call on an incomplete file wait until the file has
-//! arrived.
+//! `run` injects that library with `LD_PRELOAD`. When the program accesses an incomplete file, the library blocks that
+//! call until the bytes have been downloaded.
 
 use std::ffi::OsString;
 
@@ -16,15 +16,16 @@ const LAUNCHERS: [&str; 6] = ["uv", "uvx", "conda", "micromamba", "pixi", "poetr
 /// What the preloaded library can do for a PROGRAM.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Preload {
-    /// The program, its launcher or its loader is not known.
+    /// ossc does not know the program, the tool that starts it, or the format in which it loads weights.
     #[default]
     Unknown,
-    /// The program reads and maps its weights through the C library, so it can read the headers of the weights before
-    /// the files are complete.
+    /// The program reads and maps its weights through the C library, whose calls the preloaded library intercepts. So
+    /// the program can be allowed to read the headers of the weights before the files are complete.
     Headers,
     /// The program reads through other calls, such as io_uring, so open(2) must wait until the whole file has arrived.
     WholeFiles,
-    /// The workers inherit the environment of `ray start`, so they load the library only if `run` started Ray.
+    /// The engine runs its workers through Ray. The workers inherit the environment of `ray start`, so they load the
+    /// library only if `run` started Ray.
     RayWorkers,
     /// The library cannot serve the program, for this reason.
     Impossible(&'static str),
@@ -72,6 +73,8 @@ impl Preload {
         if start.has_ray_workers() {
             return Self::RayWorkers;
         }
+        // `first` is the first program after the wrappers. It must be the engine itself, Python, or a tool that is
+        // known to pass `LD_PRELOAD` on to the engine.
         let has_known_launcher =
             first == start.program || first.starts_with("python") || LAUNCHERS.contains(&first);
         if !has_known_launcher {

@@ -1,8 +1,8 @@
 //! Searches a PROGRAM and its scripts for settings that keep a hub's client offline.
 //!
-//! PROGRAM is the command that ossc starts for the user. If it stays offline, it cannot fetch a file that the load
-//! omits, so the load must know. The scripts are searched as text and not run, so even an assignment under a condition
-//! counts.
+//! PROGRAM is the command that ossc starts for the user. An offline program cannot fetch a file that the load has
+//! skipped, so the load must then fetch more files. The scripts are searched as text and not run, so an assignment
+//! counts even if it is in a branch that never runs.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -11,7 +11,7 @@ use ossc_base::text::parse_bool;
 use ossc_sys::process::find_program;
 use ossc_sys::{small_file, user_path};
 
-/// Size limit of a script that is searched; a larger file is a compiled program.
+/// Size limit of a script that is searched; a larger file is assumed to be a compiled program.
 const MAX_SCRIPT_BYTES: u64 = 256 << 10;
 /// The argument of huggingface_hub and transformers that forbids requests.
 pub(crate) const LOCAL_FILES_ONLY: &str = "local_files_only";
@@ -32,7 +32,7 @@ pub(crate) fn tries_cache(command: &[OsString]) -> bool {
     })
 }
 
-/// Whether a line of the command, or of a script that it names, matches.
+/// Whether `is_wanted` accepts any line of the command's words, or any line of a script that the command names.
 fn has_line(command: &[OsString], is_wanted: impl Fn(&str) -> bool) -> bool {
     command.iter().enumerate().any(|(at, word)| {
         let text = word.to_string_lossy();
@@ -55,6 +55,8 @@ fn read_script(path: &Path) -> Option<String> {
 
 /// Whether the line sets `name` to true: `NAME=1` in a shell, `["NAME"] = "1"` or `("NAME", "1")` in Python.
 fn sets(line: &str, name: &str) -> bool {
+    // `rest` is the text after one occurrence of `name`. Skip closing quotes and brackets, expect `=` or a comma, and
+    // then parse the next word as a boolean.
     let assigned_value = |rest: &str| {
         let rest = rest.trim_start_matches(['"', '\'', ']', ' ']).strip_prefix(['=', ','])?;
         let mut words =
