@@ -3,15 +3,16 @@
 //! Used by `modeldir` before it empties a file. Also used by the keeper (the process that keeps readers blocked while
 //! the agent restarts) when no agent is left.
 //!
-//! The kernel grants a write lease only while no other open file description of the inode exists. A mapping keeps its
-//! description open (`check_conflicting_open`, fs/locks.c), and descriptors opened with `O_PATH` do not count. This
-//! module releases the lease at once.
+//! The kernel grants a write lease only while no other open file description of the inode exists. A memory mapping of
+//! the file keeps its description open (`check_conflicting_open`, fs/locks.c), and descriptors opened with `O_PATH` do
+//! not count. This module releases the lease at once.
 //!
 //! A process that is still inside open(2) already counts as having the file open. That is so even before the kernel
 //! queries the fanotify groups and decides whether the descriptor is watched (`do_dentry_open`, fs/open.c).
 //!
-//! So no reader can slip through if the caller first marks a file and then runs this check. Either the check finds the
-//! reader, or the reader opens the file later and is watched.
+//! So the caller misses no reader if it first puts a fanotify mark on the file, and then runs this check. Either the
+//! check finds the reader, or the reader opens the file after the mark was set, so that its accesses raise fanotify
+//! events.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};

@@ -11,7 +11,7 @@ use std::{io, ptr};
 
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction, signal};
 
-/// The ignored and the blocked signals.
+/// The signals that were ignored when this process started, and the signals that were blocked.
 static SIGNALS: OnceLock<(SigSet, SigSet)> = OnceLock::new();
 
 /// The handlers that [`suspend_handlers`] has removed.
@@ -43,7 +43,7 @@ pub fn restore(command: &mut Command) -> &mut Command {
     unsafe { command.pre_exec(restore_now) }
 }
 
-/// Restores the initial actions of these signals, replacing any handler.
+/// Resets each of these signals to the action that it had when this process started: ignored, or the default action.
 ///
 /// # Errors
 /// For a signal whose action cannot be changed.
@@ -59,7 +59,8 @@ pub fn restore_actions(signals: impl IntoIterator<Item = Signal>) -> io::Result<
 
 /// Like [`restore_actions`], but saves the handlers so that [`resume_handlers`] can install them again.
 ///
-/// That is needed for tokio, which installs its handler of a signal only once per process.
+/// tokio installs its handler for a signal only once per process. If that handler were not saved, a later tokio
+/// listener would never receive the signal.
 ///
 /// # Errors
 /// For a signal whose action cannot be changed.
@@ -90,6 +91,7 @@ pub fn resume_handlers() -> io::Result<()> {
     Ok(())
 }
 
+/// Restores the initial limits, signal actions and signal mask. Runs in the child, between fork and exec.
 fn restore_now() -> io::Result<()> {
     super::process::restore_limits()?;
     let is_catchable = |which: &Signal| !matches!(which, Signal::SIGKILL | Signal::SIGSTOP);

@@ -1,4 +1,4 @@
-//! Identifies the instance of the device on which a file is stored.
+//! Identifies the disk and the mount of a file, to detect that unsynced bytes were lost.
 //!
 //! Bytes that were written but not synced survive only until the machine reboots or the device is detached. Even within
 //! one boot, they can be lost in two ways:
@@ -18,7 +18,7 @@ use nix::sys::stat::{major, minor};
 
 use crate::procfs;
 
-/// Describes the instance of the device that stores `file`.
+/// Returns a text that changes whenever the disk of `file` is replaced, or its file system is mounted anew.
 ///
 /// The result starts with the device number. Two more numbers follow if the kernel provides them. The first is the disk
 /// sequence number (Linux 5.17), which is never reused within a boot (Documentation/ABI/testing/sysfs-block,
@@ -27,7 +27,7 @@ pub fn device_instance(file: &File) -> io::Result<String> {
     let dev = file.metadata()?.dev();
     let name = format!("{}:{}", major(dev), minor(dev));
 
-    // Btrfs reports a device number that belongs to no device; the mount table names the disk.
+    // On btrfs, `dev` belongs to no real device, so `disk_of` looks the disk up in the mount table.
     let disk = disk_of(file)?;
     let sequence = disk.and_then(disk_sequence).map(|sequence| format!(" disk {sequence}"));
     let mount = disk.and_then(mount_number).map(|number| format!(" mount {number}"));
@@ -80,6 +80,7 @@ fn disk_of(file: &File) -> io::Result<Option<u64>> {
     let table = procfs::own_mount_table()?;
     let mount = procfs::parse_mounts(&table).find(|mount| Some(mount.id) == id);
     let disk = mount.and_then(|mount| fs::metadata(mount.source).ok()).map(|meta| meta.rdev());
+    // `rdev` is 0 if the mount's source is not a device file.
     Ok(disk.filter(|dev| *dev != 0))
 }
 
