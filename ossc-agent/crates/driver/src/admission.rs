@@ -1,9 +1,9 @@
 //! Checks a volume's credentials, and finds the version of the model that it may mount.
 //!
 //! The store (the bucket or hub that has the model) decides whether the credentials, called keys here, may read the
-//! model. Only during an outage of the store does the driver rely on the store's earlier decisions, which `grants`
-//! remembers. A pod may then mount a copy of the model that is already complete on this node. `ossc_load::version`
-//! chooses among the copies.
+//! model. Only during an outage of the store does the driver rely on the store's earlier decisions, which the module
+//! `grants` remembers. A grant is the record that the store has accepted certain keys for a source. A pod may then
+//! mount a copy of the model that is already complete on this node. `ossc_load::version` chooses among the copies.
 
 use std::rc::Rc;
 use std::time::{Duration, SystemTime};
@@ -63,17 +63,20 @@ impl Admission {
         let url = connected.config.urls();
         // With an empty list of objects, the content identifies only the source and its patterns, not a version.
         let source = connected.content(&[]);
-        // The volume's secret may have changed and now name another server. The pinned copy then no longer applies.
+        // The volume's secret may have changed since the reboot, and may now name another server. In that case,
+        // ignore the pinned copy, which came from the old server.
         let pinned = pinned.filter(|record| record.content.origin == source.origin);
         let id = GrantId::new(&source, inline.keys().as_deref());
 
         let ask_store = async {
-            // List in a separate task, so that a refusal revokes the keys even if it arrives after this call has
-            // stopped waiting.
+            // List in a separate task, which keeps running if this call stops waiting. Even a late refusal from the
+            // store then revokes the grant for these keys.
             let listing = tokio::task::spawn_local(self.list(Rc::clone(&connected), id.clone()));
             let listed = listing.await.map_err(|error| Error::io("list", &url)(error.into()))?;
             let (content, objects) = listed?;
 
+            // If the store has moved on from the pinned version, return an error. `version::choose` can then take the
+            // pinned version from `find_copy`.
             match &pinned {
                 Some(record) if record.content.version == content.version => Ok(content),
                 Some(_) => Err(ossc_load::Error::VolumeChanged { url: url.clone() }.into()),
@@ -109,8 +112,9 @@ impl Admission {
         Ok(Admitted { wanted, basis })
     }
 
-    /// Checks the keys of a mounted volume again, unless they were checked recently. During an outage of the store, a
-    /// pod can mount the model only if the store has accepted its keys recently.
+    /// Checks the keys of a mounted volume again, unless they were checked recently. This keeps their grant fresh.
+    /// During an outage, a new pod with the same keys can mount the model only if the store has accepted those keys
+    /// recently.
     pub(super) async fn refresh(&'static self, inline: Inline) {
         let Ok(connected) = inline.connect(self.settings).map(Rc::new) else { return };
         let id = GrantId::new(&connected.content(&[]), inline.keys().as_deref());
@@ -138,6 +142,7 @@ impl Admission {
         connected: Rc<Connected>,
         id: GrantId,
     ) -> Result<(Content, Vec<Object>), Error> {
+        // If a source is a directory on a shared file system, first check that file system.
         for path in connected.config.sources.iter().filter_map(ossc_origin::Config::path) {
             for share in &self.settings.shares {
                 share.check(&path)?;
@@ -163,6 +168,7 @@ impl Admission {
         content: &Content,
         objects: Vec<Object>,
     ) -> Result<(), Error> {
+        // Skip the requests if the grant says that these keys have already read the files of this version.
         let read_at = self.grants.files_read_at(id, &content.version);
         if read_at.is_none() {
             connected.check_files(objects).await.inspect_err(|error| self.revoke_unless_outage(id, error))?;
@@ -198,6 +204,7 @@ impl Admission {
         let anonymous_grant = (GrantId::new(source, None), None);
         grant_of_keys.into_iter().chain([anonymous_grant]).find_map(|(id, max_age)| {
             let versions = self.grants.versions(&id, max_age)?;
+            // A pinned volume must keep its version. Any other volume may mount the versions in the grant.
             let allowed_versions = match pinned {
                 Some(record) => vec![record.content.version.clone()],
                 None => versions,

@@ -1,7 +1,8 @@
 //! Runs the agent that downloads one copy of a model, and restarts it.
 //!
-//! The agent is a child process, started as `ossc-agent supervise`. So it blocks the readers of incomplete files in the
-//! same way as an agent in its own container.
+//! A copy is a directory with one version of a model. The driver starts `ossc-agent supervise` as a child process,
+//! and that supervisor starts the agent. The agent therefore blocks the readers of incomplete files in the same way
+//! as an agent that runs in its own container.
 
 use std::cell::{Cell, RefCell};
 use std::fs;
@@ -35,7 +36,9 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 /// The agent of a copy.
 pub(super) struct AgentProcess {
     launch: Rc<Launch>,
+    /// Sending `true` tells `task` to stop the child, and not to restart it.
     stop: watch::Sender<bool>,
+    /// The task that runs and restarts the child. `None` once [`Self::stop`] has been called.
     task: RefCell<Option<JoinHandle<()>>>,
     started: Instant,
 }
@@ -93,8 +96,8 @@ impl AgentProcess {
             return Err(Error::Load { url: record.url, reason });
         }
 
-        // Accept only the status of our own agent. An agent of another pod may still serve the directory, with another
-        // version.
+        // Accept a status only from the agent that this driver has started. An agent from another pod may still be
+        // serving the same directory, with another version of the model.
         let is_child = |status: &Snapshot| {
             procfs::parent_pid(status.agent.pid)
                 .is_ok_and(|parent| Some(parent) == self.launch.supervisor.get())
@@ -127,6 +130,7 @@ impl AgentProcess {
 }
 
 impl Launch {
+    /// Runs the child, and restarts it after a pause whenever it exits. Returns when `stopped` becomes true.
     async fn keep_running(self: Rc<Self>, mut stopped: watch::Receiver<bool>) {
         let mut pause = FIRST_PAUSE;
         while !*stopped.borrow() {
@@ -146,7 +150,8 @@ impl Launch {
         }
     }
 
-    /// Runs one child until it exits, and forwards its log. Returns the child's fatal error.
+    /// Runs one child until it exits, and forwards its log. Returns `Ok` with the reason why the child exited, or
+    /// `Err` if the driver could not start it or wait for it.
     async fn run(&self, stopped: &mut watch::Receiver<bool>) -> Result<String, Error> {
         let record = self.copy.record();
         write_json(&self.copy.config_file(), &self.config().await)?;
@@ -200,7 +205,8 @@ impl Launch {
                 }
                 _ = stopped.wait_for(|is_stopped| *is_stopped), if !is_stopping => {
                     is_stopping = true;
-                    // The process is not reaped yet, so no other process can have its id.
+                    // The driver has not waited for the child yet. So even if the child has exited, no other process
+                    // can have its id, and a failed `kill` does not matter.
                     if let Some(pid) = child.id() {
                         kill(Pid::from_raw(pid.cast_signed()), Signal::SIGTERM).ok();
                     }

@@ -1,6 +1,7 @@
 //! The settings and credentials (keys) with which an agent reads a model.
 //!
-//! This module also checks that the store accepts the keys. "The chart" is the Helm chart that installs the driver.
+//! An agent is the process that the driver starts to download a model. This module also checks that the store accepts
+//! the keys. "The chart" is the Helm chart that installs the driver.
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,7 +21,8 @@ use ossc_origin::{Client, Kind, Observers, matches_any};
 
 /// Maximum number of concurrent requests while checking that the keys can read each file.
 const MAX_PARALLEL: usize = 32;
-/// Environment variables of the driver's pod that all agents inherit. They describe the network, and grant no access.
+/// Environment variables of the driver's pod that all agents inherit. They are safe to pass on, because they only
+/// describe the network and grant no access to a store.
 const NETWORK_VARIABLES: [&str; 6] =
     ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY", "SSL_CERT_FILE", "SSL_CERT_DIR"];
 /// The settings in the chart's `config` that select the chart's own credentials.
@@ -30,7 +32,8 @@ pub(super) const IDENTITY_KEYS: [&str; 4] = ["credentials", "credentialsFile", "
 const SAMPLE_SOURCES: [&str; 3] =
     ["s3://bucket/model/", "hf://org/model", "https://bucket.oss-cn-hangzhou.aliyuncs.com/model/"];
 
-/// The configuration file and the environment of an agent, without its directories and peers.
+/// The contents of an agent's configuration file, and its environment variables. The settings for its directories and
+/// peers are not included, but are added when the agent is started.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct AgentSpec {
@@ -41,25 +44,27 @@ pub(super) struct AgentSpec {
     pub(super) has_identity: bool,
 }
 
-/// Describes the files of a source, independently of the keys that read them.
+/// Identifies a set of files in a store. It does not depend on the credentials with which the files were listed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Content {
     pub(super) origin: Origin,
-    /// The revision and the `include` and `exclude` patterns. All versions of one model have the same selection.
+    /// The requested revision and the `include` and `exclude` patterns of each source, as JSON. The selection stays
+    /// the same when the files in the store change.
     pub(super) selection: String,
     /// Identifies the listed objects. See [`version_of`].
     pub(super) version: String,
     pub(super) bytes: u64,
-    /// URL and endpoint of the commit, if the source has commits.
+    /// A URL that names the exact commit that was listed, and the endpoint for that URL. `None` if the store has no
+    /// commits, or if there are several sources.
     pub(super) commit: Option<(String, String)>,
     /// The `include` patterns that matched no file.
     #[serde(skip)]
     pub(super) unmatched: Vec<String>,
 }
 
-/// Where a model comes from: its servers, buckets and prefixes, as JSON. Two prefixes are equal if they differ only in
-/// a trailing `/`.
+/// Where a model comes from: its servers, buckets and prefixes, as JSON. The comparison ignores a trailing `/` of a
+/// prefix.
 #[derive(Debug, Clone, Default, Eq, Serialize, Deserialize)]
 pub(super) struct Origin(pub(super) String);
 
@@ -82,6 +87,7 @@ impl Content {
         self.origin == other.origin && self.version == other.version
     }
 
+    /// Extracts the commit id from the URL in `commit`, which has the form `REPOSITORY@COMMIT/PATH`.
     pub(super) fn commit_id(&self) -> Option<&str> {
         let (url, _endpoint) = self.commit.as_ref()?;
         let (_repository, commit_and_path) = url.split_once('@')?;
@@ -109,7 +115,8 @@ impl AgentSpec {
         Self { config: model.config.clone(), env, has_identity: true }
     }
 
-    /// Sets `credentials` or the default `endpoint` for all of the agent's sources in one kind of store.
+    /// Sets the setting `key` only for the sources in one kind of store, such as S3. `key` is `credentials` or
+    /// `endpoint`.
     pub(super) fn set_for(&mut self, kind: &Kind, key: &str, value: &str) {
         self.env.insert(Volume::store_variable(kind, key), value.to_owned());
     }
@@ -139,6 +146,7 @@ impl AgentSpec {
         self.resolve().or_else(|_| anonymous.resolve()).map(drop)
     }
 
+    /// Parses and validates the settings, and returns the configuration that the agent would use.
     fn resolve(&self) -> Result<Config, Error> {
         // Refuse a URL with a shared access signature (SAS) of Azure. Everybody who may list pods would see the
         // signature. Also, the driver would treat the model as public, because the volume has no secret.
@@ -150,8 +158,8 @@ impl AgentSpec {
         }
 
         let mut file = self.config.clone();
-        // Set a dummy directory. Without a model directory, a hub's model would go into the cache of the hub's clients,
-        // and the settings would be checked for that case.
+        // Set a dummy model directory, because the real agent always has one. Without it, the settings for a hub's
+        // model would be checked as if the model went into the hub client's cache.
         file.insert("modelDir".to_owned(), "/volume".into());
         let name = Path::new("the chart's config");
         let file = Json::parse(&Value::Object(file).to_string())
@@ -168,6 +176,7 @@ impl AgentSpec {
 ///
 /// The chart's models are not checked here, because a wrong model fails only the volumes that claim it.
 pub(super) fn check_settings(settings: &Settings) -> Result<(), Error> {
+    // `invalid(name)` converts an error into one that says which of the chart's values is wrong.
     let invalid = |value| move |source| Error::Value(value, Box::new(source));
     // Some settings are valid for only one kind of store. So fail only if the settings are invalid for all sample
     // sources.
@@ -181,6 +190,7 @@ pub(super) fn check_settings(settings: &Settings) -> Result<(), Error> {
         first.map_err(invalid("defaults.config or volumes.env"))?;
     }
 
+    // Check the certificates in the bundle by creating a client that uses them.
     if !settings.ca_bundle.trim().is_empty() {
         let mut config: Map<String, Value> = Map::new();
         config.insert("from".to_owned(), SAMPLE_SOURCES[1].into());
@@ -193,7 +203,7 @@ pub(super) fn check_settings(settings: &Settings) -> Result<(), Error> {
 }
 
 impl Connected {
-    /// Describes this source, given that it contains these objects.
+    /// Builds the [`Content`] for this source from its listed `objects`.
     pub(super) fn content(&self, objects: &[Object]) -> Content {
         let sources = || self.config.sources.iter();
         let origins = sources().zip(self.client.servers());
@@ -209,8 +219,8 @@ impl Connected {
         }
     }
 
-    /// Lists the source, and reads one byte of its largest file to check the keys. Returns the content, and all files
-    /// except the largest.
+    /// Lists the source, and reads one byte of its largest file to check that the keys allow reading. Returns the
+    /// content, and the files that have not been checked yet, which are all except the largest.
     pub(super) async fn list(&self) -> Result<(Content, Vec<Object>), Error> {
         let mut objects = list_source(&self.config, &self.client, Preconnect::None).await?.objects;
         let mut content = self.content(&objects);

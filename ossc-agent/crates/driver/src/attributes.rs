@@ -1,10 +1,12 @@
 //! Reads the attributes and the secret of a volume, and applies the administrator's limits.
 //!
-//! Anyone who can create a pod can write its attributes and its secret. Unless the settings allow more, a volume is
-//! therefore limited in three ways. It can use only the credentials (keys) of its own secret or pod. It cannot use any
-//! of the driver's files. And it can read only from the public servers of the stores.
+//! Anyone who can create a pod can choose the attributes and the secret of its volumes. Unless the settings allow
+//! more, a volume is therefore limited in three ways. It can use only the credentials (keys) of its own secret or
+//! pod. It cannot use any of the driver's files. And it can read only from servers that the providers of the stores
+//! run for the public.
 //!
-//! "The chart" is the Helm chart that installs the driver.
+//! "The chart" is the Helm chart that installs the driver. "The agent" is the process that the driver starts to
+//! download the volume's model.
 
 use super::Error;
 use super::agent_spec::{AgentSpec, Connected, IDENTITY_KEYS};
@@ -26,8 +28,8 @@ const ATTRIBUTES: [(&str, &str); 5] = [
 ];
 /// The settings in the chart's `config` that select the files of the chart's own models. Volumes do not inherit them.
 const MODEL_KEYS: [&str; 3] = ["include", "exclude", "offline"];
-/// The entries of a secret that can name the S3 endpoint for its keys. The names that AWS's clients use come first, and
-/// then the names that other programs use. The first entry that exists wins.
+/// The entries of a secret that may contain the S3 endpoint at which the secret's keys are valid. The names that
+/// AWS's clients use come first, and then the names that other programs use. The first entry that exists wins.
 const S3_ENDPOINTS: [&str; 6] = [
     "AWS_ENDPOINT_URL_S3",
     "AWS_ENDPOINT_URL",
@@ -36,6 +38,7 @@ const S3_ENDPOINTS: [&str; 6] = [
     "S3_ENDPOINT_URL",
     "S3_ENDPOINT",
 ];
+/// Public servers with a fixed name, from which every pod may read. [`is_public`] recognizes further ones by pattern.
 const PUBLIC_SERVERS: &[&str] = &[
     "https://registry-1.docker.io",
     "https://ghcr.io",
@@ -61,7 +64,9 @@ pub(super) struct Inline {
     pub(super) in_memory: bool,
     /// Whether the volume is mounted only when the whole model is downloaded.
     pub(super) awaits_complete: bool,
+    /// Set if the volume should look like a Hugging Face cache instead of a plain model directory.
     pub(super) layout: Option<HubLayout>,
+    /// Set if the volume reads from the store as its pod's service account.
     pub(super) identity: Option<Identity>,
     /// Identifies the pod's service account and role, as returned by [`Identity::apply`].
     pub(super) role: Option<String>,
@@ -88,6 +93,7 @@ impl Attributes {
             if name.starts_with(PublishRequest::KUBELET_PREFIX) {
                 continue;
             }
+            // A claim takes all its settings from the chart, so the remaining attributes do not matter.
             if name == "model" && is_persistent {
                 attributes.claim = Some(value.trim().to_owned());
                 break;
@@ -110,6 +116,7 @@ impl Attributes {
             ("ready", _) => return Err("write visible or complete"),
             ("layout", "files" | "hub-cache") => self.is_hub_cache = value == "hub-cache",
             ("layout", _) => return Err("write files or hub-cache"),
+            // Nothing to store, because `Volume::parse` looks this attribute up in the request.
             ("identity", "pod") => {}
             ("identity", _) => return Err("write pod, or remove it"),
             _ => {
@@ -130,6 +137,8 @@ impl Volume {
     pub(super) fn parse(request: &PublishRequest, settings: &Settings) -> Result<Self, Error> {
         let namespace = request.kubelet_attribute("pod.namespace");
         let has_pod_identity = request.volume_context.contains_key("identity");
+        // Two identities are involved. `has_pod_identity` is about the pod's service account. `may_use_identity` is
+        // about the driver's own credentials, which only the listed namespaces may use.
         let may_use_identity = !has_pod_identity
             && settings.identity_namespaces.iter().any(|listed| Some(listed.as_str()) == namespace);
         let mut source = source(&request.secrets, may_use_identity, settings)?;
@@ -152,6 +161,7 @@ impl Volume {
         let identity = if has_pod_identity { Some(Identity::of(&from, request, settings)?) } else { None };
 
         apply_default_endpoint(&mut source, &from, &settings.endpoint);
+        // Tell the agent which local directories it may use as a source.
         source.env.insert(env_vars::internal::OSSC_VOLUME_ROOTS.to_owned(), settings.directories.join("\n"));
         source.config.insert("from".to_owned(), from.into());
 
@@ -194,6 +204,7 @@ fn apply_default_endpoint(source: &mut AgentSpec, from: &str, endpoint: &str) {
             Some(0) => {
                 source.config.insert("endpoint".to_owned(), endpoint.into());
             }
+            // A later URL is of this kind, so set the endpoint for this kind of store only.
             Some(_) => source.set_for(kind, "endpoint", endpoint),
             None => {}
         }
@@ -214,6 +225,7 @@ fn source(secret: &Variables, may_use_identity: bool, settings: &Settings) -> Re
         !selects_files && (has_identity || !selects_credentials)
     });
     for (name, value) in settings.credentials() {
+        // The proxy is stored with the driver's credentials, but every volume needs it to reach the store.
         if has_identity || name == env_vars::OSSC_ORIGIN_PROXY {
             env.insert(name, value);
         }
@@ -230,6 +242,7 @@ fn source(secret: &Variables, may_use_identity: bool, settings: &Settings) -> Re
     }
 
     env.retain(|name, _| has_identity || !is_key(name));
+    // Pass the secret's S3 endpoint under the name with the highest priority, whichever name the secret uses.
     if let Some(url) = S3_ENDPOINTS.iter().find_map(|name| secret.get(*name)) {
         env.insert(S3_ENDPOINTS[0].to_owned(), url.clone());
     }
@@ -239,12 +252,14 @@ fn source(secret: &Variables, may_use_identity: bool, settings: &Settings) -> Re
 
     let mut source = AgentSpec { config, env, has_identity };
     if !has_identity {
-        // The loop below sets the credentials for each kind of store. Write the general setting too, for the case of a
-        // rollback: an agent of an earlier release then continues the download, and knows only this setting.
+        // The loop below sets `credentials` separately for each kind of store. Also write the general setting, in
+        // case the chart is rolled back. An agent of an earlier release then continues the download, and that agent
+        // knows only the general setting.
         let credentials = if secret.is_empty() { "anonymous" } else { "env" };
         source.config.insert("credentials".to_owned(), credentials.into());
 
-        // Set the credentials for every kind of store, because the default `auto` would find the node's own role.
+        // Set the credentials for every kind of store, because the default `auto` would fall back to the node's cloud
+        // role, which this pod must not use.
         for kind in KINDS {
             let has_keys = kind.key_variables.iter().any(|name| secret.contains_key(*name));
             source.set_for(kind, "credentials", if has_keys { "env" } else { "anonymous" });
@@ -253,6 +268,7 @@ fn source(secret: &Variables, may_use_identity: bool, settings: &Settings) -> Re
     Ok(source)
 }
 
+/// Whether the environment variable `name` contains a credential for some kind of store.
 fn is_key(name: &str) -> bool {
     KINDS.iter().any(|kind| kind.key_variables.contains(&name))
 }
@@ -261,14 +277,16 @@ impl Inline {
     /// A string that identifies the keys, or `None` if the volume has none.
     pub(super) fn keys(&self) -> Option<String> {
         let AgentSpec { env, has_identity, .. } = &self.source;
-        // The pod's role counts as a key. It is doubled only to fit into the list of (name, value) pairs.
+        // The pod's role counts as a key. The list contains (name, value) pairs, so use the role as both the name and
+        // the value.
         let role = self.role.as_ref().map(|role| (role, role));
         let keys: Vec<_> = env.iter().filter(|(name, _)| is_key(name)).chain(role).collect();
         let has_credentials = *has_identity || !keys.is_empty();
         has_credentials.then(|| serde_json::json!([has_identity, keys]).to_string())
     }
 
-    /// Checks the settings, and checks that the pod may read from their servers. Sends no request.
+    /// Creates the client for the volume's source, which validates its settings. Fails if the client would contact a
+    /// server that pods may not read from. Sends no request.
     pub(super) fn connect(&self, settings: &Settings) -> Result<Connected, Error> {
         let connected = self.source.connect()?;
 
@@ -294,13 +312,17 @@ impl Inline {
     }
 }
 
-/// Whether a store's provider runs this server. The domain alone does not show that, because the providers also give
-/// host names in their domains to their customers' machines.
+/// Whether this server is a public endpoint that the provider of a store runs.
+///
+/// It is not enough to check the domain. For example, customers' own machines also have names below `amazonaws.com`.
+/// So the other parts of the host name must match too.
 fn is_public(server: &str) -> bool {
     let host = server.split_once("://").map_or(server, |(_, host)| host);
     let is_in_china = host.ends_with(".cn");
     let labels: Vec<&str> = host.strip_suffix(".cn").unwrap_or(host).split('.').collect();
 
+    // The arms match Alibaba Cloud OSS, Amazon S3, Azure, and Azure in China. `_` stands for a region, an account or
+    // a DNS zone.
     match labels[..] {
         [service, "aliyuncs", "com"] => service.starts_with("oss-") && !is_in_china,
         [service, "amazonaws", "com"]

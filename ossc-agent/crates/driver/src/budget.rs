@@ -1,8 +1,10 @@
 //! Computes how much disk and memory copies of models may use, and what to evict.
 //!
-//! Three limits apply. The budget limits the total size of the copies. The reserve is free space that the driver
-//! restores by evicting unused copies. The floor is free space that the driver never gives to a new copy, because the
-//! kubelet would begin to evict pods.
+//! A copy is a directory with one version of a model. Three limits apply to the copies on one disk, or in memory.
+//!
+//! The budget is the maximum total size of the copies. The reserve is an amount of free space that the driver tries
+//! to keep, by evicting unused copies. A new copy may still use that space. The floor is an amount of free space that
+//! no new copy may use, because the kubelet would begin to evict pods.
 
 use std::path::Path;
 
@@ -42,9 +44,12 @@ impl Space {
         let [total, available] = total_and_available(folder).map_err(Error::io("examine", folder))?;
         let space = Self::new(total, available, settings.disk_budget, DISK_RESERVE_PERCENT);
 
-        // The kubelet watches the disk of its pods and the disk of the images. This container's root is an overlay on
-        // the image disk. Device numbers cannot show whether `folder` is on one of these disks, because an overlay or a
-        // btrfs subvolume has its own device number. But both report the size of their disk, so compare the sizes.
+        // The floor applies only to the disks whose free space the kubelet watches. These are the disk with the pods'
+        // folders and the disk with the images. This container's `/` is an overlay on the latter.
+        //
+        // Device numbers cannot show whether `folder` is on one of these disks, because an overlay or a btrfs
+        // subvolume has its own device number. But all paths on a disk report the same total size, so compare the
+        // sizes.
         let watched = [&settings.kubelet_dir.join("pods"), Path::new("/")];
         let is_watched =
             watched.into_iter().any(|path| total_and_available(path).is_ok_and(|[size, _]| size == total));
@@ -84,7 +89,8 @@ impl Space {
         in_budget.min(self.above_floor(unused))
     }
 
-    /// Whether the floor is the only reason why the free space is too small for a new copy of `needed` bytes.
+    /// Whether a new copy of `needed` bytes would fit after evicting all unused copies, but only by using the space
+    /// of the floor.
     pub(super) fn is_floor_in_the_way(self, unused: &[u64], needed: u64) -> bool {
         needed > self.above_floor(unused) && needed <= self.available.saturating_add(sum(unused))
     }
@@ -104,6 +110,7 @@ impl Space {
                 self.available.saturating_add(sum(evicted)) >= needed.saturating_add(self.reserve);
             is_within_budget && leaves_reserve
         };
+        // However much space is free, keep no more than `MAX_UNUSED` unused copies.
         let min_evictions = unused.len().saturating_sub(MAX_UNUSED);
         // Take the smallest count that is enough. If none is enough, evict all unused copies.
         (min_evictions..unused.len()).find(is_enough).unwrap_or(unused.len())

@@ -1,12 +1,13 @@
 //! Manages the copies of models on this node, and the agents that download them.
 //!
 //! A copy is one version of a model in a directory of the node. This module chooses the copy for a volume, evicts the
-//! least recently used copies, and restarts agents. A "place" is a disk folder or the memory, where copies are stored.
-//! "The chart" is the Helm chart that installs the driver, and can list models to preload.
+//! least recently used copies, and restarts agents. An agent is the process that downloads the files of one copy. A
+//! "place" is a disk folder or the memory, where copies are stored. "The chart" is the Helm chart that installs the
+//! driver, and can list models to preload.
 //!
 //! A copy is in use in three cases:
 //! - A pod mounts it, or mounted it before a reboot.
-//! - A request to mount it is waiting ([`Lease`]).
+//! - A call from the kubelet is waiting to mount it ([`Lease`]).
 //! - It is the current version of a model that the chart wants on this node.
 //!
 //! A copy in use has an agent, and is neither changed nor evicted.
@@ -65,7 +66,8 @@ struct Entry {
 struct UserCount {
     /// Pods that mounted the copy.
     pods: usize,
-    /// Whether a lease existed. The lease may have turned into a mount since then.
+    /// Whether a lease existed at the time of the count. Its holder may have mounted the copy since then, so the copy
+    /// counts as used until the next count.
     had_lease: bool,
 }
 
@@ -86,7 +88,8 @@ pub(super) struct Cache {
     settings: &'static Settings,
     node: &'static NodeStatus,
     entries: RefCell<Vec<Rc<Entry>>>,
-    /// This lock is held while copies or agents change.
+    /// The lock that a task must hold to add, change or remove a copy or an agent. Its value says whether agents may
+    /// still be started.
     changes: Mutex<Phase>,
     /// Names of the models that the chart wants on this node.
     wanted_models: RefCell<BTreeSet<String>>,
@@ -99,7 +102,8 @@ impl Cache {
         // longer lists.
         let copies = ModelCopy::open_all(settings)?.into_iter().filter(|copy| copy.record().folder.exists());
 
-        // All of the chart's models count as wanted until the node's labels are known.
+        // The chart selects the nodes for a model by their labels. Until this node's labels are known, assume that it
+        // needs all of the chart's models, so that none of them is evicted.
         let wanted_models = RefCell::new(settings.models.iter().map(|model| model.name.clone()).collect());
 
         Ok(Self {
@@ -124,7 +128,7 @@ impl Cache {
         self.wanted_models.replace(names);
     }
 
-    /// Adds a directory that an agent filled earlier, unless that directory is already a copy.
+    /// Registers an existing model directory as a copy. Does nothing if the directory is already registered.
     pub(super) fn adopt(&self, record: Record, source: &AgentSpec) -> Result<(), Error> {
         if self.records().any(|other| other.dir == record.dir) {
             return Ok(());
@@ -137,8 +141,8 @@ impl Cache {
 
     /// Returns a lease on the copy of this version, and makes sure that its agent runs.
     ///
-    /// If the node has no such copy, this method updates an unused copy of another version, which saves downloading the
-    /// unchanged files. Otherwise it creates a new copy.
+    /// If the node has no such copy, this method looks for an unused copy of another version and updates that copy,
+    /// so that the unchanged files need not be downloaded again. Otherwise it creates a new copy.
     ///
     /// `charged` contains the volume's target path (where the kubelet wants it mounted) and its namespace. It is `None`
     /// if the volume does not count towards a namespace's budget.
@@ -173,7 +177,8 @@ impl Cache {
         task.await.map_err(|error| Error::io("choose", "a copy")(error.into()))?
     }
 
-    /// The copy that the volume with this target path had before a reboot.
+    /// Returns the record of the copy to which the volume at `target` is pinned. A volume is pinned to the copy that
+    /// it had mounted before the node rebooted.
     pub(super) fn pinned(&self, target: &Path) -> Option<Record> {
         self.records().find(|record| record.volumes.contains(target))
     }
@@ -230,12 +235,13 @@ impl Cache {
     /// for each of them.
     fn check_budget(&self, wanted: &Wanted, target: &Path, namespace: &str) -> Result<(), Error> {
         let budgets = &self.settings.namespace_budgets;
+        // The entry `*` applies to all namespaces that have no entry of their own.
         let Some(budget) = budgets.get(namespace).or(budgets.get("*")) else { return Ok(()) };
 
         let mut room = budget.of(Space::on_disk(&self.settings.folder, self.settings)?.total);
         for copy in self.copies() {
-            // Forget this volume's earlier charge, because the volume may have waited for another version. A failed
-            // write only leaves that charge in place.
+            // An earlier call for this volume may have charged the namespace for another version. Remove that charge.
+            // If the record cannot be written, the only effect is that the old charge remains.
             copy.update(|record| drop(record.namespaces.remove(target))).ok();
             let Record { content, volumes, namespaces, .. } = copy.record();
             let counts_for_namespace =
@@ -263,13 +269,14 @@ impl Cache {
     async fn choose(&self, wanted: &Wanted) -> Result<Lease, Error> {
         if let Some(entry) = self.find(wanted) {
             let lease = Lease::new(&entry);
+            // If the copy's files do not exist and no agent is creating them, the copy still needs its space.
             if entry.agent().is_none() && !entry.copy.record().is_laid_out() {
                 self.make_room(wanted, Some(&entry)).await?;
             }
             return Ok(lease);
         }
 
-        // Take the lease before making room, so that the older copy is not evicted.
+        // Take the lease before making room, so that the copy that will be updated is not evicted.
         let older = self.find_replaceable(wanted);
         let lease = older.as_ref().map(Lease::new);
         self.make_room(wanted, older.as_deref()).await?;
@@ -288,6 +295,8 @@ impl Cache {
     fn find_replaceable(&self, wanted: &Wanted) -> Option<Rc<Entry>> {
         let is_replaceable = |entry: &Rc<Entry>| {
             let record = entry.copy.record();
+            // A copy qualifies if it belongs to the wanted model of the chart and to no other model. It also
+            // qualifies if it has the same source and patterns, and the chart does not want it.
             let is_only_for_this_model =
                 wanted.model.as_ref().is_some_and(|model| record.models.iter().eq([&model.name]));
             let has_same_source = record.content.origin == wanted.content.origin
@@ -326,6 +335,7 @@ impl Cache {
         entry.copy.update(|record| {
             record.models.insert(model.name.clone());
             record.is_of_chart = true;
+            // `model.copy` asks for a second set of the files on disk, for a model that is kept in memory.
             if model.copy && record.disk_dir.is_none() {
                 record.disk_dir = Some(record.folder.join(COPIES).join(format!("{}.disk", entry.copy.id)));
             }
@@ -335,10 +345,12 @@ impl Cache {
 
     /// Makes sure that the copy has an agent, and starts the agent with the settings `source` if necessary.
     ///
-    /// A running agent is replaced in two cases. The first is that the agent fails, and either `source` differs from
-    /// its settings or it has run for `MIN_UPTIME`. The second requires `is_renewal`, which says that `source` has the
-    /// current settings of one of the chart's models. The agent is then replaced if its configuration has changed, or
-    /// if its credentials have changed and the download is incomplete.
+    /// `is_renewal` is true if `source` contains the current settings of one of the chart's models.
+    ///
+    /// A running agent is replaced in two cases. First, a failing agent is replaced at once if `source` differs from
+    /// its settings, and otherwise after it has run for `MIN_UPTIME`. Second, a renewal replaces even a healthy agent
+    /// if the configuration has changed. If only the credentials have changed, a renewal replaces the agent only
+    /// while the download is incomplete.
     async fn ensure_agent(&self, entry: &Entry, source: AgentSpec, is_renewal: bool) -> Result<(), Error> {
         if let Some(agent) = entry.agent() {
             let is_failing = agent.is_failing().await;
@@ -361,8 +373,9 @@ impl Cache {
 
     /// Starts the agent of a copy.
     ///
-    /// The credentials in `source` were able to read this copy's objects. So the agent is allowed to take the same
-    /// objects from other copies of the same origin.
+    /// The store has accepted the credentials in `source` for this copy's objects. If another copy from the same
+    /// origin already contains some of these objects, the agent may therefore take them from that copy instead of
+    /// downloading them.
     fn start_agent(&self, entry: &Entry, source: AgentSpec) {
         let own = entry.copy.record();
         let others =
@@ -375,8 +388,8 @@ impl Cache {
         entry.agent.replace(Some(Rc::new(agent)));
     }
 
-    /// Starts the agents of used copies, stops the agents that have lingered long enough, and evicts copies. Returns
-    /// the state of each copy.
+    /// Does the periodic maintenance. Starts missing agents for the copies in use, stops the agents that have
+    /// lingered long enough, and evicts copies. Returns the state of each copy.
     pub(super) async fn maintain(&self) -> Result<Vec<CopyStatus>, Error> {
         let changes = self.changes.lock().await;
         self.count_users()?;
@@ -460,11 +473,12 @@ impl Cache {
         for entry in self.entries() {
             let record = entry.copy.record();
             let Users { mut pods, volumes: mut targets } = volume_mounts.users(&record.dir)?;
-            // Keep a recorded volume that still has its pod but is not mounted, as after a reboot. That volume must get
-            // the same copy again.
+            // After a reboot, a volume's pod still exists but the volume is not mounted. Keep such a volume in the
+            // record, so that it gets the same copy again.
             let is_pinned = |target: &PathBuf| has_pod(target) && !volume_mounts.is_mount_point(target);
             targets.extend(record.volumes.into_iter().filter(is_pinned));
 
+            // Stop charging namespaces for volumes that no longer have a pod and are not waiting for this copy.
             let mut namespaces = record.namespaces;
             namespaces.retain(|target, _| has_pod(target) || entry.waiting.current().contains_key(target));
             // Ignore a failed write, because a full disk must not keep pods from mounting a cached model.
@@ -477,8 +491,9 @@ impl Cache {
                 .ok();
 
             if pods == 0 && record.is_of_chart {
-                // Containers may mount a model of the chart by a host path, which only their own mount tables show.
-                // Read the mount tables of all processes at most once.
+                // A container may also mount one of the chart's models as a `hostPath` volume. Such a mount appears
+                // only in the container's own mount table. So read the mount tables of all processes, and keep them
+                // in `node_mounts` for the remaining copies.
                 let usage = match node_mounts.take() {
                     Some(usage) => usage,
                     None => Usage::from_node_mounts()?,
@@ -520,6 +535,7 @@ impl Cache {
         wanted.model.as_ref().map_or(&self.settings.folder, |model| &model.folder).clone()
     }
 
+    /// Whether the copy is the current version of a model that the chart wants on this node.
     fn is_wanted(&self, entry: &Entry) -> bool {
         !entry.copy.record().models.is_disjoint(&self.wanted_models.borrow())
     }
@@ -541,7 +557,8 @@ impl Cache {
         disks.chain([("memory".to_owned(), Place::Memory)]).filter_map(usage).collect()
     }
 
-    /// Evicts copies until the wanted copy fits in place of `replaced`. If it cannot fit, evicts nothing and fails.
+    /// Evicts unused copies until there is room for the wanted copy. The space of `replaced` counts as free, because
+    /// the wanted copy will overwrite it. If evicting cannot make enough room, evicts nothing and fails.
     ///
     /// The chart's models count towards the budget, but may exceed it. They are refused only if the disk or the memory
     /// has too little free space.
@@ -566,8 +583,8 @@ impl Cache {
         self.evict(unused.iter().take(evictions)).await
     }
 
-    /// Returns what the occupancy of a place will be once `replaced` is gone and all admitted copies have taken their
-    /// space.
+    /// Returns what the occupancy of a place will be once `replaced` is gone and the agents of all copies in use have
+    /// created their files.
     fn expected_occupancy(&self, place: &Place, replaced: Option<&Entry>) -> Result<Occupancy, Error> {
         let mut occupancy = self.occupancy(place)?;
         let available = &mut occupancy.space.available;
@@ -593,8 +610,8 @@ impl Cache {
         Ok(occupancy)
     }
 
-    /// Evicts copies while a place has less free space than its reserve, or exceeds its budget. Also evicts the copies
-    /// in memory that the chart no longer wants.
+    /// Evicts unused copies from each place that exceeds its budget, or that has less free space than the driver must
+    /// leave. Also evicts the copies in memory that the chart no longer wants.
     async fn trim(&self) -> Result<(), Error> {
         let place_of =
             |record: Record| if record.in_memory { Place::Memory } else { Place::Disk(record.folder) };
@@ -603,6 +620,7 @@ impl Cache {
             // Spare a copy that was used recently, because a replacement for its last pod may be just starting. The
             // exception is a disk so full that the kubelet is about to evict pods: losing a copy is better than losing
             // a pod.
+            // The argument 0 means that no space is needed for a new copy.
             let to_evict = unused
                 .iter()
                 .take(space.evictions(kept, &unused_sizes, 0))
@@ -654,9 +672,10 @@ impl Cache {
         for entry in entries {
             let record = entry.copy.record();
             if record.percent < 100 {
-                // Cancel the download first. After SIGTERM alone, the keeper (the process that keeps readers blocked
-                // for the next agent) would keep the incomplete files open, and their space would not be freed. The
-                // request fails if no agent runs.
+                // Cancel the download before stopping the agent. If the agent only received SIGTERM, its keeper would
+                // wait for a new agent. (The keeper is the process that keeps readers blocked while an agent
+                // restarts.) It would keep the incomplete files open meanwhile, so their space would not be freed.
+                // The request fails if no agent runs, which does not matter.
                 ossc_status::Client::new(&record.dir).cancel().await.ok();
             }
             entry.stop_agent().await;
@@ -685,7 +704,8 @@ impl Entry {
         self.agent.borrow().clone()
     }
 
-    /// Whether no pod uses the copy or waits for it.
+    /// Whether no pod uses the copy or waits for it. The last condition covers pods that had mounted the copy before
+    /// a reboot.
     fn is_idle(&self) -> bool {
         self.leases.get() == 0
             && self.users.get() == UserCount::default()
@@ -754,7 +774,7 @@ pub(super) fn refusal(status: &Snapshot) -> Option<String> {
     status.refused.first().map(|file| format!("{} cannot be fetched ({remedy}): {}", file.name, file.why))
 }
 
-/// Where copies are stored: the disk of a folder, or the memory.
+/// A place in which copies are stored: either the disk that contains a folder, or the memory.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Place {
     Disk(PathBuf),
@@ -785,6 +805,7 @@ impl Place {
     fn bytes_of(&self, record: &Record) -> Option<u64> {
         let is_here = match self {
             Self::Disk(folder) => {
+                // A copy in memory takes disk space only if its files are also written to `disk_dir`.
                 record.folder == *folder && (!record.in_memory || record.disk_dir.is_some())
             }
             Self::Memory => record.in_memory,
@@ -800,7 +821,7 @@ struct Occupancy {
     kept: u64,
     /// The unused copies, the least recently used first.
     unused: Vec<Rc<Entry>>,
-    /// Their sizes in bytes, in the same order.
+    /// The sizes of the unused copies in bytes, in the same order.
     unused_sizes: Vec<u64>,
 }
 
@@ -835,6 +856,7 @@ impl WaitingPods {
         }
     }
 
+    /// Forgets the pods that no longer wait, and returns the remaining entries.
     fn current(&self) -> RefMut<'_, BTreeMap<PathBuf, Instant>> {
         let mut volumes = self.0.borrow_mut();
         // If a pod is deleted before its volume was mounted, the kubelet does not tell the driver. But it removes the

@@ -23,9 +23,11 @@ use ossc_config::Volume;
 /// Pause between two checks of a volume's keys. The check is repeated because a store may need a while to accept a new
 /// key.
 const CHECK_INTERVAL: Duration = STORE_TIMEOUT.saturating_add(Duration::from_secs(5));
-/// Pause before keys are tried again after a download has switched to them. If the store refuses an object to all keys,
-/// switching back and forth would keep its readers waiting forever. So the pause is longer than the time after which an
-/// agent fails these readers.
+/// Pause before the driver considers the same keys again, after a download has switched to them.
+///
+/// The store may refuse an object to all keys. An agent then fails the object's readers after `REFUSAL_TIMEOUT`, but
+/// each switch starts a new agent. This pause is longer than that timeout, so that switching back and forth cannot
+/// keep the readers waiting forever.
 const USE_INTERVAL: Duration = Volume::REFUSAL_TIMEOUT.saturating_mul(2);
 
 /// The settings and keys of one volume, to which a failing download may switch.
@@ -60,6 +62,7 @@ impl Failover {
     pub(super) async fn update(&'static self) {
         self.candidates.borrow_mut().retain(|target, _| has_pod(target));
 
+        // `refused` contains the settings and keys with which the copy's agent is failing.
         for (copy, refused) in self.cache.failing_loads().await {
             for target in copy.record().volumes {
                 let mut candidates = self.candidates.borrow_mut();

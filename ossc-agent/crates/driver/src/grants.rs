@@ -1,6 +1,7 @@
 //! Remembers which credentials (keys) a store has accepted, for outages and repeated mounts.
 //!
-//! A grant is the record that certain keys were able to read a certain source.
+//! A grant is the record that certain keys were able to read a certain source. During an outage of the store, a grant
+//! lets a pod mount a model that is already on the node. At other times, it saves checking each file again.
 //!
 //! `admission` adds the grants. They are saved in `STATE_DIR/csi/DRIVER/grants`, which contains only hashes of keys.
 
@@ -17,8 +18,9 @@ use super::model_copy::write_json;
 
 /// How long the driver remembers that certain keys could read every file of a version. After that, it checks again.
 const FILES_MAX_AGE: Duration = Duration::from_secs(24 * 3600);
-/// Maximum number of grants, and of versions in each grant. The oldest entries are evicted first.
+/// Maximum number of grants. Beyond it, the grant whose keys were accepted longest ago is removed.
 const MAX_GRANTS: usize = 1000;
+/// Maximum number of versions in one grant. Beyond it, the oldest version is removed.
 const MAX_VERSIONS: usize = 8;
 
 /// Identifies a grant. It is a hash of the source, its revision and patterns, and the keys that read the source.
@@ -37,8 +39,8 @@ impl GrantId {
 struct Grant {
     /// When the store last accepted the keys.
     accepted: SystemTime,
-    /// The versions in which the keys could read each file, with the time of that check. The source's latest version
-    /// comes first.
+    /// The versions of the model whose files were all readable with the keys, each with the time of that check. The
+    /// source's latest version comes first.
     versions: Vec<(String, SystemTime)>,
 }
 
@@ -70,8 +72,8 @@ impl Grants {
         Some(grant.versions.iter().map(|(version, _)| version.clone()).collect())
     }
 
-    /// Returns when these keys were found to read each file of a version. Returns `None` if there was no such check, or
-    /// if it has expired.
+    /// Returns the time at which the driver checked that these keys can read every file of `version`. Returns `None`
+    /// if there was no such check, or if it is older than `FILES_MAX_AGE`.
     pub(super) fn files_read_at(&self, id: &GrantId, version: &str) -> Option<SystemTime> {
         let grants = self.by_id.borrow();
         let (_, time) = grants.get(id)?.versions.iter().find(|(known, _)| known == version)?;

@@ -1,8 +1,9 @@
 //! Lets a volume read its bucket as the service account of its pod.
 //!
-//! With each call, the kubelet passes tokens of that service account, and it repeats the call for a mounted volume
-//! (kubernetes-csi.github.io/docs/token-requests.html). The driver stores the token in a file in memory. An agent reads
-//! that file whenever it renews its temporary credentials.
+//! The kubelet includes tokens of that service account in each call to mount the volume. It keeps repeating the call
+//! after the volume is mounted, so the driver keeps receiving fresh tokens
+//! (kubernetes-csi.github.io/docs/token-requests.html). The driver stores the token in a file in memory. The agent,
+//! which downloads the model, reads that file whenever it renews its temporary credentials.
 //!
 //! The account's annotations name the role to assume. They are the same annotations with which each cloud gives a role
 //! to an ordinary pod. The cloud decides whether the account may assume that role.
@@ -28,11 +29,12 @@ const MAX_FILE_AGE: Duration = Duration::from_secs(24 * 3600);
 pub(super) struct Identity {
     pub(super) namespace: String,
     pub(super) name: String,
+    /// The kind of store that the volume reads with this identity.
     kind: &'static Kind,
     /// The name of the cloud, as a key of the Helm value `volumes.podIdentity`.
     cloud: &'static str,
-    /// What the cloud calls the cluster as an issuer of tokens: the ARN of the OIDC provider for Alibaba, the default
-    /// tenant for Azure, and the audience for Google.
+    /// The identifier under which the cloud knows this cluster as an issuer of tokens. For Alibaba, this is the ARN
+    /// of the OIDC provider. For Azure, it is the default tenant, and for Google, the audience.
     provider: String,
     token: String,
 }
@@ -51,6 +53,7 @@ impl Identity {
             let Federation { audience, provider } = settings.federations.get(cloud)?.clone();
             let attribute = |name| request.kubelet_attribute(name).map(str::to_owned);
             let tokens: Value = serde_json::from_str(&attribute("serviceAccount.tokens")?).ok()?;
+            // The kubelet sends one token for each audience (intended recipient). Take the one for this cloud.
             let token = tokens[audience]["token"].as_str()?.to_owned();
             Some(Self {
                 namespace: attribute("pod.namespace")?,
@@ -70,8 +73,9 @@ impl Identity {
         })
     }
 
-    /// Stores the token in `folder`, and makes `source` use the role that the account's `annotations` name. Returns a
-    /// string that identifies the account and the role.
+    /// Writes the token to a file in `folder`, and changes `source` so that the agent uses it. `annotations` are
+    /// those of the service account, and name the role to assume. Returns a string that identifies the account and
+    /// the role.
     pub(super) fn apply(
         &self,
         annotations: &Labels,
@@ -102,6 +106,7 @@ impl Identity {
                 ("AWS_WEB_IDENTITY_TOKEN_FILE", token_file),
             ],
             "alibaba" => {
+                // The ARNs of the provider and of the role are the same up to the last colon.
                 let (account, _) = provider.rsplit_once(':').unwrap_or_default();
                 let role = annotation("pod-identity.alibabacloud.com/role-name")?;
                 vec![
@@ -123,6 +128,7 @@ impl Identity {
                 let key = google_external_account(provider, annotations, &token_file);
                 let key_file = path_for(&key.to_string());
                 write_json(key_file.as_ref(), &key)?;
+                // ossc treats Google's store as a kind of S3, so the key file is passed in S3's variable.
                 source.set_for(self.kind, "credentials", "file");
                 vec![("AWS_SHARED_CREDENTIALS_FILE", key_file)]
             }
@@ -134,7 +140,8 @@ impl Identity {
     }
 }
 
-/// Returns the credentials of a Google external account (google.aip.dev/auth/4117) whose token is in `token_file`.
+/// Returns the contents of a key file for a Google external account (google.aip.dev/auth/4117). The key file tells
+/// the agent to exchange the token in `token_file` for Google credentials.
 ///
 /// The account uses its own roles, unless an annotation names a Google service account to impersonate.
 fn google_external_account(provider: &str, annotations: &Labels, token_file: &str) -> Value {

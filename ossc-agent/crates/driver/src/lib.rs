@@ -1,6 +1,7 @@
 //! The CSI node driver, which provides pods with the models that they name.
 //!
-//! A copy is one version of a model in a directory of the node. A volume goes through these modules:
+//! A copy is one version of a model in a directory of the node. An agent is the process that downloads a copy. A
+//! request to mount a volume is handled by these modules, in this order:
 //! - `attributes` decides which source and which credentials (keys) the volume may use. `identity` provides the keys of
 //!   the volume's pod.
 //! - `admission` lists the model and checks the keys.
@@ -58,9 +59,11 @@ use ossc_csi::Plugin;
 
 /// How often the driver maintains its copies and reports them.
 const TICK: Duration = Duration::from_secs(2);
-/// The port of the readiness probe. A driver reports ready once the kubelet has accepted its registration. It also
-/// reports ready earlier, while it waits for its predecessor to exit, because an upgrade stops the old pod only when
-/// the new pod is ready.
+/// The port of the readiness probe.
+///
+/// A driver reports that it is ready once the kubelet has accepted its registration. It also does so while it waits
+/// for the previous driver to exit. During an upgrade, Kubernetes stops the old pod only when the new pod is ready,
+/// so the two would otherwise wait for each other.
 const READINESS_PORT: u16 = 9465;
 
 /// Runs the driver until SIGTERM or SIGINT.
@@ -88,6 +91,7 @@ pub async fn run(mut settings: Settings) -> Result<(), Error> {
 
     let report_ready_while_waiting = || is_ready.send_modify(|is_ready| *is_ready = true);
     let _lock = lock(settings, report_ready_while_waiting).await?;
+    // The previous driver is gone. This driver is not ready again until the kubelet has accepted it.
     is_ready.send_replace(false);
     save_settings(settings);
 
@@ -129,11 +133,13 @@ async fn serve_readiness(node: &NodeStatus, readiness: watch::Receiver<bool>) {
 /// Returns whether the settings are valid. Invalid settings are replaced with the last settings that worked on this
 /// node. But if another driver still serves the node, or if no settings were saved, invalid settings are an error.
 ///
-/// The fallback is needed after a reboot during a failed upgrade. Kubernetes then replaces the old pod, because that
-/// pod is not ready, and no other driver runs.
+/// The fallback is needed if a node reboots during a failed upgrade. The old pod is not ready after the reboot, so
+/// Kubernetes replaces it with a new pod that has the invalid settings. Without the fallback, the node would have no
+/// driver.
 fn check_or_restore(settings: &mut Settings) -> Result<bool, Error> {
     let Err(error) = agent_spec::check_settings(settings) else { return Ok(true) };
 
+    // A running driver holds the lock on this folder (see `lock`).
     let is_alone = File::open(settings.run_dir()).is_ok_and(|folder| folder.try_lock().is_ok());
     if !is_alone {
         return Err(error);
@@ -167,7 +173,8 @@ fn save_settings(settings: &Settings) {
 
 fn create_folders(settings: &Settings) -> Result<(), Error> {
     for folder in [settings.run_dir(), settings.state_dir()] {
-        // The parent folders must be public, because pods with a host path traverse them.
+        // The parent folders must be accessible to all users, because pods that mount a model by its host path reach
+        // it through them.
         if let Some(parent) = folder.parent() {
             ossc_sys::file::create_public_dirs(parent, |_| ()).map_err(Error::io("create", &folder))?;
         }

@@ -5,8 +5,8 @@
 //! "target path" is the path at which the kubelet wants a volume mounted, and identifies that volume.
 //!
 //! A copy is the model directory `FOLDER/.copies/ID`, and its files are in the subfolder `files`. A directory
-//! `FOLDER/NAME` that an earlier version of the chart filled is a copy as well, but its files are directly in that
-//! directory.
+//! `FOLDER/NAME` also counts as a copy, if an earlier version of the chart downloaded a model into it. Such a copy
+//! has no subfolder, so its files are directly in that directory.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +24,9 @@ use super::settings::{RUN_DIR, Settings};
 use ossc_modeldir::{STATE_DIR, model_link};
 use ossc_sys::file::{create_public_dirs, ignore_missing, replace};
 
+/// Name of the hidden directory that contains the copies.
 pub(super) const COPIES: &str = ".copies";
+/// Name of the subfolder of a copy that contains the model's files.
 const FILES: &str = "files";
 
 /// The description of a copy, which is stored as `STATE_DIR/csi/DRIVER/ID.json`. The file's modification time is the
@@ -35,6 +37,7 @@ pub(super) struct Record {
     /// The URL of the source, as shown to users.
     pub(super) url: String,
     pub(super) content: Content,
+    /// The folder from the chart's values below which the copy is stored (`FOLDER` in the module's description).
     pub(super) folder: PathBuf,
     /// The model directory.
     pub(super) dir: PathBuf,
@@ -86,13 +89,13 @@ impl Record {
     }
 }
 
-/// A copy, and the files that describe it.
+/// A copy, together with the paths of the files in which the driver stores its state.
 pub(super) struct ModelCopy {
     pub(super) id: String,
     record: RefCell<Record>,
     record_file: PathBuf,
-    /// The file with the agent's settings and credentials. With this file, the next driver can continue the download at
-    /// once. The file is on a file system in memory, so that no credentials reach a disk.
+    /// The file with the agent's settings and credentials. After a restart, the driver reads this file and continues
+    /// the download at once. The file is on a file system in memory, so that no credentials reach a disk.
     agent_spec_file: PathBuf,
 }
 
@@ -141,8 +144,8 @@ impl ModelCopy {
         self.record.borrow().clone()
     }
 
-    /// Returns the model's name in the chart. Any other copy is named by the last part of its URL and the beginning of
-    /// its id.
+    /// Returns a name for the copy. For one of the chart's models, this is the model's name. For any other copy, it
+    /// is the last part of the URL, followed by the first six characters of the copy's id.
     pub(super) fn name(&self) -> String {
         let Record { mut models, url, .. } = self.record();
         let last_part = url.rsplit('/').find(|part| !part.is_empty()).unwrap_or_default();
@@ -151,7 +154,8 @@ impl ModelCopy {
             .unwrap_or_else(|| format!("{}-{:.6}", ossc_base::text::escape_control(last_part), self.id))
     }
 
-    /// Changes the record, and stores it if it differs. Does not count as a use of the copy.
+    /// Applies `change` to the record, and writes the record's file if anything has changed. The file keeps its
+    /// modification time, because that is the time of the copy's last use.
     pub(super) fn update(&self, change: impl FnOnce(&mut Record)) -> Result<(), Error> {
         let mut record = self.record();
         let last_use = self.last_use();
@@ -215,8 +219,9 @@ impl ModelCopy {
         let Ok(target) = files.strip_prefix(&record.folder) else { return Ok(()) };
 
         for link in [path.to_owned(), in_run_dir(path)] {
-            // A container runtime creates an empty directory in place of a missing host path. Remove such a directory.
-            // The call fails for anything else, as intended.
+            // A container runtime creates an empty directory in place of a missing host path. Remove such a
+            // directory. `remove_dir` fails for a link, a file or a directory with files, and these should indeed not
+            // be removed here.
             fs::remove_dir(&link).ok();
             if fs::symlink_metadata(&link).is_ok_and(|found| !found.is_symlink()) {
                 break;
@@ -237,6 +242,7 @@ impl ModelCopy {
             remove_model_dir(directory).await?;
         }
 
+        // Find the links that `link` created. They are the entries of these two folders that point into this copy.
         let folders = [record.folder.clone(), in_run_dir(&record.folder)];
         // Folders and entries that cannot be read are skipped.
         let listings = folders.iter().filter_map(|folder| fs::read_dir(folder).ok());
@@ -286,15 +292,15 @@ pub(super) fn is_pod_on_node(target: &Path) -> bool {
     target.ancestors().nth(4).is_some_and(Path::exists)
 }
 
-/// Returns the corresponding path below /run/ossc, where the link to a model directory is created.
+/// Returns `path` with /run/ossc in front of it. The link to a model directory is created at that path.
 pub(super) fn in_run_dir(path: &Path) -> PathBuf {
     Path::new(RUN_DIR).join(path.strip_prefix("/").unwrap_or(path))
 }
 
 /// Replaces a file atomically with the JSON of `value`.
 ///
-/// The file is not synced, because a sync could wait for a whole model download. ext4 and btrfs write the file's data
-/// before the rename anyway.
+/// The file is not synced, because a sync could take as long as writing a whole model to the same disk. ext4 and
+/// btrfs write the file's data before the rename anyway.
 pub(super) fn write_json(path: &Path, value: &impl Serialize) -> Result<(), Error> {
     replace(path, |new| fs::write(new, serde_json::to_vec_pretty(value)?)).map_err(Error::io("write", path))
 }

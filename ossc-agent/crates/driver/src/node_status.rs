@@ -1,12 +1,13 @@
 //! Reports this node's copies of models to Kubernetes, and finds peers on other nodes.
 //!
-//! Both use the labels and annotations of Node objects. A peer is an agent on another node that downloads the same
-//! model and shares its blocks. The seeds of an agent are the peers that it contacts first.
+//! Both tasks use the labels and annotations of Node objects. A copy is a directory with one version of a model, and
+//! its agent is the process that downloads it. A peer is an agent on another node that downloads the same model and
+//! shares its blocks. The seeds of an agent are the peers that it contacts first.
 //!
-//! A node announces the address of its agent before it looks for the agents of other nodes. If two nodes start at once,
-//! at least one of them therefore finds the other, and the agents then tell each other about further peers. In a large
-//! cluster, a node that finds enough other nodes announces itself later (`pacing`). If the API server is down,
-//! downloads run without peers.
+//! A node announces the address of its agent before it looks for the agents of other nodes. If two nodes start at
+//! once, at least one of them therefore finds the other, and the agents then tell each other about further peers. In
+//! a large cluster, a node that finds enough other nodes announces itself later, to limit the load on the API server
+//! (see the module `pacing`). If the API server is down, downloads run without peers.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -25,14 +26,14 @@ use ossc_csi::{Api, ApiError, Metadata, PublishRequest};
 
 /// The first port on which agents listen for peers. It is also the agent's documented default port.
 const FIRST_PORT: u16 = 7600;
-/// Age at which the node's labels are read again.
+/// How long the node's labels are cached before they are read again.
 const LABELS_MAX_AGE: Duration = Duration::from_secs(10);
-/// Age at which the number of nodes is read again.
+/// How long the number of nodes is cached before it is read again.
 const NODE_COUNT_MAX_AGE: Duration = Duration::from_secs(60);
 /// Pause between two attempts to remove the startup taints.
 const TAINT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// Longest pause after a removal of the startup taints. The pauses are 2 s, 4 s, 8 s and so on, so the taints are
-/// removed for the last time after about four minutes.
+/// Longest pause before the driver checks again that the startup taints are gone. The pause doubles after each check
+/// (2 s, 4 s, 8 s and so on), so the last check happens after about four minutes.
 const MAX_TAINT_PAUSE: Duration = Duration::from_secs(256);
 /// A new agent has enough seeds if it finds peers on this many other nodes. More than one is needed, because some of
 /// the listed peers may have exited.
@@ -78,10 +79,11 @@ impl State {
 /// The names of a driver's labels and annotations.
 pub(super) struct Keys {
     label_prefix: String,
-    /// The annotation with a text about all copies. Every node with a driver has this annotation.
+    /// The annotation that describes all copies on the node, for people to read. Every node with a driver has this
+    /// annotation.
     pub(super) models: String,
-    /// The annotation that lists the node's agents as JSON. Each entry is the name of a group of peers (a cluster) and
-    /// the agent's address.
+    /// The annotation that lists the node's agents as JSON. Each entry is a pair of `Announcement::cluster` and the
+    /// agent's address.
     peers: String,
     /// Taints that keep pods off a new node until the driver is registered. Without the taints, the first mounts would
     /// fail, and the kubelet would back off for minutes.
@@ -131,6 +133,8 @@ impl Keys {
                 _ if *has_agent => State::Loading,
                 _ => continue,
             };
+            // The copy gets a label for its URL, and one for each model of the chart that it belongs to. If several
+            // copies share a label, the greatest `State` wins.
             for name in record.models.iter().chain([&record.url]) {
                 states.entry(self.label(name)).and_modify(|old| *old = state.max(*old)).or_insert(state);
             }
@@ -169,16 +173,18 @@ pub(super) struct NodeStatus {
     name: String,
     /// IP address of the driver's pod.
     address: IpAddr,
-    /// Identifies the driver's `DaemonSet`, whose size tells how many nodes run a driver.
+    /// Identifies the driver's `DaemonSet`. The number of its pods is the number of nodes that run a driver.
     daemon_set: (String, String),
-    /// The node's metadata from the last response, and the time of that response. The lock keeps patches in order.
+    /// The node's metadata from the last response, and the time of that response. The lock is held during a patch, so
+    /// that an older patch cannot overtake a newer one.
     known: Mutex<Option<(Metadata, Instant)>>,
-    /// The labels and the text of the last report.
+    /// The labels, and the text of the annotation `Keys::models`, from the last call of `report`.
     reported: RefCell<Option<(Labels, String)>>,
     /// The announced agents, by the ids of their copies.
     announced: RefCell<BTreeMap<String, Announcement>>,
     /// Whether the last request to the API server failed.
     is_failing: Cell<bool>,
+    /// Decides when this node may write to the API server.
     pacing: RefCell<Pacing>,
     /// When the number of nodes in the cluster was last read.
     counted: Cell<Option<Instant>>,
@@ -221,7 +227,8 @@ impl NodeStatus {
         self.address
     }
 
-    /// The labels of the node; None until the API server has answered once.
+    /// Returns the labels of the node, or `None` if the API server has never answered. Also refreshes the cached
+    /// metadata of the node and the number of nodes, if they are out of date.
     pub(super) async fn labels(&self) -> Option<Labels> {
         let mut known = self.known.lock().await;
         // `resourceVersion=0` lets the API server answer from its cache.
@@ -242,7 +249,8 @@ impl NodeStatus {
 
     /// Removes the startup taints, and retries until that succeeds.
     ///
-    /// It then checks again several times, because a provisioner may restore the taints while it registers the node.
+    /// After that, it repeats the removal several times. The tool that provisions the node may put the taints back
+    /// while it registers the node.
     pub(super) async fn admit_pods(&self) {
         let mut pause = TAINT_RETRY_INTERVAL;
         while pause <= MAX_TAINT_PAUSE {
@@ -292,7 +300,8 @@ impl NodeStatus {
 
     /// Assigns a port to the agent of a copy, and announces the agent to the other nodes.
     ///
-    /// Returns the agent's settings for peers. Their seeds are the agents that download the same version.
+    /// Returns the value of `peers` for the agent's configuration. The seeds in it are the addresses of the agents
+    /// that download the same version.
     pub(super) async fn announce(&self, id: &str, record: &Record) -> Value {
         self.withdraw(id);
         let is_free =
@@ -319,8 +328,8 @@ impl NodeStatus {
         self.announced.borrow_mut().remove(id);
     }
 
-    /// Returns the addresses of the agents that download this version, and whether enough of these agents are on other
-    /// nodes.
+    /// Returns the addresses of the agents that download the same version as `own`. The second value says whether at
+    /// least `MIN_SEEDS` other nodes have such an agent.
     async fn seeds(&self, own: &Announcement) -> (Vec<SocketAddr>, bool) {
         let mut seeds = Vec::new();
         let mut other_nodes = 0;
@@ -364,10 +373,12 @@ impl NodeStatus {
         let mut known = self.known.lock().await;
         let Some((node, _)) = &*known else { return };
 
-        // Until this driver's first report, keep the labels and the text that the previous driver reported.
+        // Until this driver's first report, keep the labels and the text that the previous driver process on this
+        // node reported.
         let (mut labels, text) = self.reported.borrow().clone().unwrap_or_else(|| {
             (node.labels.clone(), node.annotations.get(&self.keys.models).cloned().unwrap_or_default())
         });
+        // Other nodes search by label. So each announced agent needs its label, even before its copy is reported.
         let announced: Vec<_> = self.announced.borrow().values().cloned().collect();
         for agent in &announced {
             labels.entry(agent.label.clone()).or_insert(State::Loading.as_str().to_owned());
@@ -416,7 +427,8 @@ fn text_of(copies: &[CopyStatus], failures: &[(String, String)]) -> String {
     let texts =
         copies.iter().map(describe_copy).chain(failures.iter().map(|(url, reason)| (failed(url, reason), 0)));
 
-    // A pod chooses its own URL. Escape the text, so that `reports_pods` cannot mistake a URL for a number of pods.
+    // `reports_pods` searches the text for suffixes such as ` (2 pods)`. A pod chooses its own URL, which could
+    // contain the same characters. So escape them before appending the real suffix.
     let with_pods = |(text, pods): (String, usize)| {
         text.replace(" pod)", "%20pod)").replace(" pods)", "%20pods)") + &pods_text(pods)
     };

@@ -1,8 +1,8 @@
 //! Limits the rate at which all drivers of a cluster write to the API server.
 //!
-//! For each patch, the API server stores the whole Node object again, and wakes all watchers of nodes. So time is
-//! divided into periods, and each node writes once per period, in its own slot. The period grows with the number of
-//! nodes.
+//! For each patch, the API server stores the whole Node object again, and wakes all watchers of nodes. To limit that
+//! load, time is divided into periods, and each node writes at most once per period. Each node has its own moment in
+//! the period, called its slot. The period grows with the number of nodes, so the total rate stays the same.
 
 use std::time::Duration;
 
@@ -12,8 +12,8 @@ const PERIOD_PER_NODE: Duration = Duration::from_millis(120);
 /// The period in a cluster of up to 50 nodes. In such a cluster, a node also writes between its slots if a label
 /// changes.
 const SHORTEST_PERIOD: Duration = Duration::from_secs(6);
-/// A node waits at most 1/60 of the period before it announces a download to the other nodes. With 1,000 nodes, the
-/// period is 120 s, so the wait is at most 2 s.
+/// The period divided by this number is the longest time that a node waits before it announces a download to the
+/// other nodes. With 1,000 nodes, the period is 120 s, so the wait is at most 2 s.
 const ANNOUNCEMENTS_PER_PERIOD: u32 = 60;
 
 /// Decides when this node may write.
@@ -42,7 +42,8 @@ impl Pacing {
     pub(super) fn allows(&mut self, now: Duration, is_urgent: bool) -> bool {
         let period = self.period;
         let offset = period.mul_f64(self.phase);
-        // Numbers the periods, shifted by this node's offset. The number changes each time the node's slot begins.
+        // `slot` returns how many times this node's slot has begun up to a given time. If the result differs for two
+        // times, a slot has begun between them.
         let slot = |time: Duration| (time + offset).as_millis() / period.as_millis();
 
         let last_asked = self.asked.replace(now);

@@ -2,8 +2,8 @@
 //!
 //! Pods mount such a model through a claim (a PersistentVolumeClaim). A copy is one version of a model on this node.
 //!
-//! A driver lists the files of each model only once, so that all claims mount the version that was preloaded. It lists
-//! the files again when the credentials change, or while the download fails.
+//! After it starts, the driver asks the store for each model's list of files only once, so that all claims mount the
+//! version that was preloaded. It lists the files again when the credentials change, or while the download fails.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -18,10 +18,10 @@ use super::node_status::Labels;
 use super::settings::{Model, Settings};
 use ossc_base::error_chain;
 
-/// The first pause after a failure. The pause doubles with each further failure, until the model's settings change.
-/// Frequent retries would do harm, because all nodes share a hub's rate limit.
+/// The first pause after a failure. The pause doubles with each further failure, because all nodes share a hub's rate
+/// limit and frequent retries would use it up. A change of the model's settings resets the pause.
 const FIRST_PAUSE: Duration = Duration::from_secs(2);
-/// The longest pause between two attempts of the preloader itself.
+/// The longest pause between two attempts while no pod is waiting for the model.
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 /// The longest pause while a pod waits to mount the model.
 const LONGEST_PAUSE_FOR_CLAIM: Duration = Duration::from_secs(4);
@@ -32,6 +32,7 @@ struct Failure {
     source: AgentSpec,
     error: Arc<Error>,
     time: Instant,
+    /// How long to wait after `time` before the next attempt.
     pause: Duration,
 }
 
@@ -53,8 +54,8 @@ pub(super) struct Preloader {
 }
 
 impl Preloader {
-    /// Creates the preloader, and adopts the directories that agents of an earlier version of the chart have filled.
-    /// These directories stay in place, because pods may be using them.
+    /// Creates the preloader. Agents of an earlier version of the chart may have left model directories on the node,
+    /// which this function registers as copies. It does not move these directories, because pods may be using them.
     pub(super) fn new(settings: &'static Settings, cache: &'static Cache) -> Self {
         for model in &settings.models {
             if let Err(error) = adopt(model, settings, cache) {
@@ -76,6 +77,7 @@ impl Preloader {
         self.states.borrow_mut().retain(|name, _| models.iter().any(|model| model.name == *name));
 
         for model in models {
+            // Mark the model as busy, and start a task for it unless one is already running.
             let was_busy = self.with_state(model, |state| std::mem::replace(&mut state.is_busy, true));
             if !was_busy {
                 tokio::task::spawn_local(self.keep_loaded(model.clone()));
@@ -83,7 +85,7 @@ impl Preloader {
         }
     }
 
-    /// URL and error of each model that has no copy.
+    /// Returns the URL and the error of each model whose last attempt has failed.
     pub(super) fn failures(&self) -> Vec<(String, String)> {
         let states = self.states.borrow();
         let failure = |model: &Model| {
@@ -99,8 +101,8 @@ impl Preloader {
         self.acquire_with_backoff(name, LONGEST_PAUSE_FOR_CLAIM).await
     }
 
-    /// Returns the copy of a model. During the pause after a failure, returns that failure instead of trying again.
-    /// `longest_pause` limits the pause.
+    /// Returns a lease on the copy of a model. If the last attempt failed and the pause after it is not over, returns
+    /// the same error without trying again. `longest_pause` is the longest pause that the caller accepts.
     async fn acquire_with_backoff(&self, name: &str, longest_pause: Duration) -> Result<Lease, Error> {
         let model = self.settings.model(name)?;
         let source = AgentSpec::for_model(model, self.settings);
@@ -148,7 +150,8 @@ impl Preloader {
         let chosen =
             self.with_state(model, |state| state.chosen.clone()).filter(|(earlier, _)| earlier == source);
         let cached = self.cached_version(model, &connected);
-        // Limit the wait for a silent store only if there is a cached version to fall back on.
+        // Use the version that was chosen earlier, or the cached version in offline mode. Otherwise, ask the store.
+        // That request has a time limit only if there is a cached version to fall back on.
         let listed = match (chosen, &cached) {
             (Some((_, content)), _) => Ok(content),
             (None, Some(content)) if connected.config.offline => Ok(content.clone()),
@@ -189,8 +192,8 @@ impl Preloader {
             .find(|content| content.origin == origin && content.selection == selection && content.bytes > 0)
     }
 
-    /// Lists the model and starts its download, if that has not happened with the current settings or if its agent
-    /// fails.
+    /// Makes sure that the model is downloaded. Lists its files and starts an agent in two cases: if no version has
+    /// been chosen with the current settings, or if the model's agent is failing.
     async fn keep_loaded(&'static self, model: Model) {
         let source = AgentSpec::for_model(&model, self.settings);
         let is_current = self
@@ -199,8 +202,8 @@ impl Preloader {
         if !is_current || self.cache.is_failing(&model.name).await {
             self.with_state(&model, |state| state.chosen = None);
             if self.acquire_with_backoff(&model.name, LONGEST_PAUSE).await.is_ok() {
-                // After replacing a failed agent, stay busy for a while, so that another failure does not cause another
-                // listing at once.
+                // If `is_current` is set, this task has just replaced a failing agent. Keep the model marked as busy
+                // for a while. Otherwise, an agent that fails again would cause another listing at once.
                 tokio::time::sleep(if is_current { LONGEST_PAUSE } else { Duration::ZERO }).await;
             }
         }
@@ -225,6 +228,7 @@ fn adopt(model: &Model, settings: &Settings, cache: &Cache) -> Result<(), Error>
     let source = AgentSpec::for_model(model, settings);
     let connected = source.connect()?;
     let directories = [Some(&dir), disk_dir.as_ref()].into_iter().flatten();
+    // Find out which version the directory contains, from the objects that its agent recorded.
     let objects = directories
         .flat_map(|dir| ossc_modeldir::recorded_objects(dir))
         .find(|objects| !objects.is_empty())

@@ -5,8 +5,12 @@
 //! cause is new. If the same cause recurs, the call stays open while the driver retries, and the pod starts as soon as
 //! it can.
 //!
-//! A volume either names its source itself (inline), or is a claim of a model that the Helm chart lists. It mounts a
-//! copy, which is one version of the model on this node.
+//! There are two kinds of volume. An inline volume has the URL of its model in the pod's own spec. A claim is a
+//! PersistentVolumeClaim for one of the models that the driver's Helm chart lists. The preloader is the part of the
+//! driver that downloads those listed models, whether or not a pod has asked for them.
+//!
+//! Both kinds mount a copy, which is a directory on this node with one version of the model. For each copy in use,
+//! the driver runs an agent, which is the process that downloads the files.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -45,12 +49,15 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(100);
 /// How long the driver retries with a secret that was refused. The time is short because a corrected secret only
 /// arrives with the kubelet's next call.
 const SECRET_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause between two retries, each of which lists the source. A claim can retry faster, because it only asks the
-/// preloader, which has its own backoff.
+/// Pause between two attempts to mount an inline volume. Each attempt asks the store for the list of the model's
+/// files.
 const RETRY_INTERVAL: Duration = Duration::from_secs(4);
+/// Pause between two attempts to mount a claim. This pause can be shorter, because an attempt sends no request to the
+/// store. It only asks the preloader, which spaces out its own requests.
 const CLAIM_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// How often to poll an agent. The first interval applies before its files become visible, and the second afterwards.
+/// How often to ask an agent for its status until it has made the model's files visible.
 const START_POLL: Duration = Duration::from_millis(20);
+/// How often to ask an agent for its status once the files are visible.
 const PROGRESS_POLL: Duration = Duration::from_millis(500);
 
 /// The driver's service for the kubelet.
@@ -89,6 +96,8 @@ impl NodeService for Publisher {
         let target = Path::new(&request.target_path);
         let volume = self.volume_of(&request).await;
         let source = volume.as_ref().ok().and_then(|volume| self.source_of(volume).ok());
+        // Store the volume's credentials, so that a failing download can switch to them. `offer` returns whether the
+        // volume's settings or credentials (keys) have changed since the last call.
         let has_new_keys = source.is_some_and(|source| self.failover.offer(target, source));
 
         // The kubelet also repeats its call for a volume that is already mounted. Use such a call to check the volume's
@@ -102,6 +111,7 @@ impl NodeService for Publisher {
                 }
                 is_due
             };
+            // The closure also records the time of the check, so it is only called for an inline volume.
             if let Ok(Volume::Inline(inline)) = volume
                 && self.with_volume(target, begin_refresh_if_due)
             {
@@ -189,13 +199,17 @@ impl Publisher {
 
         let mut last_error = None;
         loop {
+            // `mount` keeps this text up to date with what it is waiting for. The text is reported on a timeout.
             let state = RefCell::new("the store has not listed the model yet".to_owned());
             let error = match timeout_at(began + CALL_TIMEOUT, self.mount(volume, request, &state)).await {
                 Ok(Ok(())) => return Ok(()),
                 Ok(Err(error)) => error,
+                // The call has timed out. Report the previous attempt's error, or else what `mount` was waiting for.
                 Err(_) => return Err(last_error.unwrap_or(Error::Waiting(state.take()))),
             };
 
+            // If the volume has a secret and the store is not down, the secret may be the cause of the error. Give up
+            // sooner in that case, so that the kubelet can call again with a corrected secret.
             let time_limit =
                 if request.secrets.is_empty() || error.is_outage() { CALL_TIMEOUT } else { SECRET_TIMEOUT };
             // A retry cannot help if the volume's attributes are wrong or not allowed.
@@ -215,7 +229,8 @@ impl Publisher {
         }
     }
 
-    /// Mounts the copy for a volume when it is ready. Meanwhile, `state` describes what is missing.
+    /// Waits until the copy for a volume is ready, and mounts it. While waiting, this method writes a message to
+    /// `state` that says what it is waiting for.
     async fn mount(
         &self,
         volume: &Volume,
@@ -236,11 +251,12 @@ impl Publisher {
         await_files(&lease, target, ready, state).await?;
 
         let layout = if let Volume::Inline(inline) = volume { inline.layout.as_ref() } else { None };
+        // If the volume has a special layout, make a closure that writes it. `attach` calls that closure later.
         let write_layout = layout.map(|layout| || layout.write(target, content.commit_id()));
         let attach_with = |protection| attach(&lease.record(), target, protection, write_layout);
 
-        // If `readonly` is set, the kubelet itself mounts the volume read-only into the containers, so a plain flag is
-        // enough.
+        // If `readonly` is set, the kubelet itself mounts the volume read-only into the containers. An ordinary
+        // read-only mount flag is then enough to keep the pod from changing the files.
         let protection = if request.readonly { Protection::Flag } else { Protection::Locked };
         let mut mounted = attach_with(protection);
         let is_unsupported = mounted.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Unsupported);
@@ -284,23 +300,26 @@ impl Publisher {
         }
     }
 
-    /// Returns a lease on the copy for a volume, why that version was chosen, and the content that was listed for the
-    /// volume.
+    /// Chooses the copy for a volume. Returns a lease that keeps the copy in use, the reason why its version was
+    /// chosen, and the [`Content`] that describes the volume's selection of files.
     ///
-    /// The content may differ from the copy's own record, because the copy may have got the same files from another
-    /// commit or other patterns.
+    /// That description may differ from the one in the copy's record, although the files are the same. For example,
+    /// the copy may have been created for another commit, or with other patterns.
     async fn acquire(
         &self,
         volume: &Volume,
         request: &PublishRequest,
     ) -> Result<(Lease, Basis, Content), Error> {
         let target = Path::new(&request.target_path);
+        // A volume is pinned to a copy if it had mounted that copy before the node rebooted.
         let Admitted { wanted, basis } = match (volume, self.cache.pinned(target)) {
             (Volume::Inline(inline), pinned) => self.admission.admit(inline, pinned).await?,
             (Volume::Claim(model), None) => {
                 return Ok((self.preloader.acquire(model).await?, Basis::Current, Content::default()));
             }
             (Volume::Claim(model), Some(Record { url, content, in_memory, .. })) => {
+                // Mount the pinned version again. The preloader's lease is only needed to find out whether that
+                // version is still the current one.
                 let is_current = |lease: &Lease| lease.record().content.version == content.version;
                 let current = self.preloader.acquire(model).await.ok().filter(is_current);
                 let basis = if current.is_some() { Basis::Current } else { Basis::Pinned };
@@ -310,6 +329,7 @@ impl Publisher {
         };
 
         let content = wanted.content.clone();
+        // Only an inline volume on disk counts against the disk budget of its pod's namespace.
         let is_charged = matches!(volume, Volume::Inline(_)) && !wanted.in_memory;
         let namespace = if is_charged { request.kubelet_attribute("pod.namespace") } else { None };
         let charged = namespace.map(|name| (target.to_owned(), name.to_owned()));
@@ -317,18 +337,18 @@ impl Publisher {
     }
 }
 
-/// The state that a copy must reach before it is mounted.
+/// The condition that a copy must meet before it is mounted. Each variant is stricter than the one before it.
 #[derive(Clone, Copy)]
 enum Ready {
     /// The files are visible. A file that cannot be fetched does not prevent the mount, because the pods of a claim may
     /// not need that file.
     Visible,
-    /// The files are visible, and no file has failed.
+    /// The files are visible, and the download is going well: no file has failed.
     Loading,
     Complete,
 }
 
-/// Waits until a copy has reached the state `ready`. Meanwhile, `state` describes the progress.
+/// Waits until a copy meets the condition `ready`. While waiting, this function writes a progress message to `state`.
 async fn await_files(
     lease: &Lease,
     target: &Path,
@@ -381,8 +401,8 @@ fn attach(
 
     fs::create_dir_all(target)?;
     bind_mount::mount_read_only(&record.files(), target, STATE_DIR, protection, fill).inspect_err(|_| {
-        // Remove the target, because the kubelet does not ask for that after a failed call. The mount's error is the
-        // one to report.
+        // Remove the target directory here, because the kubelet does not ask the driver to clean up after a failed
+        // call. If the removal fails too, the error of the mount is still the more useful one to report.
         fs::remove_dir(target).ok();
     })
 }

@@ -16,8 +16,8 @@ use ossc_base::ByteSize;
 pub(super) const RUN_DIR: &str = "/run/ossc";
 /// The state directory of agents.
 pub(super) const STATE_DIR: &str = "/var/lib/ossc";
-/// Default for `key_grace_hours`. It repeats the default in values.yaml, because `helm upgrade --reuse-values` does not
-/// read that file.
+/// Default for `key_grace_hours`. It repeats the default in values.yaml, because `helm upgrade --reuse-values` does
+/// not read that file, and can therefore leave the value unset.
 const KEY_GRACE_HOURS: u32 = 24;
 
 /// Environment variables, by name.
@@ -33,17 +33,19 @@ pub struct Settings {
     /// Namespace and name of its DaemonSet.
     pub(super) daemon_set: (String, String),
     pub(super) kubelet_dir: PathBuf,
-    /// The folder for volumes that name their own source. `endpoint` is the default endpoint of their buckets.
+    /// The folder in which the driver stores the models of inline volumes. An inline volume has the URL of its model
+    /// in the pod's spec, instead of naming one of `models`.
     pub(super) folder: PathBuf,
+    /// The default endpoint for the buckets of inline volumes.
     pub(super) endpoint: String,
-    /// Configuration of the agents of volumes that name their own source.
+    /// The configuration for the agents (the download processes) of inline volumes.
     pub config: Map<String, Value>,
     pub(super) disk_budget: Budget,
     pub(super) memory_budget: Budget,
     /// How much disk the volumes of a namespace may use, by the namespace's name. The entry `*` applies to all other
     /// namespaces.
     pub(super) namespace_budgets: BTreeMap<String, Budget>,
-    /// The share of a disk that copies of models must leave free, if the kubelet watches that disk.
+    /// The share of a disk that copies of models must leave free, if the kubelet evicts pods when that disk fills up.
     pub(super) disk_reserve: Option<Budget>,
     /// Namespaces whose pods may keep models in memory. `None` and the entry `*` both allow all namespaces.
     pub(super) memory_namespaces: Option<Vec<String>>,
@@ -53,7 +55,7 @@ pub struct Settings {
     pub(super) directories: Vec<String>,
     /// The entries of `directories` that the driver mounts into its container itself.
     pub(super) shares: Vec<Share>,
-    /// Namespaces whose pods use the driver's identity if they have no secret.
+    /// Namespaces whose volumes read from the store with the driver's own credentials, unless they have a secret.
     pub(super) identity_namespaces: Vec<String>,
     /// The clouds in which a volume can use the identity of its pod, by name.
     pub(super) federations: BTreeMap<String, Federation>,
@@ -70,7 +72,7 @@ pub struct Settings {
     pub(super) psk_file: Option<PathBuf>,
     pub(super) metrics: bool,
     pub(super) models: Vec<Model>,
-    /// The bytes of the file.
+    /// The unparsed content of `driver.json`. It is kept so that the driver can save it in [`Self::saved_file`].
     #[serde(skip)]
     pub(super) text: Vec<u8>,
 }
@@ -132,7 +134,8 @@ impl Settings {
 
     /// Writes the CA certificates to a file, and sets that file in each agent configuration that has no `caFile` yet.
     ///
-    /// The file's name contains a hash of its content, so that a different file of an earlier driver stays unchanged.
+    /// The file's name contains a hash of its content, so that a driver with new certificates does not overwrite the
+    /// file of the previous driver.
     pub(super) fn install_ca_bundle(&mut self) -> Result<(), Error> {
         if self.ca_bundle.trim().is_empty() {
             return Ok(());
@@ -206,6 +209,7 @@ impl Default for Budget {
 }
 
 impl Budget {
+    /// Returns the budget in bytes, for a disk or a memory of `total` bytes.
     pub(super) fn of(self, total: u64) -> u64 {
         match self {
             Self::Bytes(bytes) => bytes,
@@ -220,7 +224,7 @@ impl TryFrom<String> for Budget {
     fn try_from(text: String) -> Result<Self, String> {
         let budget = match text.trim().strip_suffix('%') {
             Some(percent) => percent.trim().parse().ok().filter(|percent| *percent <= 100).map(Self::Percent),
-            // Kubernetes writes sizes like `500Gi` and `1.5Ti`. A fraction needs a unit.
+            // Kubernetes writes sizes like `500Gi` and `1.5Ti`. Refuse a fraction without a unit, such as `1.5`.
             None if text.contains('.') && !text.contains(char::is_alphabetic) => None,
             None => {
                 // Parse the size without its decimal point, and then divide by 10 for each digit after the point. For

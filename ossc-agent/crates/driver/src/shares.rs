@@ -1,8 +1,8 @@
 //! Mounts the node's directories from the Helm value `volumes.directories` into the driver's container.
 //!
-//! Such a directory may be a network share that hangs. If the driver's pod mounted it as a `hostPath` volume, that pod
-//! could then not start. So the driver mounts the directory itself, and a hang blocks only one thread and the volumes
-//! that name the directory.
+//! Such a directory may be a network share that hangs. If the driver's pod mounted it as a `hostPath` volume, a
+//! hanging share would keep the pod from starting. So the driver mounts the directory itself, on a separate thread. A
+//! hang then blocks only that thread, and the volumes whose source is in the directory.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -1,4 +1,6 @@
-//! The steps that the Helm chart's hooks run during `helm uninstall` with `cleanUp`.
+//! The steps that the Helm chart's hooks run during `helm uninstall`.
+//!
+//! The hooks run only if the chart's value `cleanUp` is set. They delete the downloaded models from all nodes.
 
 use std::fs;
 use std::path::Path;
@@ -16,8 +18,10 @@ use ossc_sys::file::ignore_missing;
 
 /// How long to wait for pods to end. By default, they have 30 s (`terminationGracePeriodSeconds`).
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long to wait for all nodes to delete their models. A node that is down still counts as ready for up to 50 s
-/// (`--node-monitor-grace-period`), and Helm waits 5 minutes for a hook.
+/// How long to wait for all nodes to delete their models.
+///
+/// The wait must be long enough to notice a node that is down, which counts as ready for up to 50 s
+/// (`--node-monitor-grace-period`). It must be shorter than the 5 minutes that Helm waits for a hook.
 const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time within which the drivers report that a volume was mounted or unmounted.
@@ -25,7 +29,7 @@ const REPORT_DELAY: Duration = Duration::from_secs(8);
 
 /// Waits until no pod on a running node uses a volume of the driver, and fails after a timeout.
 ///
-/// The kubelet could not remove such a pod once the driver is gone.
+/// The driver must stay installed until then, because the kubelet needs it to unmount the volumes of such a pod.
 pub async fn await_unused(settings: &Settings) -> Result<(), Error> {
     let is_in_use = |node: &Node, models: &str| node.is_ready() && reports_pods(models);
     let nodes = await_no_pending_node(settings, UNUSED_TIMEOUT + REPORT_DELAY, is_in_use).await?;
@@ -50,8 +54,8 @@ pub async fn await_clean_up(settings: &Settings) -> Result<String, Error> {
     ))
 }
 
-/// Polls until `is_pending` is false for every node with the driver's annotation, or until the timeout. Returns each
-/// annotated node with its annotation.
+/// Polls until `is_pending` is false for every node with the driver's annotation, or until the timeout. In both
+/// cases, returns all nodes that still have the annotation, each with the annotation's text.
 async fn await_no_pending_node(
     settings: &Settings,
     timeout: Duration,
@@ -80,8 +84,9 @@ async fn await_no_pending_node(
 /// On success this function never returns, and the process runs until SIGTERM. It runs in a DaemonSet, so the kubelet
 /// would restart its container after an exit.
 ///
-/// Deletes nothing while the driver is installed or a model is mounted. That check is needed because `kubectl apply` of
-/// a rendered chart starts the hook at once.
+/// Deletes nothing while the driver is installed or a model is mounted. That check is needed because only Helm knows
+/// when to run a hook. If a user renders the chart and installs it with `kubectl apply`, the hook starts during the
+/// installation.
 pub async fn clean_up(settings: &Settings) -> Result<(), Error> {
     let api = Api::in_cluster()?;
     let name = node_name()?;
@@ -93,8 +98,9 @@ pub async fn clean_up(settings: &Settings) -> Result<(), Error> {
     super::create_folders(settings)?;
     let lock = super::lock(settings, || ()).await?;
 
-    // Wait for the keeper service to exit. When their pod ends, its keepers still work on the model directories: they
-    // hide incomplete files and remove the eBPF programs that guard them.
+    // Wait for the keeper service to exit. Its keepers are the processes that block readers while no agent runs. When
+    // their pod is stopped, they still need the model directories, in order to hide incomplete files and to remove
+    // the eBPF programs that guard those files.
     let deadline = Instant::now() + UNUSED_TIMEOUT;
     while ossc_keeper::is_service_running() && Instant::now() < deadline {
         sleep(POLL_INTERVAL / 10).await;
@@ -136,6 +142,8 @@ pub async fn clean_up(settings: &Settings) -> Result<(), Error> {
 /// Errors are ignored, because removing a folder is meant to fail if another agent still has files in it.
 fn remove_shared_files(settings: &Settings) {
     let state_dir = Path::new(STATE_DIR);
+    // `model-dirs` contains a symbolic link for each model directory of the node. Remove the links to this driver's
+    // deleted directories.
     let entries = fs::read_dir(state_dir.join("model-dirs")).into_iter().flatten();
     for record in entries.filter_map(Result::ok) {
         let record = record.path();
@@ -158,6 +166,7 @@ fn remove_shared_files(settings: &Settings) {
         fs::remove_file(ossc_keeper::SERVICE_SOCKET).ok();
     }
 
+    // Remove the empty folders that contained the copies. Below /run/ossc, remove their empty parents too.
     let copy_folders: Vec<_> = settings.folders().map(|folder| folder.join(COPIES)).collect();
     let run_folders: Vec<_> =
         copy_folders.iter().map(|folder| in_run_dir(folder)).chain([settings.run_dir()]).collect();

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use super::Error;
 use ossc_sys::procfs::{self, Mount, mount_id_in_table, parse_mounts};
 
-/// Mount tables at one moment.
+/// A snapshot of mount tables, from which the users of a copy can be found.
 pub(super) struct Usage {
     /// The driver's own mount table. It lists each volume and each `subPath` below the kubelet's folder `pods`.
     own: String,
@@ -42,8 +42,9 @@ impl Usage {
         let mut seen = BTreeSet::new();
 
         for pid in procfs::process_ids().map_err(Error::io("list", "/proc"))? {
-            // Read each namespace's table only once. Reading a namespace's name needs more privileges than reading its
-            // table. If the name is not readable, read the table anyway. Both reads fail if the process has exited.
+            // Many processes share a mount namespace, so use the namespace's name to read each table only once.
+            // Reading the name needs more privileges than reading the table. If the name is not readable, read the
+            // table anyway. If the process has exited, both reads fail and it is skipped.
             let name = fs::read_link(format!("/proc/{pid}/ns/mnt")).ok();
             let was_seen = name.as_ref().is_some_and(|name| seen.contains(name));
             if !was_seen && let Ok(table) = procfs::mount_table_of(pid) {
@@ -82,12 +83,14 @@ impl Usage {
         let root = Path::new(containing.root).join(path_in_mount);
 
         // A model in memory is a tmpfs that is mounted at `directory`, and this mount also appears in other mount
-        // namespaces. It must not count as a user of the copy. Recognize it by the last component of its mount point
-        // only, because a symbolic link may give it another path in those namespaces.
+        // namespaces. That mount is the copy itself, and must not count as a user. To recognize it, compare only the
+        // last component of the mount point, because a symbolic link may give it another path in those namespaces.
         let is_itself = |mount: &Mount<'_>| {
             path_in_mount.as_os_str().is_empty()
                 && Path::new(mount.mount_point).ends_with(last_component(directory))
         };
+        // A mount uses the copy if it is a bind mount of the directory or of a path below it, or if it is an overlay
+        // whose source is in the directory.
         let uses_copy = |mount: &Mount<'_>| {
             let is_bind_mount = mount.device == containing.device
                 && Path::new(mount.root).starts_with(&root)
@@ -118,6 +121,7 @@ fn last_component(directory: &str) -> &str {
 
 /// Returns the folder of a volume's pod, which is the part of the path that all volumes of that pod share.
 fn pod_of(mount_point: &str) -> &str {
+    // `/volume` matches both `/volumes` and `/volume-subpaths`, the two folders in which a pod has mounts.
     mount_point.rsplit_once("/volume").map_or(mount_point, |(pod, _)| pod)
 }
 
