@@ -4,8 +4,8 @@
 //! starts a keeper or takes over an existing keeper, tells the keeper which files are complete, and leaves the readers
 //! to the keeper when it exits.
 //!
-//! A keeper resigns when it wants to be replaced. A keeper that dies or resigns shuts down its side of the connection
-//! ([`Keeper::socket`]), and the agent then starts another keeper.
+//! A keeper can ask the agent to replace it, which is called resigning. When a keeper dies or resigns, the agent
+//! reads the end of file on its connection ([`Keeper::socket`]), and then starts another keeper.
 
 use std::ffi::OsString;
 use std::io;
@@ -40,7 +40,7 @@ pub struct Settings {
     pub model_dir: PathBuf,
     /// How long readers wait for another agent after this agent has died.
     pub deadline: Duration,
-    /// Arguments after `keeper` on the command line.
+    /// The arguments for the command `ossc-agent keeper`, if the agent starts the keeper as a child process.
     pub arguments: Vec<OsString>,
 }
 
@@ -85,11 +85,13 @@ impl Keeper {
         Ok(keeper)
     }
 
-    /// Takes over the keeper at the other end of `socket`, and sends it `files`, which are all files that are
-    /// incomplete now.
+    /// Takes over the keeper of an earlier agent, or starts a new keeper.
     ///
-    /// `stale_files` are the files that this keeper held for the earlier agent and that are not in `files`. Starts a
-    /// new keeper if there is no `socket`, or if the old keeper has exited since it sent its descriptors.
+    /// `socket` is the connection to the earlier agent's keeper. `files` are all files that are incomplete now, and
+    /// are sent to the keeper.
+    ///
+    /// `stale_files` are the files that the keeper has kept open for the earlier agent and that are not in `files`. A
+    /// new keeper is started if there is no `socket`, or if the old keeper has exited since it sent its descriptors.
     pub fn adopt_or_start(
         settings: Settings,
         socket: Option<OwnedFd>,
@@ -125,8 +127,9 @@ impl Keeper {
         }
         lock(&self.backlog).clear();
 
-        // Unlike close(2), shutdown(2) also affects the duplicates of the socket. It fails if the old keeper has
-        // already closed its end, and then there is nothing left to do.
+        // End the connection to the old keeper. Use shutdown(2), because close(2) has no effect while duplicates of
+        // the socket exist. The call fails if the old keeper has already closed its end, and then there is nothing
+        // left to do.
         unix_socket::shut_down(old_connection.socket.as_fd()).ok();
         Ok(())
     }
@@ -146,9 +149,9 @@ impl Keeper {
     /// Asks the keeper to confirm that it holds the readers. The agent calls this before it leaves the readers to the
     /// keeper.
     ///
-    /// Returns false if the agent should first replace the keeper, for one of two reasons. Either the keeper has died
-    /// or resigned. Or the keeper is about to exit with this container, and a keeper service is running that can
-    /// provide a keeper outside of the container.
+    /// Returns false if the agent should first replace the keeper. That is the case if the keeper has died or
+    /// resigned. It is also the case if the keeper would exit with this container, while a running keeper service
+    /// could provide a keeper outside of the container.
     pub fn confirm(&mut self, shutdown: Shutdown) -> bool {
         let exits_with_container = shutdown == Shutdown::Container && !self.connection.is_outer;
         if exits_with_container && service::is_running() {
@@ -159,7 +162,8 @@ impl Keeper {
         self.flush_backlog(BLOCKING).is_ok() && self.connection.hold(&[]).is_ok()
     }
 
-    /// Whether the keeper keeps running after this shutdown.
+    /// Whether the keeper keeps running after a shutdown of this kind. Only a keeper from the keeper service
+    /// (`is_outer`) runs outside of the agent's container.
     #[must_use]
     pub fn outlives(&self, shutdown: Shutdown) -> bool {
         match shutdown {
@@ -200,8 +204,8 @@ impl Keeper {
 
     /// Tells the keeper to guard a complete file again, because the agent is about to evict the file's bytes.
     ///
-    /// Call it before the file's first byte is removed. No acknowledgement is needed, because the keeper reads this
-    /// message before it notices that the agent has died.
+    /// Call it before the file's first byte is removed. No acknowledgement is needed. Even if the agent dies right
+    /// afterwards, the keeper reads this message before it sees that the socket is closed.
     pub fn hold(&self, file: BorrowedFd<'_>) -> Result<(), Error> {
         let sent = self.flush_backlog(BLOCKING).and_then(|()| self.connection.send(Message::Hold, &[file]));
         sent.map_err(Error::io("send a message to", &self.settings.model_dir))
@@ -213,7 +217,7 @@ impl Keeper {
         !self.stale_files.is_empty()
     }
 
-    /// Tells the keeper to close the files of an earlier agent that no process has open any more, which frees their
+    /// Finds the stale files that no process has open any more, and tells the keeper to close them. This frees their
     /// space.
     ///
     /// Also flushes the backlog. The caller must make sure that SIGIO does not kill this process, because the kernel
@@ -223,8 +227,9 @@ impl Keeper {
         let has_outside_readers = false;
         let reachability = Reachability::new(has_outside_readers);
 
-        // A bind mount of such a file can outlast this agent, and then nothing would block its readers. So the file is
-        // made unreadable before it is released.
+        // A bind mount of a stale file can outlast this agent, and then nothing would block its readers. So
+        // `withdraw` makes the file unreadable before the keeper closes it. A file for which it returns `Pending`
+        // stays in `stale_files`, and is tried again in the next call.
         let withdraw_if_unused =
             |(_, fd): &mut (Inode, OwnedFd)| withdraw(fd, group, &reachability) != Withdrawal::Pending;
         let withdrawn_inodes = self.stale_files.extract_if(.., withdraw_if_unused).map(|(inode, _)| inode);
@@ -234,7 +239,8 @@ impl Keeper {
         self.flush_backlog(NON_BLOCKING).ok();
     }
 
-    /// Tells the keeper that the agent is about to exit for good. Call [`Self::confirm`] first.
+    /// Tells the keeper that the agent is about to exit, and that no other agent is expected. Call [`Self::confirm`]
+    /// first.
     ///
     /// The agent must have answered all readers, and removed the incomplete `files` from the model directory. If the
     /// keeper must exit with this container, this method waits until the keeper has exited.
@@ -268,8 +274,8 @@ impl Keeper {
         self.connection.send(message, &[])
     }
 
-    /// Makes the incomplete files unreadable, and truncates those that programs still have open. The keeper normally
-    /// does this last job, but it cannot be reached.
+    /// Makes the incomplete files unreadable, and truncates those that programs still have open. This is normally the
+    /// keeper's job. The agent does it only if the keeper cannot be reached.
     fn truncate_open_files(self, files: &[BorrowedFd<'_>]) {
         let mut incomplete = IncompleteFiles::default();
         for fd in with_stale(&self.stale_files, files) {

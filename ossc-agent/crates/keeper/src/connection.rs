@@ -60,8 +60,8 @@ impl Connection {
 
     /// Sends files, and waits until the keeper acknowledges them.
     ///
-    /// From then on, the keeper is responsible for the readers of these files. It exits only after another process has
-    /// acknowledged the readers in turn, or after it has failed their calls.
+    /// From then on, the keeper is responsible for the readers of these files. It exits only after it has passed the
+    /// readers on to another process, or after it has failed their calls.
     pub(super) fn hold(&mut self, files: &[BorrowedFd<'_>]) -> io::Result<()> {
         protocol::send_all(self.socket.as_fd(), Message::Hold, files)?;
         self.send(Message::Sync { proves_access: self.proves_access }, &[])?;

@@ -1,9 +1,9 @@
 //! The incomplete model files that a keeper holds open.
 //!
-//! The keeper is the process that keeps readers blocked while the agent restarts. Each file was opened before it was
-//! marked with fanotify, and a descriptor that is older than the mark sends no events. So the next agent can read and
-//! write through the same descriptor without sending events to its own gate (the fanotify listener that blocks
-//! readers).
+//! The keeper is the process that keeps readers blocked while the agent restarts. It passes these descriptors on to
+//! the next agent. Each descriptor was opened before its file got a fanotify mark, so accesses through it send no
+//! events. The next agent can therefore read and write the files without being blocked by its own gate (the fanotify
+//! listener that blocks readers).
 //!
 //! A file is "hidden" once its name is removed from the model directory. It then has only its hidden name, in the state
 //! directory.
@@ -64,8 +64,8 @@ impl IncompleteFiles {
         self.0.retain(|(known, _)| *known != inode);
     }
 
-    /// Gives up each file that no other process has open: makes it unreadable ([`withdraw`]), and removes it from the
-    /// list.
+    /// Stops guarding each file that no other process has open. Such a file is made unreadable ([`withdraw`]), and is
+    /// removed from the list.
     ///
     /// The agent must have exited, and the files must be hidden. `on_emptied` is called for each file that had to be
     /// truncated, while the file still has its fanotify mark.
@@ -89,7 +89,8 @@ impl IncompleteFiles {
             released.insert(*inode);
         }
 
-        // Some readers may have arrived before the marks were removed.
+        // Answer the events that were queued before the marks were removed. Do this while the files are still in the
+        // list, because `deny_readers` lets the readers of all other files continue.
         self.deny_readers(group);
         self.0.retain(|(inode, _)| !released.contains(inode));
     }
@@ -175,7 +176,8 @@ fn spawn_truncation(file: &OwnedFd) -> io::Result<JoinHandle<bool>> {
 pub(super) enum Withdrawal {
     /// The keeper must keep guarding the file, because a program has it open, or because a step has failed.
     Pending,
-    /// The file keeps its bytes.
+    /// The file needs no more guarding, and was not truncated. It is complete, or it can only be reached by its
+    /// hidden name.
     Kept,
     /// The file was truncated, because a program might still reach it in the given way.
     Emptied(Way),
@@ -184,8 +186,8 @@ pub(super) enum Withdrawal {
 /// Makes an incomplete file unreadable. Otherwise, after the keeper's exit, a program could read the missing bytes as
 /// zeros.
 ///
-/// Removing the file's permissions stops ordinary users, however they reach the file. Root ignores permissions, so the
-/// file is also truncated if it may be reachable by a path other than its hidden name.
+/// Removing the file's permissions stops ordinary users, whichever path they use. But permissions do not stop root.
+/// So the file is also truncated if there may be a path to it other than its hidden name, such as a bind mount.
 pub(super) fn withdraw(file: &OwnedFd, group: &Group, reachability: &Reachability) -> Withdrawal {
     try_withdraw(file, group, reachability).unwrap_or_else(|error| {
         log_release_failure(file, &error);
@@ -204,8 +206,8 @@ fn try_withdraw(file: &OwnedFd, group: &Group, reachability: &Reachability) -> i
     }
     let Some(way) = reachability.other_way(file)? else { return Ok(Withdrawal::Kept) };
 
-    // Remove the pre-content mark first, because ftruncate(2) would send an event that only this thread could answer.
-    // The mark for open(2) stays.
+    // Remove the mark for reads and writes (`PreAccess`) first. Otherwise, ftruncate(2) would send an event and wait
+    // for the answer, which only this same thread could give. The mark for open(2) stays.
     unmark(group, Mark::PreAccess, file);
     ftruncate(file, 0)?;
     if way != Way::Deleted {
@@ -233,7 +235,8 @@ fn remove_permissions(file: &OwnedFd) {
 pub(super) fn answer_events(group: &Group, is_allowed: impl Fn(&PermissionEvent) -> bool) {
     let mut buffer = EventBuffer::new();
     loop {
-        // Read as for `Mark::PreAccess`, whose events are the longest, so that the buffer fits events of either kind.
+        // The first argument tells `read` how long an event can be. Pass `Mark::PreAccess`, whose events are the
+        // longest, so that events of the other kind fit too.
         let batch = match group.read(Mark::PreAccess, MAX_BATCH_EVENTS, &mut buffer) {
             Ok(batch) => batch,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,

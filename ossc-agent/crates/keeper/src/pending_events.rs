@@ -1,5 +1,6 @@
 //! The list of blocked ("held") readers, in shared memory that outlives the agent.
 //!
+//! If the agent dies, its keeper process keeps the list open, and the next agent uses the list to answer the readers.
 //! Only the thread of the gate (the agent's fanotify listener) writes the list. The list has two parts:
 //! - The batch area is the buffer into which the gate reads events from the kernel. An event is therefore listed as
 //!   soon as it is read, even if the agent is killed at that moment.
@@ -30,7 +31,7 @@ use ossc_sys::fanotify::{self, EventBuffer, MAX_BATCH_BYTES};
 use ossc_sys::memfd::{SharedMemory, WORD_BYTES};
 use ossc_sys::process::MAX_OPEN_FILES;
 
-/// `ossc-rec` in ASCII, plus the version of this layout.
+/// The value that identifies this list. It is `ossc-rec` in ASCII, plus the version of the layout, which is 1.
 const MAGIC: u64 = 0x6f73_7363_2d72_6563 + 1;
 /// Index of the word that contains [`MAGIC`].
 const MAGIC_AT: usize = 0;
@@ -41,8 +42,11 @@ pub(super) const HIGHEST_AT: usize = 1;
 pub(super) const BATCH_AT: usize = 512;
 /// Index of the first word of the first slot.
 pub(super) const SLOTS_AT: usize = 1024;
+/// Number of words in a slot. Only the first five are used.
 pub(super) const SLOT_WORDS: usize = 8;
+/// Size of the list in words. There is a slot for each descriptor number that a process can have.
 const WORDS: usize = SLOTS_AT + SLOT_WORDS * MAX_OPEN_FILES;
+// The batch area must end before the first slot.
 const _: () = assert!(BATCH_AT + MAX_BATCH_BYTES / WORD_BYTES <= SLOTS_AT);
 
 /// States of a slot. The state is in the low half of the slot's first word, and the pid is in the high half.
@@ -89,7 +93,8 @@ impl PendingEvents {
         let memory = SharedMemory::create(c"ossc-record", WORDS)?;
         memory.store(MAGIC_AT, MAGIC);
 
-        // Touch the batch area, so that the kernel need not allocate its page when it writes there.
+        // Write to the batch area once, so that its page is already allocated when the kernel first copies events
+        // into it.
         for word in BATCH_AT..SLOTS_AT {
             memory.store(word, 0);
         }
@@ -106,8 +111,8 @@ impl PendingEvents {
         Ok(Self { memory: Arc::new(memory) })
     }
 
-    /// Returns the buffer into which the gate reads events. The events count as listed from the read until
-    /// `EventBuffer::clear`.
+    /// Returns the buffer into which the gate reads events. This buffer is the batch area. So an event is part of the
+    /// list from the moment at which it is read, until the gate calls `EventBuffer::clear`.
     #[must_use]
     pub fn buffer(&self) -> EventBuffer {
         EventBuffer::shared(Arc::clone(&self.memory), BATCH_AT)
@@ -207,7 +212,8 @@ impl AsFd for PendingEvents {
     }
 }
 
-/// Erases all events from a list that this process has not mapped. The header of the list stays.
+/// Erases all events from the list in the file `fd`, and keeps its header. This function punches a hole in the file,
+/// so the caller need not map it.
 pub(super) fn clear(fd: BorrowedFd<'_>) -> io::Result<()> {
     let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
     let bytes = |words: usize| i64::try_from(words * WORD_BYTES).map_err(|_| Errno::EFBIG);
@@ -216,7 +222,8 @@ pub(super) fn clear(fd: BorrowedFd<'_>) -> io::Result<()> {
     Ok(fallocate(fd, flags, offset, length)?)
 }
 
-/// Returns the index of the first word in the slot of a descriptor number, and that number as a word.
+/// Returns the index at which the slot for the descriptor `number` begins, together with `number` converted to `u64`.
+/// Returns `None` if the number is out of range.
 fn slot_of(number: RawFd) -> Option<(usize, u64)> {
     let index = usize::try_from(number).ok().filter(|index| *index < MAX_OPEN_FILES)?;
     Some((SLOTS_AT + index * SLOT_WORDS, u64::try_from(number).ok()?))

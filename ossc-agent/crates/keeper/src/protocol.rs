@@ -5,8 +5,10 @@
 //! perhaps in different versions. So a message of another version or length is rejected, and its meaning is never
 //! guessed.
 //!
-//! Below, braces contain a message's numbers, and brackets its descriptors. `record` is the list of held readers. Each
-//! line names the sender on the left. The text on the right says when the exchange happens.
+//! The table below shows the exchanges. Each line has the sender on the left, then its messages in order, and on the
+//! right the occasion. Braces contain a message's numbers, and brackets contain its descriptors. `record` is the list
+//! of held readers, `group` is the fanotify group, and `listener` is the socket on which the keeper accepts later
+//! agents.
 //!
 //! ```text
 //! agent   ModelDir[directory]                                                a keeper of the service
@@ -34,13 +36,14 @@ use ossc_sys::unix_socket;
 pub(super) const SOCKET: ControlSocket = ControlSocket::KEEPER;
 /// Timeout for an answer of the keeper. The keeper answers at once, unless it is busy failing readers.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Version of the protocol. Increase it when messages or the list of held readers change their meaning. A new message
-/// that an older version may ignore needs no new version.
+/// Version of the protocol. Increase it when the meaning of a message or the layout of the list of held readers
+/// changes. Adding a message needs no new version, as long as an older version can safely ignore that message.
 pub(super) const VERSION: u64 = 2;
 /// Identifies a message of this protocol: `ossckeep` in ASCII, plus the version.
 const MAGIC: u64 = MAGIC_BASE + VERSION;
 const MAGIC_BASE: u64 = 0x6f73_7363_6b65_6570;
-/// Highest possible version. A message with a higher number belongs to some other protocol.
+/// Highest possible version. If the first word of a message exceeds `MAGIC_BASE` by more than this, the message
+/// belongs to some other protocol.
 const MAX_VERSION: u64 = 0xff;
 /// Length of a message in bytes: the magic number, the kind of the message, and two arguments.
 const LENGTH: usize = 4 * size_of::<u64>();
@@ -60,8 +63,9 @@ pub(super) enum Message {
     Release(Inode),
     /// All files are sent, and the keeper should answer with `Ready`.
     ///
-    /// `proves_access` says that this agent is new enough to prove, when it connects, that it may write in the model
-    /// directory. The keeper then demands that proof from the next agent.
+    /// `proves_access` is set by the versions of the agent that support the proof of access. With that proof, a
+    /// connecting agent shows that it may write in the model directory. If the flag is set, the keeper demands the
+    /// proof from the next agent.
     Sync { proves_access: bool },
     /// The agent is about to exit and leaves its readers held. Another agent should start within this time.
     Leave(Duration),
@@ -83,12 +87,14 @@ pub(super) enum Message {
     /// sender is another keeper, a pipe precedes that descriptor. The pipe contains the path at which the agent sees
     /// the directory.
     ModelDir,
-    /// A keeper that hands over its readers also passes on its connection to an agent that is just taking over.
+    /// Sent by a keeper that hands its readers over to another keeper while a new agent is taking over. The message
+    /// carries the connection to that agent.
     Successor,
 }
 
 impl Message {
     pub(super) fn encode(self) -> [u8; LENGTH] {
+        // `first` and `second` are the two arguments of the message. An unused argument is 0.
         let (kind, first, second) = match self {
             Self::Start(deadline) => (1, deadline.as_secs(), 0),
             Self::Hold => (2, 0, 0),
@@ -139,12 +145,13 @@ impl Message {
     }
 }
 
-/// Limits a deadline, so that it can be added to any `Instant`.
+/// Converts the seconds in a message to a `Duration`. The value is capped, so that adding it to an `Instant` cannot
+/// overflow.
 fn deadline(seconds: u64) -> Duration {
     Duration::from_secs(seconds.min(u32::MAX.into()))
 }
 
-/// What a socket returned.
+/// The result of [`receive`].
 #[derive(Debug)]
 pub(super) enum Received {
     Message(Message, Vec<OwnedFd>),

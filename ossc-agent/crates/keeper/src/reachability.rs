@@ -2,10 +2,10 @@
 //!
 //! A hidden file has lost its name in the model directory, and has only its hidden name in the state directory.
 //!
-//! A program can still open such a file through a hard link, or through a bind mount of the file itself. `files` checks
-//! for both before the last descriptor of the fanotify group closes, because nothing blocks readers after that. A file
-//! keeps its bytes for the next agent only if this process can see the mounts of all readers, and the file is not
-//! mounted. Otherwise the file is truncated.
+//! A program can still open such a file through a hard link, or through a bind mount of the file itself. Once the
+//! last descriptor of the fanotify group is closed, nothing blocks such a program from reading zeros. So the module
+//! `files` checks for both ways before that happens. A file keeps its bytes for the next agent only if this process
+//! can see the mounts of all readers, and the file is not mounted. Otherwise the file is truncated.
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
@@ -28,8 +28,8 @@ const OWN_PROCESSES: &str = "ossc-";
 /// A way in which a program may still reach a file, other than by its hidden name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Way {
-    /// The file was deleted. No agent can continue its download, so its bytes need not be kept, and its mounts need not
-    /// be searched for.
+    /// The file was deleted. No agent can continue its download, so it can be truncated without checking whether it
+    /// is mounted.
     Deleted,
     /// The file has a hard link.
     Linked,
@@ -70,12 +70,14 @@ impl Reachability {
         let is_removed = path.to_string_lossy().ends_with(DELETED_SUFFIX);
         match fstat(file)?.st_nlink {
             0 => return Ok(Some(Way::Deleted)),
-            // A single name is normally the hidden name. But if the name by which the file was opened has been removed,
-            // the remaining name must be a hard link, and the next arm applies.
+            // If the file has one link, that link is normally its hidden name. But if the name by which the file was
+            // opened has been removed, the remaining link must be some other hard link. The next arm handles that
+            // case.
             1 if !is_removed => {}
             _ => return Ok(Some(Way::Linked)),
         }
 
+        // Read the mount tables only if they include those of all possible readers.
         let tables = self.mount_tables.get_or_init(|| self.sees_readers().then(mount_tables));
         match tables {
             Some(tables) if is_mounted(&path, tables) => Ok(Some(Way::Mounted)),
@@ -102,7 +104,8 @@ impl Reachability {
 
 /// Whether an agent completed the file, but died before it told its keeper.
 ///
-/// Call it only after the incomplete files were hidden, because it relies on only complete files being visible.
+/// Call this function only after the incomplete files have been hidden. It assumes that a file which is still visible
+/// in the model directory is complete, unless the file has holes.
 pub(super) fn is_complete(file: &OwnedFd) -> io::Result<bool> {
     let path = procfs::fd_path(file).read_link()?;
     let is_removed = path.to_string_lossy().ends_with(DELETED_SUFFIX);
@@ -123,8 +126,9 @@ fn mount_tables() -> BTreeSet<String> {
 ///
 /// For a bind mount, a mount table shows the path of the mounted file relative to the root of its file system. That
 /// path may differ from `path`. But the last three components are the same in every path of the file: the state
-/// directory, a folder, and a name derived from the object's name. So only these components are compared. If the same
-/// object of another model directory is mounted, this file matches too, and is needlessly fetched again.
+/// directory, a folder, and a name derived from the object's name. So only these components are compared. The
+/// comparison also matches if the same object is mounted from another model directory. The only harm is that this
+/// file is then truncated and downloaded again.
 fn is_mounted(path: &Path, tables: &BTreeSet<String>) -> bool {
     let last_components: Vec<_> = path.iter().rev().take(3).collect();
     let mut roots =

@@ -1,7 +1,9 @@
 //! The keeper process, which keeps readers blocked while the agent restarts.
 //!
-//! It has one thread with one poll loop. A reader is "held" while the kernel blocks its call on behalf of a fanotify
-//! group, which the agent and the keeper share.
+//! The agent is the process that downloads a model, and a reader is a program that opens or reads one of its files. A
+//! reader is "held" while the kernel blocks its call and waits for an answer from a fanotify group. If the last
+//! descriptor of that group were closed, the kernel would let all readers continue, and they would read zeros. So the
+//! keeper has its own descriptor of the agent's group. It has one thread with one poll loop.
 //!
 //! `cli` calls [`run`] in the process that an agent started. While its agent is alive, the keeper only follows the
 //! agent's messages. When the agent dies, readers wait for the next agent. If no agent starts in time, or if the agent
@@ -12,9 +14,10 @@
 //! by the node's keeper service (`service`). A keeper of the service is called "outer", because it runs outside of the
 //! agent's container.
 //!
-//! The keeper exits when no process has one of the files open, or when another keeper holds the readers. If it had to
-//! truncate files that are bind-mounted, it first waits until they are unmounted (`discarded`). It never exits because
-//! of an error, but logs the error and retries.
+//! The keeper exits when no process has an incomplete file open, or when another keeper has taken over the readers.
+//! It may have had to truncate files that are still bind-mounted. In that case, it first waits until they are
+//! unmounted (see the module `discarded`). The keeper never exits because of an error, but logs the error and
+//! retries.
 
 mod discarded;
 mod model_dir;
@@ -48,8 +51,9 @@ use ossc_sys::{kernel_lock, privileges, process, unix_socket, wait};
 
 /// The signals that the keeper ignores, because it must not exit before its work is done.
 ///
-/// SIGTERM is also blocked, so that the keeper can read it from a descriptor. SIGIO arrives when a process opens a file
-/// while the keeper requests a lease on that file. SIGXFSZ arrives when the keeper's log reaches the file size limit.
+/// SIGTERM is also blocked in the signal mask, so that the keeper can still read it from a signalfd. SIGIO arrives
+/// when a process opens a file while the keeper requests a lease on that file. SIGXFSZ arrives when the keeper's log
+/// reaches the file size limit.
 const IGNORED_SIGNALS: [Signal; 9] = [
     Signal::SIGTERM,
     Signal::SIGINT,
@@ -63,14 +67,15 @@ const IGNORED_SIGNALS: [Signal; 9] = [
 ];
 /// Poll interval during a shutdown.
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long programs get to close their files after their calls have failed, before the keeper truncates the files. The
-/// time is short because an evicted pod may have only 2 s in total.
+/// How long programs get to close their files after their calls have failed, before the keeper truncates the files.
+/// The time is short because Kubernetes may kill an evicted pod only 2 s after SIGTERM.
 const CLOSE_TIME: Duration = Duration::from_millis(500);
-/// The highest descriptor number that the keeper tries blindly when it fails a dead agent's readers.
+/// When the keeper fails a dead agent's readers, it answers at least all descriptor numbers up to this value.
 ///
-/// An answer names its event by a descriptor number, and the list of held readers may lack some of these numbers. So
-/// the keeper answers all numbers up to this value, or up to the highest listed number if that is greater. Trying every
-/// number that a process can have would take up to a second.
+/// An answer to fanotify identifies its event by the descriptor number that the event had in the agent. The agent's
+/// list of held readers may lack some of these numbers. So the keeper answers every number from 0 up to this value,
+/// or up to the highest listed number if that is greater. It stops there because trying every number that a process
+/// can have would take up to a second.
 const MAX_UNLISTED_NUMBER: RawFd = 16_384;
 
 /// Settings from the keeper's command line.
@@ -79,13 +84,14 @@ pub struct Config {
     /// The model directory whose readers are held. `None` if the keeper service started this keeper. The agent then
     /// sends the directory in a message.
     pub model_dir: Option<PathBuf>,
-    /// Whether the agent found no keeper service. If so, this keeper resigns (asks the agent for another keeper) when a
-    /// service starts.
+    /// Whether the agent started this keeper itself because no keeper service was running. If a service starts later,
+    /// this keeper resigns, which means that it asks the agent to get another keeper.
     pub awaits_service: bool,
     /// Cleans up after an agent that died without a successor.
     ///
     /// The keeper calls it once the incomplete files are hidden. The arguments are the path of the model directory in
-    /// this process, and the path that the agent saw. An agent that starts during the call waits for it.
+    /// this process, and the path that the agent saw. An agent that starts during the call waits until the call has
+    /// returned.
     pub clean_up: fn(&Path, &Path),
 }
 
@@ -178,9 +184,11 @@ pub(super) fn serve(config: &Config, agent: OwnedFd, terminate: Option<SignalFd>
 enum Phase {
     /// The agent is alive, and answers readers.
     Guarding(OwnedFd, AgentState),
-    /// No process answers readers. The agent has died, and readers wait for another agent until this time.
+    /// No process answers readers. The agent has exited, and readers wait for another agent. `until` is their
+    /// deadline.
     Waiting { until: Instant },
-    /// The keeper has answered readers with EIO since this time. `hidden` says whether the incomplete files are hidden.
+    /// The keeper answers all readers with EIO, and began to do so at `since`. `hidden` says whether the names of the
+    /// incomplete files have been removed from the model directory.
     Denying { hidden: bool, since: Instant },
     /// No reader is left, and the keeper exits.
     Done,
@@ -197,7 +205,7 @@ impl Phase {
 /// State of the connection to the agent.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum AgentState {
-    /// The agent is still sending its files.
+    /// The agent is still sending the descriptors of its incomplete files.
     Connected,
     /// The keeper has acknowledged the agent's files.
     Acknowledged,
@@ -214,13 +222,15 @@ struct Readable {
     terminate: bool,
 }
 
-/// The truncated files whose readers a keeper must still fail after it has given up the model directory.
+/// The work that remains after a keeper has stopped serving the model directory. It must still fail the readers of
+/// the files that it truncated.
 struct Leftovers {
     discarded: DiscardedFiles,
     /// Receives SIGTERM.
     terminate: Option<SignalFd>,
 }
 
+/// The state of the keeper's poll loop.
 struct KeeperProcess {
     model_dir: ModelDir,
     /// See [`Config::awaits_service`].
@@ -236,7 +246,8 @@ struct KeeperProcess {
     deadline: Duration,
     /// Whether the agent has announced that another agent will start within the deadline.
     handover_expected: bool,
-    /// Whether the last agent exited without sending `Goodbye`.
+    /// Whether the last agent exited without sending `Goodbye`, the message that ends a clean stop. If so, the keeper
+    /// calls [`Config::clean_up`] before it exits.
     is_abandoned: bool,
     phase: Phase,
     /// Receives SIGTERM.
@@ -252,23 +263,24 @@ struct KeeperProcess {
     next_hand_over: Instant,
     /// Earliest time of the next search for a keeper service.
     next_service_search: Instant,
-    /// The socket of the agent that sent `Goodbye`. In a stopping container, that agent waits until the keeper's exit
-    /// closes this socket.
+    /// The socket of the agent that sent `Goodbye`. It is stored only to keep it open. In a stopping container, that
+    /// agent waits for the keeper to exit, and detects the exit when this socket closes.
     waiting_agent: Option<OwnedFd>,
     /// The socket of a new agent that has received duplicates of all descriptors, but has not sent `Adopt` yet.
     successor: Option<OwnedFd>,
 }
 
 impl KeeperProcess {
-    /// Runs the poll loop, and then gives up the model directory. Returns the truncated files whose readers must still
-    /// be failed, or `None` if this process must exit now.
+    /// Runs the poll loop, and then stops serving the model directory. Returns the truncated files whose readers must
+    /// still receive EIO, or `None` if this process must exit now.
     fn run(mut self, clean_up: fn(&Path, &Path)) -> Option<Leftovers> {
         while !matches!(self.phase, Phase::Done | Phase::Replaced) {
             let readable = self.wait();
             self.discarded.deny_readers();
 
-            // Handle one descriptor at a time, and the agent first. The agent may have exited before its successor
-            // connected, and its last messages say which files are complete.
+            // Handle one descriptor at a time, and the agent's socket first. When a successor connects, the old
+            // agent's last messages may still be unread. They say which files are complete, so they must be read
+            // before the keeper sends any files to the successor.
             if readable.agent {
                 self.read_agent();
             } else if readable.successor {
@@ -317,6 +329,7 @@ impl KeeperProcess {
         let listener = Some(self.listener.socket.as_fd());
         let successor = self.successor.as_ref().map(AsFd::as_fd);
         let terminate = self.terminate.as_ref().map(AsFd::as_fd);
+        // Poll the group only while the keeper itself answers the readers. Otherwise, its events are for an agent.
         let is_denying = matches!(self.phase, Phase::Denying { .. }) && self.successor.is_none();
         let group = if is_denying { Some(self.group.as_fd()) } else { None };
 
@@ -362,7 +375,7 @@ impl KeeperProcess {
         let got_signal = self.terminate.as_ref().is_some_and(take_signal);
         if got_signal && self.shutdown.is_none() {
             self.shutdown = match Shutdown::detect() {
-                // The signal was meant only for this process, so ignore it.
+                // Only this process was signalled, and its container keeps running. So ignore the signal.
                 Shutdown::Process => None,
                 shutdown => Some(shutdown),
             };
@@ -416,7 +429,8 @@ impl KeeperProcess {
         }
     }
 
-    /// Acknowledges the agent's files, unless this keeper has resigned.
+    /// Handles `Sync`, with which the agent says that it has sent all its files. Answers with `Ready`, unless this
+    /// keeper has resigned. `proves_access` says whether the next agent must prove its write access.
     fn on_sync(&mut self, proves_access: bool) {
         self.demands_proof = proves_access;
 
@@ -428,8 +442,8 @@ impl KeeperProcess {
         }
     }
 
-    /// Starts to deny readers after a clean stop of the agent, which has hidden the incomplete files. If `must_exit` is
-    /// set, the keeper acts as if its container were stopping.
+    /// Handles a clean stop of the agent. The agent has already hidden the incomplete files, so the keeper starts to
+    /// fail their readers at once. If `must_exit` is set, the keeper acts as if its container were stopping.
     fn on_goodbye(&mut self, must_exit: bool) {
         if must_exit && self.shutdown.is_none() {
             self.shutdown = Some(Shutdown::Container);
@@ -472,7 +486,7 @@ impl KeeperProcess {
         self.phase = Phase::Waiting { until: Instant::now() + self.deadline };
     }
 
-    /// Does what is due in the current phase.
+    /// Does the work that is due in the current phase, and moves on to the next phase if this one is over.
     fn advance_phase(&mut self) {
         match self.phase {
             Phase::Guarding(..) => return self.resign_if_due(),
@@ -485,6 +499,7 @@ impl KeeperProcess {
         // as long as an agent holds the directory's lock.
         let may_get_replaced = self.has_resigned && self.successor.is_none() && self.is_model_dir_locked();
         let was_replaced = self.has_resigned && self.is_replaced();
+        // If no replacement has come or is expected, try to pass the readers to another keeper service.
         let may_hand_over = !was_replaced && !may_get_replaced;
         let has_handed_over = may_hand_over && self.hand_over();
         if was_replaced || has_handed_over {
@@ -511,7 +526,7 @@ impl KeeperProcess {
     /// Hides the incomplete files and then fails their readers, because the deadline has passed.
     ///
     /// If hiding fails, the readers are failed anyway, and the keeper stays until hiding succeeds. As long as the
-    /// keeper runs, nobody can read the holes of a visible file.
+    /// keeper runs, nobody can read zeros from the parts of a visible file that were never downloaded.
     fn expire(&mut self) {
         let hidden = match self.model_dir.hide_incomplete() {
             Ok(()) => true,
@@ -571,7 +586,8 @@ impl KeeperProcess {
         }
     }
 
-    /// Fails newly arrived readers, and finishes once the files are hidden and no process can read one.
+    /// Answers new readers with EIO. Moves to `Phase::Done` once the incomplete files are hidden and no process can
+    /// read any of them.
     ///
     /// After the container or machine has shut down, no process can block readers. So during a shutdown, the keeper
     /// truncates each file that a program still has open. A read then returns no bytes instead of zeros, and the next
@@ -588,10 +604,14 @@ impl KeeperProcess {
             // Whether processes that this keeper cannot see may still reach the files.
             let has_outside_readers = is_outer || self.shutdown == Some(Shutdown::Container);
 
-            // Decide for which truncated files the keeper stays to fail readers. It never stays for a hard link, which
-            // may exist forever. An outer keeper stays in all other cases. A keeper that the agent itself started stays
-            // only for a mount that it can see. That keeper should exit soon, because a supervisor keeps restarting the
-            // agent as long as the keeper is alive.
+            // `release_unused` calls this closure for each file that it truncates. `way` says how a process could
+            // still reach the file. The closure decides whether the keeper must keep running to fail that file's
+            // readers.
+            //
+            // No keeper stays for a file with a hard link, because the link may exist forever. An outer keeper stays
+            // in all other cases. A keeper that the agent itself started stays only if it can see a mount of the
+            // file. Such a keeper should exit soon, because a supervisor keeps restarting the agent as long as the
+            // keeper is alive.
             let discard = |file: &OwnedFd, way| {
                 let should_stay = way == Way::Mounted || (is_outer && way != Way::Linked);
                 if should_stay {
@@ -616,7 +636,7 @@ impl KeeperProcess {
         }
     }
 
-    /// Accepts a connection. The agent that connects may take over if no other agent is alive.
+    /// Accepts a connection from a new agent. If no other agent is connected, sends it what it needs to take over.
     ///
     /// The keeper remains responsible for the readers until the new agent sends `Adopt`.
     fn accept_successor(&mut self) {
@@ -651,9 +671,11 @@ impl KeeperProcess {
 
     /// Checks the user and the write access of the process that connected. Logs the reason if it is refused.
     fn authorize(&self, socket: BorrowedFd<'_>) -> bool {
+        // The proof shows that the connecting process may write in the model directory.
         let has_proof =
             SOCKET.authorizer(&self.model_dir.path).is_ok_and(|has_write_access| has_write_access(socket));
 
+        // `Ok(None)` means that the user is authorized.
         match unauthorized_uid(socket) {
             Ok(None) if self.demands_proof && !has_proof => {
                 tracing::error!(
@@ -733,8 +755,9 @@ impl KeeperProcess {
         }
     }
 
-    /// Asks the agent to start another keeper, in two cases. Either this keeper must exit before the agent, or a keeper
-    /// service has started, whose keepers outlive the agent's container.
+    /// Asks the agent to start another keeper, in two cases. The first is that this keeper belongs to a service that
+    /// is stopping, and so must exit before the agent. The second is that a keeper service has started. A keeper of
+    /// the service is preferable, because it outlives the agent's container.
     ///
     /// To ask, the keeper shuts down its side of the connection. It keeps holding the readers until the agent has
     /// started the other keeper.
@@ -742,7 +765,7 @@ impl KeeperProcess {
         let Phase::Guarding(agent, state @ AgentState::Acknowledged) = &mut self.phase else { return };
 
         // Limit how often the keeper searches for a service. Each search takes five system calls, and this function
-        // runs after every message, of which the agent sends one for each file.
+        // runs after every message. The agent sends a message for each file, so there can be many.
         let now = Instant::now();
         let seeks_service = self.awaits_service && now >= self.next_service_search;
         if seeks_service {
@@ -780,6 +803,7 @@ impl KeeperProcess {
         let model_dir = &self.model_dir.path;
         let mut no_restored_fds = None;
         match take_over(model_dir, &mut no_restored_fds) {
+            // Either answer shows that another keeper is running.
             Ok(Takeover::Refused | Takeover::Inherited(_)) => return true,
             // The agent was killed before it passed the readers to the other keeper. Listen again, so that the next
             // agent finds this keeper.
@@ -837,7 +861,8 @@ impl KeeperProcess {
         }
     }
 
-    /// Gives the keeper `next` everything that it needs to hold the readers for `deadline`.
+    /// Sends the keeper `next` everything that it needs to hold the readers. `deadline` is how long they may still
+    /// wait for an agent.
     fn send_readers(&self, mut next: Connection, deadline: Duration) -> io::Result<()> {
         let gate_fds = [self.group.as_fd(), self.record.as_fd(), self.listener.socket.as_fd()];
         next.proves_access = self.demands_proof;
@@ -859,11 +884,12 @@ fn is_busy(error: &ossc_modeldir::Error) -> bool {
 /// The socket at which agents find this keeper.
 struct Listener {
     socket: OwnedFd,
-    /// `None` if the socket's name could not be examined.
+    /// The socket's file in the state directory, or `None` if that file could not be examined.
     name: Option<SocketName>,
 }
 
-/// The entry of a listening socket in the state directory.
+/// Identifies the file of a listening socket in the model's state directory (`.ossc`). If another keeper listens
+/// under the same name, the file has another inode.
 struct SocketName {
     state_dir: File,
     inode: u64,

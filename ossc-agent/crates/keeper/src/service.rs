@@ -1,7 +1,8 @@
 //! Keeper service of a node, which starts a keeper for each agent that connects.
 //!
-//! A keeper is the process that keeps readers blocked while their agent restarts. The service's keepers outlive the
-//! containers of their agents, so readers keep waiting while an agent's pod is replaced.
+//! A keeper is the process that keeps readers blocked while their agent (the process that downloads the model)
+//! restarts. The service's keepers outlive the containers of their agents, so readers keep waiting while an agent's
+//! pod is replaced.
 //!
 //! `cli` calls [`run_service`] for `ossc-agent keeper`. An agent calls [`connect`], and starts a keeper as its own
 //! child process if no service answers. Both kinds of keepers run the same code ([`super::run`]). A keeper of the
@@ -41,29 +42,30 @@ use ossc_sys::{systemd, unix_socket, wait};
 
 /// Where agents look for the service.
 pub const SERVICE_SOCKET: &str = "/run/ossc/keeper.sock";
-/// Process name in ps(1); at most 15 bytes.
+/// The name under which ps(1) shows the service. It may have at most 15 bytes.
 const NAME: &str = "ossc-keepers";
 /// Delay after a connection that could not be served, for example because there are no free descriptors.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// How often a service that may linger polls for a successor.
+/// How often the service checks whether a successor has started. It only does so if lingering is turned on.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How often a service that may linger checks whether it should take the socket's name back from a newer service.
+/// How often the service checks whether a newer service has given up the socket's name, so that it can take the name
+/// back. It only does so if lingering is turned on.
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a lingering service keeps running while it has no keepers. It waits because an older service may be
 /// stopping at the same time, and may still hand readers over to this one. That can take more than 5 s, because the
 /// agents of those readers first get 5 s to finish their requests.
 const IDLE_TIME: Duration = Duration::from_secs(8);
-/// How long a successor must have run before this service relies on it. If the kubelet exits, a container that is just
-/// starting is killed. So a younger successor might still disappear.
+/// How long a successor must have run before this service relies on it. A younger successor might still disappear,
+/// because a container that is just starting is killed if the kubelet exits.
 const MIN_SUCCESSOR_AGE: Duration = Duration::from_secs(5);
 /// How long an agent waits for the service's first answer before it starts its own keeper.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Starts a keeper with `arguments` for each agent that connects to `socket`, until SIGTERM or SIGINT.
 ///
-/// The keepers continue to run without this process. If the service's container stops, the keepers hand their readers
-/// over to the next service, or fail them. While there are keepers, the service waits up to `linger` after the signal
-/// for the next service to start.
+/// If only this process exits, its keepers continue to run. If the whole container stops, the keepers hand their
+/// readers over to the next service, or fail the readers if there is no such service. To give the next service time
+/// to start, this function waits up to `linger` after the signal, as long as there are keepers.
 pub fn run_service(socket: &Path, linger: Duration, arguments: &[OsString]) -> io::Result<()> {
     let handled: SigSet = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGCHLD].into_iter().collect();
     handled.thread_block()?;
@@ -77,7 +79,8 @@ pub fn run_service(socket: &Path, linger: Duration, arguments: &[OsString]) -> i
     // agent that finds no service starts a keeper in its own container, and that keeper exits with the container.
     systemd::ready("waiting for agents");
 
-    // Keepers are tracked by process id, because a keeper sets its name only after it has started.
+    // Remember the keepers' process ids. A search by process name could miss a new keeper, which sets its name only
+    // after it has started.
     let mut keepers = Vec::new();
     let mut succession = Succession::new(linger);
     let timeout = if linger.is_zero() { None } else { Some(POLL_INTERVAL) };
@@ -114,6 +117,8 @@ pub fn run_service(socket: &Path, linger: Duration, arguments: &[OsString]) -> i
     // keepers are stopped below.
     drop(listener);
 
+    // If the container is stopping, the keepers cannot outlive this process. So tell them to finish, and wait. The
+    // closure returns the keepers that are still running.
     if is_container_ending() {
         fs::write(OWN_NAME, STOPPING_NAME)?;
         end_keepers(&signals, || {
@@ -149,7 +154,8 @@ impl Succession {
         }
     }
 
-    /// Whether the service was asked to stop, and has no reason to linger.
+    /// Whether the service should exit now. After a request to stop, it exits when `linger` has passed, when it has
+    /// had no keepers for `IDLE_TIME`, or when a successor is running.
     fn should_exit(&self, listener: &ServiceSocket<'_>) -> bool {
         let Some(requested_at) = self.stop_requested_at else { return false };
 
@@ -158,8 +164,8 @@ impl Succession {
         is_out_of_time || idle_since.elapsed() >= IDLE_TIME || listener.has_successor()
     }
 
-    /// If the service is stopping, offers the socket's name to another service, once. Otherwise, periodically tries to
-    /// take the name back.
+    /// If the service is stopping, the first call offers the socket's name to another service. If the service is not
+    /// stopping, periodically checks whether a newer service has given up the name, and then takes the name back.
     fn offer_or_reclaim_name(&mut self, listener: &mut ServiceSocket<'_>) -> io::Result<()> {
         let linger = self.linger;
 
@@ -204,7 +210,7 @@ fn accept(listener: &impl AsFd, arguments: &[OsString], keepers: &mut Vec<Pid>) 
             "connection to the keeper service refused; hint: start the agent as the service's user, or as root"
         ),
         None => {
-            // Only the process id is kept, because `reap` waits for the keeper.
+            // Dropping the `Child` leaves no zombie, because `reap` waits for all child processes.
             let pid = spawn_keeper(arguments, agent)?.id();
             keepers.push(Pid::from_raw(pid.cast_signed()));
         }
@@ -212,7 +218,7 @@ fn accept(listener: &impl AsFd, arguments: &[OsString], keepers: &mut Vec<Pid>) 
     Ok(())
 }
 
-/// Whether a service listens.
+/// Whether a keeper service is listening at [`SERVICE_SOCKET`].
 #[must_use]
 pub fn is_running() -> bool {
     is_bound(Path::new(SERVICE_SOCKET))
@@ -260,6 +266,7 @@ fn introduce(socket: &OwnedFd, model_dir: &Path, path_in_agent: Option<&Path>) -
     }
     unix_socket::set_timeout(socket.as_fd(), ANSWER_TIMEOUT)?;
 
+    // The message carries only descriptors, so send the path inside a pipe.
     let path_pipe = match path_in_agent {
         Some(path) => Some(write_to_pipe(path)?),
         None => None,
@@ -284,27 +291,28 @@ fn write_to_pipe(path: &Path) -> io::Result<io::PipeReader> {
     Ok(reader)
 }
 
-/// Mode of the socket of a running service.
+/// File mode of the socket while its service is running normally.
 const MODE: u32 = 0o600;
 /// Mode of the socket of a service that waits for a successor. The execute bit only signals that state to other
 /// services, and has no effect on a socket (unix(7)).
 const ENDING_MODE: u32 = 0o700;
 
-/// A listening socket, whose name another service may have taken.
+/// The service's listening socket. Another service may have replaced the socket's file, and so taken its name.
 ///
 /// The newest service takes the name of the socket. If that service exits first, as in a rollback, an older service
 /// takes the name back.
 struct ServiceSocket<'p> {
     path: &'p Path,
     fd: OwnedFd,
-    /// The inode of the socket's name. The listening socket keeps this inode alive, so its number cannot be reused.
+    /// The inode of the socket's file. The listening socket keeps this inode alive, so no other file can get the same
+    /// number.
     inode: u64,
     /// Whether the last check found that no service listens at the name.
     was_vacant: bool,
 }
 
 impl<'p> ServiceSocket<'p> {
-    /// Replaces the socket of an earlier service.
+    /// Listens at `path`. If another service has its socket there, removes that socket's file first.
     fn listen(path: &'p Path) -> io::Result<Self> {
         let (parent, name) = parent_and_name(path)?;
         fs::create_dir_all(parent)?;
@@ -370,8 +378,8 @@ fn connect_at(path: &Path, kind: SockType) -> io::Result<OwnedFd> {
 
 /// Whether a service is bound to `path`.
 ///
-/// A real connection would make the service start a keeper. So this function connects with a socket of another type,
-/// which a live socket refuses with `EPROTOTYPE` (unix(7)).
+/// A real connection would make the service start a keeper. So this function deliberately connects with a socket of
+/// the wrong type. The kernel refuses that with `EPROTOTYPE` only if a live socket is bound to the path (unix(7)).
 fn is_bound(path: &Path) -> bool {
     connect_at(path, SockType::Stream)
         .is_err_and(|error| error.raw_os_error() == Some(Errno::EPROTOTYPE as i32))

@@ -15,8 +15,8 @@ pub(super) const OWN_NAME: &str = "/proc/self/comm";
 /// The process name that a supervisor or keeper service takes when it is asked to stop; at most 15 bytes. Its children
 /// read the name from /proc, and so learn that the container is stopping.
 pub(super) const STOPPING_NAME: &str = "ossc-stopping";
-/// Names of the processes that can be the parent of a container's first process. When that first process exits, the
-/// parent kills all other processes of the container.
+/// Names of the processes that can be the parent of a container's first process. If this process has such a parent,
+/// it is the container's first process. When it exits, the parent kills all other processes of the container.
 ///
 /// The first two names are container runtimes, which are visible if the container shares the host's pid namespace. The
 /// others are the init programs that `docker run --init`, `podman run --init` and some images start.

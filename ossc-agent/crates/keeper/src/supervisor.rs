@@ -1,12 +1,14 @@
 //! Supervisor that runs as process 1 of a container and restarts the agent.
 //!
 //! The agent blocks readers until their bytes have arrived, and its keeper process keeps them blocked if the agent
-//! dies. When process 1 exits, the kernel kills both processes, and the blocked readers would see holes. So the
-//! supervisor outlives the agent and the keeper.
+//! dies. When process 1 exits, the kernel kills both processes, and the blocked readers would then read zeros in
+//! place of the missing bytes. So the agent does not run as process 1 itself. The supervisor does, and keeps running
+//! for as long as the agent or the keeper does.
 //!
 //! The supervisor restarts an agent that was killed. It also restarts an agent that exited while its keeper still
-//! blocks readers. It exits when neither an agent nor a keeper is left. When the container is stopped, all three
-//! processes exit within 2 s, because nothing can block readers any longer.
+//! blocks readers. It exits when neither an agent nor a keeper is left. When the container is stopped, no process in
+//! it can keep readers blocked for much longer. So the supervisor, the agent and the keeper then finish their work
+//! and exit within 2 s.
 //!
 //! `cli` calls [`supervise`] before there is any other thread. The supervisor does hardly any I/O, so that little can
 //! make it fail.
@@ -28,7 +30,7 @@ use super::shutdown::{KEEPER_NAME, OWN_NAME, STOPPING_NAME};
 use ossc_sys::command::shell_status;
 use ossc_sys::{privileges, procfs, wait};
 
-/// Process name in ps(1); at most 15 bytes.
+/// The name under which ps(1) shows the supervisor. It may have at most 15 bytes.
 const NAME: &str = "ossc-supervisor";
 /// Delay between the exit of an agent and its restart.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
@@ -42,7 +44,7 @@ pub fn is_supervised() -> bool {
     parent.and_then(procfs::name_of).is_ok_and(|name| name == NAME || name == STOPPING_NAME)
 }
 
-/// Starts the agent with these arguments, and restarts it as long as that helps readers.
+/// Starts the agent with these arguments, and restarts it if it was killed or if its keeper is still running.
 ///
 /// SIGTERM and SIGINT stop the supervisor, the agent and the keeper. SIGHUP is forwarded to the agent. Returns the exit
 /// status for this process.
@@ -53,7 +55,8 @@ pub fn supervise(arguments: &[OsString]) -> io::Result<u8> {
 
     // Keep other processes from reading this process's memory, because the environment may contain access keys.
     privileges::set_nondumpable()?;
-    // The keeper of a dead agent becomes a child of this process, even if this process is not process 1.
+    // When an agent dies, its keeper becomes an orphan. Make the kernel turn such orphans into children of this
+    // process, even if this process is not process 1.
     set_child_subreaper(true)?;
 
     // Start the agent by its real path. A process is named after the last part of its program's path, so an agent that
@@ -108,6 +111,7 @@ impl Supervisor {
                     if let Some(status) = agent.try_wait()? {
                         return Ok(status);
                     }
+                    // Another child has exited, such as an orphaned keeper. Reap all children except the agent.
                     reap(Some(pid))?;
                 }
                 Some(Signal::SIGHUP) => send_signal(pid, Signal::SIGHUP),
@@ -131,6 +135,7 @@ impl Supervisor {
                 break;
             }
 
+            // If a signal ends the wait early, check both conditions again.
             let is_delay_over = self.next_signal(Some(restart_at))?.is_none();
             if is_delay_over {
                 return Ok(true);
@@ -158,6 +163,7 @@ pub(super) fn end_keepers(
 
         let [is_signalled] = wait::readable([Some(signals.as_fd())], Some(TERMINATE_INTERVAL))?;
         if is_signalled {
+            // Discard the signal. It only serves to wake this loop when a keeper exits.
             signals.read_signal()?;
         }
     }
@@ -169,9 +175,10 @@ fn send_signal(child: Pid, signal: Signal) {
     kill(child, signal).ok();
 }
 
-/// Reaps the children that have exited, and returns their ids. Does not reap the child `except`, because the caller
-/// wants its exit status. If that child has exited, the function returns on finding it, and may leave other children
-/// for a later call.
+/// Reaps the children that have exited, and returns their ids.
+///
+/// The child `except` is not reaped, because the caller wants its exit status. If that child has exited, waitid(2)
+/// would report it again and again. So the function stops there, and may leave other children for a later call.
 pub(super) fn reap(except: Option<Pid>) -> io::Result<Vec<Pid>> {
     let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG;
     let mut reaped = Vec::new();

@@ -1,14 +1,14 @@
 //! Takes over the readers and files that a dead agent left.
 //!
 //! The keeper is the process that keeps readers blocked ("held") while the agent restarts. As its first step, a
-//! starting agent asks whether a keeper holds readers of this model directory, and receives duplicates of that keeper's
-//! descriptors. The keeper remains responsible for the readers until the agent adopts it (`Keeper::adopt_or_start`). So
-//! an agent that fails before the adoption changes nothing.
+//! starting agent asks whether a keeper holds readers of this model directory, and receives duplicates of that
+//! keeper's descriptors. The keeper remains responsible for the readers until the agent confirms the takeover
+//! (`Keeper::adopt_or_start`). If the agent fails before that, the readers simply keep waiting.
 //!
-//! The agent must call [`take_over`] before any other code opens descriptors. The answer to a fanotify event names the
-//! event by its descriptor number, even if that descriptor died with the earlier agent. If a new event got the same
-//! number, an answer would be ambiguous. So this module reserves the numbers of the dead agent's events, which works
-//! only while these numbers are still free.
+//! The agent must call [`take_over`] before any other code opens descriptors. Each fanotify event comes with a
+//! descriptor, and an answer identifies the event by that descriptor's number. This still works after the descriptor
+//! was closed by the earlier agent's death. If a new event got the same number, an answer would be ambiguous. So this
+//! module reserves the numbers of the dead agent's events, which works only while these numbers are still free.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -38,7 +38,7 @@ pub enum Takeover {
 #[derive(Debug)]
 pub struct Inherited {
     /// The connection to the keeper, for `Keeper::adopt_or_start`. `None` if the keeper is dead too, and the
-    /// descriptors are the service manager's copies.
+    /// descriptors come from the service manager (systemd), which had stored duplicates of them.
     pub socket: Option<OwnedFd>,
     /// The fanotify group that holds the readers.
     pub group: Group,
@@ -65,8 +65,8 @@ pub struct RestoredFds {
 impl RestoredFds {
     /// Renumbers the descriptors, so that none of them has the number of a held reader's event.
     ///
-    /// `group` and `record` move above all such numbers. Call it before any other code opens descriptors, because that
-    /// code could take the numbers that this method frees.
+    /// `group` and `record` get numbers above those of all events. Call this method before any other code opens
+    /// descriptors, because that code could take the numbers that this method frees.
     pub fn relocate_fds(self) -> io::Result<Self> {
         process::raise_nofile_limit()?;
 
@@ -77,8 +77,8 @@ impl RestoredFds {
         let lowest_safe = held_numbers.last().map_or(0, |highest| highest.saturating_add(1));
 
         let move_up = |fd: OwnedFd| process::duplicate_fd_from(fd, lowest_safe);
-        // Move a file only if its number conflicts. There may be many files, and a low limit of open files leaves few
-        // numbers above the numbers of the held readers.
+        // Move a file's descriptor only if an event has the same number. There may be many files, and with a low
+        // limit of open files there would not be enough numbers above those of the events.
         let move_if_held =
             |fd: OwnedFd| if held_numbers.contains(&fd.as_raw_fd()) { move_up(fd) } else { Ok(fd) };
 
@@ -122,9 +122,10 @@ fn reserve_number(record: &PendingEvents, number: RawFd) -> Option<OwnedFd> {
     if duplicate.as_raw_fd() == number { Some(duplicate) } else { None }
 }
 
-/// Takes over from the keeper of this model directory, or falls back to `restored` if there is no keeper. `restored`
-/// contains the descriptors that the service manager has stored, if any. If the keeper refuses, `restored` stays
-/// unchanged.
+/// Takes over the readers from the keeper of this model directory.
+///
+/// `restored` contains the descriptors that the service manager has stored, if any. They are used if there is no
+/// keeper, and are closed if a keeper sends its own. If the keeper refuses, `restored` stays unchanged.
 pub fn take_over(model_dir: &Path, restored: &mut Option<RestoredFds>) -> Result<Takeover, Error> {
     let io_error = |what| Error::io(what, model_dir);
 
@@ -171,6 +172,7 @@ fn receive_fds(keeper: BorrowedFd<'_>, model_dir: &Path) -> Result<Option<Restor
 
     loop {
         match protocol::receive(keeper).map_err(Error::io("read a message from", model_dir))? {
+            // A keeper refuses by closing the connection before its first message.
             Received::Closed if record.is_none() => return Ok(None),
             Received::Version(theirs) => {
                 return Err(Error::VersionMismatch {
@@ -181,6 +183,7 @@ fn receive_fds(keeper: BorrowedFd<'_>, model_dir: &Path) -> Result<Option<Restor
             }
             Received::Message(Message::Record, mut fds) => record = fds.pop(),
             Received::Message(Message::Files, fds) => files.extend(fds),
+            // `Group` is the keeper's last message.
             Received::Message(Message::Group, mut fds) => {
                 let (Some(group), Some(record)) = (fds.pop(), record) else { return Err(unexpected()) };
                 return Ok(Some(RestoredFds { group, record, files }));

@@ -1,8 +1,8 @@
 //! Fails open(2) of incomplete files that the keeper truncated, while they are still bind-mounted.
 //!
 //! The keeper (the process that guards incomplete files after the agent is gone) has also removed the permissions of
-//! these files. But root ignores permissions, and would mistake them for empty files. So each file gets a fanotify
-//! mark, which lets the keeper deny every open(2).
+//! these files. But permissions do not stop root, so a program that runs as root would open the files and find them
+//! empty. So each file gets a fanotify mark, which lets the keeper deny every open(2).
 //!
 //! Each file is also deleted, so that only its mounts keep it in existence. When the last mount disappears, in whatever
 //! namespace, the kernel frees the file and removes its mark. The keeper is done when no mark is left.
@@ -94,7 +94,8 @@ impl DiscardedFiles {
 
 /// Removes the name that a file has in the state directory.
 ///
-/// The file may have been opened in another container, so only the last component of its path is used.
+/// The file may have been opened in another container, where its path is different. So this function looks the file
+/// up by the last component of its path, and checks the inode before removing the name.
 fn remove_hidden(file: &OwnedFd, model_dir: &Path) -> io::Result<()> {
     let state_dir = ossc_modeldir::state_dir(model_dir)?;
     let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY;

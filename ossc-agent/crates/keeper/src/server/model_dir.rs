@@ -24,14 +24,15 @@ const PATH_MAX: u64 = 4096;
 /// An open model directory.
 #[derive(Debug)]
 pub(super) struct ModelDir {
-    /// The path of the descriptor in /proc.
+    /// A path below /proc that leads to the directory through its open descriptor. Use this path to access the
+    /// directory.
     pub(super) path: PathBuf,
-    /// The path at which the agent sees the directory. It is stored at the start, because it can no longer be read from
-    /// /proc once the agent's container is gone.
+    /// The path at which the agent sees the directory. It is stored when the keeper starts, because it can no longer
+    /// be read from /proc once the agent's container is gone.
     pub(super) name: PathBuf,
     /// Whether the keeper belongs to the keeper service, and so outlives the agent's container.
     pub(super) is_outer: bool,
-    /// Keeps `path` valid.
+    /// The open directory. It is never read, but `path` works only as long as it stays open.
     _descriptor: OwnedFd,
     _usage: Option<UsageLock>,
 }
