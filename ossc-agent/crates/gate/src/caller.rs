@@ -1,10 +1,11 @@
 //! Reads the system call and the pending signals of a waiting thread from /proc.
 //!
 //! The gate (the fanotify listener that blocks readers until their bytes have arrived) receives one event for each
-//! access. On Linux 6.14 and newer this is a pre-content event, which names a range of bytes. But it does not say
-//! whether mmap(2) or a read caused it, and the kernel rounds the range of both calls to pages. The difference matters
-//! because a mapping can grow with mremap(2), for which the kernel sends no event. So mmap(2) of an incomplete file
-//! waits for the whole file, whatever part it maps, and a read waits for its own bytes only.
+//! access. On Linux 6.14 and newer this is a pre-content event, which names a range of bytes. The event does not say
+//! whether mmap(2) or a read caused it. Its range gives no hint either, because the kernel rounds it to pages for
+//! both calls. The gate must know the call, because a mapping can later grow with mremap(2), for which the kernel
+//! sends no event. So mmap(2) of an incomplete file waits for the whole file, whatever part it maps, and a read waits
+//! for its own bytes only.
 //!
 //! If the agent cannot see the system call, it treats the event as a mapping. This is rare, because `opener` already
 //! makes a program whose calls are hidden wait in open(2) for the whole file. It happens only if the program has
@@ -35,15 +36,17 @@ use ossc_sys::procfs::{self, SignalMasks, ThreadState, WaitingCall};
 /// the old mmap of x86 (90), and mmap2(2) of x86 and ARM (192). In 64-bit programs, the numbers 90 and 192 belong to
 /// calls that send no events, so the two meanings cannot be confused.
 const MMAP_SYSCALLS: [i64; 3] = [libc::SYS_mmap, 90, 192];
-/// How long to wait for a thread to go to sleep. /proc shows a thread's system call only while the thread sleeps. A
-/// thread normally sleeps a few microseconds after it has sent its event. A thread that still runs after this time is
-/// most likely exiting.
+/// How long to wait for a reader's thread to block in the kernel. /proc shows a thread's system call only while the
+/// thread is blocked. That normally happens a few microseconds after the thread has sent its event. A thread that is
+/// still running after this timeout is most likely exiting.
 const SLEEP_TIMEOUT: Duration = Duration::from_millis(100);
 /// Maximum number of threads whose process ids are cached.
 const MAX_CACHED_THREADS: usize = 4096;
 
-/// A cache that maps thread ids to process ids. A thread id may be reused, so an entry can be wrong. The cache is
-/// therefore meant only for metrics and for recording the order of reads.
+/// A cache that maps thread ids to process ids. An entry can become wrong if its thread exits and the kernel gives
+/// the same id to a thread of another process.
+///
+/// The cache is therefore meant only for metrics and for recording the order of reads.
 #[derive(Default)]
 pub(super) struct ProcessCache(HashMap<u32, u32>);
 
@@ -69,7 +72,7 @@ pub(super) fn widen_for_mmap(tid: Option<u32>, range: ByteRange, file: &dyn Gate
     match tid.and_then(waiting_call) {
         Some(call) if MMAP_SYSCALLS.contains(&call.number()) => whole,
         Some(_) => range,
-        // An unknown thread or a hidden call may be in mmap(2).
+        // If the thread or its call is unknown, the call could be mmap(2).
         None => whole,
     }
 }
@@ -132,7 +135,7 @@ pub(super) fn range_of_read(event: &PermissionEvent, file: &dyn GatedFile) -> By
     }
 }
 
-/// Whether a read must not wait (`RWF_NOWAIT`).
+/// Whether the reader has passed `RWF_NOWAIT`, which asks the kernel to fail the read instead of blocking it.
 pub(super) fn is_nowait(event: &PermissionEvent) -> bool {
     !event.is_open && waiting_call(event.pid).is_some_and(WaitingCall::is_nowait)
 }

@@ -12,8 +12,8 @@ use ossc_sys::process;
 /// Descriptors reserved for the rest of the agent: connections of all workers, logs, status sockets, state files, and
 /// one batch of events beyond the limit (`Group::read`).
 const RESERVED_DESCRIPTORS: usize = 1024 + MAX_BATCH_EVENTS;
-/// Additional descriptors to reserve if the limit of open files is high. With a high limit, the agent opens more
-/// connections than `RESERVED_DESCRIPTORS` covers: an eighth of the free descriptors, up to 1280.
+/// Additional descriptors to reserve if the limit of open files is high. The agent uses up to an eighth of the free
+/// descriptors for connections, and at most 1280. With a high limit, that is more than `RESERVED_DESCRIPTORS` covers.
 const EXTRA_RESERVE: usize = 768;
 /// `EXTRA_RESERVE` applies if at least this many descriptors are free.
 const EXTRA_RESERVE_THRESHOLD: usize = 4096;
@@ -47,6 +47,8 @@ impl Capacity {
     }
 }
 
+/// Computes the capacity of a process that may have `limit` descriptors and already has `open`. Returns `None` if
+/// fewer than `MIN_READERS` would remain for readers.
 fn from_limits(limit: u64, open: usize) -> Option<Capacity> {
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
     let free = limit.checked_sub(open)?;

@@ -4,19 +4,21 @@
 //! must wait ("held" readers) to `held_readers`. The loop's thread owns all state of the gate. The rest of the agent
 //! sends messages to this thread through `mailbox`.
 //!
-//! The thread reads no events until it knows every marked file. It then first takes over the readers that an earlier
-//! agent left blocked.
+//! The kernel sends events for the files on which the agent has put a fanotify mark. The thread reads no events until
+//! it has been told about all of these files. Before it reads the first event, it takes over the readers that an
+//! earlier agent left blocked.
 //!
-//! Little work is done for a reader whose bytes are already loaded: one read(2) for a whole batch of events, an
-//! fstat(2), a check of the reader's system call (`caller`), a lookup in the map of downloaded blocks, and the answer.
-//! Only after the answer is the access passed on to the observer, which learns the order of reads on its own thread.
+//! A reader whose bytes are already loaded is answered with few steps. The thread calls read(2) once for a whole
+//! batch of events. For each event, it calls fstat(2), checks the reader's system call (`caller`), looks the range up
+//! in the map of downloaded blocks, and answers. Only then does it pass the access on to the observer, which is
+//! another thread that learns the order of reads.
 //!
 //! When in doubt, the gate does not let a reader continue:
-//! - An event of an unknown inode is denied with EIO. The kernel sends events only for files with a fanotify mark, and
-//!   the agent marks only model files. So the inode can only be a model file that the gate fails to recognise. Allowing
-//!   the event could expose holes.
-//! - An event of a file whose mark was removed is allowed, because the file is complete. The event was already under
-//!   way when the mark was removed.
+//! - An event of an unknown inode is denied with EIO. The kernel sends events only for files with a fanotify mark,
+//!   and the agent marks only model files. So the inode can only be a model file that the gate fails to recognise.
+//!   Allowing the event could let the reader see zeros in place of missing bytes.
+//! - An event of a file whose mark was removed is allowed, because the agent removes the mark when the file is
+//!   complete. Such an event was queued just before the removal.
 //! - If the thread can no longer read or parse events, it stops listening and logs an error. It still answers the
 //!   readers that it already holds. All other readers keep waiting.
 
@@ -46,7 +48,7 @@ use ossc_sys::fanotify::{EventBuffer, MAX_BATCH_EVENTS, MalformedRecord, Permiss
 use ossc_sys::process::monotonic_ns;
 use ossc_sys::procfs::is_own_thread;
 
-/// How long the thread polls for the next event before it sleeps.
+/// How long the thread keeps checking for another event in a busy loop before it sleeps.
 ///
 /// Most of an event's cost is the time that it takes to wake the thread. A reader of loaded bytes sends its next event
 /// within this time, so polling saves the wake-up. Polling reduced the time per read from 51 to 20 us (one reader,
@@ -54,6 +56,7 @@ use ossc_sys::procfs::is_own_thread;
 /// from threads that have work.
 const BUSY_POLL_TIME: Duration = Duration::from_micros(20);
 
+/// How the gate treats the readers of one file.
 enum FileState {
     /// Readers wait for missing bytes.
     Gated {
@@ -91,12 +94,12 @@ pub(super) struct GateThread {
     open_policy: OpenPolicy,
     /// Whether the thread knows every marked file, and may therefore read events.
     listening: bool,
-    /// Whether the agent has stopped fetching.
+    /// Whether the agent has stopped downloading. A reader of missing bytes is then denied instead of held.
     stopping: bool,
     /// Whether the thread should exit once the kernel's queue is empty.
     quitting: bool,
-    /// If set, the thread exits at once and leaves its readers blocked. The sender is dropped when the thread exits,
-    /// which wakes the caller of `Gate::detach`.
+    /// Set when the agent leaves its readers to a later agent. The thread then exits at once, without answering the
+    /// held readers. Nothing is sent through this sender. Dropping it wakes the caller of `Gate::detach`.
     detaching: Option<Sender<()>>,
     /// Whether the thread has stopped reading events because of an error.
     broken: bool,
@@ -171,7 +174,8 @@ impl GateThread {
         Ok(())
     }
 
-    /// How many events may be read now.
+    /// Returns how many events the thread may read now. Each event may become a held reader, and the number of held
+    /// readers is limited.
     fn free_slots(&self) -> usize {
         if self.broken || !self.listening {
             0
@@ -212,6 +216,7 @@ impl GateThread {
             Message::Stop(answered) => {
                 self.stopping = true;
                 self.held.answer_all();
+                // Dropping the sender tells the waiting thread that all held readers have been answered.
                 drop(answered);
             }
             Message::KeepOnFailure => self.held.keep_on_failure(),
@@ -241,6 +246,7 @@ impl GateThread {
                         %malformed,
                         "cannot parse a fanotify event; its reader stays held"
                     );
+                    // If the kernel uses an unknown version of the format, no later event can be parsed either.
                     if matches!(malformed, MalformedRecord::Version(_)) {
                         self.stop_listening();
                     }
@@ -295,10 +301,10 @@ impl GateThread {
     fn take_over(&mut self, inherited: InheritedEvent) {
         let InheritedEvent { number, pid, wanted, reserved_fd } = inherited;
         let Some(fd) = reserved_fd else {
-            // An answer names its event by the descriptor number that the event had in the earlier agent. This process
-            // could not reserve that number, because it already uses the number for another descriptor. Once that
-            // descriptor is closed, the kernel may give the number to a new event, and an answer would be ambiguous. So
-            // fail the reader now.
+            // An answer identifies its event by the descriptor number that the event had in the earlier agent. To
+            // hold such a reader, this process must occupy the same number, so that no new event gets it. That was
+            // not possible here, because another descriptor already has the number. Once that descriptor is closed, a
+            // new event could get the number, and an answer would be ambiguous. So fail the reader now.
             tracing::warn!(
                 event = "reader_takeover_failed",
                 pid,
@@ -338,8 +344,10 @@ impl GateThread {
         }
     }
 
-    /// Returns the files that an inherited reader may be reading, if the earlier agent did not record its file. These
-    /// are all incomplete files. Returns `None` if one of them can never be completed.
+    /// Returns all incomplete files, or `None` if one of them has failed.
+    ///
+    /// This is for an inherited reader whose file the earlier agent did not record. Such a reader could be reading
+    /// any of these files. If one has failed, the gate can never know that the reader's bytes have arrived.
     fn candidate_files(&self) -> Option<Vec<Arc<dyn GatedFile>>> {
         let mut candidates = Vec::new();
         for state in self.files.values() {
@@ -369,8 +377,9 @@ impl GateThread {
 
         let is_unknown_or_released = matches!(self.files.get(&inode), None | Some(FileState::Released));
         if is_unknown_or_released {
-            // `AddFile` is always sent before a file is marked or marked again. But the message may have arrived after
-            // the last `drain_messages`, so look for it now.
+            // The file may have become gated a moment ago. The agent always sends `AddFile` before it marks a file,
+            // but that message may have arrived after the last `drain_messages`. So handle the pending messages
+            // before deciding.
             self.drain_messages();
         }
 
@@ -395,8 +404,10 @@ impl GateThread {
         }
     }
 
-    /// Handles an open(2), which either waits for the whole file or continues at once. If the gate can block individual
-    /// reads, only a few programs wait in open(2).
+    /// Handles an open(2), which either waits for the whole file or continues at once.
+    ///
+    /// In `Mode::Open`, which is for older kernels, an open(2) waits unless `caller::open_may_pass` allows it. In the
+    /// other modes, an open(2) continues unless `OpenPolicy` has a reason to make it wait.
     fn on_open(&mut self, event: PermissionEvent, file: Arc<dyn GatedFile>) {
         if is_own_thread(event.pid) {
             return self.held.answer(&event, Ok(()));
@@ -479,9 +490,11 @@ impl GateThread {
 
     /// Keeps the reader blocked until `range` of the file is loaded.
     fn hold(&mut self, mut event: PermissionEvent, file: Arc<dyn GatedFile>, range: ByteRange) {
-        // The event may name a thread. Held readers are listed and interrupted by their process.
+        // The `pid` of an event may be a thread id. Replace it with the process id, because held readers are listed
+        // and interrupted by process id.
         event.pid = self.processes.process_of(event.pid);
 
+        // Find out whether this is the first reader that waits for the file. The answer selects the log level.
         let is_first = match self.files.get_mut(&file.inode()) {
             Some(FileState::Gated { logged, .. }) => {
                 let was_logged = *logged;

@@ -2,10 +2,13 @@
 //!
 //! A reader is "held" while its call is blocked in the kernel, waiting for the answer to a fanotify event.
 //!
-//! Each fetch request gets a serial number, its ticket, which links the request's result to the waiting reader. The
-//! event's descriptor number cannot serve that purpose, because the kernel reuses descriptor numbers too soon. Each
-//! reader is listed in `PendingEvents` from before its fetch request until after its answer, so that the next agent
-//! finds the reader if this agent is killed.
+//! For each held reader, this module asks the fetcher (the part of the agent that downloads) for the missing bytes.
+//! Each such request gets a serial number, called its ticket, which links the reply to the waiting reader. The
+//! event's descriptor number cannot serve that purpose, because a new event may have the same number by the time a
+//! late reply arrives.
+//!
+//! A reader is added to `PendingEvents` before its request is sent, and is removed after it has been answered. If
+//! this agent is killed, the next agent finds the reader in that list.
 //!
 //! `event_loop` calls this module. If the kernel rejects an answer, the error is only logged, because no caller could
 //! act on it. A successful fetch is not enough to release a reader: at the moment of the answer, the reader's blocks
@@ -37,8 +40,9 @@ macro_rules! log_first {
 struct HeldReader {
     event: PermissionEvent,
     file: Arc<dyn GatedFile>,
-    /// Usually empty. But the file of a reader that was inherited from an earlier agent may be unknown. That reader
-    /// waits for `range` in every incomplete file: first in `file`, and then in each of these.
+    /// Further files in which the reader waits for `range`, after `file`. This list is empty, except for a reader
+    /// that was inherited from an earlier agent and whose file is unknown. Such a reader waits in every incomplete
+    /// file.
     other_files: Vec<Arc<dyn GatedFile>>,
     /// The bytes that the reader waits for.
     range: ByteRange,
@@ -75,7 +79,8 @@ impl HeldReaders {
         Self { shared, fetcher, readers: HashMap::new(), next_ticket: 0, keep_on_failure: false }
     }
 
-    /// From now on, a reader stays held when its fetch fails, because the next agent will fetch its range again.
+    /// From now on, keeps a reader held when its fetch fails. This is for an agent that is about to leave its readers
+    /// to the next agent, which will fetch their bytes again.
     pub(super) fn keep_on_failure(&mut self) {
         self.keep_on_failure = true;
     }
@@ -84,8 +89,8 @@ impl HeldReaders {
         self.readers.len()
     }
 
-    /// Holds a reader and requests its bytes. `is_first` says that no reader of this file was held before, and only
-    /// raises the level of the log messages.
+    /// Holds a reader and requests its bytes. `is_first` says that no reader of this file was held before. Its only
+    /// effect is a higher log level for this reader.
     pub(super) fn hold(
         &mut self,
         event: PermissionEvent,
@@ -179,6 +184,8 @@ impl HeldReaders {
         let needs_verified_file = reader.event.is_open && !reader.awaits_completion;
         reader.awaits_completion = false;
 
+        // There are three cases: an open(2) has its bytes but must still wait for the verification; the fetch has
+        // failed or has delivered the bytes; or the fetch has succeeded but the bytes are missing.
         if needs_verified_file && outcome.is_ok() && reader.file.covers(reader.range) {
             self.await_completion(ticket, reader);
         } else if outcome.is_err() || reader.file.covers(reader.range) {
@@ -215,7 +222,8 @@ impl HeldReaders {
         }
     }
 
-    /// Answers a reader, or moves it on to the next file if it waits for several.
+    /// Ends a reader's wait for its current file. If `outcome` is a success and the reader has further files,
+    /// requests the range in the next file. Otherwise, answers the reader with `outcome`.
     fn advance_or_answer(&mut self, mut reader: HeldReader, outcome: Result<(), Errno>) {
         match reader.other_files.pop() {
             Some(next) if outcome.is_ok() => {
@@ -324,8 +332,9 @@ impl HeldReaders {
 
         match sent {
             Ok(()) => {}
-            // The kernel no longer knows the event, so another process that shares the fanotify group has answered it.
-            // (If the reader had been killed, the kernel would still accept the answer; see `finish_permission_event`.)
+            // The kernel no longer knows the event. This means that another process that shares the fanotify group
+            // has answered it. A killed reader cannot be the cause, because the kernel would still accept that answer
+            // (see its `finish_permission_event`).
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 tracing::debug!(
                     event = "reader_already_answered",
@@ -347,9 +356,11 @@ impl HeldReaders {
 #[derive(Debug)]
 pub(super) struct GateContext {
     pub(super) group: Group,
-    /// Whether events name the waiting thread, so that its system call can be found. A fanotify group that ossc 0.1.0
-    /// created names only the process. Any thread of that process may be in mmap(2), so every access must then wait for
-    /// the whole file.
+    /// Whether each event contains the id of the waiting thread, with which the gate can look up the thread's system
+    /// call.
+    ///
+    /// This is false for a fanotify group that was inherited from ossc 0.1.0, whose events contain only the process
+    /// id. The gate then cannot tell a read from an mmap(2), so every access must wait for the whole file.
     pub(super) reports_threads: bool,
     /// The list of held readers, from which the next agent learns about them if this agent is killed.
     pub(super) record: PendingEvents,

@@ -1,23 +1,25 @@
 //! The gate blocks readers of incomplete files until their bytes have arrived.
 //!
 //! It uses fanotify permission events for that. A call that needs missing bytes waits until the bytes are loaded, or
-//! fails with an errno, so a reader never sees a hole. A reader is called "held" while it is blocked.
+//! fails with an errno, so a reader never sees zeros in place of missing bytes. A reader is called "held" while it is
+//! blocked.
 //!
-//! The agent picks a `Mode` with `probe`, and starts the `Gate`. It calls `gate_file` for each file before the file
-//! appears in the model directory, and then calls `start_listening`. It calls `release` when a file is complete, and
-//! `fail` when a file can never be completed. The gate itself fetches nothing, but sends requests to its
-//! `RangeFetcher`. It also reports each access to an observer, which learns the order in which programs read the model.
+//! The agent (the process that downloads the model) picks a `Mode` with `probe`, and starts the `Gate`. It calls
+//! `gate_file` for each file before the file appears in the model directory, and then calls `start_listening`. It
+//! calls `release` when a file is complete, and `fail` when a file can never be completed. The gate itself fetches
+//! nothing, but sends requests to its `RangeFetcher`. It also reports each access to an observer, which learns the
+//! order in which programs read the model.
 //!
 //! The fanotify group and the list of held readers (`PendingEvents`) belong to the agent. The agent gives duplicates of
 //! both to its keeper, the process that keeps readers blocked while the agent restarts. So the readers stay held if the
 //! agent is killed. The gate of the next agent continues with the same group and with the readers in this list.
 //!
-//! To hand the load over to another agent, call `keep_on_failure`, stop the fetcher, call `detach`, and then notify the
-//! keeper. No reader fails, and the files stay in the model directory.
+//! To let another agent continue the download, call `keep_on_failure`, stop the fetcher, call `detach`, and then
+//! notify the keeper. No reader fails, and the files stay in the model directory.
 //!
-//! To stop for good, remove the incomplete files from the model directory, call `stop`, and then notify the keeper.
-//! `stop` fails every current and future reader whose bytes are missing. It leaves the fanotify marks in place: without
-//! the marks, a program that has already opened an incomplete file would read zeros.
+//! To stop without a successor, remove the incomplete files from the model directory, call `stop`, and then notify
+//! the keeper. `stop` fails every current and future reader whose bytes are missing. It leaves the fanotify marks in
+//! place: without the marks, a program that has already opened an incomplete file would read zeros.
 
 mod caller;
 mod capacity;
@@ -122,11 +124,13 @@ impl Gate {
     /// Starts to block readers of the file. Call it before the file becomes visible, because the gate cannot block
     /// accesses through descriptors that were opened earlier.
     pub fn gate_file(&self, file: Arc<dyn GatedFile>) -> Result<(), Error> {
-        // The thread must know the file before the kernel can send its first event.
+        // Send this message before adding the mark, so that the gate's thread knows the file when its first event
+        // arrives.
         self.shared.mailbox.send_without_wake(Message::AddFile(Arc::clone(&file)));
 
-        // In `Mode::Open`, some processes may open the file before it is complete. The gate must then hold their reads,
-        // so it needs events for reads as well.
+        // In `Mode::Open`, an open(2) normally waits for the whole file, so reads need no events. But if
+        // `holds_reads` is true, some processes may open the file before it is complete. The gate must then block
+        // their reads, and needs events for those as well.
         let mark = match self.mode.mark() {
             Mark::Open if file.holds_reads() => Mark::OpenAndAccess,
             mark => mark,
@@ -194,8 +198,8 @@ impl Gate {
 
     /// Tells the gate to keep a reader held when the fetch of its bytes fails. Normally the reader's call then fails.
     ///
-    /// If another agent will take over, call this method before stopping the fetcher, because that fails the running
-    /// fetches.
+    /// If another agent will take over, call this method before stopping the fetcher, because stopping the fetcher
+    /// makes all running fetches fail.
     pub fn keep_on_failure(&self) {
         self.shared.mailbox.send(Message::KeepOnFailure);
     }

@@ -21,7 +21,8 @@ use ossc_modeldir::Inode;
 pub(super) enum Message {
     /// The file is about to be marked with fanotify.
     AddFile(Arc<dyn GatedFile>),
-    /// All marked files are known: take over these readers, then read events from the kernel.
+    /// The thread now knows all marked files. It should take over these readers of an earlier agent, and then start
+    /// to read events from the kernel.
     StartListening(Vec<InheritedEvent>),
     /// The file is complete and its mark is removed.
     Release(Inode),

@@ -1,11 +1,11 @@
 //! Tests which kind of fanotify event can block readers on this machine.
 //!
-//! A reader is "held" while the kernel blocks its call until the agent answers the event. This module tries the
-//! features out, and never consults the kernel's version.
+//! A reader is "held" while the kernel blocks its call until the agent answers the event. This module tests each
+//! feature on a temporary file, and never relies on the kernel's version number.
 //!
 //! The agent calls `probe` once at startup, and the command `ossc-agent doctor` calls `probe_kernel`. Both functions
-//! take a directory on the same file system as `MODEL_DIR`. They leave nothing behind, and their errors name what is
-//! missing.
+//! take a directory on the same file system as `MODEL_DIR`. They leave no files behind, and their errors say which
+//! feature or privilege is missing.
 
 use std::fs::{File, OpenOptions};
 use std::os::fd::AsFd;
@@ -85,7 +85,7 @@ pub fn probe(dir: &Path) -> Result<Mode, Error> {
         // The agent cannot see the programs outside of its pid namespace. The module `opener` makes those programs wait
         // in open(2), so the programs inside the namespace can still use the best mode.
         None | Some(HiddenReaders::PidNamespace) => Ok(mode),
-        // The kernel offers nothing better than `Mode::Open`, so there is no loss to warn about.
+        // The kernel only supports `Mode::Open` anyway, so the missing permission costs nothing and needs no warning.
         Some(_) if mode == Mode::Open => Ok(mode),
         Some(hidden) => {
             tracing::warn!(
@@ -190,8 +190,9 @@ fn collect_mmap_events(file: &File, group: Group) -> io::Result<Vec<Option<Event
         let collected_spans = allow_and_collect(&group, &mapped);
 
         // Closing the group releases the mapping thread, even if an error left its event unanswered. Closing a group
-        // takes about 18 ms, in which the kernel waits for a grace period. To avoid that delay, close it on a detached
-        // thread. If that thread cannot be spawned, its closure is dropped here, which closes the group too.
+        // takes about 18 ms, because the kernel waits until none of its code still uses the group's marks (a grace
+        // period). To avoid that delay, close it on a detached thread. If that thread cannot be spawned, its closure
+        // is dropped here, which closes the group too.
         let close_group = move || drop(group);
         thread::Builder::new().spawn(close_group).ok();
 
@@ -210,6 +211,7 @@ fn allow_and_collect(group: &Group, mapped: &EventFd) -> io::Result<Vec<Option<E
     let mut spans = Vec::new();
     loop {
         let [_, is_mapped] = wait::readable([Some(group.as_fd()), Some(mapped.as_fd())], None)?;
+        // Read one event at a time. Stop when no event is left and the mapping thread has finished.
         match group.read(Mark::PreAccess, 1, &mut buffer) {
             Ok(batch) => {
                 for event in batch {
@@ -227,9 +229,9 @@ fn allow_and_collect(group: &Group, mapped: &EventFd) -> io::Result<Vec<Option<E
 
 /// Tests for a kernel bug that lets readers open a marked file without being blocked. Uses an unnamed file in `dir`.
 ///
-/// The bug needs a blocked reader, and an unrelated fanotify group with a mark on the same mount or file system. When
-/// that group removes its mark, the kernel keeps the dead mark in its list for as long as the reader is blocked.
-/// Kernels without the fix for CVE-2026-46150 then send no event for later readers, and let them continue
+/// The bug occurs if a reader is blocked while an unrelated fanotify group has a mark on the same mount or file
+/// system. When that group removes its mark, the kernel keeps the removed mark in its list for as long as the reader
+/// is blocked. Kernels without the fix for CVE-2026-46150 then send no event for later readers, and let them continue
 /// (`fsnotify_prepare_user_wait`, fs/notify/mark.c).
 pub fn drops_events_on_unmark(dir: &Path) -> Result<bool, Error> {
     let scratch = scratch_file(dir)?;
@@ -268,6 +270,7 @@ fn passes_after_removal<'scope>(
 
     // The second reader either sends an event, or returns from open(2) and signals `passed`.
     let passed = EventFd::from_flags(EfdFlags::EFD_CLOEXEC)?;
+    // The thread signals through a duplicate of the eventfd, by writing the number 1 to it.
     let passed_writer = passed.as_fd().try_clone_to_owned()?;
     scope.spawn(move || {
         let opened = File::open(path);

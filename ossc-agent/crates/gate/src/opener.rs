@@ -1,6 +1,7 @@
 //! Decides which open(2) calls wait for the whole file in pre-content mode.
 //!
-//! In that mode, fanotify can block each read, so an open(2) normally continues at once. It must wait in three cases:
+//! In that mode, fanotify reports each read before it happens, and the agent can block the read. So an open(2)
+//! normally continues at once. It must wait in three cases:
 //! - The program's later accesses would send no events.
 //! - The program searches files for holes, and would skip the bytes that have not arrived.
 //! - The agent cannot see the program's system calls.
@@ -61,8 +62,9 @@ impl OpenPolicy {
             return Some("the program is outside of the agent's pid namespace".into());
         }
 
-        // Two checks follow, and an error in either makes the open(2) wait. The first reads the thread's state, only to
-        // test whether the agent may see the program's system calls. The second detects an overlay mount.
+        // This statement makes two unrelated checks, and an error in either makes the open(2) wait. `thread_state`
+        // fails if the agent may not see the program's system calls, and its value is not needed. If it succeeds,
+        // `is_in_mount_table` checks that the file was not opened through an overlay mount.
         let in_mount_table = procfs::thread_state(pid).and_then(|_| self.is_in_mount_table(file, pid));
         match in_mount_table {
             Ok(true) => {}
@@ -77,6 +79,7 @@ impl OpenPolicy {
             }
         }
 
+        // If the process name cannot be read, let the open(2) continue.
         let name = procfs::name_of(pid).ok()?;
         if WHOLE_FILE_PROGRAMS.contains(&name.as_str()) {
             Some(format!("{name} may search for holes or attach a loop device"))

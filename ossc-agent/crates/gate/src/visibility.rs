@@ -1,9 +1,12 @@
 //! Finds out whether the agent can see the system calls of readers.
 //!
-//! A fanotify pre-content event does not say whether its reader called mmap(2), which must wait for the whole file. So
-//! `caller` looks up the system call in /proc. If the kernel hides the system call, the gate could mistake a mapping
-//! for a read. A mapping can grow later without an event, and would then show zeros. So the open(2) of such a reader
-//! must wait for the whole file. `mode` checks the privileges of this process, and `opener` checks each program.
+//! A fanotify pre-content event does not say whether its reader called mmap(2), which must wait for the whole file.
+//! So `caller` looks up the system call in /proc. If the kernel hides the system call, the gate could mistake a
+//! mapping for a read. A mapping can grow later without an event, and would then show zeros. So the open(2) of such a
+//! reader must wait for the whole file.
+//!
+//! A reader whose system calls the agent cannot see is called "hidden". The module `mode` checks whether this process
+//! has the privileges to see readers at all, and `opener` checks each program.
 
 use std::fmt;
 
@@ -36,7 +39,8 @@ impl HiddenReaders {
         }
     }
 
-    /// Returns advice for the case that this thread may not inspect a process, although [`Self::find`] found no reason.
+    /// Returns advice for a "permission denied" error while inspecting a process, when [`Self::find`] has found no
+    /// reason for it.
     #[must_use]
     pub fn advice_when_denied() -> &'static str {
         if privileges::caller_inspection().iter().copied().all(privileges::has) {
