@@ -2,7 +2,8 @@
 //!
 //! The checks cover three parts of the agent:
 //! - The gate is the fanotify listener that blocks ("holds") readers until their bytes have arrived.
-//! - The kernel lock is a set of eBPF programs that fail reads of incomplete files once nothing can block them.
+//! - The kernel lock is a set of eBPF programs that fail reads of incomplete files if no process is left to block
+//!   those reads.
 //! - The probes are the eBPF programs that observe the order of reads.
 
 use std::os::fd::AsFd;
@@ -100,6 +101,8 @@ fn check_mark_removal(dir: &Path) -> Option<Check> {
 fn check_gate(dir: &Path) -> Check {
     let hidden = HiddenReaders::find();
     match ossc_gate::probe_kernel(dir) {
+        // The kernel could block single reads, but the agent cannot see the system calls of some or all programs.
+        // Those programs must wait in open(2) instead.
         Ok(Mode::PreContent { .. }) if let Some(hidden) = hidden => {
             let who = match hidden {
                 HiddenReaders::PidNamespace => "a program outside of this pid namespace",
@@ -169,6 +172,7 @@ fn check_kernel_lock(dir: &Path) -> Check {
     }
 }
 
+/// Attaches the probes as a test, and reports each feature that is missing.
 fn check_probes() -> Vec<Check> {
     let config = ossc_bpf::Config::new(Targets::AllProcesses);
     let ignore_event = drop;
@@ -184,8 +188,9 @@ fn check_probes() -> Vec<Check> {
     let mut checks = vec![Check::ok("eBPF", attached)];
     checks.extend(summary.missing.into_iter().map(missing_feature));
 
-    // A probe is "untried" if a prerequisite such as `BTF` or `tracefs` is missing. People need only that common cause,
-    // which is reported above. But scripts look for a probe by its name, so list these probes in the JSON.
+    // A probe is "untried" if a prerequisite such as `BTF` or `tracefs` is missing. The missing prerequisite is
+    // already reported above, so the text output leaves these probes out. The JSON output includes them, because
+    // scripts look for a probe by its name.
     checks.extend(summary.untried.into_iter().map(|probe| missing_feature(probe).only_in_json()));
     checks
 }

@@ -30,8 +30,8 @@ use ossc_config::Config;
 ///
 /// An invalid configuration is reported first. Everything that does not depend on the configuration is still checked.
 ///
-/// `measure_time` is how long to measure the throughput of each network source, and of the disk. Zero skips both
-/// measurements.
+/// `measure_time` is how long to measure the throughput of each configured NIC or local address, and of the disk.
+/// Zero skips both measurements.
 pub async fn run_checks(config: Result<&Config, &dyn std::error::Error>, measure_time: Duration) -> Report {
     let mut report = Report::default();
     let config = match config {

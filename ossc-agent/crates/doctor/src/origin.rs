@@ -1,8 +1,9 @@
 //! Checks the connection to the store, which is the model's bucket or hub.
 //!
-//! The checks cover name resolution, clock skew, permissions, and the throughput of each local address or NIC. In the
-//! functions that measure the throughput, a "source" is such a local address or NIC. Elsewhere it is the place from
-//! which the model is loaded.
+//! The checks cover name resolution, clock skew, permissions, and the throughput of each local address or NIC. The
+//! word "source" has two meanings here. In `measure_sources` and the functions that it calls, it is the local address
+//! or NIC from which requests are sent. Elsewhere it is the URL of the model, together with the settings for its
+//! store.
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -20,7 +21,8 @@ use ossc_origin::{AddressingStyle, Client, Error, Kind, Listing, OSS, S3};
 
 /// The clock skew above which OSS and S3 reject signatures (`RequestTimeTooSkewed`, 15 minutes).
 const REFUSED_SKEW_SECONDS: i64 = 15 * 60;
-/// The clock skew above which the check warns. Times in logs then do not match, and the skew may grow further.
+/// The clock skew above which the check warns. Requests still succeed with such a skew, but the times in the local
+/// log differ from the store's, and the skew may grow further.
 const WARN_SKEW_SECONDS: i64 = 60;
 /// Size in bytes of each request while measuring the throughput. It equals the size of a large download block.
 const REQUEST_BYTES: u64 = 8 << 20;
@@ -33,7 +35,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(super) struct OriginReport {
     pub(super) checks: Vec<Check>,
-    /// The listed objects.
+    /// The model's objects, or `None` if they could not be listed.
     pub(super) objects: Option<Vec<Object>>,
     /// The measured throughput in bytes per second, or `None` if it was not measured.
     pub(super) speed: Option<u64>,
@@ -42,11 +44,12 @@ pub(super) struct OriginReport {
 /// What one connection received while the throughput was measured.
 struct ReadOutcome {
     bytes: u64,
-    /// Why the connection stopped early.
+    /// The error that stopped the connection before the end of the measurement, if any.
     error: Option<Error>,
 }
 
-/// Checks each step of the connection to one source of the model.
+/// Checks one source of the model step by step: its server, the listing, a read, and the throughput. If
+/// `measure_time` is zero, the throughput is not measured.
 pub(super) async fn checks(
     config: &Config,
     source: &ossc_origin::Config,
@@ -55,7 +58,7 @@ pub(super) async fn checks(
 ) -> OriginReport {
     let mut checks = Vec::new();
     let connect_and_list = async {
-        // A source that has a path is a directory, and has no server to check.
+        // `path` returns `Some` only if the source is a local directory, which has no server to check.
         if source.path().is_none() {
             check_server(config, source, client, &mut checks).await?;
         }
@@ -176,15 +179,16 @@ fn region(config: &ossc_origin::Config, found: Option<&str>) -> Option<Check> {
     Some(Check::warn("region", seen, format!("set --region {found}, or AWS_REGION")))
 }
 
-/// Lists the objects that the load needs.
+/// Lists the objects that a download would fetch. Returns the listing together with a passed check, or else the
+/// failed check.
 async fn list(
     config: &Config,
     source: &ossc_origin::Config,
     client: &Client,
 ) -> Result<(Listing, Check), Check> {
     let began = Instant::now();
-    // If the store is already throttling this client, report that. Ignore any other error of this first request, and
-    // try the listing.
+    // First send a single request to find out whether the store is limiting this client's request rate. If so, report
+    // that as the failure. If the request fails for any other reason, try the listing anyway.
     let listing = match client.probe_rate_limit().await {
         Err(error) if error.is_throttled() => Err(error),
         _ => client.list_with_archived().await,
@@ -192,7 +196,8 @@ async fn list(
 
     match listing {
         Ok(mut listing) => {
-            // Ignore the result: selecting the files sends no request once the listing exists, so it cannot fail.
+            // For a hub, reduce the listing to the files that a download would select. The result can be ignored:
+            // with an existing listing, this call sends no request, so it cannot fail.
             drop(HubFiles::select(config, client, &mut listing).await);
 
             let objects = &listing.objects;
@@ -319,6 +324,7 @@ fn measure_sources(
     }
 
     let model_bytes = total_size(objects);
+    // If nothing arrived, the rate is 0 and there is no estimate.
     if let Some(seconds) = model_bytes.checked_div(total_rate) {
         let seen = format!("{} in about {seconds} s at {}/s", ByteSize(model_bytes), ByteSize(total_rate));
         checks.push(Check::ok("time to load", seen));
@@ -355,11 +361,13 @@ fn measure_source(
     let bytes: u64 = outcomes.iter().map(|outcome| outcome.bytes).sum();
     match outcomes.into_iter().find_map(|outcome| outcome.error) {
         Some(error) if bytes == 0 => Err(error),
+        // Bytes that arrive after `time` are not counted, so do not count the extra time either.
         _ => Ok(per_second(bytes, began.elapsed().min(time))),
     }
 }
 
-/// Reads on the current thread over the connections with these numbers. Returns the result of each connection.
+/// Opens one connection for each number in `connections`, and reads `sample` over all of them on the current thread.
+/// Returns what each connection received.
 fn read_on_this_thread(
     client: &Client,
     sample: &Object,

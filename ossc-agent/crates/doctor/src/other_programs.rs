@@ -21,8 +21,8 @@ const SCANNERS: &str = "scanners";
 /// The flags `FAN_REPORT_FID`, `FAN_REPORT_DIR_FID` and `FAN_REPORT_NAME`. A group with one of these flags receives
 /// events without descriptors.
 const FID_FLAGS: u32 = 0xe00;
-/// The flag that extends the mark of a directory to the directory's files. The agent marks only single files and never
-/// sets this flag, so it is not mistaken for a scanner.
+/// The flag that extends the mark of a directory to the directory's files. The agent marks only single files and
+/// never sets this flag, so this check does not mistake an agent for a scanner.
 const FAN_EVENT_ON_CHILD: u64 = 0x0800_0000;
 
 fn scanners() -> Check {
@@ -62,9 +62,10 @@ const NOBODY: u32 = 65534;
 /// Returns `None` if it cannot see the system calls of any process. The checks `privileges` and `gate` report that
 /// case.
 ///
-/// The check inspects a process of another user, on a thread that has the same capabilities as the agent's fanotify
-/// thread. It first tries to start a process as `nobody`. That is not permitted in the packaged systemd unit or in a
-/// pod, where the check falls back to a process that already runs on the machine.
+/// The check tries to read the current system call of another user's process. It does so on a thread that has the
+/// same capabilities as the agent's fanotify thread. To get such a process, it starts one as the user `nobody`. In
+/// the packaged systemd unit and in a pod, that is not permitted, so the check uses a process that is already
+/// running.
 fn other_users() -> Option<Check> {
     if matches!(HiddenReaders::find(), Some(HiddenReaders::NoCapability | HiddenReaders::Yama)) {
         return None;
@@ -89,8 +90,8 @@ fn other_users() -> Option<Check> {
     Some(check.unwrap_or_else(not_tried))
 }
 
-/// Starts cat(1) as the user `nobody`, and waits until it has echoed a byte. The wait is needed because a process shows
-/// up as its new user only late in execve(2).
+/// Starts cat(1) as the user `nobody`, and waits until it has echoed a byte. The echo proves that execve(2) has
+/// finished. Before that, /proc may not show the process as belonging to its new user.
 fn start_as_nobody() -> io::Result<Child> {
     let mut command = Command::new("cat");
     command.env_clear().uid(NOBODY).gid(NOBODY).stdin(Stdio::piped()).stdout(Stdio::piped());

@@ -10,8 +10,8 @@ use ossc_config::Config;
 use ossc_sys::file::{self, FileSystem, FreeSpace};
 use ossc_sys::memory;
 
-/// The check warns if less than 1/50 (2 %) of the download's size would stay free after the download. Many file systems
-/// slow down when they are that full.
+/// The check warns if the space that stays free after the download is less than 1/50 (2 %) of the download's size.
+/// Many file systems slow down when they are that full.
 const DISK_RESERVE_DIVISOR: u64 = 50;
 
 /// Whether a directory is on a disk.
@@ -32,6 +32,7 @@ pub(super) fn checks(config: &Config, dir: &Path, objects: Option<&[Object]>) ->
     };
 
     let mut checks = vec![model_directory(model_dir, dir)];
+    // The agent will mount a tmpfs over the directory, so check the free memory instead of the disk.
     if config.in_memory && is_on_disk(dir) {
         checks.push(Check::ok("file system", "tmpfs, which will be mounted: the model takes memory"));
         let memory = FreeSpace { bytes: memory::available_bytes(), total: 0, inodes: None, is_memory: true };
@@ -111,11 +112,11 @@ const MEMORY_RESERVE_DIVISOR: u64 = 20;
 struct Measurements {
     /// Bytes of the model.
     model: u64,
-    /// Bytes per second from the store.
+    /// The speed of the download from the store, in bytes per second.
     network: u64,
     /// Bytes per second that the disk writes.
     disk: u64,
-    /// Bytes that the page cache accepts before writers wait for the disk.
+    /// How many unwritten bytes the page cache accepts before the kernel makes writers wait for the disk.
     dirty_limit: u64,
     /// Maximum size in bytes of a model that fits into memory.
     memory: u64,

@@ -33,8 +33,8 @@ pub fn run_as(unit: &str, arguments: &str) -> io::Result<(String, bool)> {
     fs::write(&unit_file, copy)?;
     let started = Command::new("systemctl").args(["start", "--quiet", "--", &name]).output();
 
-    // Clean up before checking whether the copy has started. If it did not run, the output file is missing, and those
-    // errors are ignored.
+    // Remove both files before checking `started`, so that an error leaves nothing behind. If the copy did not run,
+    // the report's file does not exist. So a failure to read or remove that file is ignored.
     fs::remove_file(&unit_file)?;
     let report = fs::read_to_string(&report_file).unwrap_or_default();
     fs::remove_file(&report_file).ok();
@@ -47,8 +47,8 @@ pub fn run_as(unit: &str, arguments: &str) -> io::Result<(String, bool)> {
     Ok((report, started.status.success()))
 }
 
-/// Returns a name for the copy. The name keeps the unit's instance, because the unit's settings may refer to the
-/// instance (`%i`).
+/// Returns a name for the copy. If the unit's name has the form `NAME@INSTANCE`, the copy's name has the same
+/// instance, because the unit's settings may refer to it as `%i`.
 fn copy_name(unit: &str) -> String {
     let unit = unit.strip_suffix(".service").unwrap_or(unit);
     let instance = unit.split_once('@').map(|(_, instance)| format!("@{instance}")).unwrap_or_default();
@@ -58,7 +58,8 @@ fn copy_name(unit: &str) -> String {
 /// Returns the unit's settings, changed to run the doctor instead of the agent. Returns `None` if the unit starts no
 /// program.
 fn copy_of(settings: &str, arguments: &str, output: &str) -> Option<String> {
-    // Join continued lines. The last `ExecStart=` counts, and an empty one resets the command.
+    // Find the unit's command. First join the lines that end in a backslash. Then take the last `ExecStart=`. If that
+    // one is empty, it cancels the earlier ones, and the unit has no command.
     let settings = settings.replace("\\\n", " ");
     let mut commands = settings.lines().filter_map(|line| line.strip_prefix("ExecStart="));
     let command = commands.next_back().filter(|command| !command.is_empty())?;
