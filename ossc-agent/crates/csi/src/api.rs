@@ -17,6 +17,7 @@ use serde_json::Value;
 use ossc_base::error_chain;
 use ossc_http::ApiClient;
 
+/// The directory in which Kubernetes provides each pod with its token and the cluster's CA certificate.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// Media types to request for a response. The first two types omit `spec` and `status`, which make up most of a node's
 /// bytes.
@@ -43,19 +44,21 @@ pub struct ApiError {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Metadata {
-    /// Its name.
+    /// The object's name.
     pub name: String,
-    /// Its labels.
+    /// The object's labels.
     pub labels: BTreeMap<String, String>,
-    /// Its annotations.
+    /// The object's annotations.
     pub annotations: BTreeMap<String, String>,
+    /// Set if the object is being deleted.
     deletion_timestamp: Option<String>,
 }
 
-/// A Node object. The type also serves to parse the metadata and the status of any other object.
+/// A Node object. Responses about other kinds of objects are parsed into this type too, because they have the same
+/// fields `metadata` and `status`.
 #[derive(Debug, Deserialize)]
 pub struct Node {
-    /// Its metadata.
+    /// The object's metadata.
     pub metadata: Metadata,
     #[serde(default)]
     status: Value,
@@ -105,7 +108,7 @@ impl Api {
         client.map(Self).map_err(|error| failed(error_chain(&error)))
     }
 
-    /// The metadata of a node, from the server's cache.
+    /// Returns the metadata of a node. `resourceVersion=0` lets the server answer from its cache.
     pub async fn node(&self, name: &str) -> Result<Metadata, ApiError> {
         self.metadata(&format!("/api/v1/nodes/{name}?resourceVersion=0")).await
     }
@@ -171,6 +174,7 @@ impl Api {
         query: &str,
     ) -> Result<Option<u32>, ApiError> {
         let target = format!("/apis/apps/v1/namespaces/{namespace}/daemonsets/{name}{query}");
+        // The response is a `DaemonSet`, but `Node` has the two fields that are needed here.
         let Node { metadata, status } = match self.send(Method::GET, &target, WHOLE_OBJECT, None).await {
             Err(ApiError { status: Some(404), .. }) => return Ok(None),
             object => object?,
@@ -249,6 +253,7 @@ async fn list(
         }
 
         continuation = format!("&continue={}", utf8_percent_encode(&page.metadata.next, NON_ALPHANUMERIC));
+        // Each page gets the full number of retries.
         pauses = BUSY_PAUSES.iter();
     }
 }

@@ -43,7 +43,7 @@ pub struct Status {
 }
 
 impl Code {
-    /// A failure of this kind.
+    /// Creates a failure with this code and `message`.
     pub fn with(self, message: impl ToString) -> Status {
         Status { code: self, message: message.to_string() }
     }

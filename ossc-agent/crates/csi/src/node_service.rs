@@ -1,8 +1,12 @@
-//! The methods of CSI and of plugin registration that a kubelet calls.
+//! Implements the gRPC methods that a kubelet calls on a storage driver.
+//!
+//! These methods belong to two protocols: the Container Storage Interface (CSI), and the kubelet's plugin
+//! registration.
 //!
 //! Names and field numbers come from csi.proto (github.com/container-storage-interface/spec, version 1) and from
 //! pkg/apis/pluginregistration/v1/api.proto (github.com/kubernetes/kubelet). One socket serves both protocols, so the
-//! driver does not need the container `node-driver-registrar`, with which other CSI drivers register.
+//! driver does not need the extra container `node-driver-registrar`, which does the registration for most other CSI
+//! drivers.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -28,7 +32,7 @@ const REGISTRATION_INTERVAL: Duration = Duration::from_secs(30);
 pub struct Plugin {
     /// Name of the driver, as in `csi: {driver: ...}`.
     pub name: String,
-    /// Name of its node.
+    /// Name of the node on which the driver runs.
     pub node: String,
     /// The driver's socket in the kubelet's folder `plugins_registry`. The path must be the same in the container and
     /// on the node.
@@ -49,7 +53,7 @@ pub trait NodeService: 'static {
     fn unpublish(&self, target: &Path) -> Result<(), Status>;
 }
 
-/// `NodePublishVolumeRequest`.
+/// The kubelet's request to mount a volume (`NodePublishVolumeRequest` in csi.proto).
 #[derive(Clone, PartialEq, Eq, Message)]
 #[prost(skip_debug)]
 pub struct PublishRequest {
@@ -59,7 +63,7 @@ pub struct PublishRequest {
     /// Whether the kubelet mounts the volume read-only into all containers.
     #[prost(bool, tag = "6")]
     pub readonly: bool,
-    /// Contents of the `nodePublishSecretRef`.
+    /// The entries of the Kubernetes secret that the volume names in `nodePublishSecretRef`.
     #[prost(btree_map = "string, string", tag = "7")]
     pub secrets: BTreeMap<String, String>,
     /// The `volumeAttributes`, together with facts about the pod that the kubelet adds. The keys of these facts begin
@@ -126,9 +130,9 @@ struct RegistrationStatus {
 pub async fn serve(plugin: Plugin, service: Rc<impl NodeService>) -> io::Result<Infallible> {
     let is_accepted = Rc::new(Cell::new(false));
     loop {
-        // Create the socket anew for each attempt, because the kubelet registers a driver only when the driver's socket
-        // is created, or when the kubelet starts. Ignore a failed removal: the file may not exist, and `bind` reports
-        // any other problem.
+        // The kubelet starts a registration only when it sees a new socket, or when the kubelet itself starts. So
+        // create the socket again for each attempt. Ignore a failed removal: the file may not exist, and `bind`
+        // reports any other problem.
         fs::remove_file(&plugin.socket).ok();
         let listener = UnixListener::bind(&plugin.socket)?;
 
@@ -206,7 +210,8 @@ async fn call(
             return Ok(info.encode_to_vec());
         }
         "/csi.v1.Node/NodeGetInfo" => return Ok(NodeInfo { node_id: node }.encode_to_vec()),
-        // An empty response means that the driver is ready, and has no optional capabilities.
+        // These methods get an empty response. For `Probe`, that means that the driver is ready. For the other two,
+        // it means that the driver has no optional capabilities.
         "/csi.v1.Identity/Probe"
         | "/csi.v1.Identity/GetPluginCapabilities"
         | "/csi.v1.Node/NodeGetCapabilities" => {}

@@ -1,8 +1,9 @@
 //! The server's side of an HTTP/2 connection (RFC 9113), without I/O.
 //!
 //! This module implements only what small unary gRPC calls (one request, one response) need. Each response must fit
-//! into one frame. It must also fit into the client's initial flow-control window, because this module never waits for
-//! permission to send more. Numbers in parentheses are sections of the RFC.
+//! into one frame. It must also fit into the client's initial flow-control window, which is the number of bytes that
+//! a server may send without further permission. This module never waits for that permission. Numbers in parentheses
+//! are sections of the RFC.
 //!
 //! The crate hyper cannot be used instead. When the kubelet registers a plugin, it sends the path of the socket in the
 //! header `:authority`. A path is not a valid host name, so hyper refuses the request
@@ -16,11 +17,13 @@ use loona_hpack::{Decoder, Encoder};
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Length of a frame's header: 3 bytes of length, 1 of type, 1 of flags and 4 of stream identifier (4.1).
 const FRAME_HEADER_BYTES: usize = 9;
-/// Defaults of SETTINGS_MAX_FRAME_SIZE and SETTINGS_HEADER_TABLE_SIZE (6.5.2).
+/// Maximum length of a frame's payload. This is the default of SETTINGS_MAX_FRAME_SIZE (6.5.2).
 const MAX_FRAME_BYTES: usize = 16_384;
+/// Maximum size of the table for header compression. This is the default of SETTINGS_HEADER_TABLE_SIZE (6.5.2).
 const TABLE_BYTES: usize = 4096;
 /// Maximum size of a request's body. A request can contain a secret, which Kubernetes limits to 1 MiB.
 const MAX_BODY_BYTES: usize = 2 << 20;
+/// Maximum size of the compressed headers of one request.
 const MAX_HEADER_BLOCK_BYTES: usize = 64 << 10;
 /// Maximum number of incomplete requests on one connection. Few are needed, because the kubelet opens a connection for
 /// each call.
@@ -57,6 +60,7 @@ pub(crate) struct Connection {
     has_preface: bool,
     /// Received bytes of an incomplete frame.
     input: Vec<u8>,
+    /// Frames that have not been sent to the client yet.
     output: Vec<u8>,
     /// Fragments of an incomplete header block.
     header_block: Vec<u8>,
@@ -80,6 +84,7 @@ impl Connection {
             decoder,
             encoder: Encoder::new(),
         };
+        // A server must begin with a SETTINGS frame (3.4). An empty one keeps all defaults.
         connection.send(SETTINGS, 0, 0, &[]);
         connection
     }
@@ -105,6 +110,7 @@ impl Connection {
             if length > MAX_FRAME_BYTES {
                 return Err("a frame is too long");
             }
+            // If the rest of the frame has not arrived, keep its beginning for the next call.
             let Some((payload, after_frame)) = after_header.split_at_checked(length) else { break };
 
             // The highest bit of the stream identifier is reserved (4.1).
@@ -146,7 +152,8 @@ impl Connection {
         Ok(None)
     }
 
-    /// Collects a part of a request's headers. After the last part, begins a request with the header `:path`.
+    /// Collects a part of a request's headers. After the last part, decodes them and adds the request to
+    /// `incomplete`. Only the header `:path` is kept, which names the gRPC method.
     fn on_header_fragment(&mut self, flags: u8, stream: u32, fragment: &[u8]) -> Result<(), &'static str> {
         self.header_block.extend(fragment);
         if self.header_block.len() > MAX_HEADER_BLOCK_BYTES || self.incomplete.len() >= MAX_STREAMS {
@@ -178,8 +185,8 @@ impl Connection {
         if let Ok(increment) = u32::try_from(payload.len())
             && increment > 0
         {
-            // Give the received bytes back to the flow-control windows of the connection and of the stream (6.9). An
-            // increment of 0 is not allowed.
+            // Allow the client to send as many new bytes as it has just sent. The connection and the stream each have
+            // a flow-control window, which must be raised separately (6.9). An increment of 0 is not allowed.
             self.send(WINDOW_UPDATE, 0, 0, &increment.to_be_bytes());
             if !is_last {
                 self.send(WINDOW_UPDATE, 0, stream, &increment.to_be_bytes());
@@ -189,6 +196,7 @@ impl Connection {
         Ok(if is_last { self.incomplete.remove(&stream) } else { None })
     }
 
+    /// Queues headers for a stream. If `is_last` is set, they end the response.
     pub(crate) fn send_headers(&mut self, stream: u32, headers: &[(&str, &str)], is_last: bool) {
         let block =
             self.encoder.encode(headers.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes())));
@@ -211,6 +219,7 @@ impl Connection {
     }
 }
 
+/// Encodes one frame: its header, followed by `payload`.
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let [.., length_high, length_middle, length_low] = payload.len().to_be_bytes();
     [&[length_high, length_middle, length_low, kind, flags][..], &stream.to_be_bytes(), payload].concat()
