@@ -125,9 +125,9 @@ impl AgentSpec {
     pub(super) fn environment(&self) -> Variables {
         let driver_variables = std::env::vars_os()
             .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-        let is_passed =
+        let is_inherited =
             |name: &str| self.has_identity || NETWORK_VARIABLES.contains(&name.to_ascii_uppercase().as_str());
-        driver_variables.filter(|(name, _)| is_passed(name)).chain(self.env.clone()).collect()
+        driver_variables.filter(|(name, _)| is_inherited(name)).chain(self.env.clone()).collect()
     }
 
     /// Checks the settings in the same way as the agent will, and creates a client. Sends no request.

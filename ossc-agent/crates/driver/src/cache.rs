@@ -144,12 +144,12 @@ impl Cache {
     /// If the node has no such copy, this method looks for an unused copy of another version and updates that copy,
     /// so that the unchanged files need not be downloaded again. Otherwise it creates a new copy.
     ///
-    /// `charged` contains the volume's target path (where the kubelet wants it mounted) and its namespace. It is `None`
-    /// if the volume does not count towards a namespace's budget.
+    /// `charged_volume` contains the volume's target path (where the kubelet wants it mounted) and its namespace. It
+    /// is `None` if the volume does not count towards a namespace's budget.
     pub(super) async fn acquire(
         &'static self,
         wanted: Wanted,
-        charged: Option<(PathBuf, String)>,
+        charged_volume: Option<(PathBuf, String)>,
     ) -> Result<Lease, Error> {
         // Work in a separate task, so that the change is completed even if the kubelet cancels its call.
         let task = tokio::task::spawn_local(async move {
@@ -159,13 +159,13 @@ impl Cache {
             }
 
             self.count_users()?;
-            if let Some((target, namespace)) = &charged {
+            if let Some((target, namespace)) = &charged_volume {
                 self.check_budget(&wanted, target, namespace)?;
             }
 
             let lease = self.choose(&wanted).await?;
             // Ignore a failed write, because a full disk must not keep pods from mounting a cached model.
-            lease.entry.copy.update(|record| record.namespaces.extend(charged)).ok();
+            lease.entry.copy.update(|record| record.namespaces.extend(charged_volume)).ok();
             if let Some(model) = &wanted.model {
                 self.assign(&lease.entry, model)?;
             }
@@ -277,9 +277,9 @@ impl Cache {
         }
 
         // Take the lease before making room, so that the copy that will be updated is not evicted.
-        let older = self.find_replaceable(wanted);
-        let lease = older.as_ref().map(Lease::new);
-        self.make_room(wanted, older.as_deref()).await?;
+        let replaceable = self.find_replaceable(wanted);
+        let lease = replaceable.as_ref().map(Lease::new);
+        self.make_room(wanted, replaceable.as_deref()).await?;
 
         let Some(lease) = lease else { return self.create(wanted) };
         lease.entry.stop_agent().await;

@@ -62,21 +62,21 @@ impl Failover {
     pub(super) async fn update(&'static self) {
         self.candidates.borrow_mut().retain(|target, _| has_pod(target));
 
-        // `refused` contains the settings and keys with which the copy's agent is failing.
-        for (copy, refused) in self.cache.failing_loads().await {
+        // `failing_source` contains the settings and keys with which the copy's agent is failing.
+        for (copy, failing_source) in self.cache.failing_loads().await {
             for target in copy.record().volumes {
                 let mut candidates = self.candidates.borrow_mut();
                 let is_due = |candidate: &&mut Candidate| {
-                    candidate.source != refused && candidate.next_check <= Instant::now()
+                    candidate.source != failing_source && candidate.next_check <= Instant::now()
                 };
                 let Some(candidate) = candidates.get_mut(&target).filter(is_due) else { continue };
                 candidate.next_check = Instant::now() + CHECK_INTERVAL;
 
                 let copy = Rc::clone(&copy);
-                let refused = refused.clone();
+                let failing_source = failing_source.clone();
                 let source = candidate.source.clone();
                 tokio::task::spawn_local(async move {
-                    if let Err(error) = self.try_keys(&copy, &refused, source).await {
+                    if let Err(error) = self.try_keys(&copy, &failing_source, source).await {
                         let error = error_chain(&error);
                         tracing::debug!(event = "keys_not_renewed", error, "the load keeps its earlier keys");
                     }
@@ -85,9 +85,14 @@ impl Failover {
         }
     }
 
-    /// Restarts the copy's agent with the settings `source`, if the store accepts their keys. `refused` are the
-    /// settings with which the agent fails.
-    async fn try_keys(&self, copy: &ModelCopy, refused: &AgentSpec, source: AgentSpec) -> Result<(), Error> {
+    /// Restarts the copy's agent with the settings `source`, if the store accepts their keys. `failing_source`
+    /// contains the settings with which the agent fails.
+    async fn try_keys(
+        &self,
+        copy: &ModelCopy,
+        failing_source: &AgentSpec,
+        source: AgentSpec,
+    ) -> Result<(), Error> {
         let connected = source.connect()?;
         // A changed secret may name another server. That server must not supply bytes for this copy.
         if connected.content(&[]).origin != copy.record().content.origin {
@@ -95,7 +100,7 @@ impl Failover {
         }
 
         connected.list_in_time().await?;
-        let has_restarted = self.cache.replace_source(copy, refused, source.clone()).await?;
+        let has_restarted = self.cache.replace_source(copy, failing_source, source.clone()).await?;
         if has_restarted {
             tracing::info!(
                 event = "keys_replaced",

@@ -75,7 +75,7 @@ pub async fn run(mut settings: Settings) -> Result<(), Error> {
         .map_err(Error::io("exclude keys from core dumps of", "the driver"))?;
     create_folders(&settings)?;
     settings.install_ca_bundle()?;
-    let is_valid = check_or_restore(&mut settings)?;
+    let are_settings_valid = check_or_restore(&mut settings)?;
     for share in &settings.shares {
         share.start_mount()?;
     }
@@ -85,7 +85,7 @@ pub async fn run(mut settings: Settings) -> Result<(), Error> {
 
     let (is_ready, readiness) = watch::channel(false);
     // With invalid settings, never report ready. That makes Kubernetes stop the upgrade which brought these settings.
-    if is_valid {
+    if are_settings_valid {
         tokio::task::spawn_local(serve_readiness(node, readiness));
     }
 
@@ -140,8 +140,8 @@ fn check_or_restore(settings: &mut Settings) -> Result<bool, Error> {
     let Err(error) = agent_spec::check_settings(settings) else { return Ok(true) };
 
     // A running driver holds the lock on this folder (see `lock`).
-    let is_alone = File::open(settings.run_dir()).is_ok_and(|folder| folder.try_lock().is_ok());
-    if !is_alone {
+    let is_only_driver = File::open(settings.run_dir()).is_ok_and(|folder| folder.try_lock().is_ok());
+    if !is_only_driver {
         return Err(error);
     }
     let Ok(saved) = Settings::read(&settings.saved_file()) else { return Err(error) };

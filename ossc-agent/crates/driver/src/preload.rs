@@ -78,8 +78,9 @@ impl Preloader {
 
         for model in models {
             // Mark the model as busy, and start a task for it unless one is already running.
-            let was_busy = self.with_state(model, |state| std::mem::replace(&mut state.is_busy, true));
-            if !was_busy {
+            let has_running_task =
+                self.with_state(model, |state| std::mem::replace(&mut state.is_busy, true));
+            if !has_running_task {
                 tokio::task::spawn_local(self.keep_loaded(model.clone()));
             }
         }

@@ -103,11 +103,11 @@ impl NodeService for Publisher {
         // The kubelet also repeats its call for a volume that is already mounted. Use such a call to check the volume's
         // credentials again, if that is due.
         if Usage::from_volume_mounts()?.is_mount_point(target) {
-            let begin_refresh_if_due = |known: &mut VolumeState| {
-                let is_due =
-                    has_new_keys || known.refreshed.is_none_or(|time| time.elapsed() >= REFRESH_INTERVAL);
+            let begin_refresh_if_due = |volume_state: &mut VolumeState| {
+                let is_due = has_new_keys
+                    || volume_state.refreshed.is_none_or(|time| time.elapsed() >= REFRESH_INTERVAL);
                 if is_due {
-                    known.refreshed = Some(Instant::now());
+                    volume_state.refreshed = Some(Instant::now());
                 }
                 is_due
             };
@@ -200,12 +200,12 @@ impl Publisher {
         let mut last_error = None;
         loop {
             // `mount` keeps this text up to date with what it is waiting for. The text is reported on a timeout.
-            let state = RefCell::new("the store has not listed the model yet".to_owned());
-            let error = match timeout_at(began + CALL_TIMEOUT, self.mount(volume, request, &state)).await {
+            let progress = RefCell::new("the store has not listed the model yet".to_owned());
+            let error = match timeout_at(began + CALL_TIMEOUT, self.mount(volume, request, &progress)).await {
                 Ok(Ok(())) => return Ok(()),
                 Ok(Err(error)) => error,
                 // The call has timed out. Report the previous attempt's error, or else what `mount` was waiting for.
-                Err(_) => return Err(last_error.unwrap_or(Error::Waiting(state.take()))),
+                Err(_) => return Err(last_error.unwrap_or(Error::Waiting(progress.take()))),
             };
 
             // If the volume has a secret and the store is not down, the secret may be the cause of the error. Give up
@@ -217,7 +217,8 @@ impl Publisher {
                 return Err(error);
             }
 
-            let previous_cause = self.with_volume(target, |known| known.cause.replace(error.cause()));
+            let previous_cause =
+                self.with_volume(target, |volume_state| volume_state.cause.replace(error.cause()));
             let is_new_cause = previous_cause != Some(error.cause());
             let is_out_of_time = began.elapsed() + pause >= time_limit;
             if is_new_cause || is_out_of_time {
@@ -230,12 +231,12 @@ impl Publisher {
     }
 
     /// Waits until the copy for a volume is ready, and mounts it. While waiting, this method writes a message to
-    /// `state` that says what it is waiting for.
+    /// `progress` that says what it is waiting for.
     async fn mount(
         &self,
         volume: &Volume,
         request: &PublishRequest,
-        state: &RefCell<String>,
+        progress: &RefCell<String>,
     ) -> Result<(), Error> {
         let target = Path::new(&request.target_path);
         let (lease, basis, content) = self.acquire(volume, request).await?;
@@ -247,8 +248,9 @@ impl Publisher {
             Volume::Inline(_) => Ready::Loading,
             Volume::Claim(_) => Ready::Visible,
         };
-        state.replace("the agent has not made the files visible yet; hint: see the driver's log".to_owned());
-        await_files(&lease, target, ready, state).await?;
+        progress
+            .replace("the agent has not made the files visible yet; hint: see the driver's log".to_owned());
+        await_files(&lease, target, ready, progress).await?;
 
         let layout = if let Volume::Inline(inline) = volume { inline.layout.as_ref() } else { None };
         // If the volume has a special layout, make a closure that writes it. `attach` calls that closure later.
@@ -262,7 +264,7 @@ impl Publisher {
         let is_unsupported = mounted.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Unsupported);
         // If the protection `Locked` is not available, wait for the whole model, and then mount it through an overlay.
         if is_unsupported && !request.readonly {
-            await_files(&lease, target, Ready::Complete, state).await?;
+            await_files(&lease, target, Ready::Complete, progress).await?;
             mounted = attach_with(Protection::Overlay);
         }
         mounted.map_err(Error::io("mount the model at", target))?;
@@ -332,8 +334,8 @@ impl Publisher {
         // Only an inline volume on disk counts against the disk budget of its pod's namespace.
         let is_charged = matches!(volume, Volume::Inline(_)) && !wanted.in_memory;
         let namespace = if is_charged { request.kubelet_attribute("pod.namespace") } else { None };
-        let charged = namespace.map(|name| (target.to_owned(), name.to_owned()));
-        Ok((self.cache.acquire(wanted, charged).await?, basis, content))
+        let charged_volume = namespace.map(|name| (target.to_owned(), name.to_owned()));
+        Ok((self.cache.acquire(wanted, charged_volume).await?, basis, content))
     }
 }
 
@@ -348,12 +350,13 @@ enum Ready {
     Complete,
 }
 
-/// Waits until a copy meets the condition `ready`. While waiting, this function writes a progress message to `state`.
+/// Waits until a copy meets the condition `ready`. While waiting, this function keeps a message about the download's
+/// state in `progress`.
 async fn await_files(
     lease: &Lease,
     target: &Path,
     ready: Ready,
-    state: &RefCell<String>,
+    progress: &RefCell<String>,
 ) -> Result<(), Error> {
     loop {
         let Some(status) = lease.status().await? else {
@@ -378,7 +381,7 @@ async fn await_files(
         }
 
         // Write "percent" as a word, because the kubelet treats the message as a format string.
-        state.replace(format!("{} is {} percent complete", record.url, record.percent));
+        progress.replace(format!("{} is {} percent complete", record.url, record.percent));
         sleep(PROGRESS_POLL).await;
     }
 }
