@@ -127,17 +127,17 @@ impl Message {
         }
 
         Some(match kind {
-            1 => Self::Start(deadline(first)),
+            1 => Self::Start(capped_duration(first)),
             2 => Self::Hold,
             3 => Self::Release(Inode { dev: first, ino: second }),
             4 => Self::Sync { proves_access: first != 0 },
             5 => Self::Goodbye { last: first != 0 },
-            6 => Self::Adopt(deadline(first)),
+            6 => Self::Adopt(capped_duration(first)),
             7 => Self::Ready { is_outer: first != 0 },
             8 => Self::Record,
             9 => Self::Files,
             10 => Self::Group,
-            11 => Self::Leave(deadline(first)),
+            11 => Self::Leave(capped_duration(first)),
             13 => Self::ModelDir,
             14 => Self::Successor,
             _ => return None,
@@ -147,7 +147,7 @@ impl Message {
 
 /// Converts the seconds in a message to a `Duration`. The value is capped, so that adding it to an `Instant` cannot
 /// overflow.
-fn deadline(seconds: u64) -> Duration {
+fn capped_duration(seconds: u64) -> Duration {
     Duration::from_secs(seconds.min(u32::MAX.into()))
 }
 
@@ -200,7 +200,7 @@ pub(super) fn receive(socket: BorrowedFd<'_>) -> io::Result<Received> {
         return Ok(Received::Message(message, descriptors));
     }
 
-    match version(bytes.first_chunk()) {
+    match version_of(bytes.first_chunk()) {
         Some(version) if version != VERSION => Ok(Received::Version(version)),
         _ => Ok(Received::Unknown),
     }
@@ -208,7 +208,7 @@ pub(super) fn receive(socket: BorrowedFd<'_>) -> io::Result<Received> {
 
 /// Returns the version of a message. Only the first word is used, because the rest may have the format of another
 /// version.
-fn version(first: Option<&[u8; size_of::<u64>()]>) -> Option<u64> {
+fn version_of(first: Option<&[u8; size_of::<u64>()]>) -> Option<u64> {
     let version = u64::from_ne_bytes(*first?).checked_sub(MAGIC_BASE)?;
     (1..=MAX_VERSION).contains(&version).then_some(version)
 }
@@ -276,8 +276,8 @@ mod tests {
         ] {
             assert_eq!(message.encode().to_vec(), words(recorded), "{message:?}");
         }
-        assert_eq!(version(Some(&0x6f73_7363_6b65_6571_u64.to_ne_bytes())), Some(1));
-        assert_eq!(version(Some(&[0; 8])), None);
+        assert_eq!(version_of(Some(&0x6f73_7363_6b65_6571_u64.to_ne_bytes())), Some(1));
+        assert_eq!(version_of(Some(&[0; 8])), None);
     }
 
     proptest! {
