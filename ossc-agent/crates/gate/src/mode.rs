@@ -187,7 +187,7 @@ fn collect_mmap_events(file: &File, group: Group) -> io::Result<Vec<Option<Event
             mapped.write(1)?;
             outcome
         });
-        let collected_spans = allow_and_collect(&group, &mapped);
+        let collected_ranges = allow_and_collect(&group, &mapped);
 
         // Closing the group releases the mapping thread, even if an error left its event unanswered. Closing a group
         // takes about 18 ms, because the kernel waits until none of its code still uses the group's marks (a grace
@@ -200,7 +200,7 @@ fn collect_mmap_events(file: &File, group: Group) -> io::Result<Vec<Option<Event
         let mapping_result =
             mapping_thread.join().map_err(|_| io::Error::other("the mapping thread panicked"))?;
         mapping_result?;
-        collected_spans
+        collected_ranges
     })
 }
 

@@ -65,8 +65,9 @@ impl OpenPolicy {
         // This statement makes two unrelated checks, and an error in either makes the open(2) wait. `thread_state`
         // fails if the agent may not see the program's system calls, and its value is not needed. If it succeeds,
         // `is_in_mount_table` checks that the file was not opened through an overlay mount.
-        let in_mount_table = procfs::thread_state(pid).and_then(|_| self.is_in_mount_table(file, pid));
-        match in_mount_table {
+        let access_and_mount_check =
+            procfs::thread_state(pid).and_then(|_| self.is_in_mount_table(file, pid));
+        match access_and_mount_check {
             Ok(true) => {}
             // A mapping through an overlay sends no event.
             Ok(false) => return Some("the file is opened through an overlay mount".into()),
