@@ -73,7 +73,7 @@ pub(super) async fn checks(
     };
     checks.push(list_check);
 
-    if let Some(check) = region(source, client.region()) {
+    if let Some(check) = check_region(source, client.region()) {
         checks.push(check);
     }
     if let Some(first) = archived.first() {
@@ -130,13 +130,13 @@ async fn check_server(
         .probe_endpoint()
         .await
         .map_err(|error| Check::fail("endpoint", error_chain(&error), advice))?;
-    checks.push(endpoint(&source.endpoint, &addresses, reach.round_trip_time));
-    checks.push(clock(reach.clock_offset_seconds, source.kind));
+    checks.push(check_endpoint(&source.endpoint, &addresses, reach.round_trip_time));
+    checks.push(check_clock(reach.clock_offset_seconds, source.kind));
     Ok(())
 }
 
 /// Reports that the endpoint has answered. An empty `name` stands for the default endpoint of AWS.
-fn endpoint(name: &str, addresses: &[SocketAddr], took: Duration) -> Check {
+fn check_endpoint(name: &str, addresses: &[SocketAddr], took: Duration) -> Check {
     let shown: Vec<String> = addresses.iter().take(4).map(ToString::to_string).collect();
     let name = if name.is_empty() { "S3 of AWS" } else { name };
     let seen = format!("{name} ({}) answered in {} ms", shown.join(", "), took.as_millis());
@@ -144,7 +144,7 @@ fn endpoint(name: &str, addresses: &[SocketAddr], took: Duration) -> Check {
 }
 
 /// Checks the local clock. `store_ahead_seconds` is the store's time minus the local time.
-fn clock(store_ahead_seconds: Option<i64>, kind: &Kind) -> Check {
+fn check_clock(store_ahead_seconds: Option<i64>, kind: &Kind) -> Check {
     let Some(store_ahead) = store_ahead_seconds else {
         let advice = "check whether a proxy changes the responses";
         return Check::warn("clock", "the endpoint's response contains no time", advice);
@@ -168,7 +168,7 @@ fn clock(store_ahead_seconds: Option<i64>, kind: &Kind) -> Check {
 
 /// Returns a warning if an S3 bucket is not in the configured region. S3 then refuses the first request of each
 /// connection.
-fn region(config: &ossc_origin::Config, found: Option<&str>) -> Option<Check> {
+fn check_region(config: &ossc_origin::Config, found: Option<&str>) -> Option<Check> {
     let given = config.region.as_deref()?;
     let found = found?;
     if *config.kind != S3 || given == found {
@@ -454,7 +454,7 @@ mod tests {
             (Some(i64::MIN), Verdict::Fail, "ahead"),
             (None, Verdict::Warn, "no time"),
         ] {
-            let check = clock(ahead, &OSS);
+            let check = check_clock(ahead, &OSS);
             assert_eq!(check.verdict, verdict, "{ahead:?}");
             assert!(check.seen.contains(words), "{}", check.seen);
         }

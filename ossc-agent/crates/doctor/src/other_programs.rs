@@ -26,7 +26,7 @@ const FID_FLAGS: u32 = 0xe00;
 const FAN_EVENT_ON_CHILD: u64 = 0x0800_0000;
 
 fn scanners() -> Check {
-    let found = processes_with_groups();
+    let found = suspected_scanners();
     if found.is_empty() {
         return Check::ok(SCANNERS, "no other program receives opened files");
     }
@@ -37,7 +37,7 @@ fn scanners() -> Check {
 }
 
 /// Returns the name and pid of each process that looks like a virus scanner (see [`reports_descriptors`]).
-fn processes_with_groups() -> Vec<String> {
+fn suspected_scanners() -> Vec<String> {
     let processes = procfs::process_ids().unwrap_or_default().into_iter();
     let found = processes.filter(|pid| procfs::fanotify_groups(*pid).iter().any(reports_descriptors));
     found.map(|pid| format!("{} ({pid})", procfs::name_of(pid).unwrap_or_default())).collect()
