@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use super::accept::next_connection;
 
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-/// Maximum number of connections, each of which carries one request.
+/// Maximum number of connections that are served at the same time. Each connection carries one request.
 const MAX_CONNECTIONS: usize = 32;
 /// Maximum lifetime of a connection. Prometheus itself waits 10 s for a scrape.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -103,6 +103,7 @@ fn merge(agents: &[(String, String)]) -> String {
         }
     }
 
+    // Write each family once: first its descriptions, and then the samples of all agents.
     let texts = families.into_values().map(|family| family.descriptions.join("\n") + "\n" + &family.samples);
     texts.chain(["# EOF\n".to_owned()]).collect()
 }

@@ -15,7 +15,9 @@ pub async fn serve(address: SocketAddr, mut is_ready: watch::Receiver<bool>) -> 
         let listener = TcpListener::bind(address).await?;
         loop {
             tokio::select! {
+                // The probe only tests whether it can connect, so close the connection at once.
                 _ = next_connection("kubelet", async || listener.accept().await) => {}
+                // Leaving the loop closes the listener, which makes the probe fail.
                 _ = is_ready.wait_for(|is_ready| !is_ready) => break,
             }
         }

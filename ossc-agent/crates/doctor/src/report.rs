@@ -29,7 +29,7 @@ pub enum Verdict {
 pub struct Check {
     /// What was checked.
     pub name: String,
-    /// Its result.
+    /// Whether the check has passed.
     pub verdict: Verdict,
     /// What was found.
     pub seen: String,

@@ -9,8 +9,8 @@ use std::time::Duration;
 use ossc_base::{ByteSize, error_chain};
 use ossc_csi::{Code, Status};
 
-/// A store that does not answer for this long counts as down, if the node has a cached copy of the model. The timeout
-/// leaves room for the retries of a listing, which take up to 3 s.
+/// How long the driver waits for a silent store before it treats the store as down, and uses the node's cached copy
+/// instead. The timeout is long enough for the retries of a listing, which take up to 3 s.
 pub(super) const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why the driver or one of its volumes failed.
@@ -96,7 +96,8 @@ impl Error {
         }
     }
 
-    /// Whether the store cannot be reached. A store that refuses a request is no outage.
+    /// Whether the store cannot be reached. A store that refuses a request has been reached, so that is not an
+    /// outage. A shared directory that is not mounted yet does count as an outage.
     pub(super) fn is_outage(&self) -> bool {
         match self {
             Self::Source(ossc_load::Error::Origin(error)) => error.is_outage(),
@@ -149,6 +150,7 @@ pub(super) fn with_pod_remedies(text: &str) -> String {
         ),
         ("start the agent again", "delete the pod and create it again"),
     ];
+    // Each pair has a piece of an agent's hint, and the text that replaces it.
     remedies.iter().fold(text.to_owned(), |text, (for_agent, for_pod)| text.replace(for_agent, for_pod))
 }
 

@@ -59,13 +59,15 @@ pub(super) async fn serve(
 fn driver_metrics(cache: &Cache, mounts: &Mounts) -> String {
     let mut registry = Registry::with_prefix("ossc_driver");
 
-    // Create each counter with the value 0, because an alert on an increase needs a sample before the increase.
+    // Create each counter with the value 0, because Prometheus can detect the first increase of a counter only if it
+    // has seen the counter before.
     for result in ["mounted", "mounted_in_outage", "waiting", "failed"] {
         drop(mounts.0.get_or_create(&[("result", result)]));
     }
     registry.register("mounts", "Calls from the kubelet to publish a new volume", mounts.0.clone());
     registry.register("evicted_copies", "Unused copies that were deleted", cache.evictions().clone());
 
+    // This is a function that creates a metric with one gauge for each place (a disk folder, or the memory).
     let gauge_by_place = Family::<[(&str, String); 1], Gauge>::default;
     let used = gauge_by_place();
     let unused = gauge_by_place();

@@ -92,7 +92,7 @@ impl GateMetrics {
         id
     }
 
-    /// Ends the wait of a reader.
+    /// Removes a reader from the list, and records how long it has waited. `id` is the result of `on_held`.
     pub fn on_released(&self, id: u64, wait: Duration) {
         lock(&self.state).waiting.remove(&id);
         self.hold_times.observe(wait.as_secs_f64());

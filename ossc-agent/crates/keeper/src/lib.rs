@@ -1,8 +1,8 @@
 //! The keeper is a companion process that keeps readers blocked when the agent dies.
 //!
-//! A reader is a process that reads the model's files. It is "held" while the kernel blocks its call, because its bytes
-//! have not arrived. The keeper does for readers what containerd-shim does for containers: even if the agent is killed,
-//! a reader never sees a hole.
+//! A reader is a process that reads the model's files. It is "held" while the kernel blocks its call, because its
+//! bytes have not arrived. The agent is the process that downloads those bytes. Because of the keeper, a reader never
+//! sees zeros in place of missing bytes, even if the agent is killed.
 //!
 //! The agent's gate blocks readers with a fanotify group. When the last descriptor of that group closes, the kernel
 //! lets every held reader continue, and the readers see zeros. So the keeper holds a second descriptor of the group. It
