@@ -1,8 +1,8 @@
-//! Classifies the access pattern of a file as sequential, strided or random. It looks at the steps between one access
-//! and the next. The module is pure.
+//! Classifies the access pattern of a file as sequential, strided or random.
 //!
-//! A step that begins inside the previous access or right behind it continues the same run. Any other step is a jump
-//! and begins a new run. If most jumps have the same length, the pattern is a stride.
+//! The accesses are divided into runs. An access continues the current run if it begins inside the previous access or
+//! directly after it. Any other access is a jump, and begins a new run. The length of a jump is measured from the start
+//! of one run to the start of the next. If most jumps have the same length, the pattern is strided.
 
 use std::collections::HashMap;
 
@@ -10,17 +10,21 @@ use serde::Serialize;
 
 use ossc_base::{AccessKind, ByteRange};
 
-/// Maximum number of distinct jump lengths that are counted. A reader that uses more is not strided.
+/// Maximum number of distinct jump lengths that are counted. Further lengths are ignored, because a reader with so many
+/// lengths is not strided.
 const JUMPS_MAX: usize = 64;
-/// Largest gap between two faults of one run: pages that a fault has mapped do not fault again. A fault maps a large
-/// folio, a huge page at most; since Linux 6.18 all of it is mapped, but only 64 KiB are reported (`filemap_map_pages`,
-/// mm/filemap.c).
+/// The largest gap between two page faults that still belong to one run.
+///
+/// Even a sequential reader leaves gaps, because a fault may map more pages than it reports, and those pages cause no
+/// faults of their own. Since Linux 6.18, a fault maps a whole large folio (a group of pages), but reports only 64 KiB
+/// (`filemap_map_pages`, mm/filemap.c). A folio is at most as large as a huge page.
 const MAX_FAULT_GAP: u64 = ossc_sys::pages::PIECE_SIZE;
 /// Maximum number of runs per thread that still counts as sequential.
 const MAX_SEQUENTIAL_RUNS: u64 = 10;
-/// Runs of this average length are sequential, however many there are: the jumps between them cost next to nothing.
+/// The average length in bytes from which any number of runs counts as sequential. Compared with reading such long
+/// runs, the jumps between them take almost no time.
 const LONG_RUN: u64 = 64 << 20;
-/// Fewer equal jumps than this are a coincidence.
+/// Minimum number of equal jumps for a strided pattern. Fewer may be a coincidence.
 const STRIDE_JUMPS_MIN: u64 = 3;
 
 /// The order in which a file was accessed.
@@ -34,20 +38,21 @@ pub(super) enum AccessPattern {
     Sequential,
     /// Jumps of mostly one length, from the start of a run to the start of the next.
     Strided {
-        /// Bytes; negative towards the start of the file.
+        /// The length of the jumps in bytes. It is negative if they lead towards the start of the file.
         stride: i128,
     },
     /// Anything else.
     Random,
 }
 
-/// Counts the steps of one thread in one file, or those of several together.
+/// Counts the runs and jumps in one file, either of one thread or of several threads together.
 #[derive(Debug, Clone, Default)]
 pub(super) struct PatternDetector {
     last: Option<LastAccess>,
     accesses: u64,
     bytes: u64,
     runs: u64,
+    /// How often each length of jump occurred.
     jumps: HashMap<i128, u64>,
 }
 
@@ -85,7 +90,7 @@ impl PatternDetector {
         self.runs += 1;
     }
 
-    /// Adds the steps of another thread. The next access begins a new run.
+    /// Adds the counts of another thread's detector. An access that is recorded afterwards begins a new run.
     pub(super) fn merge(&mut self, other: &Self) {
         self.last = None;
         self.accesses += other.accesses;
@@ -101,13 +106,15 @@ impl PatternDetector {
         self.runs
     }
 
-    /// Classifies the recorded steps. `threads` is the number of threads that made them.
+    /// Classifies the recorded accesses. `threads` is the number of threads that made them.
     pub(super) fn pattern(&self, threads: u64) -> AccessPattern {
         if self.accesses == 0 {
             return AccessPattern::None;
         }
 
+        // Every run follows a jump, except for the first run of each thread.
         let jumps = self.runs.saturating_sub(threads);
+        // Among equally common jumps, choose the shortest.
         let most_common_jump =
             self.jumps.iter().max_by_key(|&(jump, count)| (count, std::cmp::Reverse(jump.abs())));
         // The pattern is a stride if at least four of five jumps have the same length.
@@ -119,6 +126,7 @@ impl PatternDetector {
         }
 
         let max_runs = MAX_SEQUENTIAL_RUNS.saturating_mul(threads).max(self.bytes / LONG_RUN);
+        // Jumps are rare if at most every tenth access is a jump.
         let jumps_are_rare = jumps.saturating_mul(10) <= self.accesses;
         if jumps == 0 || (jumps_are_rare && self.runs <= max_runs) {
             AccessPattern::Sequential
@@ -128,8 +136,11 @@ impl PatternDetector {
     }
 }
 
-/// Whether `next` continues `last`: it begins inside it, or at most `max_gap` behind it. A fault also continues the
-/// previous one if it covers it: a missing page is first reported alone, and then again with its neighbours.
+/// Whether `next` continues `last`. That is the case if `next` begins inside `last`, or at most `max_gap` bytes after
+/// its end.
+///
+/// A page fault also continues `last` if its range contains `last`. The reason is that a missing page is first reported
+/// alone, and then again together with its neighbours.
 pub(super) fn is_contiguous(kind: AccessKind, last: ByteRange, next: ByteRange, max_gap: u64) -> bool {
     let continues_last = last.start() <= next.start() && next.start() <= last.end().saturating_add(max_gap);
     let covers_last = next.start() <= last.start() && last.end() <= next.end();

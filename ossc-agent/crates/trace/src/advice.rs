@@ -1,7 +1,7 @@
-//! Derives advice from the evidence of a trace. The module is pure.
+//! Derives advice for a faster startup from the results of a trace.
 //!
-//! A cause gets advice only if the trace shows that a known remedy applies. A sleep, a device, a child process or
-//! `O_DIRECT` gets none: its name is all that the trace knows.
+//! Advice is given only if the trace shows that a known remedy applies. There is no advice for a sleep, a device, a
+//! child process or a read with `O_DIRECT`, because the trace knows only that the program waited for it, and not why.
 
 use std::cmp::Reverse;
 
@@ -11,10 +11,10 @@ use super::causes::{Cause, Kind};
 use super::rows::Row;
 use super::start::Start;
 
-/// Advice is given only for a cause that takes at least this long, and at least a twentieth of the start.
+/// The shortest wait for which advice is given. The wait must also take at least a twentieth of the startup time.
 const SAVING_MIN_NS: u64 = 100_000_000;
-/// A host that is silent for this long does not answer, and a lock that is abandoned for this long is stale. TCP
-/// retransmits its first packet after this time.
+/// How long a single wait must last before a host counts as unreachable, or an unowned lock file as stale. TCP
+/// retransmits the first packet of a connection after this time.
 const STUCK_NS: u64 = 1_000_000_000;
 /// Maximum number of pieces of advice.
 const LISTED_MAX: usize = 2;
@@ -22,14 +22,14 @@ const LISTED_MAX: usize = 2;
 /// What would shorten a start.
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Advice {
-    /// Its key in docs/reference/trace.md.
+    /// The key under which docs/reference/trace.md lists this advice.
     pub(super) cause: &'static str,
-    /// The most time that following it can save.
+    /// The most time that the user can save by following the advice.
     pub(super) concerns_ns: u64,
     pub(super) text: String,
 }
 
-/// The advice for a start, the most valuable first.
+/// Returns the advice for a program's startup, with the largest possible saving first.
 pub(super) fn advice(start: &Start) -> Vec<Advice> {
     let mut advice = from_rows(start);
     advice.extend(start.causes.iter().filter_map(from_cause));
@@ -63,6 +63,7 @@ fn from_rows(start: &Start) -> Vec<Advice> {
         ),
     ];
 
+    // Reading the files in advance helps only if the page cache can keep them.
     if start.has_room_for_cache {
         let reads = start.causes.iter().filter(|cause| cause.kind == Kind::Read);
         let reading_ns = reads.map(|cause| cause.waited_ns).sum();
@@ -92,6 +93,7 @@ fn from_cause(cause: &Cause) -> Option<Advice> {
                 "Find out which process created {name}, and remove the file only if that process has exited."
             ),
         ),
+        // A lock is skipped if the traced program itself holds it.
         Kind::Lock if !cause.is_indirect => {
             let holder = cause.detail.as_ref()?;
             ("lock", format!("Let {holder} release {name} before the start."))

@@ -1,4 +1,4 @@
-//! Records when the parts of a model arrive, from the status of its load.
+//! Records when each part of a model's files was downloaded, from the download's status.
 
 use std::collections::BTreeMap;
 
@@ -8,14 +8,15 @@ use ossc_status::snapshot::FileStatus;
 
 /// Number of equal parts into which a file is divided. Each is a few pixels high on the HTML page.
 const PARTS: usize = 128;
-/// The letters with which a status marks the blocks that are not loaded.
+/// The characters that stand for a missing block in the `blocks` string of a file's status.
 const NOT_LOADED: &str = "-hf";
 
 /// When each part of a file was first reported as loaded, in nanoseconds since the start of the trace.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(super) struct Arrival {
-    /// `None` for a part that was missing at `last_seen_ns`.
+    /// The time for each of the [`PARTS`] parts. It is `None` if the part was still missing at `last_seen_ns`.
     parts_ns: Vec<Option<u64>>,
+    /// When the status was last polled.
     last_seen_ns: u64,
 }
 
@@ -25,7 +26,8 @@ pub(super) type Arrivals = BTreeMap<(String, u64), Arrival>;
 impl Arrival {
     /// Marks the parts that this status reports as loaded for the first time.
     pub(super) fn update(&mut self, file: &FileStatus, now_ns: u64) {
-        // `blocks` is run-length encoded: each letter is a state, followed by its number of blocks.
+        // `blocks` is run-length encoded. Each run is a character for a state, followed by the number of consecutive
+        // blocks in that state.
         let is_state = |letter: char| !letter.is_ascii_digit();
         let counts = file.blocks.split(is_state).filter_map(|count| count.parse().ok());
         let mut runs = file.blocks.matches(is_state).zip(counts);
@@ -36,6 +38,7 @@ impl Arrival {
         let mut state = "-";
         let mut run_end = 0_u64;
         for (part, arrived_ns) in (0..).zip(&mut self.parts_ns) {
+            // A part has the state of the block that contains its first byte, so advance to the run with that block.
             let part_start = file.size / PARTS as u64 * part;
             while run_end <= part_start
                 && let Some((letter, count)) = runs.next()

@@ -1,8 +1,12 @@
-//! Divides the measured waiting time of a start among the causes that were sampled.
+//! Divides the waiting time of a program's startup among the causes that were sampled.
 //!
-//! The timeline measures exactly how long the program waited for the disk, and how long it was idle. The samples only
-//! say what it waited for. This module moves time from those two rows to the rows of the causes, so the sum of the
-//! rows does not change, and time without a named sample stays where it is. The module is pure.
+//! The startup time is divided into categories, called rows. The timeline measures two of these rows exactly: how long
+//! the program waited for the disk, and how long it was idle. But it does not know why. Samples, which are taken from
+//! time to time, name what the program waited for (a blocker), but measure no durations. A span is a period that the
+//! samples attribute to one blocker.
+//!
+//! This module moves time from those two rows to the rows of the blockers, such as the row for locks. The sum of all
+//! rows does not change. Time for which no sample names a blocker stays in its row. The module does no I/O.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -17,7 +21,7 @@ use ossc_base::text::escape_control;
 /// Maximum number of causes that are listed.
 const LISTED_MAX: usize = 20;
 
-/// The spans of the two rows that samples explain.
+/// The spans that explain waits for the disk, and the spans that explain idle time. Each list is sorted by time.
 #[derive(Debug, Default)]
 struct Spans<'s> {
     disk: Vec<Span<'s>>,
@@ -28,12 +32,14 @@ struct Spans<'s> {
 #[derive(Debug, Default)]
 struct Total {
     waited_ns: u64,
+    /// The length of the longest single wait.
     longest_ns: u64,
 }
 
 type Totals<'s> = HashMap<&'s Blocker, Total>;
 
-/// Moves the time of the named waits to their rows, for the program and for each process, and lists their causes.
+/// Moves the waits whose blocker is known to the blocker's row, both for the whole program and for each process. Also
+/// fills in `start.causes`.
 pub(super) fn name_waits(start: &mut Start, samples: &Samples, wakeups: &HashSet<Wakeup>) {
     let spans = Spans { disk: samples.spans(Row::Disk, wakeups), idle: samples.spans(Row::Idle, wakeups) };
 
@@ -57,8 +63,9 @@ pub(super) fn name_waits(start: &mut Start, samples: &Samples, wakeups: &HashSet
     }
 }
 
-/// Attributes the waits in the intervals of one process or of the whole program, and
-/// the idle time between these intervals.
+/// Attributes the waits of one process, or of the whole program, to blockers. Returns the total for each blocker.
+///
+/// This covers both the waits within `intervals` and the idle time in the gaps between them.
 fn attribute<'s>(
     intervals: &mut Vec<Interval>,
     begin_ns: u64,
@@ -74,6 +81,8 @@ fn attribute<'s>(
 
         for (row, spans) in [(Row::Disk, &spans.disk), (Row::Idle, &spans.idle)] {
             for span in overlapping(spans, measured.begin_ns, measured.end_ns()) {
+                // An interval records how much time each row took, but not when. So the span gets a proportional share:
+                // if it covers a quarter of the interval, it gets a quarter of the row's time.
                 let overlap_ns = span.end_ns.min(measured.end_ns()) - span.begin_ns.max(measured.begin_ns);
                 let waited_ns = share(measured.times[row], overlap_ns, length_ns);
                 if waited_ns == 0 {
@@ -88,6 +97,8 @@ fn attribute<'s>(
 
                 let total = totals.entry(span.blocker).or_default();
                 total.waited_ns += waited_ns;
+                // The length of a span is only an estimate, so it is capped at the time that was really attributed to
+                // the blocker.
                 total.longest_ns = total.longest_ns.max(span.sampled_ns.min(total.waited_ns));
             }
         }
@@ -95,8 +106,12 @@ fn attribute<'s>(
     totals
 }
 
-/// The timeline omits intervals that are entirely idle. This adds them where a span names them.
+/// Adds an idle interval wherever a span overlaps a gap between the intervals.
+///
+/// The timeline omits intervals that are entirely idle. They are needed here, because time can be moved to a blocker's
+/// row only within an interval.
 fn add_idle_intervals(intervals: &mut Vec<Interval>, begin_ns: u64, end_ns: u64, spans: &[Span<'_>]) {
+    // A gap lies before the first interval, between any two intervals, and after the last interval.
     let gap_begins = [begin_ns].into_iter().chain(intervals.iter().map(Interval::end_ns));
     let gap_ends = intervals.iter().map(|interval| interval.begin_ns).chain([end_ns]);
 
@@ -116,7 +131,7 @@ fn add_idle_intervals(intervals: &mut Vec<Interval>, begin_ns: u64, end_ns: u64,
     intervals.sort_by_key(|interval| interval.begin_ns);
 }
 
-/// The spans that overlap a period.
+/// Returns the spans that overlap a period. `spans` must be sorted by time.
 fn overlapping<'a, 's>(
     spans: &'a [Span<'s>],
     begin_ns: u64,
@@ -126,9 +141,10 @@ fn overlapping<'a, 's>(
     spans[first..].iter().take_while(move |span| span.begin_ns < end_ns)
 }
 
-/// Merges the blockers that differ only in their file or holder. The longest cause comes first.
+/// Combines blockers of the same kind and name into one cause. Such blockers differ only in their detail, for example
+/// the file, or the holder of a lock. The cause with the longest total wait comes first.
 fn causes(totals: Totals<'_>) -> Vec<Cause> {
-    // The longest blocker of each cause comes first, and provides its detail.
+    // Sort the blockers by their waiting time, so that each cause takes its detail from its longest blocker.
     let mut totals = Vec::from_iter(totals);
     totals.sort_by_key(|(_, total)| Reverse(total.waited_ns));
 

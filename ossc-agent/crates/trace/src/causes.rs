@@ -1,4 +1,4 @@
-//! The named causes of waits: a mount, a host, a lock, a device, a process.
+//! Describes what a program waited for, such as a mount, host, lock or process.
 
 use serde::Serialize;
 
@@ -8,7 +8,7 @@ use super::rows::Row;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Kind {
-    /// A child process that is ossc.
+    /// Waiting for ossc, which runs as a child process. This counts as waiting for the model.
     Model,
     /// Reading from a local file system through the page cache.
     Read,
@@ -18,7 +18,7 @@ pub(super) enum Kind {
     Mount,
     /// Writing to any file system.
     Write,
-    /// Reading pages again that a memory limit has evicted.
+    /// Rereading pages that the kernel had evicted because of a memory limit.
     Memory,
     /// A TCP connection that is not established yet.
     Connect,
@@ -28,11 +28,11 @@ pub(super) enum Kind {
     Transfer,
     /// A file lock.
     Lock,
-    /// A lock file that exists, but that no process has open, and that names no live process.
+    /// A lock file that seems to be left over: no process has it open, and it contains no pid of a live process.
     StaleLock,
     /// A call on a device file.
     Device,
-    /// A child process whose own wait has no name.
+    /// A child process, if the cause of the child's own wait is unknown.
     Child,
     /// A timer.
     Sleep,
@@ -62,7 +62,8 @@ pub(super) struct Blocker {
     pub(super) name: String,
     /// The file on a mount, or the holder of a lock.
     pub(super) detail: Option<String>,
-    /// Whether the real cause may be another wait, because the program itself holds the lock or the peer is local.
+    /// Whether this wait may only be the consequence of another wait. That is the case if the traced program itself
+    /// holds the lock, or if the connection leads to the same machine.
     pub(super) is_indirect: bool,
 }
 
@@ -72,7 +73,8 @@ impl Blocker {
     }
 }
 
-/// All waits of a start for one thing. Its fields are those of an entry of `causes` (docs/reference/trace.md).
+/// The total of all waits for one thing during a program's startup. Its fields are those of an entry of `causes`
+/// (docs/reference/trace.md).
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Cause {
     pub(super) row: Row,
@@ -83,7 +85,7 @@ pub(super) struct Cause {
     /// The number of different files or holders.
     pub(super) details: usize,
     pub(super) waited_ns: u64,
-    /// The longest time for which the samples showed nothing else.
+    /// The longest uninterrupted wait for this cause, as far as the samples show.
     #[serde(skip)]
     pub(super) longest_ns: u64,
     #[serde(skip)]

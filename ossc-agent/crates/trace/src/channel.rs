@@ -1,7 +1,8 @@
-//! The messages between the two sides of a trace, and the socket that carries them.
+//! The messages between the two parts of a trace, and the socket that carries them.
 //!
-//! The caller's side ([`run`](super::run)) sends requests, and the [`tracer`](super::tracer) replies. A message is its
-//! length and its JSON. File descriptors are attached to the length (unix(7), `SCM_RIGHTS`).
+//! The unprivileged caller ([`run`](super::run)) sends requests, and the privileged [`tracer`](super::tracer) replies.
+//! Each message is sent as a 32-bit length, followed by that many bytes of JSON. Any file descriptors are sent together
+//! with the length (unix(7), `SCM_RIGHTS`).
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::marker::PhantomData;
@@ -17,15 +18,18 @@ use super::config::Config;
 use super::error::Class;
 use ossc_sys::unix_socket;
 
-/// Maximum length of a message. Arguments take at most 6 MiB (execve(2)), and JSON needs 4 bytes for each.
+/// Maximum length of a message. The longest message contains the program's arguments, which take at most 6 MiB
+/// (execve(2)). JSON needs up to 4 bytes for each byte of an argument.
 const MAX_MESSAGE_BYTES: u32 = 32 << 20;
 
-/// A request to the tracer, in the order in which they are sent. The first three are answered with [`Reply::Done`].
+/// A request to the tracer. The variants are listed in the order in which they are sent. The first three are answered
+/// with [`Reply::Done`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Request {
     /// Attach the probes.
     Attach(Box<Config>),
-    /// Begin the trace. It is written to the first descriptor, and the summary to the second one, if there is one.
+    /// Begin the trace. The message comes with one or two descriptors. The trace is written to the first descriptor,
+    /// and the summary to the second, if there is a second.
     Begin {
         /// The name of the first descriptor in error messages.
         output_name: String,
@@ -36,18 +40,18 @@ pub(super) enum Request {
     ProgramExited,
     /// The command of `--ready` has succeeded.
     CommandSucceeded,
-    /// A signal ends the trace.
+    /// End the trace, because the caller has received a signal.
     Stop,
 }
 
-/// A message of the tracer.
+/// A message from the tracer to the caller.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Reply {
-    /// The request is carried out.
+    /// The request has been carried out.
     Done,
     /// The trace and its summary are written. This is the last message.
     Finished {
-        /// Whether the trace ended with the program, although descendants of it were still running.
+        /// Whether the program exited and thereby ended the trace, although its descendants were still running.
         left_processes: bool,
     },
     /// The trace has failed. This is the last message.
@@ -57,7 +61,7 @@ pub(super) enum Reply {
 /// A message, and the descriptors that came with it.
 pub(super) type Received<T> = (T, Vec<OwnedFd>);
 
-/// One end of the socket. Dropping it ends the other end's stream of messages.
+/// One end of the socket. When it is dropped, [`Self::receive`] returns `None` at the other end.
 pub(super) struct Channel<Outgoing, Incoming> {
     socket: UnixStream,
     incoming: UnboundedReceiver<Received<Incoming>>,
@@ -88,7 +92,8 @@ impl<Outgoing: Serialize, Incoming: DeserializeOwned + Send + 'static> Channel<O
         }
     }
 
-    /// The next message, or `None` if the other side has exited. Cancel safe.
+    /// Waits for the next message. Returns `None` if the other side has exited. No message is lost if the future is
+    /// dropped early.
     pub(super) async fn receive(&mut self) -> Option<Received<Incoming>> {
         self.incoming.recv().await
     }
@@ -101,7 +106,7 @@ impl<Outgoing: Serialize, Incoming: DeserializeOwned + Send + 'static> Channel<O
 
 impl<Outgoing, Incoming> Channel<Outgoing, Incoming> {
     fn close(&self) {
-        // This fails if the other side has closed the socket first.
+        // The error is harmless: the call fails if the other side has already closed the socket.
         self.socket.shutdown(Shutdown::Both).ok();
     }
 }
@@ -127,6 +132,7 @@ fn write_message(
 fn read_message<T: DeserializeOwned>(mut socket: &UnixStream) -> io::Result<Received<T>> {
     let mut length = [0; size_of::<u32>()];
     let (received, descriptors) = unix_socket::receive(socket.as_fd(), &mut length)?;
+    // The first call may have received only a part of the length.
     socket.read_exact(&mut length[received..])?;
 
     let mut json = Vec::new();

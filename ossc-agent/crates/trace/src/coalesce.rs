@@ -1,10 +1,11 @@
-//! Coalesces accesses into lines.
+//! Merges consecutive file accesses into lines of the trace's output.
 //!
-//! A line merges the accesses of one kind by one thread to one file, where each continues the previous one within a
-//! moment. The module is pure: times come with the accesses and from the caller.
+//! A line stands for accesses of the same kind, by the same thread, to the same file. Each access must continue where
+//! the previous access was, and follow it within [`MAX_PAUSE_NS`]. A line is "open" while further accesses may still be
+//! added to it. The module reads no clock: all times are passed in.
 //!
-//! Lines are returned in the order of their first access. So a finished line waits for those that began before it and
-//! are still open, for [`MAX_DURATION_NS`] at most.
+//! Lines are returned in the order of their first accesses. So a finished line is held back while any line that began
+//! earlier is still open. That takes at most [`MAX_DURATION_NS`].
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -13,8 +14,8 @@ use ossc_base::{Access, AccessKind, ByteRange, FileId};
 
 /// Longest pause within a line, in nanoseconds. People would perceive a longer pause as two separate accesses.
 const MAX_PAUSE_NS: u64 = 100_000_000;
-/// Longest duration of a line, in nanoseconds, so that a long read is visible while it runs, and a plot of the lines
-/// shows changes of its speed.
+/// The longest duration of a line, in nanoseconds. A long read is split into several lines, so that it shows up while
+/// it is still running, and so that a plot shows how its speed changes.
 const MAX_DURATION_NS: u64 = 500_000_000;
 
 /// Merged accesses. Times are nanoseconds since the start of the trace.
@@ -24,14 +25,14 @@ pub(super) struct CoalescedAccess {
     pub(super) kind: AccessKind,
     pub(super) pid: u32,
     pub(super) tid: u32,
-    /// From the first byte of the first access to the end of all. It has no gaps, because each access begins inside the
-    /// previous one or right behind it.
+    /// The range that the accesses cover together. It has no gaps, because each access overlaps the previous access or
+    /// begins directly after it.
     pub(super) range: ByteRange,
     /// When the first access began.
     pub(super) first_ns: u64,
     /// When the last access began.
     pub(super) last_ns: u64,
-    /// How many accesses.
+    /// The number of accesses that were merged.
     pub(super) count: u64,
     /// The last access's range.
     last: ByteRange,
@@ -44,14 +45,15 @@ type Key = (u32, FileId, AccessKind);
 #[derive(Debug, Default)]
 pub(super) struct Coalescer {
     open: HashMap<Key, CoalescedAccess>,
-    /// Finished lines by the time of their first access; the number distinguishes lines of the same instant.
+    /// The finished lines. The key is the time of the line's first access, and a serial number that keeps the keys of
+    /// simultaneous lines distinct.
     done: BTreeMap<(u64, u64), CoalescedAccess>,
     /// The number for the next key of `done`.
     next_number: u64,
 }
 
 impl Coalescer {
-    /// Adds an access, whose time is given since the start of the trace.
+    /// Adds an access. Its `at_ns` must count from the beginning of the trace.
     pub(super) fn push(&mut self, access: &Access) {
         let Access { file, range, kind, pid, tid, at_ns } = *access;
         let line = CoalescedAccess {
@@ -85,18 +87,19 @@ impl Coalescer {
         }
     }
 
-    /// Takes the finished lines that no older, open line precedes at `now_ns`.
+    /// Finishes the open lines that have expired at `now_ns`. Then removes and returns the finished lines that began
+    /// before every line that is still open.
     pub(super) fn take_finished(&mut self, now_ns: u64) -> Vec<CoalescedAccess> {
         let mut closed: Vec<_> =
             self.open.extract_if(|_, line| line.is_expired(now_ns)).map(|(_, line)| line).collect();
-        // The order of a hash map must not show in the output.
+        // Sort the lines, so that the output does not depend on the hash map's random order.
         closed.sort_by_key(|line| (line.first_ns, line.tid, line.file));
         for line in closed {
             self.push_finished(line);
         }
 
         let oldest = self.open.values().map(|line| line.first_ns).min().unwrap_or(u64::MAX);
-        // Lines of the same instant as the oldest open one wait, too.
+        // A finished line is also held back if it began at exactly the same time as the oldest open line.
         let later = self.done.split_off(&(oldest, 0));
         let earlier = std::mem::replace(&mut self.done, later);
         earlier.into_values().collect()
@@ -114,6 +117,7 @@ impl Coalescer {
 }
 
 impl CoalescedAccess {
+    /// Whether `access` can be added to this line. It must follow the line's last access without a gap, and in time.
     fn can_extend(&self, access: &Access) -> bool {
         is_contiguous(self.kind, self.last, access.range, 0) && !self.is_expired(access.at_ns)
     }

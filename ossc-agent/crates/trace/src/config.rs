@@ -16,19 +16,21 @@ pub struct Config {
     /// Directories of the cgroup v2 tree whose processes are traced.
     #[serde(with = "paths_as_bytes")]
     pub cgroups: Vec<PathBuf>,
-    /// Program to start and trace, if not empty. Without any target, all processes are traced.
+    /// The program to start and trace, with its arguments, or an empty list. If `pids` and `cgroups` are empty too, all
+    /// processes are traced.
     pub command: Vec<OsString>,
     /// Whether the trace continues after the program exits, for the processes that it leaves behind.
     pub follow: bool,
-    /// Files, and directories whose files are traced with those of all directories below. Without any, the weights
-    /// that the targets open are traced.
+    /// The files to trace. A directory stands for all files below it. If the list is empty, the files of weights that
+    /// the traced processes open are traced.
     #[serde(with = "paths_as_bytes")]
     pub paths: Vec<PathBuf>,
     /// Shell command that succeeds when the program is ready.
     pub ready: Option<OsString>,
     /// Time after which the trace ends.
     pub duration: Option<Duration>,
-    /// File for the trace, instead of standard output. The tracer receives only its descriptor.
+    /// The file to which the trace is written instead of standard output. The path is not serialized, because the
+    /// tracer receives a descriptor of the opened file.
     #[serde(skip)]
     pub output: Option<PathBuf>,
     /// Output format.
@@ -45,7 +47,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// Whether the user named processes to trace. A start can be explained only for such targets.
+    /// Whether the user named processes to trace. Only then does the trace explain a program's startup time.
     pub(super) fn has_target(&self) -> bool {
         !(self.pids.is_empty() && self.cgroups.is_empty() && self.command.is_empty())
     }
@@ -65,7 +67,7 @@ pub enum Format {
     Html,
 }
 
-/// Serializes paths as bytes. serde's own form refuses those that are not UTF-8.
+/// Serializes paths as bytes, because serde's default for paths fails if a path is not UTF-8.
 mod paths_as_bytes {
     use std::ffi::OsString;
     use std::path::PathBuf;

@@ -1,11 +1,13 @@
 //! Parses the DNS messages of a program, to name the hosts that it waits for.
 //!
-//! The format is that of RFC 1035, section 4.1. The probes pass only the beginning of a long message.
+//! The format is that of RFC 1035, section 4.1. A long message may be cut off, because the eBPF programs that capture
+//! it copy only its beginning.
 
 use std::net::IpAddr;
 
 const HEADER_BYTES: usize = 12;
-/// A length byte with these bits set begins a two-byte pointer to another name.
+/// The bits that mark a compressed name. A length byte with these bits set is the first byte of a two-byte pointer to
+/// another name in the message.
 const POINTER: u8 = 0xc0;
 const TYPE_A: u16 = 1;
 const TYPE_AAAA: u16 = 28;
@@ -25,11 +27,13 @@ pub(super) fn parse(message: &[u8]) -> Option<Message> {
     let name = take_name(&mut rest).filter(|name| !name.is_empty())?;
     let _type_and_class = rest.split_off(..4)?;
 
+    // Bytes 6 and 7 of the header hold the number of answers.
     let answer_count = u16::from_be_bytes([header[6], header[7]]);
     let mut addresses = Vec::new();
     for _ in 0..answer_count {
         let Some((kind, data)) = take_record(&mut rest) else { break };
         match kind {
+            // `extend` adds nothing if the data has the wrong length for an address.
             TYPE_A => addresses.extend(<[u8; 4]>::try_from(data).map(IpAddr::from)),
             TYPE_AAAA => addresses.extend(<[u8; 16]>::try_from(data).map(IpAddr::from)),
             _ => {}
@@ -38,7 +42,8 @@ pub(super) fn parse(message: &[u8]) -> Option<Message> {
     Some(Message { name, addresses })
 }
 
-/// Takes a name from the front of `rest`. A pointer ends it, and is not followed.
+/// Takes a name from the front of `rest`. If the name ends with a pointer to another name, the pointer is skipped and
+/// not followed.
 fn take_name(rest: &mut &[u8]) -> Option<String> {
     let mut labels = Vec::new();
     loop {
@@ -64,7 +69,7 @@ fn take_name(rest: &mut &[u8]) -> Option<String> {
 fn take_record<'m>(rest: &mut &'m [u8]) -> Option<(u16, &'m [u8])> {
     take_name(rest)?;
 
-    // Type, class, time to live, and the length of the data.
+    // The fixed fields are the type (2 bytes), the class (2), the time to live (4), and the length of the data (2).
     let fields = rest.split_off(..10)?;
     let kind = u16::from_be_bytes([fields[0], fields[1]]);
     let length = u16::from_be_bytes([fields[8], fields[9]]);

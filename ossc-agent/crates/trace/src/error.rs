@@ -1,4 +1,7 @@
 //! Errors of a trace.
+//!
+//! A trace has two parts, which may be separate processes. The privileged tracer runs the probes (eBPF programs). The
+//! unprivileged caller requests the trace, and starts the traced program.
 
 use std::io;
 use std::path::PathBuf;
@@ -7,14 +10,14 @@ use serde::{Deserialize, Serialize};
 
 use ossc_bpf::MAX_WATCHED_FILES;
 
-/// A trace that failed.
+/// The reason why a trace failed.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages explain the fields")]
 pub enum Error {
     /// A path to trace cannot be read.
     #[error("cannot trace {}", path.display())]
     Path { path: PathBuf, source: io::Error },
-    /// The paths hold nothing to trace.
+    /// The given paths contain no file that could be traced.
     #[error(
         "nothing to trace: the given paths contain no regular file; hint: to trace weights that appear later, name a PROGRAM, --pid or --cgroup"
     )]
@@ -25,10 +28,10 @@ pub enum Error {
         path.display()
     )]
     TooManyFiles { path: PathBuf },
-    /// The probes refuse a target or a file, or the kernel refuses the probes.
+    /// The probes cannot be loaded into the kernel, or a process, cgroup or file cannot be added to them.
     #[error(transparent)]
     Probes(#[from] ossc_bpf::Error),
-    /// Programs are loaded but none could be attached.
+    /// The eBPF programs were loaded, but none of them could be attached.
     #[error("this kernel supports none of the eBPF probes for file accesses: {why}")]
     NoProbes { why: String },
     /// The command cannot be started.
@@ -37,13 +40,13 @@ pub enum Error {
     /// The trace cannot be written.
     #[error("cannot write the trace to {name}")]
     Output { name: String, source: io::Error },
-    /// The tracer has reported one of the other errors.
+    /// The tracer failed with one of the other errors, and sent that error's text and class to the caller.
     #[error("{message}")]
     Tracer { message: String, class: Class },
     /// The tracer has exited without a result.
     #[error("the trace is incomplete: the process that runs the probes has exited")]
     TracerExited,
-    /// The caller's side has exited, so the tracer stops, too.
+    /// The caller has exited, so the tracer stops too.
     #[error("the process that requested the trace has exited")]
     CallerExited,
     /// The operating system refused something that should always work.

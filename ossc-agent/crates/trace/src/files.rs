@@ -1,6 +1,7 @@
-//! Collects the files to trace: the given ones, and all files below given directories.
+//! Collects the files to trace from the paths that the user has given.
 //!
-//! This runs once, at the start. A path that cannot be read ends the trace. The probes find weights that appear later.
+//! A directory stands for all files below it. The files are collected once, before the trace begins, and a path that
+//! cannot be read is an error. Files of weights that appear later are found by the probes (eBPF programs) instead.
 
 use std::fs::{File, Metadata, OpenOptions};
 use std::io;
@@ -21,13 +22,14 @@ pub(super) struct TracedFile {
     pub(super) path: PathBuf,
     /// Size when the trace began, or when the probes found the file.
     pub(super) size: u64,
-    /// For a file that the probes found: its path in /proc through the process that opened it. That process may run
-    /// in a container.
+    /// A path that reaches the file through the /proc directory of the process that opened it. This works even if that
+    /// process runs in a container. It is set only for files that were discovered during the trace.
     pub(super) through_process: Option<PathBuf>,
 }
 
 impl TracedFile {
-    /// A copy of this file. A relative path is made absolute if the process that opened it is still running.
+    /// Returns a copy of this entry. A relative path is made absolute if the process that opened the file is still
+    /// running.
     pub(super) fn resolved(&self) -> Self {
         let path = self.absolute_path().unwrap_or_else(|| self.path.clone());
         Self { path, ..self.clone() }
@@ -44,7 +46,7 @@ impl TracedFile {
         Some(folder.join(proc_path.file_name()?))
     }
 
-    /// The path, and each path that it ends with, the longest first: `/a/b`, `a/b` and `b`.
+    /// Returns the path and all its suffixes, with the longest first. For `/a/b`, these are `/a/b`, `a/b` and `b`.
     pub(super) fn path_suffixes(&self) -> impl Iterator<Item = &Path> {
         let mut components = self.path.components();
         std::iter::from_fn(move || {
@@ -53,7 +55,8 @@ impl TracedFile {
         })
     }
 
-    /// A descriptor that identifies the file but cannot read it. Opening it is not traced.
+    /// Opens the file with `O_PATH`. The descriptor identifies the file but cannot read it, and this open does not show
+    /// up in the trace.
     pub(super) fn open_path(&self) -> Result<File, Error> {
         OpenOptions::new()
             .read(true)
@@ -63,8 +66,11 @@ impl TracedFile {
     }
 }
 
-/// All regular files at and below `paths`, in the order of the paths and by name within each. With `may_appear`, a
-/// path may be empty or missing. Fails if there are more files than the probes can watch.
+/// Returns all regular files at and below `paths`. They are in the order of `paths`, and sorted by name within each
+/// path.
+///
+/// `may_appear` says that the files may be created later, so a missing path or an empty result is no error. Fails if
+/// there are more files than the probes can watch.
 pub(super) fn collect_files(paths: &[PathBuf], may_appear: bool) -> Result<Vec<TracedFile>, Error> {
     let mut found = FileTree::with_limit(MAX_WATCHED_FILES);
     for path in paths {
@@ -72,7 +78,7 @@ pub(super) fn collect_files(paths: &[PathBuf], may_appear: bool) -> Result<Vec<T
             continue;
         }
 
-        // The agent's own state directory does not belong to the model.
+        // Skip the agent's own state directory, which does not belong to the model.
         found.add(path, |name| name == STATE_DIR).map_err(|(path, source)| Error::Path { path, source })?;
         if !path.is_file() && !path.is_dir() {
             let source = io::Error::other("it is neither a regular file nor a directory");
@@ -92,7 +98,7 @@ pub(super) fn collect_files(paths: &[PathBuf], may_appear: bool) -> Result<Vec<T
     if files.is_empty() && !may_appear { Err(Error::NoFiles) } else { Ok(files) }
 }
 
-/// Whether a path is at or below one of `paths`, also through links to folders.
+/// Whether `path` is at or below one of `paths`. Symbolic links to folders are followed.
 pub(super) fn is_below(path: &Path, paths: &[PathBuf]) -> bool {
     let resolve =
         |path: &Path| path.canonicalize().or_else(|_| std::path::absolute(path)).unwrap_or_default();
@@ -102,11 +108,12 @@ pub(super) fn is_below(path: &Path, paths: &[PathBuf]) -> bool {
     path.ancestors().any(|ancestor| roots.contains(&resolve(ancestor)))
 }
 
-/// The usual suffix of a file with these first bytes, if they are those of weights.
+/// Recognizes a format of weights by a file's first bytes, and returns the usual extension of that format.
 pub(super) fn suffix_of_format(first_bytes: &[u8]) -> Option<&'static str> {
     match first_bytes {
         [b'G', b'G', b'U', b'F', ..] => Some(".gguf"),
-        // The length of the header as a 64-bit number in little-endian order, and then its JSON.
+        // The file begins with the length of its header, as a little-endian 64-bit number whose upper half is zero. The
+        // header's JSON follows.
         [_, _, _, _, 0, 0, 0, 0, b'{', b'"', ..] => Some(".safetensors"),
         _ => None,
     }

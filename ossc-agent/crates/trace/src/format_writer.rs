@@ -1,6 +1,8 @@
-//! Common interface of all output formats of a trace. A document has a beginning, lines that are written as they come,
-//! and an end. The loop in `tracer` drives one document. The formats know nothing of the probes, of the agent's threads or
-//! of where their output goes.
+//! The common interface of all output formats of a trace.
+//!
+//! Every output has a beginning, a series of lines, and an end. A line describes one file access, or several related
+//! accesses. The loop in `tracer` calls the methods of one [`FormatWriter`] in that order. A writer knows nothing about
+//! how accesses are observed, about the agent's threads, or about where its output goes.
 
 use std::collections::HashMap;
 use std::io::{self, Write};
@@ -18,19 +20,23 @@ use ossc_order::model_header::Tensor;
 #[derive(Debug, Default)]
 pub(super) struct TraceInfo {
     pub(super) files: Vec<TracedFile>,
-    /// The last part of each path, without control characters; the whole path where two files share that part.
+    /// The name that is shown for each file, without control characters. It is the last component of the path, or the
+    /// whole path if two files have the same last component.
     pub(super) names: Vec<String>,
-    /// The index of the first file with each last part of a path.
+    /// Maps the last component of a path to the index of the first file with that component. It is used to detect
+    /// ambiguous names.
     pub(super) first_with_leaf: HashMap<String, usize>,
     pub(super) threads: Threads,
-    /// The tensors of the files, in the same order, as far as they are known. Empty until the end.
+    /// The tensors of each file, in the order of `files`. The list is empty until the trace ends, and may stay shorter
+    /// than `files`.
     pub(super) tensors: Vec<Vec<Tensor>>,
-    /// When the bytes of each file arrived. Empty until the end.
+    /// When the bytes of each file were downloaded. It is empty until the trace ends.
     pub(super) arrivals: Arrivals,
     /// Whether the user named files. Only then does the text format list their accesses.
     pub(super) has_paths: bool,
-    /// When the trace began, in the format of RFC 3339, and by `CLOCK_MONOTONIC`.
+    /// When the trace began, in the format of RFC 3339.
     pub(super) started: String,
+    /// When the trace began, by `CLOCK_MONOTONIC`.
     pub(super) start_ns: u64,
 }
 
@@ -84,7 +90,9 @@ impl TraceInfo {
         }
     }
 
-    /// When the bytes of a file arrived, if the status of a load listed the file.
+    /// Returns when the bytes of a file were downloaded, if the status of a running download listed the file.
+    ///
+    /// The status names a file relative to the model's directory, so each suffix of the path is tried.
     pub(super) fn arrival(&self, file: &TracedFile) -> Option<&Arrival> {
         file.path_suffixes().find_map(|name| self.arrivals.get(&(name.to_str()?.to_owned(), file.size)))
     }
@@ -95,7 +103,7 @@ impl TraceInfo {
     }
 }
 
-/// The word for a kind of access that every format uses.
+/// Returns the name of a kind of access. All formats use the same names.
 pub(super) fn kind_name(kind: AccessKind) -> &'static str {
     match kind {
         AccessKind::Open => "open",

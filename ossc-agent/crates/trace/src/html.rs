@@ -1,9 +1,12 @@
 //! Renders a trace as a self-contained HTML page.
 //!
-//! The page shows the start, and plots offset against time for each file. It needs no other resource, so it can be sent
-//! and opened anywhere. The page (`html/page.html`) draws the plot; this module inserts the data as JSON.
+//! The page shows where the traced program spent its startup time. For each file, it also plots the accessed offsets
+//! against time. Each shape in such a plot is called a mark. The page needs no other file or server, so it can be sent
+//! and opened anywhere. A script in the template `html/page.html` draws the plots, and this module inserts the data for
+//! it as JSON.
 //!
-//! The page is written at the end, from a [`Plot`] that stays small however long the trace was.
+//! The page is written when the trace ends. Until then, the accesses are collected in a [`Plot`], whose size is limited
+//! regardless of the trace's length.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -20,9 +23,12 @@ use super::text::describe_pattern;
 use ossc_base::{AccessKind, with_palette};
 
 const PAGE: &str = include_str!("html/page.html");
-/// Placeholder for the data in the page.
+/// The text in the template that is replaced with the JSON data.
 const DATA: &str = "\"DATA\"";
-/// The kinds of accesses. A mark stores its kind as an index into this list. Opens and mappings come before reads and faults.
+/// The kinds of accesses. A mark stores its kind as an index into this list.
+///
+/// The order matters: the page's script compares the indexes to tell reads and faults, which come last, from the kinds
+/// that access no data.
 const KINDS: [AccessKind; 6] = [
     AccessKind::Open,
     AccessKind::Unmap,
@@ -32,7 +38,8 @@ const KINDS: [AccessKind; 6] = [
     AccessKind::Fault,
 ];
 
-/// Maximum number of tensors that a page names. They take about a megabyte.
+/// Maximum number of tensors whose names are included in a page. That many take about a megabyte. If the model has more
+/// tensors, the page names none of them.
 const TENSORS_MAX: usize = 10_000;
 
 const NS_PER_US: u64 = 1000;
@@ -62,9 +69,11 @@ impl FormatWriter for Html {
     }
 
     fn end(&mut self, info: &TraceInfo, summary: &Summary, out: &mut dyn Write) -> io::Result<()> {
-        // A name with `</script>` would end the data, so `<` is escaped.
+        // The data is inserted into a script element, which a file name containing `</script>` would end. So `<` is
+        // written as a JSON escape sequence.
         let data = page_data(&mut self.plot, info, summary).to_string().replace('<', "\\u003c");
 
+        // Insert the project's colours into the template.
         let page = with_palette(PAGE);
         let (before, after) = page.split_once(DATA).unwrap_or((&page, ""));
         out.write_all(before.as_bytes())?;
@@ -73,13 +82,14 @@ impl FormatWriter for Html {
     }
 }
 
-/// Sentences about what the page does not show.
+/// Returns the notes that tell the page's reader what is missing from the trace, or was simplified in the plots.
 fn notes(plot: &Plot, summary: &Summary) -> Vec<String> {
     let mut notes: Vec<_> =
         summary.blind_spots.iter().map(|spot| format!("This machine does not show {spot}.")).collect();
     if summary.dropped > 0 {
         notes.push(format!("{} records were lost.", summary.dropped));
     }
+    // The plot had too many marks, so it merged accesses that were close both in offset and in time.
     if plot.bin_ns() > 0 {
         let ms = (plot.bin_ns() / NS_PER_MS).max(1);
         notes.push(format!("Accesses near each other within {ms} ms are drawn together."));
@@ -87,8 +97,10 @@ fn notes(plot: &Plot, summary: &Summary) -> Vec<String> {
     notes
 }
 
-/// The encoded marks of each file. The lists are flat, because they make up most of the page.
+/// Returns one list of numbers for each file, with eight numbers for each mark (see [`encode_mark`]). The marks make up
+/// most of the page, so they are not wrapped in arrays or objects of their own.
 fn encode_marks(plot: &mut Plot, info: &TraceInfo) -> Vec<Vec<u64>> {
+    // A mark names its thread by the thread's position in the page's list of threads.
     let thread_indexes: BTreeMap<u32, u64> = info.threads.keys().copied().zip(0..).collect();
     let mut marks: Vec<Vec<u64>> = vec![Vec::new(); info.files.len()];
     let mut previous_us = vec![0; info.files.len()];
@@ -147,12 +159,23 @@ fn page_data(plot: &mut Plot, info: &TraceInfo, summary: &Summary) -> Value {
         "threads": threads,
         "files": files,
         "tensors": tensors,
+        // The script expects an array of four elements: the measurements of the program's startup, the sentence that
+        // sums them up, the lines of the table of times, and the advice.
         "start": summary.start.as_ref().map(|start| (start, start.headline(), start.lines(), advice(start))),
     })
 }
 
-/// Encodes a mark as eight numbers: microseconds since the start of the previous mark, duration in microseconds,
-/// offset, length, index of the thread, index of the kind, number of accesses, and whether it is a sweep.
+/// Encodes a mark as eight numbers, and sets `previous_us` to the time at which this mark begins.
+///
+/// The numbers are:
+/// - the microseconds since the file's previous mark began,
+/// - the duration in microseconds,
+/// - the offset in the file,
+/// - the length in bytes,
+/// - the index of the thread,
+/// - the index of the kind in [`KINDS`],
+/// - the number of accesses,
+/// - 1 if the range was accessed in order from its start to its end (a sweep), and otherwise 0.
 fn encode_mark(mark: &PlotMark, previous_us: &mut u64, thread: u64) -> [u64; 8] {
     let PlotMark { access: line, is_sweep } = mark;
 

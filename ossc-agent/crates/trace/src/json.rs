@@ -19,7 +19,8 @@ use ossc_order::model_header::Tensor;
 /// Version of the format.
 const VERSION: u32 = 1;
 
-/// Each variant is a record type; readers skip those they do not know.
+/// One line of the output. Each variant is a type of record. Programs that read the output must skip the types that
+/// they do not know.
 #[derive(Serialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 enum Record<'a> {

@@ -1,17 +1,20 @@
-//! Implements `ossc-agent trace`, which explains a start and records file accesses.
+//! Implements `ossc-agent trace`, which explains a program's startup time and records file accesses.
 //!
-//! It shows where the chosen processes spend their time, and which bytes of which files they access, in which order,
-//! and whether by system call or by page fault. It works with any files, and neither holds readers nor changes a file.
+//! A trace shows where the chosen processes spend their time during the "start", which lasts until the program is
+//! ready. It also shows which bytes of which files they access, in which order, and whether by system call or by page
+//! fault. Tracing works with any files. It never blocks a reader or changes a file.
 //!
-//! `cli` calls [`run()`], which starts the program as the caller. The [`tracer`] needs privileges, and runs on a thread
-//! or behind sudo. Its eBPF probes pass each access to a [`recorder`], which counts it and merges related accesses into
-//! lines, and each state of a thread to a [`timeline`]. An event loop writes these lines in the requested format, and
-//! the summary at the end. The summary always states what the probes lost and what this kernel does not show.
+//! `cli` calls [`run()`], which starts the program as the user who invoked the command. The [`tracer`] needs
+//! privileges, so it runs either on a thread of the same process or in a separate process under sudo. The tracer's
+//! probes (eBPF programs) pass each access to a [`recorder`]. The recorder counts the accesses, and merges related
+//! accesses into one line of output. Each change of a thread's state goes to a [`timeline`]. An event loop writes the
+//! lines in the requested format, and writes a summary at the end. The summary always states how many events the probes
+//! lost, and what cannot be observed on this kernel.
 //!
 //! The [`sampler`] finds out what sleeping threads wait for. At the end, [`attribution`] divides the measured waits
 //! among these causes, and [`advice`] draws conclusions from them.
 //!
-//! [`readiness`] decides when a start is over, also for the line of `ossc-agent run`.
+//! [`readiness`] decides when a start is over. `ossc-agent run` uses it too, to report that its program is ready.
 
 mod access_pattern;
 mod advice;

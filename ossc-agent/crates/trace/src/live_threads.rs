@@ -1,4 +1,7 @@
-//! What the probes know about each live thread, for the sampler of waits.
+//! Tracks the state of each live thread of the traced program.
+//!
+//! The events come from the probes (eBPF programs). The sampler uses this state to find out what sleeping threads wait
+//! for. A "helper" is any thread of a process other than its main thread.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
@@ -10,9 +13,10 @@ use ossc_bpf::{Step, ThreadEvent, ThreadState};
 
 /// Maximum number of addresses whose host names are remembered.
 const HOSTS_MAX: usize = 1 << 16;
-/// Maximum number of sleeps whose wakers are remembered, which take about 50 MB.
+/// Maximum number of [`Wakeup`]s that are remembered. That many take about 50 MB.
 const WAKERS_MAX: usize = 1 << 20;
-/// A thread may have stopped running this long before the probes report the wake-up that it caused.
+/// The longest time between a helper's run and a wake-up of the main thread for which the helper counts as the cause.
+/// The probes may report the wake-up only after the helper has stopped running.
 const WAKE_DELAY_NS: u64 = 20_000_000;
 
 /// A live thread of the program.
@@ -30,9 +34,10 @@ pub(super) struct LiveThread {
     pub(super) fault_address: u64,
     /// The host name in its last DNS query.
     pub(super) resolving: Option<Arc<str>>,
-    /// The lock file that it opened last, unless it has opened another file since.
+    /// The lock file that the thread opened last, and the result of its attempt to take the lock. `None` once the
+    /// thread has opened another file.
     lock: Option<(Arc<Path>, Attempt)>,
-    /// For a main thread: the other thread of its process that ran last, and when.
+    /// The id of the helper that ran most recently, and when it ran. Only a main thread has this field set.
     last_helper: Option<(u32, u64)>,
 }
 
@@ -47,6 +52,7 @@ pub(super) struct Wakeup {
 /// The result of a thread's last attempt to take a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Attempt {
+    /// The thread has opened the lock file, and no attempt to take the lock has failed since.
     NotRefused,
     /// flock(2) found the lock taken.
     Locked,
@@ -55,7 +61,8 @@ pub(super) enum Attempt {
 }
 
 impl LiveThread {
-    /// The lock that the thread failed to take. If it sleeps next, it polls that lock.
+    /// Returns the lock that the thread has just failed to take. If the thread now sleeps, it is assumed to be waiting
+    /// before it retries that lock.
     pub(super) fn refused_lock(&self) -> Option<(&Path, Attempt)> {
         let (path, attempt) = self.lock.as_ref()?;
         (*attempt != Attempt::NotRefused).then_some((&**path, *attempt))
@@ -76,7 +83,7 @@ pub(super) struct LiveThreads {
     hosts: Arc<HashMap<IpAddr, String>>,
 }
 
-/// A copy of [`LiveThreads`], which the sampler examines without blocking the probes.
+/// A copy of [`LiveThreads`]. The sampler examines the copy, so that it does not hold up the recording of events.
 #[derive(Debug)]
 pub(super) struct Snapshot {
     pub(super) threads: Vec<LiveThread>,
@@ -139,7 +146,7 @@ impl LiveThreads {
         thread.is_ossc = is_ossc;
     }
 
-    /// Remembers a helper thread that starts or stops running.
+    /// If a helper starts or stops running, stores it as the `last_helper` of its main thread.
     fn record_helper(&mut self, event: &ThreadEvent, state: ThreadState, at_ns: u64) {
         let has_run = state == ThreadState::Running || self.is_running(event.tid);
         if has_run && let Some(main) = self.threads.get_mut(&event.pid) {
@@ -147,7 +154,8 @@ impl LiveThreads {
         }
     }
 
-    /// If the sleep of a main thread ends just after a helper thread has run, records that helper as its waker.
+    /// Handles a change of a main thread's state. If the change ends a sleep, and a helper is running or has just run,
+    /// records that this helper woke the main thread.
     fn record_wakeup(&mut self, pid: u32, at_ns: u64) {
         let Some(main) = self.threads.get(&pid) else { return };
         let Some((helper_tid, ran_ns)) = main.last_helper else { return };

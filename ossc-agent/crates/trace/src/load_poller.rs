@@ -1,6 +1,6 @@
 //! Polls the status of a download, to learn when the parts of its model arrive.
 //!
-//! Only a download that a traced process of ossc runs, or that fills a traced folder, is polled.
+//! A download is polled only if a traced process of ossc runs it, or if it writes into a traced folder.
 
 use std::path::PathBuf;
 use std::sync::Mutex;
@@ -16,7 +16,7 @@ use ossc_sys::process::monotonic_ns;
 /// Minimum pause between two polls. The pause grows to a 256th of the elapsed time.
 const PAUSE_MIN_NS: u64 = 100_000_000;
 
-/// Polls the load until it is complete.
+/// Polls the download until it is complete, and records its progress in `arrivals`.
 pub(super) async fn follow(
     recorder: &Mutex<Recorder>,
     paths: &[PathBuf],
@@ -28,6 +28,7 @@ pub(super) async fn follow(
         let pause_ns = ((monotonic_ns() - start_ns) / 256).max(PAUSE_MIN_NS);
         tokio::time::sleep(Duration::from_nanos(pause_ns)).await;
 
+        // Create a client for each folder and each process where a download may be running.
         if clients.is_empty() {
             let (pids, folders) = lock(recorder).possible_loads();
             clients.extend(paths.iter().chain(&folders).map(|folder| Client::for_any_load(folder)));

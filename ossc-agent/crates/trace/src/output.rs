@@ -1,4 +1,4 @@
-//! Writes a trace in the requested format to the descriptors that the caller has opened.
+//! Writes a trace in the requested format, to files that are already open.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -10,14 +10,15 @@ use super::recorder::Batch;
 use super::summary::Summary;
 use super::{html, json, perfetto, text};
 
-/// A writer with the data that it needs, and its outputs.
+/// The output of a running trace: the writer for its format, and the files that receive the trace and the summary.
 pub(super) struct TraceOutput {
     format_writer: Box<dyn FormatWriter>,
+    /// What the writer needs to know about the traced files and threads.
     pub(super) info: TraceInfo,
     out: BufWriter<File>,
     /// The name of `out` in error messages.
     name: String,
-    /// Where the summary is written, unless it is part of the trace.
+    /// Where the summary is written. `None` if the trace itself includes the summary.
     summary_out: Option<BufWriter<File>>,
 }
 
@@ -69,7 +70,7 @@ impl TraceOutput {
         self.emit(|writer, info, out| writer.end(info, summary, out))
     }
 
-    /// Writes the summary for people, unless it is part of the trace.
+    /// Writes the human-readable summary to `summary_out`, if that is set. A failure is only logged.
     pub(super) fn write_summary(&mut self, summary: &Summary) {
         if let Some(out) = &mut self.summary_out
             && let Err(error) = text::write_summary(&self.info, summary, out).and_then(|()| out.flush())
@@ -78,7 +79,8 @@ impl TraceOutput {
         }
     }
 
-    /// Lets the format write, and flushes the output.
+    /// Calls `write` with the format's writer and the output file, and then flushes the file. Adds the file's name to
+    /// an error.
     fn emit(
         &mut self,
         write: impl FnOnce(&mut dyn FormatWriter, &TraceInfo, &mut dyn Write) -> io::Result<()>,

@@ -1,7 +1,7 @@
 //! Limits the CPU time that polling /proc takes.
 //!
-//! The cost of a poll grows with the processes, threads and open files of the program. The pause after each poll grows
-//! with it, so the share of a CPU stays the same.
+//! A poll takes longer the more processes, threads and open files the observed program has. The pause after each poll
+//! is proportional to the poll's duration, so that polling always uses the same share of a CPU.
 
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};

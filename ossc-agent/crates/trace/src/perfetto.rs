@@ -1,11 +1,16 @@
-//! Writes a trace as Chrome trace events, for ui.perfetto.dev and chrome://tracing. The format is that of "Trace Event
-//! Format" (Google, docs.google.com/document/d/1CvAClvFfyA5R-PhYUmn5OOQtYMH4h6I0nSsKchNAySU).
+//! Writes a trace as Chrome trace events, for ui.perfetto.dev and chrome://tracing.
 //!
-//! Slices of one track must not overlap, but the lines (merged accesses) of one thread overlap if it reads two files
-//! at a time. A thread therefore has as many tracks as it needs.
+//! The format is described in "Trace Event Format" (Google,
+//! docs.google.com/document/d/1CvAClvFfyA5R-PhYUmn5OOQtYMH4h6I0nSsKchNAySU). The key `ph` holds the type of an event:
+//! `M` names a process or a track, `X` is a slice (a bar with a beginning and a duration), and `C` sets a counter. A
+//! track is a horizontal lane in the viewer, which the format identifies by a thread id.
 //!
-//! Each process has a counter of the bytes that it read and faulted in, and a track
-//! with the rows of the start.
+//! Each line of the trace (a series of merged accesses) becomes a slice. Slices on one track must not overlap, but the
+//! lines of one thread do overlap if the thread reads two files at a time. Such a thread gets additional tracks, with
+//! made-up thread ids.
+//!
+//! Each process also gets a counter of the bytes that it has read or accessed by page faults. A further track shows
+//! where the process spent its startup time, divided into categories ([`Row`]).
 
 use std::collections::HashMap;
 use std::io::{self, Write};
@@ -20,10 +25,13 @@ use super::summary::Summary;
 use super::threads::Thread;
 use ossc_base::AccessKind;
 
-/// The id of an additional track is the thread's id plus a multiple of this stride, which exceeds every thread id
-/// (`PID_MAX_LIMIT`, include/linux/threads.h).
+/// The distance between the ids of a thread's tracks. The first track uses the thread's own id.
+///
+/// The stride is greater than every real thread id (`PID_MAX_LIMIT`, include/linux/threads.h), so the made-up ids
+/// cannot collide with real ids.
 const TRACK_ID_STRIDE: u64 = 1 << 22;
-/// Added to a process id to form the id of the track that shows its rows. The program as a whole uses the id 0.
+/// The base for the ids of the tracks that show the startup time. A process's track has this id plus the pid. The
+/// program as a whole is shown as a process with the pid 0.
 const ROWS_TRACK: u64 = 255 * TRACK_ID_STRIDE;
 
 /// Writes a trace as Chrome trace events, each on a line.
@@ -31,9 +39,9 @@ const ROWS_TRACK: u64 = 255 * TRACK_ID_STRIDE;
 pub(super) struct Perfetto {
     /// Whether an event has been written, and the next one needs a comma.
     has_events: bool,
-    /// When each track of a thread is free again.
+    /// For each thread id, the time in nanoseconds at which the last slice on each of its tracks ends.
     tracks: HashMap<u32, Vec<u64>>,
-    /// Bytes read and faulted in by each process.
+    /// The counters of each process, by pid. A process has an entry once its name has been written.
     bytes: HashMap<u32, ByteCounts>,
 }
 
@@ -61,7 +69,8 @@ impl Perfetto {
         Ok(())
     }
 
-    /// Writes a slice for each interval of a process, with the name of its longest row and of its cause.
+    /// Writes the track that shows where a process spent its startup time. Each interval becomes a slice, which is
+    /// named after the category that took most of the interval, and after the cause of the wait if that is known.
     fn write_rows(
         &mut self,
         pid: u32,
@@ -105,6 +114,7 @@ impl Perfetto {
         let free_index = tracks.iter().position(|&busy_until_ns| busy_until_ns <= line.first_ns);
         let index = free_index.unwrap_or(tracks.len());
 
+        // Every slice is drawn with a length of at least one nanosecond.
         let busy_until_ns = line.last_ns.max(line.first_ns + 1);
         match tracks.get_mut(index) {
             Some(track) => *track = busy_until_ns,
@@ -149,7 +159,7 @@ impl FormatWriter for Perfetto {
             "pid": line.pid,
             "tid": track,
             "ts": microseconds(line.first_ns),
-            // A slice without length would be drawn as an arrow only.
+            // The viewer would draw a slice of length 0 as a mere arrow.
             "dur": microseconds(line.last_ns.saturating_sub(line.first_ns).max(1)),
             "args": {
                 "kind": kind_name(line.kind),

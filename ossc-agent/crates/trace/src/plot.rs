@@ -1,10 +1,13 @@
-//! Downsamples a trace for its plot of offset against time. The number of marks stays small enough for a page however
-//! long the trace was. The module is pure.
+//! Downsamples a trace for its plot of offset against time.
 //!
-//! Every line (a run of merged accesses) is one mark, until the number of marks reaches its limit.
-//! Then marks of the same thread and kind are merged if they lie in
-//! the same time bin and next to each other in the file, and the bins grow until the marks fit again. The first bins
-//! are finer than the resolution of a screen, so only details that zooming in would have shown are lost.
+//! The plot consists of marks, each of which shows accesses to a range of a file. This module keeps the number of marks
+//! small enough for an HTML page, however long the trace is. It does no I/O.
+//!
+//! At first, every line of the trace (a series of merged accesses) is one mark. When the number of marks exceeds its
+//! limit, the time axis and each file's offset axis are divided into equal parts, called bins. Marks of the same
+//! thread, kind and file are then merged if they lie in the same time bin, and at most one offset bin apart. The bins
+//! are enlarged until few enough marks remain. The initial bins are smaller than a pixel, so the first merge loses only
+//! details that would be visible after zooming in.
 
 use super::coalesce::CoalescedAccess;
 use ossc_base::ByteRange;
@@ -19,10 +22,11 @@ const OFFSET_BINS: u64 = 1024;
 /// A range of a file that a thread accessed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct PlotMark {
-    /// One line, or several merged ones, with gaps if it is not a sweep.
+    /// The accesses of one line, or of several merged lines. Unless the mark is a sweep, parts of its range may not
+    /// have been accessed.
     pub(super) access: CoalescedAccess,
-    /// Whether the range was accessed from its start to its end, so that the plot shows a diagonal; otherwise the
-    /// accesses are scattered in it.
+    /// Whether the range was accessed in order from its start to its end, which the plot shows as a diagonal. Otherwise
+    /// the accesses are scattered within the range.
     pub(super) is_sweep: bool,
 }
 
@@ -32,9 +36,11 @@ pub(super) struct Plot {
     /// Sizes of the files.
     pub(super) sizes: Vec<u64>,
     marks: Vec<PlotMark>,
+    /// The number of marks above which marks are merged.
     limit: usize,
-    /// Length of a time bin in nanoseconds; 0 = nothing had to be merged.
+    /// The length of a time bin in nanoseconds, or 0 if no marks had to be merged yet.
     bin_ns: u64,
+    /// The number of bins into which each file is divided. At 0, marks are merged however far apart their offsets are.
     offset_bins: u64,
 }
 
@@ -50,32 +56,35 @@ impl Plot {
         }
     }
 
-    /// The marks in the order of their files and first accesses.
+    /// Returns the marks, sorted by file and then by the time of their first access.
     pub(super) fn marks(&mut self) -> &[PlotMark] {
         self.marks.sort_by_key(|mark| (mark.access.file, mark.access.first_ns));
         &self.marks
     }
 
-    /// Details shorter than this many nanoseconds are merged; 0 = every line is a mark.
+    /// Returns the length of a time bin in nanoseconds, or 0 if every line is still a mark of its own.
     pub(super) fn bin_ns(&self) -> u64 {
         self.bin_ns
     }
 
+    /// Enlarges the bins and merges marks, until at most half of the limit is used.
     fn coarsen(&mut self) {
         let span = self.marks.iter().map(|mark| mark.access.last_ns).max().unwrap_or(0);
         self.bin_ns = self.bin_ns.max(span / TIME_BINS).max(1);
         self.merge();
 
-        // Shrink to half of the limit, or the next line would exceed it again.
+        // Aim for half of the limit, so that the next few lines do not exceed the limit again.
         while self.marks.len() > self.limit / 2 {
             let time_bins = span / self.bin_ns;
             if time_bins == 0 && self.offset_bins == 0 {
-                // There is only one mark for each thread, kind and file, so the limit must grow.
+                // A single bin covers all times and all offsets. Only one mark is left for each combination of thread,
+                // kind and file, so nothing more can be merged. Raise the limit instead.
                 self.limit = self.limit.max(self.marks.len().saturating_mul(2));
                 return;
             }
 
-            // Both axes are coarsened in turn, so that they keep about their initial ratio of bins.
+            // Halve the number of bins on one axis. Initially there are four times as many time bins as offset bins. To
+            // stay near that ratio, choose the time axis if it has more than twice as many bins as the offset axis.
             let is_time_finer = time_bins > self.offset_bins.saturating_mul(TIME_BINS / OFFSET_BINS / 2);
             if is_time_finer {
                 self.bin_ns = self.bin_ns.saturating_mul(2);
@@ -86,8 +95,10 @@ impl Plot {
         }
     }
 
+    /// Merges all marks that can be merged with the current bins.
     fn merge(&mut self) {
         let bin = self.bin_ns;
+        // This order makes the marks that can be merged adjacent.
         self.marks.sort_by_key(|PlotMark { access: line, .. }| {
             (line.file, line.tid, line.kind as u8, line.first_ns / bin, line.range.start())
         });
@@ -106,7 +117,10 @@ impl Plot {
 }
 
 impl PlotMark {
-    /// Whether `next`, which starts at a higher offset, has the same thread, kind, file and time bin, and is near.
+    /// Whether `next` can be merged into this mark. `next` must not start at a lower offset.
+    ///
+    /// Both marks must have the same thread, kind and file, and lie entirely within the same time bin. The gap between
+    /// their ranges must not exceed `max_gap` bytes.
     fn can_merge(&self, next: &Self, bin: u64, max_gap: u64) -> bool {
         let key =
             |mark: &Self| (mark.access.file, mark.access.tid, mark.access.kind, mark.access.first_ns / bin);
@@ -122,6 +136,7 @@ impl PlotMark {
         let line = &mut self.access;
         let next_line = &next.access;
 
+        // The result is a sweep only if `next` continues where this mark ends, and does so afterwards.
         let continues = line.last_ns <= next_line.first_ns && line.range.end() == next_line.range.start();
         self.is_sweep &= next.is_sweep && continues;
 

@@ -1,4 +1,4 @@
-//! Groups the many short processes of a start by their program, such as a compiler.
+//! Groups the short-lived processes of a startup by their program, such as a compiler.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -9,7 +9,8 @@ use super::start::{Process, Program, Start};
 /// Minimum number of processes in a group.
 const RUNS_MIN: usize = 5;
 
-/// The programs that ran many times, for at most a quarter of the start each time. The busiest comes first.
+/// Returns the programs that ran at least [`RUNS_MIN`] times, with the busiest first. A run counts only if it took at
+/// most a quarter of the startup time.
 pub(super) fn group(start: &Start) -> Vec<Program> {
     let mut by_name: BTreeMap<&str, Vec<&Process>> = BTreeMap::new();
     for process in &start.processes {
@@ -28,7 +29,8 @@ pub(super) fn group(start: &Start) -> Vec<Program> {
             times.add(&process.times);
         }
 
-        // Processes may run in parallel, so they share the computing of each interval.
+        // The times of parallel processes add up to more than the elapsed time. So divide each interval's computing
+        // time among the processes, in proportion to how long each of them computed.
         let own_computing = computing_by_interval(&start.intervals, processes.iter().copied());
         let mut share_of_start = Times::default();
         for (index, interval) in start.intervals.iter().enumerate() {
@@ -51,14 +53,15 @@ pub(super) fn group(start: &Start) -> Vec<Program> {
     programs
 }
 
-/// How long these processes computed together in each interval of the start.
+/// Returns, for each of `intervals`, the sum of the computing times of these processes.
 fn computing_by_interval<'p>(
     intervals: &[Interval],
     processes: impl IntoIterator<Item = &'p Process>,
 ) -> Vec<u64> {
     let mut computing_ns = vec![0; intervals.len()];
 
-    // The timeline cuts the intervals of all processes together, so each lies within one interval of the start.
+    // The timeline ends the intervals of all processes at the same moments. So each interval of a process lies within a
+    // single element of `intervals`.
     for part in processes.into_iter().flat_map(|process| &process.intervals) {
         let index = intervals.partition_point(|interval| interval.end_ns() <= part.begin_ns);
         if let Some(sum) = computing_ns.get_mut(index) {

@@ -1,7 +1,8 @@
-//! Growing set of byte ranges, for the accessed part of a file.
+//! A set of byte ranges, which records the accessed parts of a file.
 //!
-//! With random accesses to a huge file, the set would become as long as the list of accesses. Beyond [`RANGES_MAX`]
-//! separate ranges it therefore rounds them outwards to multiples of `granularity`, and the sum is an upper bound.
+//! With random accesses to a huge file, the set would need one entry for each access. So when it has more than
+//! [`RANGES_MAX`] separate ranges, it rounds all ranges outwards to multiples of `granularity`, which makes neighbours
+//! merge. From then on, the total is only an upper bound.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +10,11 @@ use ossc_base::ByteRange;
 
 /// Maximum number of separate ranges per file: about 50 MB of memory at worst.
 const RANGES_MAX: usize = 1 << 20;
-/// First granularity when ranges are rounded: the window of fault-around (`fault_around_bytes`, mm/memory.c).
+/// The granularity to which ranges are rounded at first. It is as many bytes as the kernel maps for one page fault
+/// (`fault_around_bytes`, mm/memory.c).
 const FIRST_GRAIN: u64 = 64 << 10;
 
-/// Disjoint ranges that do not touch each other.
+/// A set of ranges that neither overlap nor touch each other.
 #[derive(Debug, Clone)]
 pub(super) struct RangeSet {
     /// The end of each range, by its start.
@@ -38,7 +40,7 @@ impl RangeSet {
         self.total
     }
 
-    /// Ranges are rounded outwards to multiples of this; 1 = exact.
+    /// Returns the number to whose multiples the ranges are rounded outwards. 1 means that the ranges are exact.
     pub(super) fn granularity(&self) -> u64 {
         self.granularity
     }
@@ -64,7 +66,7 @@ impl RangeSet {
         let mut start = range.start() / self.granularity * self.granularity;
         let mut end = range.end().checked_next_multiple_of(self.granularity).unwrap_or(u64::MAX);
 
-        // Everything that overlaps or touches the new range becomes one with it.
+        // Merge every stored range that overlaps or touches the new range into it, starting with the highest.
         while let Some((&other_start, &other_end)) = self.ranges.range(..=end).next_back() {
             if other_end < start {
                 break;

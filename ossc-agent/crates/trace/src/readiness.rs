@@ -1,11 +1,12 @@
 //! Decides when a program is ready, for both `trace` and `run`.
 //!
-//! An open port is no proof: engines listen before their warm-up, and so do NCCL and Gloo. Only the health route of a
-//! known engine confirms that a server is ready. For any other program, the ports, the weights and the idle periods
-//! allow a [`Guess`], which is reported as one.
+//! An open port does not prove that a program is ready. Inference engines may listen before their warm-up, and the
+//! communication libraries NCCL and Gloo open ports early too. The only confirmation is the health route (an HTTP path)
+//! of a known engine. For any other program, this module makes a [`Guess`] from the program's ports, its accesses to
+//! weights and its idle periods. The user is told that the result is unconfirmed.
 //!
-//! The caller observes the program, with eBPF or in /proc. [`engine`] recognizes the engines, [`health`] polls their
-//! routes, and [`decision`] holds the rule.
+//! The caller observes the program, either with eBPF or through /proc. [`engine`] recognizes the engines, [`health`]
+//! polls their health routes, and [`decision`] combines the evidence.
 
 mod decision;
 mod engine;
@@ -28,14 +29,17 @@ pub struct Readiness {
 }
 
 impl Readiness {
-    /// For a program that does not listen yet. `origin_ns` is the `CLOCK_MONOTONIC` time from which all others count.
+    /// Creates the state for a program that does not listen yet. `origin_ns` is the `CLOCK_MONOTONIC` time from which
+    /// all other times count.
     #[must_use]
     pub fn new(origin_ns: u64) -> Self {
         Self { origin_ns, ports: Vec::new(), decision: Decision::default() }
     }
 
-    /// Records that a process of the program began to listen on a TCP port. If that is the API of a known engine, a
-    /// thread polls its health route until it succeeds or this value is dropped.
+    /// Records that a process of the program began to listen on the TCP port `number` at the time `since`.
+    ///
+    /// If the port serves the API of a known engine, a thread polls the engine's health route until the route succeeds,
+    /// or until this value is dropped.
     pub fn record_listen(&mut self, pid: u32, number: u16, since: Duration) {
         let owner = Owner::of_port(pid, number);
         let check = match owner {
@@ -43,7 +47,7 @@ impl Readiness {
             Owner::Worker | Owner::Other => None,
         };
 
-        // A server may call listen(2) again, or be restarted.
+        // Replace any earlier entry for this port. A server may call listen(2) again, or may be restarted.
         self.ports.retain(|(port, _)| port.number != number);
         self.ports.push((Port::new(number, since, owner), check));
     }

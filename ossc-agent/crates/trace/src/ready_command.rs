@@ -1,4 +1,4 @@
-//! Retries the user's shell command that succeeds when a program is ready.
+//! Repeats the user's shell command until it succeeds, which means that a program is ready.
 
 use std::ffi::OsStr;
 use std::os::unix::process::CommandExt as _;
@@ -20,7 +20,8 @@ pub struct ReadyCommand {
 }
 
 impl ReadyCommand {
-    /// `setting` names the origin of the command `line`. The shell begins its error messages with it.
+    /// Prepares the shell command `line`. `setting` names the option from which the command came. It is passed as the
+    /// shell's `$0`, so the shell's error messages begin with it.
     #[must_use]
     pub fn new(line: &OsStr, setting: &str) -> Self {
         let mut shell = Command::new("/bin/sh");
@@ -32,6 +33,7 @@ impl ReadyCommand {
     /// Returns whether an attempt has succeeded, and starts the next one when it is due. Does not block.
     pub fn poll(&mut self) -> bool {
         if let Some(attempt) = &mut self.attempt {
+            // Return early if the attempt is still running. An error of `try_wait` counts as a failed attempt.
             let Some(ended) = attempt.try_wait().transpose() else { return false };
             self.attempt = None;
             self.retry_at = Instant::now() + PAUSE;
@@ -42,7 +44,8 @@ impl ReadyCommand {
             // A shell that cannot be started is a failed attempt.
             self.attempt = self.shell.spawn().ok();
             self.retry_at = Instant::now() + PAUSE;
-            // Only the first attempt writes to standard error, which shows a mistyped command once.
+            // Only the first attempt may write to standard error. The user thus sees the error of a mistyped command
+            // once, rather than at every retry.
             self.shell.stderr(Stdio::null());
         }
         false

@@ -1,11 +1,16 @@
-//! Records the accesses that the probes report.
+//! Records the file accesses that the probes (eBPF programs) report.
 //!
-//! The recorder clips each access to its file, counts it, and merges it into a line. It also adds the weights that the
-//! probes find, and passes the steps of threads to the timeline and to the waits. The probes' thread calls
-//! [`Recorder::record`], and the event loop takes the lines. The caller provides the lock around the recorder.
+//! The recorder clips the range of each access to the file's size, and counts the access. It then merges related
+//! accesses into one line of output. When the probes notice that a process opens a file of model weights, the recorder
+//! adds that file to the traced files. It also passes each step of a thread (a change of state, or a call of interest)
+//! to [`Timeline`] and [`Waits`].
 //!
-//! The number of lines that wait to be taken is limited. Further accesses are left out of the lines and counted, so
-//! that a slow reader of the output costs detail, but never memory or the accuracy of the summary.
+//! The thread that receives the probes' events calls [`Recorder::record`], and the event loop takes the finished lines.
+//! The recorder has no lock of its own, so the caller wraps it in a mutex.
+//!
+//! Only a limited number of lines may wait for the event loop. Beyond that limit, accesses are still counted, but
+//! appear in no line. If the output is consumed slowly, the trace therefore loses detail, but its memory stays bounded
+//! and its summary stays accurate.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
@@ -24,11 +29,14 @@ use ossc_bpf::{Stall, Step, ThreadEvent};
 use ossc_sys::anonymous_file::PATH_IN_PROC;
 use ossc_sys::{memory, procfs};
 
-/// Maximum number of unwritten lines: about 100 MB, or ten seconds of a machine that only does random reads.
+/// Maximum number of unwritten lines. They take about 100 MB. A machine that does nothing but random reads produces
+/// this many lines in ten seconds.
 const MAX_PENDING: usize = 1 << 20;
-/// A header lies within these first bytes of a file. A file of this size counts as weights, whatever its name.
+/// The number of bytes at the beginning of a file that are assumed to hold its header rather than weights. A file of at
+/// least this size counts as weights, whatever its name is.
 const HEADER_BYTES: u64 = 32 << 20;
-/// The probes report a model's file in anonymous memory as this prefix, followed by its name in the model.
+/// The prefix of the path that the probes report for a model's file that is kept in anonymous memory. The file's name
+/// within the model follows the prefix. The prefix is [`PATH_IN_PROC`] without its leading slash.
 const IN_MEMORY: &str = PATH_IN_PROC.split_at("/".len()).1;
 
 /// Counts accesses and merges them into lines.
@@ -37,15 +45,19 @@ pub(super) struct Recorder {
     /// `CLOCK_MONOTONIC` when the trace began. `None` until then.
     start_ns: Option<u64>,
     files: Vec<(TracedFile, FileCounts)>,
-    /// The index of the first file with each size and path suffix. A program may open a file by a relative path.
+    /// Maps a file's size and each suffix of its path to the file's index in `files`. If several files match, the first
+    /// file wins. Suffixes are needed because a program may open a file by a relative path.
     by_suffix: HashMap<(u64, PathBuf), usize>,
-    /// The number of files that the caller already knows, from the start or from a batch.
+    /// How many of `files` the caller already knows, because it passed them to [`Self::new`] or received them in a
+    /// batch.
     reported_files: usize,
-    /// The files that the probes identified as weights, keyed by the id in the probes' events.
+    /// The files that were identified as weights. The key is the id in the probes' events, and the value is the file's
+    /// index in `files`.
     weights: HashMap<FileId, FileId>,
-    /// Name and size of the in-memory files that only ossc mapped so far. The probes report each of them only once.
+    /// The name and size of each in-memory file that only ossc has mapped so far. The probes announce a file only once,
+    /// so these details are kept until the program itself accesses the file.
     in_memory: HashMap<FileId, (PathBuf, u64)>,
-    /// If there are any, only weights at or below these paths are traced.
+    /// The paths that the user asked to trace. Unless the list is empty, weights outside these paths are ignored.
     pub(super) paths: Vec<PathBuf>,
     pub(super) timeline: Timeline,
     pub(super) waits: Waits,
@@ -57,6 +69,7 @@ pub(super) struct Recorder {
     coalescer: Coalescer,
     resolve_thread: fn(u32, u32) -> Thread,
     accesses: u64,
+    /// The number of accesses that appear in no line, because [`MAX_PENDING`] was reached.
     left_out: u64,
 }
 
@@ -72,7 +85,7 @@ pub(super) struct Batch {
 }
 
 impl Recorder {
-    /// Records accesses to these files. `resolve_thread` looks up the names of a process and thread.
+    /// Creates a recorder for these files. `resolve_thread` takes a pid and a thread id, and looks up their names.
     pub(super) fn new(files: &[TracedFile], resolve_thread: fn(u32, u32) -> Thread) -> Self {
         let mut recorder = Self {
             start_ns: None,
@@ -129,6 +142,7 @@ impl Recorder {
         let access = Access { file: id, range: access.range.clip(file.size), at_ns, ..access };
 
         if !self.timeline.is_ossc(access.pid) {
+            // In a small file, at most the first half counts as the header.
             let is_past_header = access.range.end() > HEADER_BYTES.min(file.size / 2);
             let counts_as_weights = weights.is_some() || file.size >= HEADER_BYTES;
             if is_past_header && counts_as_weights {
@@ -136,11 +150,13 @@ impl Recorder {
             }
 
             let waited_ns = self.waits.access(&access);
-            // The probes time the other calls themselves.
+            // Only the wait of an open is recorded here. The probes measure the waits of other calls, and report them
+            // to `record_stall`.
             if waited_ns > 0 && access.kind == AccessKind::Open {
                 counts.record_stall(waited_ns);
             }
         } else if file.through_process.is_some() {
+            // An access by ossc itself is not recorded if the file was discovered during the trace.
             return;
         }
 
@@ -168,6 +184,7 @@ impl Recorder {
         let is_ossc = self.timeline.is_ossc(event.pid);
         self.live_threads.record(event, at_ns, is_ossc);
         if !is_ossc || matches!(event.step, Step::OpensModel(_)) {
+            // `Waits` needs to know whether the start is already over.
             self.waits.is_closed = !self.timeline.is_running_at(at_ns);
             self.waits.record(event.tid, &event.step, at_ns);
         }
@@ -192,8 +209,11 @@ impl Recorder {
         }
     }
 
-    /// Returns the index of these weights, and adds them if they are new. `None` if they are outside the traced paths.
+    /// Returns the index in `files` of the weights that a process opened, and adds the file if it is new. Returns
+    /// `None` if the file is outside the traced paths.
     fn find_or_add_weights(&mut self, pid: u32, id: FileId, opened: &Path, size: u64) -> Option<usize> {
+        // The id may already stand for a known file. A file that the user named is always accepted. A file that was
+        // discovered during the trace must also have the same size.
         let index = self.weights.get(&id).unwrap_or(&id).index();
         if let Some((file, _)) = self.files.get(index)
             && (file.through_process.is_none() || file.size == size)
@@ -211,12 +231,15 @@ impl Recorder {
             return None;
         }
 
+        // The path is valid only for the process that opened it, so reach the file through that process's root
+        // directory or working directory in /proc.
         let base = if path.is_absolute() { "root" } else { "cwd" };
         let through_process = Some(format!("/proc/{pid}/{base}/{}", path.display()).into());
         Some(self.add_file(TracedFile { path: path.into(), size, through_process }))
     }
 
-    /// Adds weights that the probes did not find, and returns the id with which to watch them.
+    /// Adds a file of weights that the probes did not find. Returns the id under which the probes should watch the
+    /// file.
     pub(super) fn add_found_weights(&mut self, file: TracedFile, is_mapped: bool) -> Option<FileId> {
         let id = FileId(self.add_file(file).try_into().ok()?);
         self.weights.insert(id, id);
@@ -228,13 +251,14 @@ impl Recorder {
         Some(id)
     }
 
-    /// The processes that may be loading the traced files, and the folders that they may be loading into.
+    /// Returns where to look for a running download of the model: the pids of ossc's processes, and the folders that
+    /// contain the weights.
     pub(super) fn possible_loads(&self) -> (Vec<u32>, BTreeSet<PathBuf>) {
         let weights = self.weights.values().filter_map(|file| self.files[file.index()].0.path.parent());
         (self.timeline.ossc_pids(), weights.map(Path::to_owned).collect())
     }
 
-    /// The threads for the sampler to examine. `None` once the start has ended.
+    /// Returns the threads whose waits the sampler should examine, or `None` once the program's start has ended.
     pub(super) fn live_threads(&self) -> Option<Snapshot> {
         self.timeline.is_starting().then(|| self.live_threads.snapshot())
     }
@@ -246,12 +270,15 @@ impl Recorder {
         }
     }
 
-    /// Adds the causes of its waits, and its groups of short processes, to the start of a summary.
+    /// Completes `summary.start`, the explanation of the startup time. Adds the causes of the waits, and groups
+    /// short-lived processes by program. Causes that could not be observed are listed as blind spots.
     pub(super) fn explain(&self, summary: &mut Summary) {
         let Some(start) = &mut summary.start else { return };
         attribution::name_waits(start, &self.samples, &self.live_threads.wakeups);
         start.programs = programs::group(start);
 
+        // The page cache has room for the accessed bytes if they fit in the available memory, and no sample found the
+        // memory full.
         let touched_bytes = summary.files.iter().map(|file| file.touched).fold(0, u64::saturating_add);
         let fits_machine = memory::available_bytes().is_none_or(|available| touched_bytes <= available);
         start.has_room_for_cache = fits_machine && !self.samples.was_memory_full;
@@ -278,14 +305,14 @@ impl Recorder {
         }
     }
 
-    /// Takes the lines that are finished at this `CLOCK_MONOTONIC` time.
-    /// With `u64::MAX`, it takes all.
+    /// Takes the lines that are finished at this `CLOCK_MONOTONIC` time, together with the new files and threads. If
+    /// `now_ns` is `u64::MAX`, all lines count as finished.
     pub(super) fn take(&mut self, now_ns: u64) -> Batch {
         let elapsed_ns = now_ns.saturating_sub(self.start_ns.unwrap_or(now_ns));
         let accesses = self.coalescer.take_finished(elapsed_ns);
 
-        // Paths are resolved here, because the probes' thread lacks the capability to inspect the folders of other
-        // users' processes.
+        // Paths are resolved here, on the event loop. The thread that receives the probes' events cannot resolve them,
+        // because it lacks the capability to inspect the folders of other users' processes.
         let first_new = std::mem::replace(&mut self.reported_files, self.files.len());
         let files = self.files[first_new..].iter().map(|(file, _)| file.resolved()).collect();
 
@@ -297,7 +324,8 @@ impl Recorder {
         self.start_ns = Some(start_ns);
     }
 
-    /// The counts so far. The caller adds what only the probes know.
+    /// Returns a summary of the counts so far. The caller fills in the duration, the lost events, the blind spots and
+    /// the start.
     pub(super) fn summary(&self) -> Summary {
         let pids: BTreeSet<_> = self.threads.values().map(|thread| thread.pid).collect();
         Summary {
@@ -316,7 +344,8 @@ impl Recorder {
 
 /// Looks a thread up in /proc.
 ///
-/// It is called at the first access of a thread, which may have exited by the time its name is needed.
+/// This function is called at a thread's first access, because the thread may have exited by the time that its name is
+/// printed.
 pub(super) fn resolve_thread(pid: u32, tid: u32) -> Thread {
     let name = |id| procfs::name_of(id).unwrap_or_default();
     Thread { pid, tid, process: name(pid), name: name(tid) }

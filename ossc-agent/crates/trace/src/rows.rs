@@ -1,10 +1,13 @@
-//! The rows among which the time of a start is divided.
+//! The categories into which a program's startup time is divided.
+//!
+//! A "start" is the time from the launch of a program until the program is ready. Each category is called a row,
+//! because it is a row of the report.
 
 use std::ops::{Index, IndexMut};
 
 use serde::{Serialize, Serializer};
 
-/// What the time of a start went to.
+/// A category of startup time. [`Self::label`] says what each variant means.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Row {
@@ -17,7 +20,9 @@ pub(super) enum Row {
     Child,
     Sleep,
     Processor,
+    /// Computing, before the program first accessed the model's weights.
     BeforeWeights,
+    /// Computing, after that first access.
     Afterwards,
     Idle,
 }
@@ -39,7 +44,8 @@ impl Row {
         Self::Idle,
     ];
 
-    /// The rows that follow from the states of threads. The others are split off from `Disk` and `Idle`.
+    /// The rows that are measured directly from the states of threads. The other rows get their time from `Disk` and
+    /// `Idle`, when samples show a more specific cause.
     pub(super) const MEASURED: [Self; 6] =
         [Self::Model, Self::Disk, Self::Processor, Self::BeforeWeights, Self::Afterwards, Self::Idle];
 
@@ -62,7 +68,7 @@ impl Row {
     }
 }
 
-/// Nanoseconds of each [`Row`].
+/// The time in each [`Row`], in nanoseconds.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Times([u64; Row::ALL.len()]);
 
@@ -71,7 +77,7 @@ impl Times {
         self.0.iter().sum()
     }
 
-    /// The time of computing, before the weights and afterwards.
+    /// Returns the whole computing time, before and after the first access to weights.
     pub(super) fn computing(&self) -> u64 {
         self[Row::BeforeWeights] + self[Row::Afterwards]
     }
@@ -82,7 +88,7 @@ impl Times {
         }
     }
 
-    /// The times of these intervals, where the rest of `duration_ns` is idle.
+    /// Adds up the times of these intervals. The part of `duration_ns` that the intervals do not cover counts as idle.
     pub(super) fn sum(intervals: &[Interval], duration_ns: u64) -> Self {
         let mut sum = Self::default();
         for interval in intervals {
@@ -114,13 +120,13 @@ impl Serialize for Times {
     }
 }
 
-/// A short part of a start. It lasts as long as its times together.
+/// A short period within a start. Its length is the sum of its `times`.
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Interval {
     pub(super) begin_ns: u64,
     #[serde(rename = "rows_ns")]
     pub(super) times: Times,
-    /// The name of what the program waited for during most of it.
+    /// The name of the cause for which the program waited during more than half of the interval, if any.
     #[serde(skip)]
     pub(super) waited_for: Option<String>,
 }
@@ -135,7 +141,7 @@ impl Interval {
     }
 }
 
-/// The share `part / whole` of a time, rounded down.
+/// Returns `ns * part / whole`, rounded down and without overflow in the multiplication.
 pub(super) fn share(ns: u64, part: u64, whole: u64) -> u64 {
     let share = u128::from(ns) * u128::from(part) / u128::from(whole.max(1));
     u64::try_from(share).unwrap_or(ns)

@@ -1,7 +1,9 @@
-//! The caller's side of a trace, which needs no privileges.
+//! The unprivileged part of a trace, which starts and supervises the program.
 //!
-//! It opens the output, starts the program, forwards signals to it, and runs the command of `--ready`. So all of these
-//! have the caller's user and environment, also if the [`tracer`] runs as root in another process.
+//! A trace has two parts that talk over a socket. The [`tracer`] runs the probes (eBPF programs), and may be a separate
+//! process that runs as root. This part, called the caller, opens the output, starts the program, forwards signals to
+//! the program, and runs the user's `--ready` command. All of that therefore happens with the user's own identity and
+//! environment.
 
 use std::fs::File;
 use std::io;
@@ -34,9 +36,10 @@ pub enum Tracer {
 /// How a trace ended.
 #[derive(Debug, Clone, Copy)]
 pub struct Outcome {
-    /// The exit status of the program, if there is one.
+    /// The exit status of the program, or `None` if the trace started no program.
     pub status: Option<u8>,
-    /// Whether the trace ended with the program, although descendants of it were still running, as a daemon does.
+    /// Whether the program exited and thereby ended the trace, although its descendants were still running. A program
+    /// that turns itself into a daemon does that.
     pub left_processes: bool,
 }
 
@@ -47,10 +50,12 @@ enum Program {
     Exited(u8),
 }
 
-/// Traces until a signal arrives, the program is ready or exits, or the duration is over. Then waits for the program.
+/// Traces until a signal arrives, the program is ready or exits, or the requested duration is over. Then waits for the
+/// program to exit.
 ///
-/// The trace is written to standard output, unless it goes to a file; then the summary is. If the trace on standard
-/// output is in a format for programs, the summary is written to standard error.
+/// If the trace is written to a file, the summary is written to standard output. Otherwise the trace is written to
+/// standard output. The text format includes the summary. With any other format, the summary then goes to standard
+/// error.
 ///
 /// # Errors
 /// If the trace cannot start, or cannot be written. A program that was started keeps running in that case.
@@ -65,7 +70,8 @@ fn connect(tracer: Tracer) -> io::Result<Channel<Request, Reply>> {
         Tracer::Connected(socket) => Channel::new(socket),
         Tracer::InProcess => {
             let (socket, other_end) = UnixStream::pair()?;
-            // If `serve` fails, it closes the socket, which this side reports.
+            // The error of `serve` can be ignored here. A failure closes the socket, and `next_reply` then reports that
+            // the tracer has exited.
             std::thread::Builder::new().name("ossc-tracer".into()).spawn(|| tracer::serve(other_end).ok())?;
             Channel::new(socket)
         }
@@ -76,7 +82,8 @@ async fn trace(config: &Config, mut tracer: Channel<Request, Reply>) -> Result<O
     tracer.send(&Request::Attach(Box::new(config.clone())), &[]);
     next_reply(&mut tracer).await?;
 
-    // Until here, a signal kills the process at once, even if the kernel takes long to attach the probes.
+    // Signals are caught only from here on. Attaching the probes can take long, and during that time a signal should
+    // still kill the process at once.
     let mut signals = Signals::listen().map_err(ossc_sys::Error::context("receive signals"))?;
 
     send_outputs(config, &tracer)?;
@@ -95,7 +102,8 @@ async fn trace(config: &Config, mut tracer: Channel<Request, Reply>) -> Result<O
     Ok(Outcome { status, left_processes })
 }
 
-/// Waits for the tracer's next message, and turns a failure into an error. Cancel safe.
+/// Waits for the tracer's next message, and turns a reported failure into an error. No message is lost if the future is
+/// dropped early.
 async fn next_reply(tracer: &mut Channel<Request, Reply>) -> Result<Reply, Error> {
     match tracer.receive().await {
         Some((Reply::Failed { message, class }, _)) => Err(Error::Tracer { message, class }),
@@ -104,7 +112,9 @@ async fn next_reply(tracer: &mut Channel<Request, Reply>) -> Result<Reply, Error
     }
 }
 
-/// Opens the output with the caller's permissions, and lets the tracer begin.
+/// Opens the output with the user's permissions, and sends it to the tracer, which then begins the trace.
+///
+/// The first descriptor that is sent receives the trace. The second descriptor, if any, receives the summary.
 fn send_outputs(config: &Config, tracer: &Channel<Request, Reply>) -> Result<(), Error> {
     let stdout = io::stdout();
     let stderr = io::stderr();
@@ -116,14 +126,15 @@ fn send_outputs(config: &Config, tracer: &Channel<Request, Reply>) -> Result<(),
             let file = File::create(path).map_err(|source| Error::Output { name: name.clone(), source })?;
             tracer.send(&begin(name), &[file.as_fd(), stdout.as_fd()]);
         }
-        // The text format ends with the summary.
+        // The text format already ends with the summary, so it needs no second descriptor.
         (None, Format::Text) => tracer.send(&begin("-".into()), &[stdout.as_fd()]),
         (None, _) => tracer.send(&begin("-".into()), &[stdout.as_fd(), stderr.as_fd()]),
     }
     Ok(())
 }
 
-/// Starts the program, if there is one. It is paused until the probes watch it.
+/// Starts the program, if the user named one. The new process is paused until the tracer confirms that it is being
+/// traced.
 fn start_program(config: &Config, tracer: &mut Channel<Request, Reply>) -> Result<Program, Error> {
     let Some(name) = config.command.first() else { return Ok(Program::None) };
     let watch = |pid| {
@@ -132,8 +143,9 @@ fn start_program(config: &Config, tracer: &mut Channel<Request, Reply>) -> Resul
         tracer.receive_blocking();
     };
 
-    // The child inherits this thread's name until its exec, and must not count as a process of ossc. The name only
-    // affects how time is attributed, so a failure to set it is ignored.
+    // The tracer recognizes ossc's processes by their names, and the child has this thread's name until its exec. So
+    // rename the thread while it starts the child. The name affects only how time is attributed, so a failure to set it
+    // is ignored.
     let own_name = prctl::get_name().unwrap_or_default();
     prctl::set_name(c"trace").ok();
     let started = ChildProcess::start(&config.command, &[], &[], OnParentDeath::Continue, watch);

@@ -1,11 +1,13 @@
 //! Samples what the sleeping threads of a program wait for.
 //!
-//! The probes measure how long threads sleep, but not why. About every 10 ms, this thread reads the system call of each
-//! sleeping thread from /proc, and follows its arguments to a file, a socket or a process. A thread that has not woken
-//! since the last sample is not examined again. Many short waits are sampled in proportion to their total time.
+//! The probes (eBPF programs) measure how long threads sleep, but not why. So a separate thread, the sampler, takes a
+//! sample about every 10 ms. It reads the current system call of each sleeping thread from /proc, and follows the
+//! call's arguments to a file, a socket or a process. A thread that has not woken since the last sample is not examined
+//! again. A single short wait may be missed, but frequent short waits are hit in proportion to their total time.
 //!
-//! The sampler never accesses a FUSE mount or a share, which may hang. Some files of /proc can block as long as the
-//! program does, so nothing waits for this thread, and it holds no lock while it reads.
+//! The sampler never accesses a FUSE mount or a network share, because either may hang. Even some files in /proc can
+//! block for as long as the traced program is blocked. Therefore no other thread waits for the sampler, and the sampler
+//! holds no lock while it reads.
 
 mod call;
 mod children;
@@ -33,13 +35,14 @@ use ossc_bpf::ThreadState;
 use ossc_sys::process::monotonic_ns;
 use ossc_sys::{privileges, procfs};
 
-/// The pause after a sample is this many times as long as the sample took, so the sampler uses 2 % of one CPU.
+/// How many times longer the pause after a sample is than the sample itself. The sampler thus uses 2 % of one CPU,
+/// unless the bounds below apply.
 const PAUSE_FACTOR: u32 = 50;
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
-/// Starts the sampler, which runs until the recorder is dropped or the start has ended. If it cannot work on this
-/// machine, the summary says why.
+/// Starts the sampler, which runs until the recorder is dropped or the program's startup is over. If the sampler cannot
+/// work on this machine, the reason is stored for the summary.
 pub(super) fn start(recorder: &Arc<Mutex<Recorder>>) {
     if let Err(reason) = spawn(recorder) {
         lock(recorder).samples.why_missing = Some(reason);
@@ -87,12 +90,14 @@ fn run(recorder: &Weak<Mutex<Recorder>>) {
 struct Sampler {
     examiner: Examiner,
     memory: MemoryWatch,
-    /// The sleep of each thread, and the thread's `changed_ns` when it was examined.
+    /// The result of the last examination of each sleeping thread, with the thread's `changed_ns` at that time. While
+    /// `changed_ns` stays the same, the thread is still in the same sleep.
     sleeps: HashMap<u32, (u64, Sleep)>,
 }
 
 impl Sampler {
-    /// What the program waits for. `None` if it computes, or waits for the model, which the probes name themselves.
+    /// Returns what the program waits for. Returns `None` if the program computes. Also returns `None` if it waits for
+    /// the model's bytes, because the probes identify such waits themselves.
     fn sample(&mut self, snapshot: &Snapshot) -> Option<Sample> {
         let threads: Vec<_> = snapshot.threads.iter().filter(|thread| !thread.is_ossc).collect();
         if threads.is_empty() || threads.iter().any(|thread| thread.state == ThreadState::Model) {
@@ -117,6 +122,7 @@ impl Sampler {
             return None;
         };
 
+        // Check whether a memory limit is the real cause. That may change a suspect's blocker, or rule the suspect out.
         let reconsider = |Suspect { pid, blocker, only_if }| {
             Some(Suspect { pid, blocker: self.memory.reconsider(pid, blocker)?, only_if })
         };

@@ -1,4 +1,7 @@
 //! Stores samples of what a program waits for, and turns them into time spans.
+//!
+//! A sample describes a single moment. It belongs to a row, the category under which the timeline counts that moment:
+//! waiting for the disk, or idle. Consecutive equal samples are stored together as a run.
 
 use std::collections::{HashMap, HashSet};
 
@@ -6,18 +9,21 @@ use super::causes::Blocker;
 use super::live_threads::Wakeup;
 use super::rows::Row;
 
-/// A sample explains at most this much time before and after it. The sampler's longest pause is shorter.
+/// How far before and after a sample its wait is assumed to last, at most. The sampler's longest pause is shorter, so
+/// regular samples leave no gaps.
 const REACH_NS: u64 = 250_000_000;
-/// Maximum number of runs and their suspects together, which take about 80 MB. Later waits stay unnamed.
+/// Maximum number of runs plus suspects that are stored. That many take about 80 MB. Later samples are discarded, so
+/// the causes of later waits stay unknown.
 const ENTRIES_MAX: usize = 1 << 21;
 
-/// A wait that may hold up the program. `B` is a [`Blocker`], or its index in [`Samples::blockers`].
+/// A wait that may be delaying the program. `B` is a [`Blocker`], or the blocker's index in [`Samples::blockers`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Suspect<B = Blocker> {
     /// The waiting process.
     pub(super) pid: u32,
     pub(super) blocker: B,
-    /// If set, the wait is that of a helper thread, and counts only if this wake-up happens later.
+    /// Set if the waiting thread is not the main thread. Its wait then counts only if the thread later wakes the main
+    /// thread, as this value describes.
     pub(super) only_if: Option<Wakeup>,
 }
 
@@ -26,7 +32,8 @@ pub(super) struct Suspect<B = Blocker> {
 pub(super) struct Sample {
     /// The row of that moment in the timeline: [`Row::Disk`] or [`Row::Idle`].
     pub(super) row: Row,
-    /// The waits that have a name. The first one whose condition comes true is blamed.
+    /// The waits whose cause was identified. The first suspect that has no `only_if`, or whose `only_if` comes true, is
+    /// blamed.
     pub(super) suspects: Vec<Suspect>,
 }
 
@@ -43,7 +50,7 @@ struct Run {
 pub(super) struct Span<'s> {
     pub(super) begin_ns: u64,
     pub(super) end_ns: u64,
-    /// The time from its first sample to its last.
+    /// The time from the span's first sample to its last sample. The span itself extends further on both sides.
     pub(super) sampled_ns: u64,
     pub(super) pid: u32,
     pub(super) blocker: &'s Blocker,
@@ -53,15 +60,17 @@ pub(super) struct Span<'s> {
 #[derive(Debug, Default)]
 pub(super) struct Samples {
     runs: HashMap<Row, Vec<Run>>,
-    /// The number of runs and their suspects.
+    /// The number of runs plus the number of their suspects, which [`ENTRIES_MAX`] limits.
     entries: usize,
+    /// Each distinct blocker, stored once.
     blockers: Vec<Blocker>,
+    /// The index of each blocker in `blockers`.
     indexes: HashMap<Blocker, usize>,
     /// Why the sampler cannot work on this machine.
     pub(super) why_missing: Option<String>,
     /// Whether the program read files while its cgroup was at its memory limit.
     pub(super) was_memory_full: bool,
-    /// Whether the kernel did not count the evicted pages that such a cgroup read again.
+    /// Whether the kernel lacked a counter of refaults (evicted pages that are read again) for that cgroup.
     pub(super) lacks_refault_counter: bool,
 }
 
@@ -79,6 +88,7 @@ impl Samples {
 
         let runs = self.runs.entry(sample.row).or_default();
         match runs.last_mut() {
+            // Extend the last run if it shows the same waits, and its reach meets the reach of this sample.
             Some(run) if run.suspects == suspects && at_ns.saturating_sub(run.last_ns) <= 2 * REACH_NS => {
                 run.last_ns = at_ns;
             }
@@ -96,7 +106,10 @@ impl Samples {
         })
     }
 
-    /// The named spans of a row, in order. Each moment belongs to the nearest sample, so they do not overlap.
+    /// Returns the spans of a row whose cause is known, in the order of time. `wakeups` are the wake-ups that really
+    /// happened, which decide the suspects' conditions.
+    ///
+    /// The spans do not overlap, because the time between two runs is divided at its midpoint.
     pub(super) fn spans(&self, row: Row, wakeups: &HashSet<Wakeup>) -> Vec<Span<'_>> {
         let runs = self.runs.get(&row).map(Vec::as_slice).unwrap_or_default();
         let mut spans = Vec::new();

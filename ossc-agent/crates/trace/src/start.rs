@@ -1,7 +1,10 @@
-//! The explanation of a start.
+//! Describes where a program's startup time went.
 //!
-//! Its fields are those of a `start` record (docs/reference/trace.md). Times are nanoseconds, and moments count
-//! from the start of the trace.
+//! A "start" is the time from the launch of a program until the program is ready. That time is divided into categories,
+//! such as waiting for the disk. Each category is a [`Row`] of the report.
+//!
+//! The fields of [`Start`] are those of a `start` record (docs/reference/trace.md). Durations are in nanoseconds.
+//! Points in time are in nanoseconds since the trace began.
 
 use serde::Serialize;
 
@@ -9,16 +12,17 @@ use super::causes::Cause;
 use super::rows::{Interval, Row, Times};
 use ossc_base::text::escape_control;
 
-/// A row that is split off from another one is shown only if it rounds to at least 0.01 s.
+/// The shortest time for which an optional row is shown. It is the shortest time that rounds to 0.01 s. The rows of
+/// [`Row::MEASURED`] are always shown.
 const SHOWN_MIN_NS: u64 = 5_000_000;
-/// Maximum number of parts that are shown below a row.
+/// Maximum number of parts that are shown below a row. A part is a share of the row's time with a known cause.
 const PARTS_MAX: usize = 3;
 
 /// A process of the program.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(super) struct Process {
     pub(super) pid: u32,
-    /// Its last name, as ps(1) shows it.
+    /// The most recent name of the process, as ps(1) shows it.
     pub(super) name: String,
     #[serde(skip)]
     pub(super) is_ossc: bool,
@@ -30,27 +34,27 @@ pub(super) struct Process {
     pub(super) intervals: Vec<Interval>,
 }
 
-/// Many short processes with the same name.
+/// A group of many short-lived processes with the same name, such as the runs of a compiler.
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Program {
     pub(super) name: String,
     pub(super) pids: Vec<u32>,
     /// When the first of them began.
     pub(super) begin_ns: u64,
-    /// The sums of their rows.
+    /// The time in each row, summed over all these processes.
     #[serde(rename = "rows_ns")]
     pub(super) times: Times,
-    /// Their part of the start's rows of computing.
+    /// How much of the whole start's computing time is attributed to these processes.
     #[serde(rename = "share_ns")]
     pub(super) share_of_start: Times,
 }
 
-/// The time that Python's module loading takes within a row of computing.
+/// How much of the computing time Python spent on loading modules.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 pub(super) struct Python {
-    /// Imports, without the compiling.
+    /// The time spent on imports, not including `compiling_ns`.
     pub(super) imports_ns: u64,
-    /// Compiling of modules that have no bytecode.
+    /// The time spent on compiling modules for which no bytecode was cached.
     pub(super) compiling_ns: u64,
 }
 
@@ -68,7 +72,8 @@ pub(super) struct Wait {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum End {
-    /// The program listens, and its health route succeeded, or listening was the last step of its start.
+    /// The program listens on a port. In addition, either its HTTP health check succeeded, or it did no further work
+    /// after it began to listen.
     Listens,
     /// The program listened, continued to work, and then became idle.
     Idle,
@@ -76,7 +81,7 @@ pub(super) enum End {
     Command,
     /// The program exited.
     Exited,
-    /// The trace ended first.
+    /// The trace ended before the program was ready.
     Stopped,
 }
 
@@ -84,9 +89,10 @@ pub(super) enum End {
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 pub(super) struct Server {
     pub(super) port: Option<u16>,
-    /// When it began to listen, if it seemed ready afterwards and no health route has confirmed that.
+    /// When the program began to listen. It is set only if the program seemed ready, but no health check confirmed
+    /// that.
     pub(super) listens_ns: Option<u64>,
-    /// The route that has confirmed that it is ready.
+    /// The HTTP path of the health check that confirmed that the program is ready.
     pub(super) health_route: Option<&'static str>,
 }
 
@@ -98,21 +104,21 @@ pub(super) struct Start {
     pub(super) end: End,
     #[serde(flatten)]
     pub(super) server: Server,
-    /// The first access to weights.
+    /// When the program first accessed the model's weights.
     pub(super) weights_ns: Option<u64>,
     #[serde(rename = "rows_ns")]
     pub(super) times: Times,
-    /// Before the first access to weights, and afterwards.
+    /// Python's time for loading modules: element 0 before the first access to weights, and element 1 after it.
     pub(super) python: [Python; 2],
     /// The intervals in which the program was not idle.
     pub(super) intervals: Vec<Interval>,
-    /// In the order in which they began.
+    /// The program's processes, in the order in which they began.
     pub(super) processes: Vec<Process>,
     /// The longest first.
     pub(super) waits: Vec<Wait>,
     /// The longest first.
     pub(super) causes: Vec<Cause>,
-    /// The busiest first.
+    /// The groups of short-lived processes, with the busiest group first.
     pub(super) programs: Vec<Program>,
     /// Whether the page cache could have held the files that the program read.
     #[serde(skip)]
@@ -120,7 +126,7 @@ pub(super) struct Start {
 }
 
 impl Start {
-    /// The first sentence: how long the start took, and how its end is known.
+    /// Returns the first sentence of the report, which says how long the start took and why it counts as ended.
     pub(super) fn headline(&self) -> String {
         let time = seconds(self.duration_ns);
         let port = match self.server.port {
@@ -148,7 +154,10 @@ impl Start {
         }
     }
 
-    /// Label and time of each row, followed by its largest parts, which have no [`Row`].
+    /// Returns the lines of the table of times, each as its row, its label and its time.
+    ///
+    /// The line of a row is followed by lines for its largest parts, which have `None` in place of a row. Parts of at
+    /// most 1 % of the start are left out.
     pub(super) fn lines(&self) -> Vec<(Option<Row>, String, u64)> {
         let mut lines = Vec::new();
         for row in Row::ALL {
@@ -163,7 +172,7 @@ impl Start {
         lines
     }
 
-    /// Label and time of each known part of a row.
+    /// Returns the label and the time of each known part of a row, with the largest part first.
     fn parts(&self, row: Row) -> Vec<(String, u64)> {
         let causes = self.causes.iter().filter(|cause| cause.row == row);
         let mut parts: Vec<_> = causes.map(|cause| (cause.label(), cause.waited_ns)).collect();

@@ -1,7 +1,9 @@
-//! Ends the start in the timeline when the traced program is ready.
+//! Detects when the traced program is ready, and ends its measured startup there.
 //!
-//! The timeline reports ports, weights and idle periods, and [`Readiness`] decides. A mere guess does not end the
-//! recording, because a warm-up may follow. The start then ends in retrospect, where the last idle period began.
+//! The timeline reports the program's ports, its first access to weights, and its idle periods. From these,
+//! [`Readiness`] decides whether the program is ready. If it can only guess, the recording continues, because the
+//! program may still warm up. Once the guess is final, the end of the startup is set back to the moment at which the
+//! last idle period began.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -11,9 +13,10 @@ use super::recorder::Recorder;
 use super::start::{End, Server};
 use ossc_base::lock;
 
-/// A program that becomes idle within this time after it begins to listen has had no warm-up.
+/// If a program becomes idle within this time after it began to listen, it is taken to have no warm-up.
 const NO_WARM_UP: Duration = Duration::from_millis(500);
-/// How long an idle server may work to shut down. After more work, its idle period was a pause.
+/// How long before the end of the trace an idle server may resume work, and still count as having been ready. Such work
+/// is taken to be its shutdown. If the work lasts longer, the idle period was only a pause in the startup.
 const SHUTDOWN_TIME: Duration = Duration::from_secs(2);
 
 /// Watches for the end of a start.
@@ -21,7 +24,8 @@ const SHUTDOWN_TIME: Duration = Duration::from_secs(2);
 pub(super) struct StartEnd {
     readiness: Readiness,
     server: Server,
-    /// The last guess with an idle period, and the last time at which that guess was still valid.
+    /// The most recent guess that was based on an idle period, and the last time at which the program was still in that
+    /// period.
     idle_guess: Option<(Guess, Duration)>,
     has_warned: bool,
 }
@@ -47,7 +51,8 @@ impl StartEnd {
             (timeline.take_listens(), timeline.activity(now_ns))
         };
 
-        // This reads /proc, which can block, so the probes' thread must be able to lock the recorder meanwhile.
+        // `record_listen` reads /proc, which can block. The recorder is not locked here, so that events can still be
+        // recorded meanwhile.
         for listen in listens {
             self.readiness.record_listen(listen.pid, listen.port, Duration::from_nanos(listen.at_ns));
         }
@@ -67,7 +72,8 @@ impl StartEnd {
         }
     }
 
-    /// Called when the trace ends for another reason. Ends the start if the program was an idle server until then.
+    /// Makes the last decision when the trace ends. If the program was an idle server until shortly before, its startup
+    /// ends where that idle period began.
     pub(super) fn conclude(&mut self, recorder: &Mutex<Recorder>, now_ns: u64) {
         self.poll(recorder, now_ns);
 
@@ -103,6 +109,7 @@ impl StartEnd {
 
     fn end_at_guess(&mut self, recorder: &Mutex<Recorder>, guess: Guess) {
         let Some(idle_since) = guess.idle_since else { return };
+        // Whether listening was the last step of the startup: the weights came before it, and no warm-up followed.
         let listened_last = guess.had_weights && idle_since <= guess.listens_at + NO_WARM_UP;
         let end = if listened_last { End::Listens } else { End::Idle };
 

@@ -1,6 +1,7 @@
-//! Access statistics of each traced file. They tell how much of a file was accessed, how, by which number of processes
-//! and threads, in which order and when. The module is pure. Every access counts, including those whose line was left
-//! out of the output.
+//! Computes the access statistics of each traced file.
+//!
+//! The statistics tell how much of a file was accessed, by which calls, by how many processes and threads, in which
+//! order, and when. Every access counts, even if it was left out of the detailed output. The module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,59 +14,66 @@ use ossc_base::{Access, AccessKind};
 
 /// Maximum length of [`FileSummary::positions`].
 const POSITIONS_MAX: usize = 1024;
-/// An access that ends within these first bytes of a file is not attributed to a tensor.
+/// The number of bytes at the beginning of a file that count as its header. An access that ends within these bytes is
+/// not attributed to a tensor.
 const HEADER_PAGES_BYTES: u64 = 64 << 10;
 
 /// Counts the accesses of one file.
 #[derive(Debug, Clone, Default)]
 pub(super) struct FileCounts {
-    /// The counts so far. `summary` computes the rest.
+    /// The plain counters. [`Self::summary`] computes the remaining fields from the data below.
     counts: FileSummary,
+    /// The ranges that were read, or accessed by a page fault.
     touched: RangeSet,
     mapped: RangeSet,
     pids: BTreeSet<u32>,
     tids: BTreeSet<u32>,
+    /// The access pattern of each thread, by thread id.
     steps: BTreeMap<u32, PatternDetector>,
-    /// Steps of all threads together, in the order of the accesses.
+    /// The access pattern of all threads together, as if one thread had made all accesses.
     all_threads: PatternDetector,
 }
 
 /// Summary of one file. Its fields are those of a `file_summary` record (docs/reference/trace.md).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub(super) struct FileSummary {
-    /// Bytes of the file.
+    /// The size of the file in bytes.
     pub(super) size: u64,
-    /// Different bytes that were read or faulted in.
+    /// The number of distinct bytes that were read, or accessed by a page fault.
     pub(super) touched: u64,
-    /// Touched ranges were rounded outwards to multiples of this; 1 = exact.
+    /// The precision of `touched` in bytes. Its ranges were rounded outwards to multiples of this number, so 1 means
+    /// that `touched` is exact.
     pub(super) touched_grain: u64,
-    /// Different bytes that were mapped.
+    /// The number of distinct bytes that were mapped.
     pub(super) mapped: u64,
     pub(super) opens: u64,
     pub(super) maps: u64,
     pub(super) remaps: u64,
     pub(super) unmaps: u64,
     pub(super) reads: u64,
-    /// Bytes that read calls requested; repeated ones count each time.
+    /// The number of bytes that read calls requested. A byte that was requested twice counts twice.
     pub(super) read_bytes: u64,
     pub(super) faults: u64,
-    /// Bytes the faults brought into the readers' mappings.
+    /// The number of bytes that page faults made accessible in the readers' mappings.
     pub(super) fault_bytes: u64,
-    /// Calls that a gate decided on, and how long they waited for it in total.
+    /// The number of calls that had to wait for a gate (a fanotify listener that can block readers).
     pub(super) stalls: u64,
+    /// How long those calls waited in total.
     pub(super) stalled_ns: u64,
     #[serde(flatten)]
     pub(super) order: AccessPattern,
-    /// Whether that order is visible only across all threads.
+    /// Whether `order` describes all threads together. That is the case if each thread's own accesses look random, but
+    /// their combined accesses do not.
     pub(super) across_threads: bool,
-    /// Ranges that were read or faulted without a jump.
+    /// The number of runs. A run is a series of reads or page faults without a jump between them.
     pub(super) runs: u64,
     pub(super) processes: usize,
     pub(super) threads: usize,
-    /// Nanoseconds since the start of the trace; absent without any access.
+    /// The time of the first access, in nanoseconds since the trace began. `None` if the file was not accessed.
     pub(super) first_ns: Option<u64>,
     pub(super) last_ns: Option<u64>,
-    /// Offsets of the first reads and faults, and of the last one.
+    /// The offsets of the earliest reads and page faults, followed by the offset of the latest. They are used to name
+    /// the accessed tensors (see [`position`]).
     #[serde(skip)]
     pub(super) positions: Vec<u64>,
 }
@@ -118,7 +126,7 @@ impl FileCounts {
         self.tids.insert(access.tid);
     }
 
-    /// Counts a call that a gate decided on.
+    /// Counts a call that waited `duration_ns` for a gate.
     pub(super) fn record_stall(&mut self, duration_ns: u64) {
         self.counts.stalls += 1;
         self.counts.stalled_ns = self.counts.stalled_ns.saturating_add(duration_ns);
@@ -132,7 +140,8 @@ impl FileCounts {
         let per_thread = steps.pattern(self.steps.len() as u64);
         let together = self.all_threads.pattern(1);
 
-        // Threads that take the next piece from a common queue are random each and sequential together.
+        // If threads take their pieces from a common queue, each thread seems to jump at random, although together they
+        // read sequentially.
         let across_threads = per_thread == AccessPattern::Random && together != AccessPattern::Random;
 
         FileSummary {
@@ -149,8 +158,11 @@ impl FileCounts {
     }
 }
 
-/// The offset that identifies the tensor of a read or a fault. It is the middle of the range, because the ends may be
-/// rounded into other tensors. For the same reason, the first pages of a file count as its header, and yield `None`.
+/// Returns the offset that identifies the tensor that a read or a page fault accessed.
+///
+/// The offset is the middle of the range. The range may have been rounded to whole pages, so its ends may lie in
+/// neighbouring tensors. Likewise, a rounded access to the header may reach into the first tensor. So an access within
+/// the first [`HEADER_PAGES_BYTES`] yields `None`.
 pub(super) fn position(access: &Access) -> Option<u64> {
     let is_data_access = matches!(access.kind, AccessKind::Read | AccessKind::Fault);
     if !is_data_access || access.range.end() <= HEADER_PAGES_BYTES {
@@ -162,9 +174,9 @@ pub(super) fn position(access: &Access) -> Option<u64> {
 /// Summary of a whole trace. Its fields are those of a `summary` record (docs/reference/trace.md).
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Summary {
-    /// From the start of the probes to their end.
+    /// How long the trace ran.
     pub(super) duration_ns: u64,
-    /// In the order of the traced files.
+    /// The summary of each file, in the order of the traced files.
     #[serde(skip)]
     pub(super) files: Vec<FileSummary>,
     /// Processes with any access.
@@ -175,11 +187,13 @@ pub(super) struct Summary {
     pub(super) accesses: u64,
     /// Accesses that were lost because the kernel's ring buffer was full.
     pub(super) dropped: u64,
-    /// Accesses that are counted but in no line, because lines were not written as fast as they came.
+    /// Accesses that were counted but left out of the detailed output, because the output could not be written fast
+    /// enough.
     pub(super) accesses_left_out: u64,
-    /// What this kernel does not show, a sentence each.
+    /// One sentence for each thing that cannot be observed on this kernel.
     pub(super) blind_spots: Vec<String>,
-    /// `None` without a target, or if none of its threads was seen.
+    /// Where the program's startup time went. `None` if no particular process or cgroup was traced, or if no traced
+    /// thread was seen.
     #[serde(skip)]
     pub(super) start: Option<Start>,
 }

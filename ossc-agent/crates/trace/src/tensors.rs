@@ -12,11 +12,14 @@ use ossc_base::FileId;
 use ossc_base::text::escape_control;
 use ossc_order::model_header::{HeaderError, Tensor, header_and_tensors};
 
-/// Timeout for reading the headers of all files. An agent of ossc may block these reads until it has downloaded the
-/// files.
+/// The timeout for reading the headers of all files together. If ossc is still downloading a file, it may block the
+/// read until the bytes have arrived.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The tensors of each file from which bytes were read. The list ends early if a file takes too long.
+/// Returns the list of tensors for each file. The list is empty for a file of which the program read nothing.
+///
+/// The headers are read on another thread, so that a blocked read can be abandoned. After [`TIMEOUT`], the result is
+/// returned without the remaining files.
 pub(super) fn read(files: &[TracedFile], summaries: &[FileSummary]) -> Vec<Vec<Tensor>> {
     let wanted = |(file, summary): (&TracedFile, &FileSummary)| (summary.touched > 0).then(|| file.clone());
     let files: Vec<_> = files.iter().zip(summaries).map(wanted).collect();
@@ -36,9 +39,11 @@ pub(super) fn read(files: &[TracedFile], summaries: &[FileSummary]) -> Vec<Vec<T
     tensors
 }
 
-/// Opens a traced file by the first of its paths that still leads to a file of the same size.
+/// Opens a traced file, through /proc or else by its own path. A path is used only if it still leads to a file of the
+/// recorded size.
 fn open(file: &TracedFile) -> Option<File> {
-    // Another process's relative path may lead to a different model from this working directory.
+    // A relative path that another process used is not tried. From our own working directory, it might lead to a
+    // different model.
     let can_use_path = file.path.is_absolute() || file.through_process.is_none();
     let direct_path = if can_use_path { Some(&file.path) } else { None };
 
@@ -53,6 +58,7 @@ fn open(file: &TracedFile) -> Option<File> {
 fn read_header(file: &TracedFile) -> Option<Vec<Tensor>> {
     let opened = open(file)?;
 
+    // The length of the header is not known in advance, so read more for as long as the parser asks for more.
     let mut prefix = Vec::new();
     let mut wanted_bytes = 64 << 10;
     while (&opened).take(wanted_bytes).read_to_end(&mut prefix).ok()? > 0 {
@@ -66,7 +72,7 @@ fn read_header(file: &TracedFile) -> Option<Vec<Tensor>> {
     None
 }
 
-/// The name of the tensor at an offset, without control characters.
+/// Returns the name of the last tensor that begins at or before `offset`, without control characters.
 pub(super) fn name_at(info: &TraceInfo, file: FileId, offset: u64) -> Option<String> {
     let tensors = info.tensors.get(file.index())?;
     let before = tensors.partition_point(|tensor| tensor.start <= offset);

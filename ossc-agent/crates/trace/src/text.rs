@@ -1,8 +1,10 @@
 //! Formats a trace as text: lines or a live table, and a summary.
 //!
-//! The lines are printed as the accesses happen, the summary at the end. The wording may change at any time; programs
-//! should read the JSON format. The summary is also printed to standard output when the trace, in any format, is
-//! written to a file.
+//! A line describes one access to a file, or several related accesses. The lines are printed as the accesses happen,
+//! and the summary is printed at the end. The summary also explains the "start", which is the time until the traced
+//! program is ready. If the trace is written to a file, in any format, this summary is printed to standard output.
+//!
+//! The wording may change at any time, so programs should read the JSON format.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -20,7 +22,7 @@ use ossc_base::text::escape_control;
 use ossc_base::{AccessKind, ByteSize, FileId};
 
 const NS_PER_MS: u64 = 1_000_000;
-/// Maximum number of processes, and of waits, in the summary of a start, so that it fits one screen.
+/// Maximum number of entries in the list of processes and in the list of waits. It keeps the summary on one screen.
 const LISTED_MAX: usize = 4;
 
 /// Writes a trace as lines of text, and a summary.
@@ -73,7 +75,7 @@ impl FormatWriter for Text {
     }
 }
 
-/// Writes only the summary, for standard output if the trace goes to a file.
+/// Writes the summary. If the user named no paths to trace, the statistics of the individual files are left out.
 pub(super) fn write_summary(info: &TraceInfo, summary: &Summary, out: &mut dyn Write) -> io::Result<()> {
     if let Some(start) = &summary.start {
         write_start(start, out)?;
@@ -83,6 +85,7 @@ pub(super) fn write_summary(info: &TraceInfo, summary: &Summary, out: &mut dyn W
     }
 
     write_totals(summary, out)?;
+    // A file's id is its index in the list.
     for (id, file) in (0..).map(FileId).zip(&summary.files) {
         if was_accessed(file) {
             write_file(info.name(id), file, out)?;
@@ -138,6 +141,7 @@ fn write_tensors(info: &TraceInfo, id: FileId, file: &FileSummary, out: &mut dyn
 
     match &names[..] {
         [] => Ok(()),
+        // Four or more names are abbreviated.
         [first, second, _, .., last] => writeln!(out, "  tensors  {first}, {second}, ..., {last}"),
         few => writeln!(out, "  tensors  {}", few.join(", ")),
     }
@@ -161,6 +165,7 @@ fn write_untouched_files(info: &TraceInfo, summary: &Summary, out: &mut dyn Writ
 fn write_start(start: &Start, out: &mut dyn Write) -> io::Result<()> {
     writeln!(out, "\n{}", start.headline())?;
     for (row, label, ns) in start.lines() {
+        // A line without a row of its own shows a part of the preceding row's time.
         let indent = if row.is_some() { "" } else { "  of that, " };
         writeln!(out, "{:>10} {:>8}  {indent}{label}", seconds(ns), format_percent(ns, start.duration_ns))?;
     }
@@ -170,9 +175,10 @@ fn write_start(start: &Start, out: &mut dyn Write) -> io::Result<()> {
     write_advice(start, out)
 }
 
-/// A line of the table of processes: one process, or many short ones of one program.
+/// A line of the table of processes. It stands for one process, or for many short-lived processes of one program.
 struct ProcessLine {
     label: String,
+    /// The number of processes for which the line stands.
     processes: usize,
     begin_ns: u64,
     times: Times,
@@ -197,6 +203,7 @@ fn busiest_processes(start: &Start) -> Vec<ProcessLine> {
         lines.push(ProcessLine { label, processes: 1, begin_ns: process.begin_ns, times: process.times });
     }
 
+    // Leave out processes that existed for less than 1 % of the start.
     lines.retain(|line| line.times.total() >= start.duration_ns / 100);
     lines.sort_by_key(|line| Reverse(line.times.total() - line.times[Row::Idle]));
     lines.truncate(LISTED_MAX);
@@ -204,7 +211,8 @@ fn busiest_processes(start: &Start) -> Vec<ProcessLine> {
     lines
 }
 
-/// Writes the table of processes. The column `other` is the sum of the rows that have no column.
+/// Writes the table of processes, with a column for each main category of time. The column `other` is the sum of the
+/// remaining categories.
 fn write_processes(start: &Start, out: &mut dyn Write) -> io::Result<()> {
     let lines = busiest_processes(start);
     let listed: usize = lines.iter().map(|line| line.processes).sum();
@@ -213,6 +221,7 @@ fn write_processes(start: &Start, out: &mut dyn Write) -> io::Result<()> {
     writeln!(out, "\n{title:<26}   begins     model      disk     other  CPU wait computing      idle")?;
 
     for ProcessLine { label, begin_ns, times, .. } in lines {
+        // The two skipped categories are computing before and after the first access to weights. They share a column.
         let [model, disk, processor, _, _, idle] = Row::MEASURED.map(|row| times[row]);
         let other = times.total() - (model + disk + processor + times.computing() + idle);
 
@@ -225,6 +234,7 @@ fn write_processes(start: &Start, out: &mut dyn Write) -> io::Result<()> {
     Ok(())
 }
 
+/// Writes the longest waits, except for those under 5 ms. `start.waits` is sorted with the longest wait first.
 fn write_waits(start: &Start, out: &mut dyn Write) -> io::Result<()> {
     let longest = start.waits.iter().take(LISTED_MAX);
     let waits: Vec<_> = longest.filter(|wait| wait.waited_ns >= 5 * NS_PER_MS).collect();
@@ -258,6 +268,7 @@ fn write_advice(start: &Start, out: &mut dyn Write) -> io::Result<()> {
 fn write_file(name: &str, file: &FileSummary, out: &mut dyn Write) -> io::Result<()> {
     writeln!(out, "\n{name}  {}", ByteSize(file.size))?;
 
+    // If the accessed ranges were rounded outwards, their total is only an upper bound.
     let at_most = if file.touched_grain > 1 { "at most " } else { "" };
     writeln!(
         out,
@@ -300,7 +311,7 @@ fn write_file(name: &str, file: &FileSummary, out: &mut dyn Write) -> io::Result
     writeln!(out, "  when     from {} s to {} s", format_seconds(first), format_seconds(last))
 }
 
-/// Describes the access pattern of a file.
+/// Describes the access pattern of a file. A "run" is a series of accesses without a jump between them.
 pub(super) fn describe_pattern(file: &FileSummary) -> String {
     let across = if file.across_threads { " across threads" } else { "" };
     let runs = pluralize(file.runs, "run", "runs");
@@ -347,7 +358,7 @@ fn pluralize(count: u64, one: &str, many: &str) -> String {
     format!("{count} {}", if count == 1 { one } else { many })
 }
 
-/// A share in percent with one decimal place.
+/// Formats `part` as a percentage of `whole`, rounded down to one decimal place.
 fn format_percent(part: u64, whole: u64) -> String {
     let tenths = u128::from(part) * 1000 / u128::from(whole.max(1));
     format!("{}.{} %", tenths / 10, tenths % 10)
@@ -355,21 +366,23 @@ fn format_percent(part: u64, whole: u64) -> String {
 
 /// Maximum number of files in the table. With the two header lines, they fit the smallest common terminal.
 const FILES_MAX: usize = 20;
-/// Clears everything from the cursor on.
+/// The terminal's control sequence that clears the screen from the cursor to the end.
 const CLEAR: &str = "\x1b[J";
-/// Cuts long lines at the edge, so that each file has one line (DECAWM, xterm's control sequences).
+/// The control sequence that makes the terminal cut off long lines instead of wrapping them (DECAWM in xterm's control
+/// sequences). Each file then takes exactly one line on the screen.
 const NO_WRAP: &str = "\x1b[?7l";
 const WRAP: &str = "\x1b[?7h";
 
 /// Shows a trace as a live table.
 #[derive(Debug, Default)]
 pub(super) struct Top {
-    /// Number of lines that were drawn last.
+    /// The number of lines of the previous table, which the next table overwrites.
     lines: usize,
 }
 
 impl FormatWriter for Top {
     fn redraw(&mut self, info: &TraceInfo, summary: &Summary, out: &mut dyn Write) -> io::Result<()> {
+        // Move the cursor up to the first line of the previous table, and erase that table.
         if self.lines > 0 {
             write!(out, "\x1b[{}A\r{CLEAR}", self.lines)?;
         }
@@ -385,6 +398,7 @@ impl FormatWriter for Top {
     }
 }
 
+/// Formats the live table, with the most recently accessed files first.
 fn table(info: &TraceInfo, summary: &Summary) -> String {
     let mut files: Vec<(&String, &FileSummary)> = info.names.iter().zip(&summary.files).collect();
     files.retain(|(_, file)| was_accessed(file));

@@ -1,9 +1,21 @@
-//! Assigns each moment of a start to one row, from the states of threads. The module is pure.
+//! Divides a program's startup time into categories, based on the states of its threads.
 //!
-//! The first of these that holds for any thread decides: it waits for the model, it waits for the disk, it runs, it is
-//! runnable. Waits come first, because the other threads of an engine often spin until the waiting one continues. A
-//! thread that is blocked in the kernel counts for the disk only if no other thread can run, because the other thread
-//! may hold a lock. Threads of ossc itself count as asleep.
+//! A "start" is the time from the launch of a program until the program is ready. A [`Row`] is a category of that time,
+//! named after its row in the report. This module only computes, and does no I/O.
+//!
+//! Each moment belongs to exactly one row. The first of these conditions that is true decides the row:
+//! - A thread waits for bytes of the model.
+//! - A thread waits for the disk.
+//! - A thread runs.
+//! - A thread could run, but waits for a CPU.
+//! - A thread is blocked in the kernel for another reason. This counts as waiting for the disk.
+//!
+//! If no condition is true, the program is idle. Waits come first, because the other threads of an inference engine
+//! often spin until the waiting thread continues. A blocked thread comes last, because it may only be waiting for a
+//! lock that a running thread holds. Threads of ossc itself count as asleep.
+//!
+//! The times are summed in short consecutive intervals, so that the report can show how they change during the start.
+//! To "cut" is to end the current interval and begin the next.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -13,41 +25,47 @@ use super::rows::{Interval, Row, Times};
 use super::start::{End, Process, Python, Server, Start};
 use ossc_bpf::{Step, ThreadEvent, ThreadState};
 
-/// How the names of ossc's processes begin.
+/// The prefix of the names of ossc's own processes.
 pub(super) const OSSC_PREFIX: &str = "ossc-";
 
 const MS: u64 = 1_000_000;
-/// An interval lasts 10 ms or the time so far divided by this number, whichever is longer. An hour has 2,100
+/// Makes intervals longer as the start goes on, which keeps their number small.
+///
+/// An interval lasts the elapsed time divided by this number, but at least 10 ms. A start of one hour has 2,100
 /// intervals.
 const INTERVAL_DIVISOR: u64 = 256;
-/// Maximum number of processes that are listed. Further ones count for the program as a whole.
+/// Maximum number of processes whose times are kept separately. The threads of further processes count only towards the
+/// times of the whole program.
 const PROCESSES_MAX: usize = 4096;
-/// Longest time of computing between the opening of two modules that counts as an import. Loading PyTorch's libraries
-/// takes less.
+/// The longest computing time between the opens of two Python modules that still counts as time spent on imports. Even
+/// loading PyTorch's libraries takes less, so a longer time is taken to be other work.
 const IMPORT_MAX_NS: u64 = 1000 * MS;
-/// The allowance of [`IDLE_WORK_NS`] is renewed at this interval.
+/// The length of the window in which an idle program may work for [`IDLE_WORK_NS`].
 const IDLE_WINDOW_NS: u64 = 2000 * MS;
-/// How long an idle program may work within [`IDLE_WINDOW_NS`], as for timers and health checks.
+/// How long a program may work within [`IDLE_WINDOW_NS`] and still count as idle. Even an idle program runs timers and
+/// answers health checks.
 const IDLE_WORK_NS: u64 = 40 * MS;
-/// Other threads may outlast the main thread by this time without delaying the start's end. The workers of LLVM's and
-/// Intel's OpenMP spin for 200 ms after their last job (the default of `KMP_BLOCKTIME`).
+/// How long other threads may stay busy after the main thread has gone to sleep, and still count as merely spinning.
+///
+/// Spinning does not delay the end of the start. The workers of LLVM's and Intel's OpenMP spin for 200 ms after their
+/// last job (the default of `KMP_BLOCKTIME`).
 const SPIN_NS: u64 = 250 * MS;
 
 /// A process of the program began to listen on a TCP port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Listen {
     pub(super) pid: u32,
-    /// 0 if the kernel chose it in listen(2).
+    /// The port number, or 0 if the kernel chose the port in listen(2).
     pub(super) port: u16,
     pub(super) at_ns: u64,
 }
 
-/// The times of one process, or of the whole program.
+/// The thread states and the times of one process, or of the whole program.
 #[derive(Debug, Default)]
 struct Lane {
     /// Number of threads in each [`ThreadState`], except for the threads that have exited.
     threads: [u32; 6],
-    /// The time up to which `times` is counted.
+    /// The moment up to which elapsed time has been added to `times`.
     counted_ns: u64,
     /// Times of the current interval.
     times: Times,
@@ -55,7 +73,7 @@ struct Lane {
 }
 
 impl Lane {
-    /// The row of this moment. `computing` is the row for a running thread.
+    /// Returns the row to which the present moment belongs. `computing` is the row to return if a thread runs.
     fn row(&self, computing: Row) -> Row {
         let any = |state: ThreadState| self.threads[state as usize] > 0;
 
@@ -74,7 +92,8 @@ impl Lane {
         }
     }
 
-    /// Like [`Self::row`], but if the lane waits for ossc to start the program, its idle time counts for the model.
+    /// Like [`Self::row`], but if `awaits_ossc` is set, idle time counts as waiting for the model. In that case ossc is
+    /// still preparing the model, and has not started the program yet.
     fn row_or_model(&self, computing: Row, awaits_ossc: bool) -> Row {
         match self.row(computing) {
             Row::Idle if awaits_ossc => Row::Model,
@@ -82,7 +101,7 @@ impl Lane {
         }
     }
 
-    /// Counts the time until `now_ns` for `row`, and returns how long that time was.
+    /// Adds the time from `counted_ns` to `now_ns` to `row`, and returns the added time.
     fn count(&mut self, now_ns: u64, row: Row) -> u64 {
         let elapsed = now_ns.saturating_sub(self.counted_ns);
         self.times[row] += elapsed;
@@ -90,7 +109,8 @@ impl Lane {
         elapsed
     }
 
-    /// Moves one thread to another state. Threads that exited are not counted.
+    /// Moves one thread to another state. `ThreadState::Ended` has no element in `threads`, so a change from that state
+    /// only adds a thread, and a change to that state only removes a thread.
     fn change(&mut self, from: ThreadState, to: ThreadState) {
         if let Some(count) = self.threads.get_mut(from as usize) {
             *count = count.saturating_sub(1);
@@ -100,7 +120,7 @@ impl Lane {
         }
     }
 
-    /// Ends the current interval, and keeps it unless it was idle. Returns its time that was not idle.
+    /// Ends the current interval, and stores it unless it was entirely idle. Returns how much of it was not idle.
     fn cut(&mut self) -> u64 {
         let times = std::mem::take(&mut self.times);
         let busy_ns = times.total() - times[Row::Idle];
@@ -115,8 +135,9 @@ impl Lane {
 #[derive(Debug, Default)]
 struct IdlePeriod {
     since_ns: u64,
-    /// When the current window began, and how long the program has worked in it.
+    /// When the current window of [`IDLE_WINDOW_NS`] began.
     window_ns: u64,
+    /// How long the program has worked in the current window.
     work_ns: u64,
 }
 
@@ -129,10 +150,12 @@ impl IdlePeriod {
 /// The state of all threads, and the times so far. Times are nanoseconds since the start of the trace.
 #[derive(Debug, Default)]
 pub(super) struct Timeline {
+    /// The lane of all processes together.
     program: Lane,
     processes: Vec<(Process, Lane)>,
-    /// Index in `processes` of each live process.
+    /// For the pid of each live process, its index in `processes`.
     indexes: HashMap<u32, usize>,
+    /// The state of each live thread, by thread id.
     threads: HashMap<u32, ThreadState>,
     /// When the first thread was seen.
     begin_ns: Option<u64>,
@@ -140,21 +163,25 @@ pub(super) struct Timeline {
     cut_ns: u64,
     /// When the program first accessed weights.
     weights_ns: Option<u64>,
-    /// Whether ossc has started and the program has not run since, as when `run` downloads the model first.
+    /// Whether the program is waiting for ossc: ossc has started, and no thread of the program has run since then. This
+    /// is the case while `ossc-agent run` downloads the model before it starts the program.
     pub(super) awaits_ossc: bool,
     /// The process that the trace itself has started.
     pub(super) started_pid: Option<u32>,
-    /// The time of computing since the last module was opened, if one was.
+    /// How long the program has computed since it last opened a Python module. `None` if it has opened no module in
+    /// this phase (before or after the first access to weights).
     since_import_ns: Option<u64>,
-    /// Threads that compile a module.
+    /// The threads that are compiling a Python module, because they found no cached bytecode for it.
     compilers: HashSet<u32>,
-    /// The time of Python's module loading, before the first access to weights and afterwards.
+    /// The time that Python spent on loading modules. Element 0 is the time before the first access to weights, and
+    /// element 1 is the time after it.
     python: [Python; 2],
     /// The new ports that [`Self::take_listens`] has not returned yet.
     listens: Vec<Listen>,
     idle: IdlePeriod,
-    /// The last end of an interval at which the main thread of a process was awake.
+    /// When the main thread of any process was last seen awake. This is checked only at the end of each interval.
     main_awake_ns: u64,
+    /// When and why the start ended, once that is decided.
     end: Option<(u64, End)>,
 }
 
@@ -177,6 +204,7 @@ impl Timeline {
             Step::LacksBytecode => {
                 self.compilers.insert(event.tid);
             }
+            // The thread has moved on to another call, so it has finished compiling.
             Step::OtherCall | Step::OpensLock(_) if self.compilers.contains(&event.tid) => {
                 self.count_python(event.tid)
             }
@@ -184,6 +212,7 @@ impl Timeline {
         }
     }
 
+    /// Records a new listening port, and restarts the idle period at that moment.
     fn record_listen(&mut self, listen: Listen) {
         self.cut();
         self.idle = IdlePeriod::since(self.cut_ns);
@@ -195,7 +224,7 @@ impl Timeline {
         std::mem::take(&mut self.listens)
     }
 
-    /// The facts that tell whether the program is ready at `now_ns`.
+    /// Returns the observations from which `readiness` decides whether the program is ready at `now_ns`.
     pub(super) fn activity(&self, now_ns: u64) -> Activity {
         Activity {
             now: Duration::from_nanos(now_ns),
@@ -209,7 +238,7 @@ impl Timeline {
         self.program.counted_ns
     }
 
-    /// Records that the program accesses weights.
+    /// Records the program's first access to weights. Later accesses, and accesses after the start, are ignored.
     pub(super) fn access_weights(&mut self, at_ns: u64) {
         if self.weights_ns.is_none() && self.is_running_at(at_ns) {
             self.advance(at_ns);
@@ -220,20 +249,23 @@ impl Timeline {
         }
     }
 
-    /// Ends the start, unless it ended earlier. Events up to that time are still recorded.
+    /// Ends the start at `at_ns`, unless it ended earlier. If more time has already been counted, the start ends at the
+    /// end of the counted time. Events that arrive later are still counted if they happened before the end.
     pub(super) fn end(&mut self, at_ns: u64, end: End) {
         self.end_in_retrospect(at_ns.max(self.program.counted_ns), end);
     }
 
-    /// Like [`Self::end`], for a time that has already been counted. That time must be the end of an interval. The
-    /// beginning of an idle period always is.
+    /// Like [`Self::end`], but `at_ns` may lie within the time that has already been counted.
+    ///
+    /// `at_ns` must be a boundary between two intervals, because a finished interval cannot be split. The beginning of
+    /// an idle period is always such a boundary.
     pub(super) fn end_in_retrospect(&mut self, at_ns: u64, end: End) {
         if self.is_running_at(at_ns) {
             self.end = Some((at_ns, end));
         }
     }
 
-    /// Whether the start has not ended by this time.
+    /// Whether the start is still in progress at `at_ns`.
     pub(super) fn is_running_at(&self, at_ns: u64) -> bool {
         self.end.is_none_or(|(end_ns, _)| at_ns < end_ns)
     }
@@ -258,10 +290,12 @@ impl Timeline {
         self.indexes.keys().copied().filter(|pid| self.is_ossc(*pid)).collect()
     }
 
-    /// Advances the clock. All events before `now_ns` must have been recorded.
+    /// Counts the time up to `now_ns`, and cuts each interval that becomes full on the way. All events before `now_ns`
+    /// must have been recorded.
     pub(super) fn advance(&mut self, now_ns: u64) {
         let Some(begin_ns) = self.begin_ns else { return };
         loop {
+            // No time is counted after the end of the start.
             let now_ns = self.end.map_or(now_ns, |(end_ns, _)| end_ns.min(now_ns));
             let next_cut_ns = self.cut_ns + ((self.cut_ns - begin_ns) / INTERVAL_DIVISOR).max(10 * MS);
 
@@ -278,6 +312,7 @@ impl Timeline {
         }
     }
 
+    /// Returns the row for computing time, which depends on whether the program has accessed weights yet.
     fn computing(&self) -> Row {
         if self.weights_ns.is_some() { Row::Afterwards } else { Row::BeforeWeights }
     }
@@ -288,6 +323,7 @@ impl Timeline {
         let computing = self.computing();
 
         for (pid, index) in &self.indexes {
+            // The id of a process's main thread is the pid.
             if self.threads.get(pid).is_some_and(|state| *state != ThreadState::Asleep) {
                 self.main_awake_ns = now_ns;
             }
@@ -307,6 +343,8 @@ impl Timeline {
 
         let was_mostly_busy = busy_ns > (now_ns - self.cut_ns) / 2;
         if was_mostly_busy || self.idle.work_ns > IDLE_WORK_NS {
+            // If the main thread went to sleep only recently, the busy threads may just be spinning. The idle period
+            // then begins when the main thread was last awake, but never earlier than it began before.
             let may_spin = now_ns - self.main_awake_ns <= SPIN_NS;
             let since_ns = if may_spin { self.main_awake_ns.max(self.idle.since_ns) } else { now_ns };
             self.idle = IdlePeriod::since(since_ns);
@@ -328,7 +366,8 @@ impl Timeline {
             self.processes.push((process, Lane { counted_ns: now_ns, ..Lane::default() }));
         }
 
-        // ossc executes /proc/self/exe for its keeper.
+        // ossc starts its keeper (a helper process that outlives the agent) by executing /proc/self/exe. That renames
+        // the process to `exe`, but it still belongs to ossc.
         let is_ossc = name.starts_with(OSSC_PREFIX) || (name == "exe" && self.is_ossc(event.pid));
         if is_ossc && state != ThreadState::Ended {
             state = ThreadState::Asleep;
@@ -344,6 +383,7 @@ impl Timeline {
         } else {
             self.threads.insert(event.tid, state)
         };
+        // A new thread comes from `Ended`, the state that the lanes do not count.
         let before = before.unwrap_or(ThreadState::Ended);
         self.program.change(before, state);
 
@@ -352,8 +392,10 @@ impl Timeline {
         lane.count(now_ns, lane.row_or_model(computing, was_awaiting_ossc && process.is_ossc));
 
         if process.name != name && !name.is_empty() {
-            // An agent that was there before, such as the service, delays no program. Its first event already has
-            // ossc's name. So may the first event of the trace's own child, if that child does not sleep before exec.
+            // The program waits for ossc only if a process turns into ossc during the trace. An agent that was already
+            // running, such as the service, does not delay the program. Such an agent is recognized by having ossc's
+            // name in its very first event. The exception is the child that the trace itself started: its first event
+            // has ossc's name too, if the child did not sleep before its exec.
             let was_there_before = process.name.is_empty() && self.started_pid != Some(event.pid);
             let becomes_ossc = is_ossc && !process.is_ossc && !was_there_before;
             if becomes_ossc && self.weights_ns.is_none() {
@@ -371,7 +413,9 @@ impl Timeline {
         }
     }
 
-    /// Attributes the computing since the last module to Python's imports or compiling, and ends the thread's
+    /// Adds the computing time since the last open of a Python module to the time for compiling or for imports.
+    ///
+    /// The time counts as compiling if any thread is compiling. Afterwards, the thread `tid` no longer counts as
     /// compiling.
     fn count_python(&mut self, tid: u32) {
         let python = &mut self.python[usize::from(self.weights_ns.is_some())];
@@ -385,13 +429,15 @@ impl Timeline {
         self.compilers.remove(&tid);
     }
 
-    /// The start, without its waits. `None` if no thread was seen, or if the start has not ended.
+    /// Returns the measured start. The caller fills in the fields that the timeline does not know, such as the waits.
+    /// Returns `None` if no thread was seen, or if the start has not ended.
     pub(super) fn finish(mut self) -> Option<Start> {
         self.advance(self.end?.0);
         self.cut();
 
         let begin_ns = self.begin_ns?;
         let (end_ns, end) = self.end?;
+        // Completes a process with the times of its lane, without the intervals that lie after the end of the start.
         let close = |process: Process, mut lane: Lane| {
             lane.intervals.retain(|interval| interval.begin_ns < end_ns);
             let duration_ns = lane.counted_ns.min(end_ns).saturating_sub(process.begin_ns);

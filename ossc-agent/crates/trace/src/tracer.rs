@@ -1,8 +1,11 @@
-//! The privileged side of a trace: it runs the probes, and writes what they record.
+//! The privileged part of a trace, which runs the probes and writes their results.
 //!
-//! It obeys the requests of the caller's side ([`run`](super::run)). The probes start first, then the program. A loop
-//! then writes the recorded accesses until the program is ready or exits, a signal arrives, or the duration is over.
-//! The probes stop before the last line is written, so that no recorded access is missing.
+//! The probes are eBPF programs. The "caller" ([`run`](super::run)) is the unprivileged part, which starts the traced
+//! program and sends requests to this tracer over a socket.
+//!
+//! The probes are attached first, and then the caller starts the program. A loop writes the recorded accesses until the
+//! program is ready or exits, a signal arrives, or the requested duration is over. The probes are stopped before the
+//! last line is written, so that no recorded access is missing from the output.
 
 use std::fs::File;
 use std::io;
@@ -33,10 +36,10 @@ use ossc_sys::process::monotonic_ns;
 use ossc_sys::process_tree::ProcessTree;
 use ossc_sys::procfs;
 
-/// Interval between two batches of lines, short enough to feel live.
+/// How often new lines are written. The interval is short enough for the output to feel live.
 const TICK: Duration = Duration::from_millis(100);
 
-/// Interval between two drawings of the table, long enough to read it.
+/// How often the live table of `--top` is redrawn. The interval is long enough for a person to read the table.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maximum delay until an event of the probes reaches the recorder, in nanoseconds.
@@ -57,11 +60,13 @@ pub fn serve(socket: UnixStream) -> io::Result<()> {
     };
     caller.send(&reply, &[]);
 
-    // A thread may be blocked on a file of the program.
+    // Do not wait for the runtime's threads, because one of them may be blocked in an access to a traced file.
     runtime.shutdown_background();
     Ok(())
 }
 
+/// Runs one trace. The caller sends `Attach`, `Begin` and, if it starts a program, `Watch`. The tracer confirms each of
+/// these requests with `Done`.
 async fn trace(caller: &mut Channel<Reply, Request>) -> Result<Reply, Error> {
     let Some((Request::Attach(config), _)) = caller.receive().await else { return Err(Error::CallerExited) };
     let files = files::collect_files(&config.paths, config.has_target())?;
@@ -91,6 +96,7 @@ async fn trace(caller: &mut Channel<Reply, Request>) -> Result<Reply, Error> {
     let start_ns = session.output.info.start_ns;
     let ended = tokio::select! {
         ended = session.record(caller, &probes) => ended,
+        // The polling never finishes. It is cancelled when the recording ends.
         never = poll_beside(&config, &recorder, &probes, start_ns, &mut arrivals) => match never {},
     };
 
@@ -98,7 +104,7 @@ async fn trace(caller: &mut Channel<Reply, Request>) -> Result<Reply, Error> {
     session.finish(ended, probes)
 }
 
-/// Receives the outputs from the caller, starts the clock of the trace, and writes its header.
+/// Receives the descriptors of the output files from the caller, starts the trace's clock, and writes the header.
 async fn begin(
     caller: &mut Channel<Reply, Request>,
     config: &Config,
@@ -123,7 +129,7 @@ async fn begin(
     TraceOutput::begin(config, info, output_name, out, outputs.next())
 }
 
-/// Makes the program a target of the probes.
+/// Tells the probes to trace the program's process.
 fn watch_program(probes: &Probes, pid: u32) {
     if let Err(error) = probes.add_pid(pid) {
         tracing::warn!(
@@ -135,7 +141,8 @@ fn watch_program(probes: &Probes, pid: u32) {
     }
 }
 
-/// Polls for what the probes do not report: the progress of a load, and weights without a known suffix.
+/// Polls for two things that the probes do not report: the progress of the model's download, and files of weights whose
+/// names have no known extension. Never returns.
 async fn poll_beside(
     config: &Config,
     recorder: &Mutex<Recorder>,
@@ -144,7 +151,7 @@ async fn poll_beside(
     arrivals: &mut Arrivals,
 ) -> std::convert::Infallible {
     let follow_load = async {
-        // Only these formats include the arrivals.
+        // Only these formats show when the model's bytes arrived.
         if matches!(config.format, Format::Html | Format::Json) {
             load_poller::follow(recorder, &config.paths, start_ns, arrivals).await;
         }
@@ -164,12 +171,13 @@ struct Session<'a> {
     config: &'a Config,
     recorder: &'a Mutex<Recorder>,
     output: TraceOutput,
-    /// `None` if the command of `--ready` decides.
+    /// Detects when the program is ready. `None` if the user's `--ready` command decides that instead.
     start_end: Option<StartEnd>,
 }
 
 impl Session<'_> {
-    /// Writes the recorded accesses until the trace ends. Returns how the start ends, unless it has ended earlier.
+    /// Writes the recorded accesses until the trace ends, and returns why it ended. That reason also becomes the end of
+    /// the program's start, unless the start has ended earlier.
     async fn record(&mut self, caller: &mut Channel<Reply, Request>, probes: &Probes) -> Result<End, Error> {
         let config = self.config;
         let mut tick = interval(TICK);
@@ -197,7 +205,7 @@ impl Session<'_> {
                     if config.has_target() && !is_program_running && targets.are_gone(probes) {
                         return Ok(End::Exited);
                     }
-                    // The accesses to named files are traced beyond the start.
+                    // The trace ends with the program's start, unless the user named paths to trace.
                     if !is_starting && config.paths.is_empty() {
                         return Ok(End::Stopped);
                     }
@@ -210,23 +218,25 @@ impl Session<'_> {
         }
     }
 
-    /// Writes the new lines, and advances the timeline. Returns whether the start continues.
+    /// Writes the new lines, and advances the timeline. Returns whether the program is still starting.
     fn advance(&mut self) -> Result<bool, Error> {
         let batch = lock(self.recorder).take(monotonic_ns());
         self.output.write(&batch)?;
 
         let now_ns = self.elapsed_ns();
+        // The timeline stays behind the clock, because the most recent events may not have arrived yet.
         lock(self.recorder).timeline.advance(now_ns.saturating_sub(EVENT_DELAY_NS));
         match &mut self.start_end {
             Some(start_end) => start_end.poll(self.recorder, now_ns),
-            // The command of `--ready` decides, so the new ports are discarded before they pile up.
+            // The `--ready` command decides, so the ports on which the program listens do not matter. Discard them, so
+            // that they do not pile up.
             None => drop(lock(self.recorder).timeline.take_listens()),
         }
 
         Ok(lock(self.recorder).timeline.is_starting())
     }
 
-    /// Stops the probes, and writes the rest of the trace and its summary.
+    /// Stops the probes, and writes the rest of the trace and its summary. `ended` is the result of [`Self::record`].
     fn finish(mut self, ended: Result<End, Error>, probes: Probes) -> Result<Reply, Error> {
         if let Err(Error::CallerExited) = ended {
             return Err(Error::CallerExited);
@@ -261,12 +271,13 @@ impl Session<'_> {
         lock(self.recorder).explain(&mut summary);
 
         match written.and_then(|()| self.output.end(&summary)) {
-            // The reader of the output closed it.
+            // A closed pipe is not an error: the process that read the output does not want the rest.
             Err(Error::Output { source, .. }) if source.kind() == io::ErrorKind::BrokenPipe => {}
             other => other?,
         }
         self.output.write_summary(&summary);
 
+        // Tell the caller if the program exited but left some of its processes running.
         let has_exited = summary.start.is_some_and(|start| start.end == End::Exited);
         Ok(Reply::Finished { left_processes: has_exited && descendants.into_iter().any(procfs::is_alive) })
     }
@@ -291,8 +302,8 @@ impl Session<'_> {
 
 /// The processes and cgroups that are traced.
 struct Targets<'a> {
-    /// Each cgroup with its inode. Each start of a service creates a new cgroup of the same name, and the probes know
-    /// only the old one.
+    /// Each traced cgroup with its inode number. When a service restarts, it gets a new cgroup at the same path, which
+    /// the probes do not trace. The inode number tells the new cgroup from the traced cgroup.
     cgroups: Vec<(&'a Path, u64)>,
 }
 
@@ -318,6 +329,7 @@ fn is_run_before_program(pid: u32) -> bool {
     let arguments = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let subcommand = arguments.split(|byte| *byte == 0).nth(1);
 
+    // The program has not started as long as the process and all its descendants have ossc's name.
     subcommand.is_some_and(|word| word == b"run") && ProcessTree::new(pid).poll().iter().all(is_ossc)
 }
 
@@ -342,10 +354,11 @@ fn start_probes(
         ProbeEvent::Holes(_) => {}
     };
 
-    // One descriptor at a time, because the usual limit is 1024. An error recurs when the file is watched.
+    // The iterator opens one file at a time, because a process may usually have only 1024 open descriptors. An error is
+    // ignored here, because the same open is repeated below, where its error is returned.
     let handles = files.iter().filter_map(|file| file.open_path().ok());
-    // Calls are timed if a gate (a fanotify listener) may block them. Files that are found later may be behind a gate,
-    // or on a tmpfs.
+    // The probes measure how long calls take if a gate (a fanotify listener) may block those calls. If no files are
+    // known yet, assume that this is needed: the files that are found later may be behind a gate, or on a tmpfs.
     let stalls = files.is_empty() || PermissionMarks::find().contains_any(handles);
     let probe_config = ossc_bpf::Config {
         targets,
@@ -371,7 +384,7 @@ fn start_probes(
     Ok(probes)
 }
 
-/// What this machine does not show, a sentence each.
+/// Returns one sentence for each thing that the probes cannot observe on this machine.
 fn blind_spots(probes: &Probes) -> Vec<String> {
     let missing = &probes.summary().missing;
     missing

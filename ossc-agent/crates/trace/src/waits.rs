@@ -1,7 +1,8 @@
 //! Finds the file and the tensor for which a thread waited.
 //!
-//! A wait belongs to the last access of its thread. A thread that waits in open(2), in mmap(2) or in the preloaded
-//! library has not made its access yet, so such a wait belongs to the file of its next access.
+//! Usually a thread waits for the bytes that it has just accessed, so a wait is attributed to the thread's last access.
+//! But a thread may also wait in open(2), in mmap(2), or in the library that ossc preloads into the program. At that
+//! point its access has not been reported yet, so such a wait is attributed to the file of the thread's next access.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -16,7 +17,8 @@ use ossc_base::text::escape_control;
 use ossc_base::{Access, AccessKind, FileId};
 use ossc_bpf::{Step, ThreadState};
 
-/// Maximum number of distinct places, which take about 50 MB. Waits at further places are not listed.
+/// Maximum number of distinct [`Place`]s that are recorded. That many take about 50 MB. Once the limit is reached,
+/// further waits are not recorded.
 const PLACES_MAX: usize = 1 << 20;
 /// Maximum number of waits that are listed.
 const LISTED_MAX: usize = 20;
@@ -24,9 +26,10 @@ const LISTED_MAX: usize = 20;
 /// What a thread may wait for.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum Place {
-    /// A file, and an offset unless the whole file is meant.
+    /// A file, and the offset that was accessed. The offset is `None` if the wait was for the file as a whole.
     File(FileId, Option<u64>),
-    /// A hub's lock of the blob with this name.
+    /// The lock file with which the client of a model hub, such as Hugging Face, guards the download of a blob (a
+    /// file's content in its cache). The path is the blob's name.
     Lock(PathBuf),
 }
 
@@ -34,10 +37,12 @@ enum Place {
 struct Thread {
     /// The path of its last [`Step::OpensModel`].
     path: PathBuf,
+    /// The place to which a wait of this thread would be attributed, if that is known.
     place: Option<Place>,
-    /// What it waits for, and since when.
+    /// While the thread waits: whether it waits for the model or for the disk, and since when.
     waiting: Option<(Row, u64)>,
-    /// Its time waiting for the model that belongs to its next access.
+    /// How long the thread has waited for the model while `place` was unknown. This time will be attributed to its next
+    /// access.
     unplaced_ns: u64,
 }
 
@@ -46,7 +51,7 @@ struct Thread {
 pub(super) struct Waits {
     threads: HashMap<u32, Thread>,
     waited_ns: HashMap<(Row, Place), u64>,
-    /// Whether the start has ended, so that no more waits are listed.
+    /// Whether the program's startup is over. Later waits are not recorded.
     pub(super) is_closed: bool,
 }
 
@@ -60,6 +65,7 @@ impl Waits {
             }
             Step::State(ThreadState::Model, _) => thread.waiting = Some((Row::Model, at_ns)),
             Step::State(ThreadState::Disk, _) => thread.waiting = Some((Row::Disk, at_ns)),
+            // Any other state ends the thread's wait.
             Step::State(..) => {
                 let Some((row, since_ns)) = thread.waiting.take() else { return };
                 let waited_ns = at_ns.saturating_sub(since_ns);
@@ -70,8 +76,9 @@ impl Waits {
                 }
             }
             Step::OpensModel(path) => {
-                // The library opens the same path again after its wait. If the path differs, the wait was for an
-                // untraced file.
+                // After a wait, the preloaded library opens the same path again, so the time is kept for the coming
+                // access. If the thread opens another path instead, it had waited for a file that is not traced, so the
+                // time is discarded.
                 if thread.path != *path {
                     thread.path.clone_from(path);
                     thread.unplaced_ns = 0;
@@ -84,17 +91,19 @@ impl Waits {
                 };
             }
             Step::Faulted(_) => {}
+            // The thread has moved on to something else, so its next wait is not for its last access.
             _ => thread.place = None,
         }
     }
 
-    /// Records an access. Returns how long its thread waited for the model just before.
+    /// Records an access. Returns how long the thread waited for the model before this access was reported.
     pub(super) fn access(&mut self, access: &Access) -> u64 {
         let Some(thread) = self.threads.get_mut(&access.tid) else { return 0 };
         let place = Place::File(access.file, position(access));
         thread.place = if access.kind == AccessKind::Unmap { None } else { Some(place) };
 
-        // The thread waited for the file as a whole, even if this access is the first fault of MAP_POPULATE.
+        // The earlier wait is attributed to the file as a whole, not to this access's offset. That also holds if this
+        // access is the first page fault of an mmap(2) with `MAP_POPULATE`.
         let waited_ns = std::mem::take(&mut thread.unplaced_ns);
         self.add(Row::Model, Place::File(access.file, None), waited_ns);
         waited_ns
@@ -111,9 +120,10 @@ impl Waits {
         Some(&self.threads.get(&tid)?.path)
     }
 
-    /// The longest waits, the longest first.
+    /// Returns the longest waits, summed by file and tensor, in descending order.
     pub(super) fn longest(&self, info: &TraceInfo) -> Vec<Wait> {
-        // A hub's snapshot consists of links to its blobs.
+        // In a hub's cache, the model's files are symbolic links to blobs. Map each blob back to its file, so that a
+        // wait for the blob's lock can be listed under the file's name.
         let mut names_of_blobs = HashMap::new();
         for (file, name) in info.files.iter().zip(&info.names) {
             // A file that is not a link has no blob.

@@ -1,7 +1,8 @@
 //! Finds weights by their first bytes, for files whose names do not reveal them.
 //!
-//! The probes recognize weights by their suffix, which Ollama's blobs lack. This module polls the files that the
-//! program has opened or mapped. It misses their first accesses, and files that are closed again between two polls.
+//! The probes (eBPF programs) recognize a file of model weights by the extension of its name. Ollama's files have no
+//! extension. So this module polls the files that the program has opened or mapped, and checks their content. Polling
+//! misses the first accesses to such a file. It also misses a file that is opened and closed between two polls.
 
 use std::collections::HashSet;
 use std::fs::{File, OpenOptions};
@@ -21,29 +22,30 @@ use ossc_base::lock;
 use ossc_bpf::Probes;
 use ossc_sys::procfs;
 
-/// Smaller files are not examined.
+/// The smallest size of a file that is checked for weights.
 const MIN_BYTES: u64 = 1 << 20;
-/// The pause after a poll is this many times as long as the poll, so polling takes 0.5 % of a CPU.
+/// How many times longer the pause after a poll is than the poll itself. Polling thus takes at most 0.5 % of a CPU.
 const PAUSE_RATIO: u32 = 200;
 const MIN_PAUSE: Duration = Duration::from_millis(100);
 
 /// A large file that the program uses.
 struct Candidate {
     file: TracedFile,
-    /// Identifies the file, but cannot read it.
+    /// A descriptor that was opened with `O_PATH`. It identifies the file, but cannot be used to read it.
     handle: File,
     is_mapped: bool,
 }
 
-/// Lists each file of the program once.
+/// The state that is kept between polls: the paths that were already examined, and the timing of the polls.
 struct Scanner {
     seen: HashSet<PathBuf>,
     pace: Pace,
 }
 
-/// Polls the program's files, and adds the weights among them to the trace. Returns only if a thread fails.
+/// Polls the program's files, and adds the weights among them to the trace. Runs until it is cancelled, and returns
+/// only after an internal failure.
 ///
-/// The file system calls run on other threads, because a gate or a stuck mount can block them.
+/// The file system calls run on other threads, because a gate (a fanotify listener) or a hung mount can block them.
 pub(super) async fn follow(recorder: &Mutex<Recorder>, probes: &Probes) -> Option<()> {
     let mut scanner =
         Scanner { seen: HashSet::new(), pace: Pace::new(PAUSE_RATIO, MIN_PAUSE..=Duration::MAX) };
@@ -51,6 +53,7 @@ pub(super) async fn follow(recorder: &Mutex<Recorder>, probes: &Probes) -> Optio
         tokio::time::sleep(scanner.pace.remaining()).await;
 
         let pids = lock(recorder).timeline.program_pids();
+        // The scanner moves to the other thread, and comes back together with the result.
         let scan = move || {
             let candidates = scanner.pace.run(|| new_files(&pids, &mut scanner.seen));
             (scanner, candidates)
@@ -59,7 +62,8 @@ pub(super) async fn follow(recorder: &Mutex<Recorder>, probes: &Probes) -> Optio
         (scanner, candidates) = spawn_blocking(scan).await.ok()?;
 
         for Candidate { file, handle, is_mapped } in candidates {
-            // A hub's blob has no suffix either, but the program has opened it through a link that has one.
+            // The probes may already watch the file. For example, a file in a model hub's cache has no extension
+            // either, but the program opens it through a symbolic link that has an extension.
             if probes.is_watched(&handle) {
                 continue;
             }
@@ -75,7 +79,8 @@ pub(super) async fn follow(recorder: &Mutex<Recorder>, probes: &Probes) -> Optio
     }
 }
 
-/// The large files of these processes that are not in `seen`. Adds all that it examines to that set.
+/// Returns the large files that these processes have mapped or opened, except for the paths in `seen`. Adds every
+/// examined path to `seen`.
 fn new_files(pids: &[u32], seen: &mut HashSet<PathBuf>) -> Vec<Candidate> {
     let mut candidates = Vec::new();
     for &pid in pids {
@@ -100,7 +105,7 @@ fn new_files(pids: &[u32], seen: &mut HashSet<PathBuf>) -> Vec<Candidate> {
     candidates
 }
 
-/// Returns the file at this path of a process, if it is large enough for weights.
+/// Opens `path` as the process `pid` sees it. Returns `None` unless it is a regular file of at least [`MIN_BYTES`].
 fn examine(pid: u32, path: PathBuf) -> Option<Candidate> {
     let through_process = PathBuf::from(format!("/proc/{pid}/root{}", path.display()));
     let handle = OpenOptions::new().read(true).custom_flags(O_PATH).open(&through_process).ok()?;
@@ -119,7 +124,8 @@ fn is_library(path: &Path) -> bool {
     name.ends_with(".so") || name.contains(".so.")
 }
 
-/// Whether a link in /proc/PID/fd is that of a file that is being written, such as a download (proc_pid_fd(5)).
+/// Whether a link in /proc/PID/fd stands for a descriptor that is open for writing, as during a download. The link's
+/// own permissions show the descriptor's access mode (proc_pid_fd(5)).
 fn is_open_for_writing(link: &Path) -> bool {
     link.symlink_metadata().is_ok_and(|metadata| metadata.permissions().mode() & S_IWUSR != 0)
 }

@@ -1,4 +1,9 @@
-//! The rule that says whether a program is ready. The module is pure.
+//! Decides whether a program is ready, without doing any I/O.
+//!
+//! The best evidence is a health route: an HTTP path at which a known inference engine reports that it is ready.
+//! Without such a route, the decision is a guess. The guess is based on the program's listening ports, on whether it
+//! has accessed the model's weights, and on how long it has been idle. All points in time are given as durations since
+//! a common origin.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -6,9 +11,13 @@ use std::time::Duration;
 use super::engine::Owner;
 use super::health::Health;
 
-/// The ports that people choose for a server. The kernel assigns higher ports (`ip_local_port_range`, ip(7)), as for NCCL and Gloo.
+/// The port numbers that people choose for a server, called "chosen" ports here.
+///
+/// The kernel assigns higher numbers to programs that accept any port (`ip_local_port_range`, ip(7)), such as the
+/// libraries NCCL and Gloo.
 const CHOSEN_PORTS: Range<u16> = 1..32768;
-/// How long to wait for the answer of a health route after a port has opened. The route may be on the next port.
+/// How long to wait for a health route to answer after a port has opened, before guessing. The route may be on another
+/// port that the program is about to open.
 const ANSWER_TIME: Duration = Duration::from_secs(1);
 /// A program that listens on a chosen port may be ready after it stays idle for this long.
 const IDLE_TIME: Duration = Duration::from_secs(2);
@@ -16,9 +25,10 @@ const IDLE_TIME: Duration = Duration::from_secs(2);
 const IDLE_TIME_ON_OTHER_PORT: Duration = Duration::from_secs(10);
 /// After this much idle time, a guess is final. A shorter pause may be a wait for a lock or a GPU.
 const SETTLE_TIME: Duration = Duration::from_secs(20);
-/// How long to wait for a guess to become final. A server that has clients is never idle for long.
+/// How long to wait for a guess to become final. The limit is needed because a server that has clients may never be
+/// idle for [`SETTLE_TIME`].
 const GUESS_TIMEOUT: Duration = Duration::from_secs(300);
-/// How long to wait for a health route to succeed, or for the port of a server.
+/// How long to wait for a health route to succeed, or for the program to open its server's port.
 const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// What the caller has observed of the program.
@@ -35,7 +45,7 @@ pub struct Activity {
 /// What is known about the readiness of a program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum State {
-    /// Nothing suggests that it is ready, or its health route denies it.
+    /// Nothing suggests that the program is ready, or its health route says that it is not ready.
     Starting,
     /// It listens and may be ready, but may also still be warming up.
     Listening(Guess),
@@ -54,25 +64,27 @@ pub enum State {
     TimedOut,
 }
 
-/// When a program without a known health route seems to have become ready.
+/// The evidence that a program is ready, if no health route has confirmed it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Guess {
     /// The port that is most likely the server's.
     pub port: u16,
     /// When the program began to listen on it.
     pub listens_at: Duration,
-    /// Whether it had accessed its weights before that, as most servers do.
+    /// Whether the port is a chosen port, and the program accessed its weights before it listened there. Most servers
+    /// work in this order.
     pub had_weights: bool,
-    /// Since when the program is idle, if that is long enough to count.
+    /// When the program became idle. `None` if it has not been idle for long enough to suggest that it is ready.
     pub idle_since: Option<Duration>,
 }
 
 /// A TCP port on which the program began to listen.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Port {
-    /// 0 if the kernel chose it in listen(2).
+    /// The port number, or 0 if the kernel chose the port in listen(2).
     pub(super) number: u16,
     since: Duration,
+    /// The kind of process that listens on the port.
     owner: Owner,
     pub(super) health: Health,
 }
@@ -92,7 +104,7 @@ impl Port {
     }
 }
 
-/// The state that the rule keeps between two polls.
+/// What is remembered between two calls of [`Self::decide`].
 #[derive(Debug, Default)]
 pub(super) struct Decision {
     /// The port that is most likely the server's.
@@ -102,7 +114,7 @@ pub(super) struct Decision {
 }
 
 impl Decision {
-    /// `ports` are in the order in which they were opened.
+    /// Returns the program's current state. `ports` must be in the order in which they were opened.
     pub(super) fn decide(&mut self, ports: &[Port], activity: &Activity) -> State {
         let server_port = server_port(ports);
         self.port = server_port.map(|port| port.number);
@@ -111,7 +123,9 @@ impl Decision {
         }
 
         let reports_starting = ports.iter().any(|port| port.health == Health::Starting);
+        // While the answer of any port is outstanding, the program is neither confirmed as ready nor settled.
         let is_pending = ports.iter().any(|port| port.health == Health::Pending);
+        // The program cannot be ready while it has no server port, or while a health route says that it is starting.
         let port = match server_port {
             Some(port) if !reports_starting => port,
             _ if self.has_waited(LONG_TIMEOUT, activity) => return State::TimedOut,
@@ -122,7 +136,8 @@ impl Decision {
             return State::Ready { port: port.number, at, route };
         }
 
-        // The program may open the port of its server long after another one.
+        // The first sign may have come from another port, long before the server's port was opened. So the shorter
+        // timeout applies only once the server's own port has been open for that long.
         let has_listened_long = port.is_chosen() && activity.now >= port.since + GUESS_TIMEOUT;
         let timeout = if has_listened_long { GUESS_TIMEOUT } else { LONG_TIMEOUT };
         match guess(port, activity) {
@@ -133,13 +148,16 @@ impl Decision {
         }
     }
 
+    /// Whether `timeout` has passed since the program first seemed ready.
     fn has_waited(&self, timeout: Duration, activity: &Activity) -> bool {
         self.first_sign_at.is_some_and(|at| activity.now >= at + timeout)
     }
 }
 
-/// The port that is most likely the server's. Ollama's and llama.cpp's routers have a chosen port, and the children
-/// that load the models have other ones.
+/// Returns the port that is most likely the server's.
+///
+/// A chosen port is preferred even to another port of an engine's API. The reason is that the routers of Ollama and
+/// llama.cpp listen on a chosen port, while their children, which load the models, listen on other ports.
 fn server_port(ports: &[Port]) -> Option<&Port> {
     let candidates = || ports.iter().filter(|port| port.may_serve());
     let is_api = |port: &Port| matches!(port.owner, Owner::Api(_));
@@ -151,7 +169,9 @@ fn server_port(ports: &[Port]) -> Option<&Port> {
         .or_else(|| candidates().next())
 }
 
-/// When the last health route succeeded, and its path.
+/// Returns the time and the path of the health route that succeeded last.
+///
+/// Some engines report success even without a model. Their routes count only once weights have been accessed.
 fn confirmation(ports: &[Port], activity: &Activity) -> Option<(Duration, &'static str)> {
     let confirm = |port: &Port| {
         let (Owner::Api(engine), Health::Ready(at)) = (port.owner, port.health) else { return None };
@@ -163,7 +183,10 @@ fn confirmation(ports: &[Port], activity: &Activity) -> Option<(Duration, &'stat
     ports.iter().filter_map(confirm).max()
 }
 
-/// Guesses from the port and the idle time, for a program that has accessed weights.
+/// Guesses whether the program is ready. Returns `None` if it does not seem ready.
+///
+/// The program must have accessed weights. In addition, it must either have been idle for long enough, or have opened a
+/// chosen port after the weights and at least [`ANSWER_TIME`] ago.
 fn guess(port: &Port, activity: &Activity) -> Option<Guess> {
     activity.weights_at?;
 
@@ -176,6 +199,7 @@ fn guess(port: &Port, activity: &Activity) -> Option<Guess> {
     (idle_since.is_some() || is_unanswered).then_some(guess)
 }
 
+/// Whether there is a first sign that the program is ready. The timeouts begin with that sign.
 fn seems_ready(port: &Port, activity: &Activity) -> bool {
     let is_idle_with_weights = activity.weights_at.is_some() && idle_time(activity) >= IDLE_TIME;
     is_idle_with_weights || is_opened_after_weights(port, activity)

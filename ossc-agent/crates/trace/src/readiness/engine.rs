@@ -1,14 +1,16 @@
-//! Recognizes the inference servers whose health routes are known, by their command lines.
+//! Recognizes known inference servers by their command lines.
 //!
-//! A request goes only to the port of such a server's HTTP API. The other ports of a program speak protocols such as
-//! Gloo's, whose servers may fail on unexpected bytes.
+//! Each of these servers (engines) has a health route, an HTTP path that reports whether the server is ready. Health
+//! requests must go only to the port of the engine's HTTP API. Its other ports use protocols such as that of the Gloo
+//! library, whose servers may fail on unexpected bytes.
 
 use ossc_sys::procfs;
 
 /// An inference server.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Engine {
-    /// The first words of its command lines. A Python interpreter and its options may precede them.
+    /// The ways to start the server, each given by the first words of its command line. A Python interpreter and the
+    /// interpreter's options may precede these words.
     commands: &'static [&'static [&'static str]],
     api_port: ApiPort,
     /// The path of its health route.
@@ -21,9 +23,9 @@ pub(super) struct Engine {
 /// Which port serves the HTTP API.
 #[derive(Debug, PartialEq, Eq)]
 enum ApiPort {
-    /// The server listens on no other port.
+    /// Whichever port the server's own process listens on, because it opens only one.
     Any,
-    /// The value of this option, or else the default.
+    /// The port that this command line option names, or `default` if the option is absent.
     Option { name: &'static str, default: u16 },
 }
 
@@ -32,13 +34,15 @@ enum ApiPort {
 pub(super) enum WhileStarting {
     /// With this HTTP status.
     Status(u16),
-    /// With status 200, too, but the `status` in the JSON is not that of a ready runner.
+    /// With HTTP status 200, as afterwards. Only the field `status` in the JSON body tells whether an Ollama runner is
+    /// ready.
     RunnerStatus,
 }
 
 static ENGINES: [&Engine; 6] = [&LLAMA_SERVER, &VLLM, &SGLANG, &TGI, &TRITON, &OLLAMA_RUNNER];
 
-/// llama.cpp's server listens before it loads the model. Without a model, it routes requests to children that load one each.
+/// llama.cpp's server listens before it loads the model. If it is started without a model, it acts as a router, and
+/// passes requests to child processes that each load one model.
 pub(super) static LLAMA_SERVER: Engine = Engine {
     commands: &[&["llama-server"]],
     api_port: ApiPort::Any,
@@ -56,7 +60,7 @@ pub(super) static VLLM: Engine = Engine {
     runs_without_model: false,
 };
 
-/// `SGLang` listens before its warm-up. The first successful request generates a token, and takes a second
+/// `SGLang` listens before its warm-up. Its first successful health check generates a token, and so takes a second
 /// (python/sglang/srt/entrypoints/http_server.py).
 static SGLANG: Engine = Engine {
     commands: &[&["sglang", "serve"], &["sglang.launch_server"]],
@@ -66,7 +70,8 @@ static SGLANG: Engine = Engine {
     runs_without_model: false,
 };
 
-/// The launcher passes `--port` to the router, whose first check runs the model once (backends/v3/src/backend.rs).
+/// Text Generation Inference. Its launcher passes `--port` on to its router, which serves the API. The router's first
+/// health check runs the model once (backends/v3/src/backend.rs).
 static TGI: Engine = Engine {
     commands: &[&["text-generation-router"], &["text-generation-launcher"]],
     api_port: ApiPort::Option { name: "--port", default: 3000 },
@@ -75,7 +80,7 @@ static TGI: Engine = Engine {
     runs_without_model: false,
 };
 
-/// `HandleServerHealth` in src/http_server.cc.
+/// NVIDIA's Triton server. Its health route is implemented by `HandleServerHealth` in src/http_server.cc.
 static TRITON: Engine = Engine {
     commands: &[&["tritonserver"]],
     api_port: ApiPort::Option { name: "--http-port", default: 8000 },
@@ -84,7 +89,8 @@ static TRITON: Engine = Engine {
     runs_without_model: false,
 };
 
-/// `ollama serve` has no health route, but it starts a runner for each model (llm/server.go).
+/// `ollama serve` has no health route. But it starts a runner process for each model, and the runner has such a route
+/// (llm/server.go).
 static OLLAMA_RUNNER: Engine = Engine {
     commands: &[&["ollama", "runner"]],
     api_port: ApiPort::Any,
@@ -105,13 +111,15 @@ pub(super) enum Owner {
 }
 
 impl Owner {
-    /// Looks at the command lines of the listening process and its ancestors.
+    /// Finds out who owns a port on which the process `pid` listens, from the command lines of that process and its
+    /// ancestors.
     pub(super) fn of_port(pid: u32, port: u16) -> Self {
         let lineage = std::iter::successors(Some(pid), |pid| procfs::parent_pid(*pid).ok());
         Self::of_command_lines(lineage.map(command_line), port)
     }
 
-    /// `command_lines` begins with that of the listening process, and continues with its ancestors.
+    /// `command_lines` yields the command line of the listening process, and then those of its ancestors. The first
+    /// command line that starts a known engine decides.
     fn of_command_lines(command_lines: impl Iterator<Item = Vec<String>>, port: u16) -> Self {
         for (generation, words) in command_lines.enumerate() {
             let Some(engine) = ENGINES.into_iter().find(|engine| engine.is_started_by(&words)) else {
@@ -119,7 +127,8 @@ impl Owner {
             };
             let is_listener = generation == 0;
 
-            // With several API servers, vLLM's children listen on a socket of their parent.
+            // If an option names the port, a descendant of the engine may be the listener. For example, when vLLM runs
+            // several API servers, its children listen on a socket that their parent created.
             let is_api = match engine.api_port {
                 ApiPort::Any => is_listener,
                 ApiPort::Option { name, default } => port == port_option(&words, name).unwrap_or(default),
@@ -127,7 +136,8 @@ impl Owner {
 
             return match (is_api, is_listener) {
                 (true, _) => Self::Api(engine),
-                // A configuration file may have chosen the port.
+                // The engine itself listens on an unexpected port. That may still be its API, because a configuration
+                // file may have chosen the port.
                 (false, true) => Self::Other,
                 (false, false) => Self::Worker,
             };
@@ -137,6 +147,7 @@ impl Owner {
 }
 
 impl Engine {
+    /// Whether this command line starts the engine. Directories in the words are ignored.
     fn is_started_by(&self, command_line: &[String]) -> bool {
         let mut words = command_line.iter().map(|word| file_name(word)).peekable();
         let interpreter = words.next_if(|word| word.starts_with("python"));
@@ -145,6 +156,7 @@ impl Engine {
             while words.next_if(|word| word.starts_with('-')).is_some() {}
         }
 
+        // No entry of `commands` has more than two words.
         let words: Vec<_> = words.take(2).collect();
         self.commands.iter().any(|command| words.starts_with(command))
     }

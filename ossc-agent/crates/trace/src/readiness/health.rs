@@ -1,7 +1,8 @@
-//! Polls the health route of an engine until it succeeds.
+//! Polls an inference engine's health route (an HTTP path) until the engine is ready.
 //!
 //! The requests go to the address of the engine's own socket, in the engine's network namespace. They bypass proxies,
-//! and carry no credentials. The engine may log each of them, so the pauses grow.
+//! and carry no credentials. The engine may log each request, so the pauses between requests grow over time to keep its
+//! log short.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _, Write as _};
@@ -16,12 +17,13 @@ use ossc_base::lock;
 use ossc_sys::process::monotonic_ns;
 use ossc_sys::procfs;
 
-/// Bounds of the pause between two requests, which is an eighth of the time since the first one.
+/// The shortest and the longest pause between two requests. Within these bounds, the pause is an eighth of the time
+/// since the first request.
 const MIN_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_millis(250);
 /// Timeout of a request. SGLang's check may take 20 s.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// The rest of a longer response is ignored.
+/// Maximum number of bytes that are read from a response. The rest is ignored.
 const MAX_RESPONSE_BYTES: u64 = 4096;
 
 /// What is known from the health route of a port.
@@ -39,12 +41,14 @@ pub(super) enum Health {
     Closed,
 }
 
-/// The result of a thread that polls a route. The thread exits when this is dropped.
+/// A handle to the thread that polls a route, with that thread's latest result. The thread exits when the handle is
+/// dropped.
 #[derive(Debug)]
 pub(super) struct HealthCheck(Arc<Mutex<Health>>);
 
 impl HealthCheck {
-    /// Starts to poll. Returns `None` if /proc does not show that the process listens on this port.
+    /// Starts a thread that polls the route. Returns `None` if /proc does not show that the process listens on this
+    /// port, or if the thread cannot be started.
     pub(super) fn start(engine: &'static Engine, pid: u32, port: u16, origin_ns: u64) -> Option<Self> {
         let poller = Poller { engine, pid, address: listening_address(pid, port)?, origin_ns };
 
@@ -68,11 +72,13 @@ struct Poller {
 }
 
 impl Poller {
+    /// Polls the route and stores each answer in `result`, for as long as the engine says that it is starting.
     fn run(&self, result: &Weak<Mutex<Health>>) {
         let can_connect = enter_network_of(self.pid).is_ok();
         let began = Instant::now();
 
         let mut health = Health::Pending;
+        // Stop when the `HealthCheck` has been dropped.
         while result.strong_count() > 0 {
             health = if can_connect { self.poll(health) } else { Health::Unknown };
             if let Some(result) = result.upgrade() {
@@ -90,13 +96,15 @@ impl Poller {
         let response = match self.request() {
             Ok(response) => response,
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => return Health::Closed,
+            // Treat any other failure like an invalid response.
             Err(_) => String::new(),
         };
 
         match is_ready(self.engine.while_starting, &response) {
             Some(true) => Health::Ready(Duration::from_nanos(monotonic_ns().saturating_sub(self.origin_ns))),
             Some(false) => Health::Starting,
-            // The route has worked before, so the engine is too busy to answer, or is exiting.
+            // There is no valid answer, although the route has worked before. The engine is probably too busy to
+            // answer, or is exiting, so keep polling.
             None if previous == Health::Starting => Health::Starting,
             None => Health::Unknown,
         }
@@ -130,14 +138,15 @@ fn is_ready(while_starting: WhileStarting, response: &str) -> Option<bool> {
         WhileStarting::RunnerStatus if status == 200 => {
             let answer: serde_json::Value = serde_json::from_str(body).ok()?;
             let runner_status = answer.get("status")?;
-            // Older versions of Ollama send a text in place of `ServerStatusReady`.
+            // 0 is Ollama's `ServerStatusReady`. Older versions of Ollama send a text instead of the number.
             Some(*runner_status == 0 || *runner_status == "ok")
         }
         _ => None,
     }
 }
 
-/// The address at which a client reaches the socket of a process that listens on `port`.
+/// Returns the address at which a client can reach the process `pid` on `port`. If the process listens on all
+/// addresses, that is the loopback address.
 fn listening_address(pid: u32, port: u16) -> Option<SocketAddr> {
     let open_files = procfs::open_files(pid);
     let (_, mut address) = procfs::tcp_listeners(pid).find(|(socket, address)| {
@@ -152,7 +161,8 @@ fn listening_address(pid: u32, port: u16) -> Option<SocketAddr> {
     Some(address)
 }
 
-/// Moves this thread into the network namespace of a process. Outside of it, the port may be another program's.
+/// Moves this thread into the network namespace of a process. In any other namespace, the same port number may belong
+/// to an unrelated program.
 fn enter_network_of(pid: u32) -> io::Result<()> {
     let namespace = format!("/proc/{pid}/ns/net");
     if fs::read_link(&namespace)? != fs::read_link("/proc/thread-self/ns/net")? {

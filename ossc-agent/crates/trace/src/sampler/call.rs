@@ -1,8 +1,8 @@
-//! Decodes the system call in which a thread sleeps. The module is pure.
+//! Decodes the system call in which a thread sleeps, without doing any I/O.
 
 use nix::libc;
 
-/// The number that /proc/PID/syscall shows outside of any call.
+/// The call number that /proc/PID/syscall shows for a thread that sleeps outside of any system call.
 const NO_CALL: i64 = -1;
 
 /// A system call, reduced to what it waits for.
@@ -10,7 +10,7 @@ const NO_CALL: i64 = -1;
 pub(super) enum Call {
     /// Uses a descriptor, which may be a file, a device, a socket or a pipe.
     Descriptor(i32, Direction),
-    /// Copies from this descriptor to another one. Either may cause the wait.
+    /// Copies from this descriptor to another descriptor. Either of the two may cause the wait.
     Copy(i32),
     /// Takes a lock on the file with this descriptor.
     Lock(i32),
@@ -22,7 +22,7 @@ pub(super) enum Call {
     Select { count: u64, sets: [u64; 2] },
     /// epoll_wait(2) on this descriptor.
     Epoll(i32),
-    /// Waits for a child process, or for a signal, as shells do.
+    /// Waits for a child process. Waiting for a signal counts too, because that is how shells wait for their children.
     Child,
     /// Waits only for a timer.
     Sleep,
@@ -59,6 +59,7 @@ pub(super) fn decode(number: i64, arguments: [u64; 6]) -> Call {
         | libc::SYS_connect
         | libc::SYS_recvfrom
         | libc::SYS_recvmsg => Call::Descriptor(int(first), Direction::Read),
+        // The fourth argument of mmap(2) holds the flags, and the fifth is the descriptor of the mapped file.
         libc::SYS_mmap if int(fourth) & libc::MAP_ANONYMOUS == 0 => {
             Call::Descriptor(int(fifth), Direction::Read)
         }
@@ -76,10 +77,12 @@ pub(super) fn decode(number: i64, arguments: [u64; 6]) -> Call {
         | libc::SYS_sendto
         | libc::SYS_sendmsg => Call::Descriptor(int(first), Direction::Write),
 
+        // sendfile(2) takes its source as the second argument, and copy_file_range(2) as the first.
         libc::SYS_sendfile => Call::Copy(int(second)),
         libc::SYS_copy_file_range => Call::Copy(int(first)),
 
         libc::SYS_flock => Call::Lock(int(first)),
+        // These two commands of fcntl(2) wait for a lock.
         libc::SYS_fcntl if matches!(int(second), libc::F_SETLKW | libc::F_OFD_SETLKW) => {
             Call::Lock(int(first))
         }
@@ -104,7 +107,8 @@ pub(super) fn decode(number: i64, arguments: [u64; 6]) -> Call {
     }
 }
 
-/// Decodes the calls that newer architectures have replaced.
+/// Decodes the old calls that x86-64 still has. Newer architectures have only their successors, such as openat(2) for
+/// open(2).
 #[cfg(target_arch = "x86_64")]
 fn decode_legacy(number: i64, arguments: [u64; 6]) -> Call {
     let [first, second, ..] = arguments;
@@ -127,6 +131,7 @@ fn decode_legacy(_number: i64, _arguments: [u64; 6]) -> Call {
     Call::Other
 }
 
+/// Returns a call on the path at `address`, where a relative path starts at the working directory.
 fn path(address: u64, direction: Direction) -> Call {
     Call::Path { directory: libc::AT_FDCWD, address, direction }
 }
@@ -135,16 +140,18 @@ fn direction_of_open(flags: u64) -> Direction {
     if int(flags) & (libc::O_CREAT | libc::O_TRUNC) == 0 { Direction::Read } else { Direction::Write }
 }
 
+/// Decodes poll(2). Without any descriptors, the call only waits for its timeout.
 fn poll(address: u64, count: u64) -> Call {
     if count == 0 { Call::Sleep } else { Call::Poll { address, count } }
 }
 
-/// Python before 3.11 sleeps in select(2) without descriptors.
+/// Decodes select(2). Without any descriptors, the call only waits for its timeout. Python before 3.11 sleeps in this
+/// way.
 fn select([count, read_set, write_set, ..]: [u64; 6]) -> Call {
     if count == 0 { Call::Sleep } else { Call::Select { count, sets: [read_set, write_set] } }
 }
 
-/// An argument of type `int`.
+/// Converts the value of a register to an argument of the C type `int`.
 #[expect(clippy::cast_possible_truncation, reason = "the kernel ignores the upper half, too")]
 fn int(argument: u64) -> i32 {
     argument as i32

@@ -14,10 +14,12 @@ struct Child<'t> {
     parent: u32,
 }
 
-/// The descendant for which the process `pid` waits, if `wait` is for its children or for their output.
+/// Returns the descendant for which the process `pid` waits. `wait` must be a wait for children or for pipes. For
+/// pipes, only a child that writes its output to one of the pipes counts.
 ///
-/// Of several children, a shell waits for the newest. If that child is ossc and has not started a program yet,
-/// the parent waits for the model.
+/// If several children qualify, the newest is chosen, because that is the child for which a shell waits. If that child
+/// is ossc, the program that ossc has started is named instead. If ossc has not started a program yet, the parent is
+/// waiting for the model.
 pub(super) fn awaited(pid: u32, wait: &Wait, threads: &[LiveThread]) -> Option<Blocker> {
     let mut processes: Vec<_> = threads
         .iter()
@@ -47,7 +49,8 @@ fn writes_to(pid: u32, pipes: &[PathBuf]) -> bool {
     targets.into_iter().flatten().any(|target| pipes.contains(&target))
 }
 
-/// The first descendant of a process of ossc that is not ossc itself. `processes` lists parents before their children.
+/// Returns the first descendant of the process `ossc` that does not belong to ossc. `processes` must list parents
+/// before their children.
 fn program_below(ossc: u32, processes: &[Child<'_>]) -> Option<u32> {
     let mut family = vec![ossc];
 

@@ -1,8 +1,11 @@
-//! Chooses which of many sleeping threads holds up the program. The module is pure.
+//! Chooses which of many sleeping threads is delaying the program.
 //!
-//! Most threads of an engine sleep throughout its start: heartbeats, thread pools, readers of sockets. Naming their waits
-//! would be wrong. So the main thread speaks for each process, and another thread counts only if it later wakes the
-//! main thread. In doubt, the moment stays idle.
+//! Most threads of an inference engine sleep throughout its startup, for example heartbeats, thread pools and readers
+//! of sockets. Their waits delay nothing, so it would be wrong to report them. Therefore each process is represented by
+//! its main thread. The wait of another thread counts only if that thread later wakes the main thread. If no wait
+//! qualifies, the time is reported as idle.
+//!
+//! A wait that may be to blame is called a suspect. The module does no I/O.
 
 use std::path::PathBuf;
 
@@ -14,6 +17,7 @@ use crate::samples::Suspect;
 /// What one thread waits for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Wait {
+    /// Something that was identified, such as a file, a lock or a host.
     Named(Blocker),
     /// The exit of a child process.
     Children,
@@ -36,6 +40,7 @@ impl Examined<'_> {
         self.thread.tid == self.thread.pid
     }
 
+    /// Returns this thread's wait as an unconditional suspect, if the cause of the wait was identified.
     fn suspect(&self) -> Option<Suspect> {
         match self.wait {
             Wait::Named(blocker) => {
@@ -46,23 +51,28 @@ impl Examined<'_> {
     }
 }
 
-/// The wait to blame while some thread sleeps uninterruptibly.
+/// Returns the wait to blame at a moment when at least one thread sleeps uninterruptibly.
 pub(super) fn while_blocked(threads: &[Examined<'_>]) -> Option<Suspect> {
     let blocked = threads.iter().filter(|thread| thread.is_uninterruptible);
     blocked.filter_map(Examined::suspect).min_by_key(|suspect| rank(&suspect.blocker))
 }
 
-/// The waits that may be to blame while all threads sleep, the most likely first. Only the last of them can be
-/// unconditional. `child_of` names the child that a process waits for.
+/// Returns the waits that may be to blame at a moment when all threads sleep, with the most likely wait first.
+///
+/// A suspect with `only_if` counts only if that wake-up happens later. The list ends at the first suspect without such
+/// a condition, because later suspects could never be chosen. `child_of` identifies the child process for which a
+/// process waits.
 pub(super) fn while_idle(
     threads: &[Examined<'_>],
     child_of: impl Fn(u32, &Wait) -> Option<Blocker>,
 ) -> Vec<Suspect> {
-    // No thread waits for a file just to pass the time.
+    // A wait for storage counts in any thread, not only in a main thread, because background threads do not idle in
+    // that way.
     let named = threads.iter().filter_map(Examined::suspect);
     let mut suspects: Vec<_> = named.filter(|suspect| suspect.blocker.kind.row() == Row::Disk).collect();
 
-    // The newest process comes first, and wins among equals: it is the one that its ancestors wait for.
+    // Put the newest process first, so that it wins among suspects of equal rank. Its ancestors are probably only
+    // waiting for it.
     let mut mains: Vec<_> = threads.iter().filter(|thread| thread.is_main()).collect();
     mains.sort_by_key(|main| std::cmp::Reverse(main.thread.begin_ns));
 
@@ -78,7 +88,8 @@ pub(super) fn while_idle(
         }
     }
 
-    // A sleep may be a poll, a heartbeat or a background job, while a main thread waits for the real cause.
+    // If a main thread waits for something unidentified, that is probably the real cause. Do not blame a timed sleep
+    // then, because the sleep may belong to a poll, a heartbeat or a background job.
     if mains.iter().any(|main| *main.wait == Wait::Unknown) {
         suspects.retain(|suspect| suspect.blocker.kind != Kind::Sleep);
     }
@@ -102,7 +113,10 @@ fn waits_of_helpers(main: &Examined<'_>, threads: &[Examined<'_>]) -> Vec<Suspec
     suspects.collect()
 }
 
-/// The lowest rank wins. A wait for something outside the program explains the waits within it.
+/// Returns the priority of a blocker. The blocker with the lowest number is blamed.
+///
+/// Waits for something outside the program come first, because they explain why other parts of the program wait for
+/// each other.
 fn rank(blocker: &Blocker) -> u8 {
     match blocker.kind {
         Kind::Mount => 0,

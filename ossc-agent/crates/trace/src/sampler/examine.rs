@@ -17,16 +17,18 @@ use crate::causes::{Blocker, Kind};
 use crate::live_threads::{LiveThread, Snapshot};
 use ossc_sys::procfs::{self, ThreadState};
 
-/// A thread that polls more descriptors than this does not wait for a particular one.
+/// Maximum number of descriptors that are examined for one poll. A thread that polls more descriptors is assumed not to
+/// wait for any particular one.
 const POLLED_MAX: usize = 256;
-/// Size of a `struct pollfd`, which begins with the descriptor.
+/// The size of a `struct pollfd`. Its first member is the descriptor.
 const POLLFD_BYTES: usize = 8;
+/// The maximum length of a path (`PATH_MAX`). It also serves as the smallest size of a page of memory.
 const PATH_BYTES_MAX: usize = 4096;
 
-/// The sleep of a thread.
+/// How a thread sleeps, and what it waits for.
 #[derive(Debug)]
 pub(super) struct Sleep {
-    /// Whether the timeline counts it as waiting for the disk.
+    /// Whether signals cannot wake the thread. The timeline counts such a sleep as waiting for the disk.
     pub(super) is_uninterruptible: bool,
     pub(super) wait: Wait,
 }
@@ -39,13 +41,14 @@ pub(super) struct Examiner {
 }
 
 impl Examiner {
-    /// Returns `None` if the thread is awake, or wakes during the examination.
+    /// Finds out what a thread waits for. Returns `None` if the thread is awake, or wakes during the examination.
     pub(super) fn examine(&mut self, thread: &LiveThread, snapshot: &Snapshot) -> Option<Sleep> {
         let call = current_call(thread.tid)?;
         let is_uninterruptible = is_uninterruptible(thread)?;
 
         let wait = match self.wait_in(call, thread, snapshot) {
-            // A local disk never lets a thread sleep interruptibly, but a named pipe on it does.
+            // A thread that waits for a local disk always sleeps uninterruptibly. This thread does not, so it waits for
+            // something else, such as a named pipe that is stored on the disk.
             Some(Wait::Named(blocker))
                 if !is_uninterruptible && matches!(blocker.kind, Kind::Read | Kind::Memory) =>
             {
@@ -54,24 +57,28 @@ impl Examiner {
             wait => wait.unwrap_or(Wait::Unknown),
         };
 
-        // If the thread has moved on, the descriptor may refer to another file.
+        // Discard the result if the thread has meanwhile left the call. The descriptor that was examined might then
+        // have referred to another file.
         let is_in_same_call = current_call(thread.tid)? == call;
         is_in_same_call.then_some(Sleep { is_uninterruptible, wait })
     }
 
+    /// Returns what a thread that sleeps in `call` waits for, or `None` if that cannot be determined.
     fn wait_in(&mut self, call: Call, thread: &LiveThread, snapshot: &Snapshot) -> Option<Wait> {
         let tid = thread.tid;
 
         let blocker = match call {
             Call::Descriptor(descriptor, direction) => {
                 let target = descriptor_target(tid, descriptor)?;
+                // A target that is not a path, such as `socket:[7]`, is not a file on any storage.
                 if !target.is_absolute() {
                     return self.wait_for_any(&[descriptor], thread, snapshot);
                 }
                 storage::open_file(tid, descriptor, &target, direction)?
             }
             Call::Copy(source) => {
-                // Either file may cause the wait, so the source is blamed only if it is on FUSE or a share.
+                // A copy may be waiting for its source or for its destination. So the source is blamed only if it is on
+                // a FUSE mount or a network share.
                 let target = descriptor_target(tid, source)?;
                 let blocker = storage::open_file(tid, source, &target, Direction::Read)?;
                 if blocker.kind != Kind::Mount {
@@ -86,6 +93,7 @@ impl Examiner {
             Call::Lock(descriptor) => {
                 self.locks.awaited(thread, descriptor_target(tid, descriptor)?, snapshot)
             }
+            // A thread that sleeps for a fixed time may be pausing between attempts to take a lock.
             Call::Sleep => match self.locks.polled(thread, snapshot) {
                 Some(lock) => lock,
                 None => Blocker::new(Kind::Sleep, procfs::name_of(thread.pid).ok()?),
@@ -105,7 +113,7 @@ impl Examiner {
         Some(Wait::Named(blocker))
     }
 
-    /// The wait of a thread that continues when one of these sockets or pipes is ready.
+    /// Returns what a thread waits for if any of these descriptors (sockets or pipes) could wake it.
     fn wait_for_any(
         &mut self,
         descriptors: &[i32],
@@ -123,7 +131,7 @@ impl Examiner {
     }
 }
 
-/// The call in which a thread sleeps. `None` if it is awake or has exited.
+/// Returns the system call in which a thread sleeps, or `None` if the thread is awake or has exited.
 fn current_call(tid: u32) -> Option<Call> {
     match procfs::thread_state(tid).ok()? {
         ThreadState::Running => None,
@@ -133,11 +141,13 @@ fn current_call(tid: u32) -> Option<Call> {
     }
 }
 
-/// Reads the state, which follows the name in parentheses (proc_pid_stat(5)). `None` if the thread is awake.
+/// Whether a thread sleeps uninterruptibly. Returns `None` if the thread is awake or has exited.
 fn is_uninterruptible(thread: &LiveThread) -> Option<bool> {
     let stat = fs::read(format!("/proc/{}/task/{}/stat", thread.pid, thread.tid)).ok()?;
     let name_end = stat.iter().rposition(|byte| *byte == b')')?;
 
+    // The state is the letter after the thread's name, which ends with `) ` (proc_pid_stat(5)). `R` means running. `D`
+    // and `I` are the uninterruptible kinds of sleep.
     match stat.get(name_end + 2)? {
         b'R' => None,
         state => Some(matches!(state, b'D' | b'I')),
@@ -157,9 +167,11 @@ fn read_memory(tid: u32, address: u64, length: usize) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// Reads the path argument of a call, and makes it absolute.
+/// Reads the path argument of a call from the thread's memory at `address`, and makes the path absolute. A relative
+/// path starts at the descriptor `directory`, as in openat(2).
 fn read_path(tid: u32, directory: i32, address: u64) -> Option<PathBuf> {
-    // The kernel has just read the path, so its pages are present. The page after it may belong to a hung mount.
+    // Read one page at a time, and stop at the path's terminating zero. The kernel has just read the path, so these
+    // pages are in memory. The following page might be mapped from a hung mount, and reading it would block.
     let mut bytes = Vec::new();
     while !bytes.contains(&0) && bytes.len() < PATH_BYTES_MAX {
         let next = address.checked_add(bytes.len() as u64)?;
@@ -178,6 +190,7 @@ fn read_path(tid: u32, directory: i32, address: u64) -> Option<PathBuf> {
     Some(base.join(path))
 }
 
+/// Reads the descriptors from the array of `count` entries that a thread has passed to poll(2).
 fn read_poll_array(tid: u32, address: u64, count: u64) -> Option<Vec<i32>> {
     let count = usize::try_from(count).ok().filter(|count| *count <= POLLED_MAX)?;
     let array = read_memory(tid, address, count * POLLFD_BYTES)?;
@@ -186,7 +199,10 @@ fn read_poll_array(tid: u32, address: u64, count: u64) -> Option<Vec<i32>> {
     entries.map(|entry| entry.first_chunk().copied().map(i32::from_ne_bytes)).collect()
 }
 
-/// Reads the bit sets of select(2). All supported architectures are little-endian.
+/// Returns the descriptors in the bit sets that a thread has passed to select(2). `sets` holds the addresses of the
+/// sets, with 0 for an unused set.
+///
+/// The sets are arrays of words, but can be read byte by byte because all supported architectures are little-endian.
 fn read_select_sets(tid: u32, count: u64, sets: [u64; 2]) -> Option<Vec<i32>> {
     let count = usize::try_from(count).ok()?.min(libc::FD_SETSIZE);
     let mut descriptors = Vec::new();

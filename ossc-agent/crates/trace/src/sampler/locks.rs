@@ -1,8 +1,9 @@
 //! Names the lock for which a thread waits, and finds its holder.
 //!
-//! The holder is found by its descriptors. /proc/locks would name the process that took the lock, which may have exited,
-//! and it does not list a lock that is taken by creating a file. If no process has such a file open, the
-//! file may contain the process id of its owner.
+//! The holder is found by searching the open descriptors of all processes. /proc/locks is not used, for two reasons. It
+//! names the process that originally took the lock, which may have exited. It also does not list locks that consist
+//! only in the existence of a file. If no process has such a file open, the file's content is checked for the pid of
+//! its owner.
 
 use std::collections::HashMap;
 use std::fs;
@@ -14,38 +15,42 @@ use crate::causes::{Blocker, Kind};
 use crate::live_threads::{Attempt, LiveThread, Snapshot};
 use ossc_sys::procfs;
 
-/// How long the result of a search is reused. A search reads the descriptors of all processes.
+/// How long the result of a search for a holder is reused. A search is expensive, because it reads the descriptors of
+/// all processes.
 const CACHE_TIME: Duration = Duration::from_secs(1);
-/// Maximum size of a lock file that is searched for a process id, which a host name may follow.
+/// Maximum size of a lock file that is searched for a pid. It leaves room for a host name after the pid.
 const PID_FILE_BYTES_MAX: u64 = 512;
 /// The unit of a process's start time in /proc (`USER_HZ`).
 const TICK: Duration = Duration::from_millis(10);
-/// The error that is allowed when the age of a process is compared with the age of a file.
+/// How much younger than a lock file a process may appear to be, and still count as the file's owner.
 const AGE_TOLERANCE: Duration = Duration::from_secs(1);
 
-/// Finds the holders of locks.
+/// Finds the holders of locks. For each lock file, it caches the result of the last search and the time of that search.
 #[derive(Debug, Default)]
 pub(super) struct Locks(HashMap<PathBuf, (Instant, Blocker)>);
 
 /// The result of a search for the holder of a lock.
 enum Holder {
     Process(u32),
-    /// A file of that name is open, but under another path or in another container.
+    /// No holder was identified, but there may be one. For example, a file of the same name is open under another path,
+    /// or in another container.
     Unknown,
+    /// No process has a file of that name open.
     Nobody,
 }
 
 impl Locks {
-    /// The lock on this file, for which the thread waits in flock(2) or fcntl(2).
+    /// Describes the lock on `path`, for which the thread waits in flock(2) or fcntl(2).
     pub(super) fn awaited(&mut self, thread: &LiveThread, path: PathBuf, snapshot: &Snapshot) -> Blocker {
         self.blocker(thread, path, Attempt::Locked, snapshot)
     }
 
-    /// The lock that a sleeping thread is polling, if any.
+    /// Describes the lock that a sleeping thread has just failed to take, if there is such a lock.
     pub(super) fn polled(&mut self, thread: &LiveThread, snapshot: &Snapshot) -> Option<Blocker> {
         let (path, attempt) = thread.refused_lock()?;
         let directory = fs::read_link(format!("/proc/{}/cwd", thread.tid)).ok()?;
 
+        // Collecting the components removes any `.` from the path.
         let path = directory.join(path).components().collect();
         Some(self.blocker(thread, path, attempt, snapshot))
     }
@@ -72,6 +77,7 @@ impl Locks {
         match holder {
             Holder::Process(pid) => {
                 blocker.detail = procfs::name_of(pid).ok().map(|name| format!("{name} {pid}"));
+                // If a traced process holds the lock, the real cause is whatever delays that process.
                 blocker.is_indirect = snapshot.threads.iter().any(|thread| thread.pid == pid);
             }
             Holder::Nobody if attempt == Attempt::Exists => blocker.kind = Kind::StaleLock,
@@ -83,6 +89,7 @@ impl Locks {
     }
 }
 
+/// Searches all processes for the holder of the lock on `path`, for which the process `waiter` waits.
 fn find_holder(waiter: u32, path: &Path, attempt: Attempt) -> Holder {
     let namespace_of = |pid| fs::read_link(format!("/proc/{pid}/ns/mnt")).ok();
     let Ok(processes) = procfs::process_ids() else { return Holder::Unknown };
@@ -100,6 +107,7 @@ fn find_holder(waiter: u32, path: &Path, attempt: Attempt) -> Holder {
 
             holder = Holder::Unknown;
             let is_same_file = target == path && namespace_of(pid) == namespace_of(waiter);
+            // If the file's existence is the lock, any process that has the file open counts as its holder.
             if is_same_file && (attempt == Attempt::Exists || holds_lock(pid, &descriptor)) {
                 return Holder::Process(pid);
             }
@@ -108,9 +116,9 @@ fn find_holder(waiter: u32, path: &Path, attempt: Attempt) -> Holder {
     holder
 }
 
-/// The live process whose id is the first word of this lock file.
+/// Returns the pid that is the first word of this lock file, if that process is alive and may have written the file.
 fn owner_in_pid_file(waiter: u32, path: &Path) -> Option<u32> {
-    // In a container, the id would refer to another process than it does here.
+    // If the waiter is in another pid namespace, the pid in the file means a different process to it than to us.
     let waiter_namespace = fs::read_link(format!("/proc/{waiter}/ns/pid")).ok()?;
     if waiter_namespace != fs::read_link("/proc/self/ns/pid").ok()? {
         return None;
@@ -119,7 +127,7 @@ fn owner_in_pid_file(waiter: u32, path: &Path) -> Option<u32> {
     let (text, written_at) = storage::read_local_file(waiter, path, PID_FILE_BYTES_MAX)?;
     let pid = text.split_whitespace().next()?.parse().ok()?;
 
-    // A process that is younger than the file has only reused the id of the owner.
+    // A process that is younger than the file cannot have written it. It has merely been given the former owner's pid.
     let file_age = written_at.elapsed().unwrap_or_default();
     let is_old_enough = process_age(pid)? + AGE_TOLERANCE >= file_age;
     (is_old_enough && procfs::is_alive(pid)).then_some(pid)

@@ -1,7 +1,8 @@
 //! Decides whether a memory limit is the reason why a program reads from the disk.
 //!
-//! A full cgroup alone proves nothing, because the page cache fills any limit. The evidence is that the cgroup also
-//! reads pages again that it has evicted, which the kernel counts as refaults.
+//! A cgroup that is at its memory limit proves nothing, because the page cache grows until it reaches any limit. The
+//! limit does harm only if the cgroup also rereads pages that the kernel has evicted. The kernel counts these rereads
+//! as "refaults".
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -11,7 +12,8 @@ use crate::causes::{Blocker, Kind};
 use ossc_base::ByteSize;
 use ossc_sys::memory;
 
-/// A limit is blamed for this long after its count of refaults has grown. The kernel updates the count in batches.
+/// How long a limit is blamed after the cgroup's count of refaults has grown. The count does not grow at every sample,
+/// because the kernel updates it in batches.
 const BLAME_TIME: Duration = Duration::from_secs(1);
 
 /// The refaults of one cgroup.
@@ -26,15 +28,18 @@ struct Refaults {
 #[derive(Debug, Default)]
 pub(super) struct MemoryWatch {
     cgroups: HashMap<PathBuf, Refaults>,
-    /// Whether any of them was at its limit.
+    /// Whether any of these cgroups was at its memory limit.
     pub(super) was_full: bool,
     /// Whether the kernel did not count the refaults of such a cgroup.
     pub(super) lacks_counter: bool,
 }
 
 impl MemoryWatch {
-    /// Replaces a wait for the page cache by the limit that causes it. Returns `None` for a page fault in anonymous
-    /// memory that no limit explains.
+    /// Checks whether a memory limit is the real cause of a wait, and returns the blocker to report.
+    ///
+    /// If the process is rereading evicted pages, a wait for a read is blamed on the limit. A blocker that already has
+    /// [`Kind::Memory`] stands for a page fault in anonymous memory. If no limit explains that fault, the result is
+    /// `None`.
     pub(super) fn reconsider(&mut self, pid: u32, blocker: Blocker) -> Option<Blocker> {
         if !matches!(blocker.kind, Kind::Read | Kind::Mount | Kind::Memory) {
             return Some(blocker);
@@ -47,7 +52,8 @@ impl MemoryWatch {
         }
     }
 
-    /// The name of the limit under which the process reads evicted pages again.
+    /// Returns a description of the process's memory limit, if the cgroup is at that limit and has recently reread
+    /// evicted pages.
     fn exceeded_limit(&mut self, pid: u32) -> Option<String> {
         let cgroup = memory::full_cgroup_of(pid)?;
         self.was_full = true;

@@ -27,12 +27,16 @@ enum Socket {
     Other,
 }
 
-/// Looks sockets up by their inodes. It caches them, because the kernel walks all its sockets to print a table.
+/// Looks up sockets by their inode numbers. The results are cached, because the kernel has to walk through all its
+/// sockets whenever a table in /proc/net is read.
 #[derive(Debug, Default)]
 pub(super) struct Sockets(HashMap<u64, Socket>);
 
 impl Sockets {
-    /// The host that a thread waits for, if it waits for these descriptor targets.
+    /// Returns the host for which a thread waits, if a single host can be identified.
+    ///
+    /// `targets` are the link targets in /proc of the descriptors that the thread waits on, such as `socket:[7]`.
+    /// `hosts` maps addresses to the names that the program has resolved.
     pub(super) fn awaited(
         &mut self,
         thread: &LiveThread,
@@ -55,7 +59,8 @@ impl Sockets {
             }
         }
 
-        // A server waits for any client, and a thread with connections to several hosts waits for none in particular.
+        // No host is blamed if the thread also waits on a listening socket, because a server waits for any client. Nor
+        // is a host blamed if the thread waits on connections to several hosts.
         let peer = *peers.first()?;
         let is_server = sockets.contains(&Socket::Listening);
         let has_several_hosts = peers.iter().any(|other| host(*other) != host(peer));
@@ -68,16 +73,19 @@ impl Sockets {
                 thread.resolving.as_deref().map_or_else(|| format!("a name at {}", peer.ip()), str::to_owned);
             return Some(Blocker::new(Kind::Resolve, name));
         }
+        // If the peer is on this machine, the real cause is whatever delays that peer.
         Some(Blocker { is_indirect: peer.ip().is_loopback(), ..Blocker::new(Kind::Transfer, host(peer)) })
     }
 
     fn look_up(&mut self, tid: u32, inodes: &[u64]) -> Vec<Socket> {
+        // Read the tables only if a socket is not cached, or was still connecting and may have changed since.
         let is_settled = |inode| !matches!(self.0.get(inode), None | Some(Socket::Connecting(_)));
 
         if !inodes.iter().all(is_settled) {
             if self.0.len() > CACHED_MAX {
                 self.0.clear();
             }
+            // A socket that none of the tables lists keeps this value.
             self.0.extend(inodes.iter().map(|inode| (*inode, Socket::Other)));
 
             for name in ["tcp", "tcp6", "udp", "udp6"] {
@@ -95,7 +103,9 @@ fn socket_inode(target: &Path) -> Option<u64> {
     target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
 }
 
-/// Parses `SLOT: LOCAL REMOTE STATE QUEUES TIMER RETRIES USER PROBES INODE ...` (proc_net_tcp.rst).
+/// Parses a line of a table in /proc/net into the socket's inode number and its state.
+///
+/// The columns are `SLOT: LOCAL REMOTE STATE QUEUES TIMER RETRIES USER PROBES INODE ...` (proc_net_tcp.rst).
 fn parse_line(line: &str) -> Option<(u64, Socket)> {
     let mut fields = line.split_whitespace();
     let peer = parse_address(fields.nth(2)?)?;

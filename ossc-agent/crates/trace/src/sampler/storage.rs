@@ -12,7 +12,8 @@ use super::call::Direction;
 use crate::causes::{Blocker, Kind};
 use ossc_sys::procfs::{self, Mount};
 
-/// Types of network file systems. Those of FUSE are recognised by their prefix.
+/// The types of network file systems. FUSE file systems are not listed, because they are recognised by the prefix of
+/// their type.
 const SHARES: [&str; 11] =
     ["nfs", "nfs4", "cifs", "smb3", "ceph", "lustre", "gpfs", "beegfs", "wekafs", "9p", "virtiofs"];
 /// Types of file systems on which reading a symbolic link is known not to wait for a server.
@@ -20,10 +21,11 @@ const LOCAL: [&str; 5] = ["ext4", "xfs", "btrfs", "zfs", "tmpfs"];
 /// Maximum number of symbolic links in one path, as in the kernel (path_resolution(7)).
 const LINKS_MAX: usize = 40;
 
-/// The blocker of a call on an open file, whose path is `target`.
+/// Returns what a thread waits for in a call on an open file. `target` is the file's path.
 pub(super) fn open_file(tid: u32, descriptor: i32, target: &Path, direction: Direction) -> Option<Blocker> {
     let info = fs::read_to_string(format!("/proc/{tid}/fdinfo/{descriptor}")).ok()?;
     let mount_id: u32 = procfs::field(&info, "mnt_id:")?.parse().ok()?;
+    // The kernel prints the flags in octal.
     let flags = i32::from_str_radix(procfs::field(&info, "flags:")?, 8).ok()?;
 
     let table = procfs::mount_table_of(tid).ok()?;
@@ -36,7 +38,7 @@ pub(super) fn open_file(tid: u32, descriptor: i32, target: &Path, direction: Dir
     Some(blocker)
 }
 
-/// The blocker of a call on an absolute path.
+/// Returns what a thread waits for in a call that takes this absolute path.
 pub(super) fn path(tid: u32, path: &Path, direction: Direction) -> Option<Blocker> {
     let table = procfs::mount_table_of(tid).ok()?;
     let mounts = mounts_by_path(&table);
@@ -45,7 +47,10 @@ pub(super) fn path(tid: u32, path: &Path, direction: Direction) -> Option<Blocke
     blocker(mount_of(&path, &mounts)?, &path, direction)
 }
 
-/// The blocker of a page fault. For memory without a file it is of [`Kind::Memory`], which needs further evidence.
+/// Returns what a thread waits for in a page fault. An `address` of 0 means that the address is unknown.
+///
+/// If no file is mapped at the address, the result is of [`Kind::Memory`]. That is only a suspicion, which the caller
+/// has to confirm.
 pub(super) fn page_fault(tid: u32, address: u64) -> Option<Blocker> {
     if address == 0 {
         return None;
@@ -58,8 +63,9 @@ pub(super) fn page_fault(tid: u32, address: u64) -> Option<Blocker> {
     blocker(mount_of(&path, &mounts_by_path(&table))?, &path, Direction::Read)
 }
 
-/// The text and the modification time of a regular file of at most `bytes_max` bytes, unless it is on a file system
-/// that is not [`LOCAL`].
+/// Returns the text and the modification time of a small regular file, as the thread `tid` sees it.
+///
+/// Returns `None` if the file is larger than `bytes_max`, or if its file system is not in [`LOCAL`].
 pub(super) fn read_local_file(tid: u32, path: &Path, bytes_max: u64) -> Option<(String, SystemTime)> {
     let table = procfs::mount_table_of(tid).ok()?;
     let mounts = mounts_by_path(&table);
@@ -68,7 +74,8 @@ pub(super) fn read_local_file(tid: u32, path: &Path, bytes_max: u64) -> Option<(
         return None;
     }
 
-    // O_PATH opens no device and no pipe, and pins the file between the check and the read.
+    // Open the path with O_PATH first, which has no effect even on a device or a pipe. The file is then checked and
+    // reopened through this handle, so it cannot be replaced in between.
     let through_thread = Path::new(&format!("/proc/{tid}/root")).join(path.strip_prefix("/").ok()?);
     let flags = libc::O_PATH | libc::O_NOFOLLOW;
     let handle = fs::File::options().read(true).custom_flags(flags).open(through_thread).ok()?;
@@ -82,11 +89,12 @@ pub(super) fn read_local_file(tid: u32, path: &Path, bytes_max: u64) -> Option<(
     Some((text, metadata.modified().ok()?))
 }
 
+/// Classifies a wait for `path`, which lies on `mount`. Returns `None` if the path does not explain a wait.
 fn blocker(mount: &Mount<'_>, path: &Path, direction: Direction) -> Option<Blocker> {
     let file_system = mount.file_system;
     let is_fuse = file_system == "fuse" || file_system == "fuseblk" || file_system.starts_with("fuse.");
 
-    // A FUSE server reads /dev/fuse when it has nothing to do.
+    // A FUSE server waits on /dev/fuse when it has nothing to do, so that wait delays nothing.
     if path == Path::new("/dev/fuse") {
         return None;
     }
@@ -114,15 +122,19 @@ fn mounts_by_path(table: &str) -> Vec<(PathBuf, Mount<'_>)> {
     procfs::parse_mounts(table).map(|mount| (mount.path(), mount)).collect()
 }
 
-/// The mount with the longest mount point that contains the path. Of several at one place, the last is visible.
+/// Returns the mount that contains the path, which is the matching mount with the longest mount point.
+///
+/// If several mounts have that mount point, the last one in the table hides the others. `max_by_key` returns the last
+/// of equal elements.
 fn mount_of<'m, 't>(path: &Path, mounts: &'m [(PathBuf, Mount<'t>)]) -> Option<&'m Mount<'t>> {
     let containing = mounts.iter().filter(|(mount_point, _)| path.starts_with(mount_point));
     containing.max_by_key(|(mount_point, _)| mount_point.as_os_str().len()).map(|(_, mount)| mount)
 }
 
-/// Resolves the symbolic links of a path in the thread's view, up to the first file system that is not [`LOCAL`].
+/// Resolves the symbolic links in a path, as the thread `tid` sees them. Stops resolving at the first file system that
+/// is not in [`LOCAL`], because reading a link there could hang.
 ///
-/// A model or a virtual environment is often reached through a link into a share.
+/// The links matter because a model or a Python environment is often reached through a link into a network share.
 fn follow_local_links(tid: u32, path: &Path, mounts: &[(PathBuf, Mount<'_>)]) -> Option<PathBuf> {
     let mut path = path.to_owned();
 
@@ -144,6 +156,7 @@ fn follow_local_links(tid: u32, path: &Path, mounts: &[(PathBuf, Mount<'_>)]) ->
 
             let mut through_thread = PathBuf::from(format!("/proc/{tid}/root")).into_os_string();
             through_thread.push(&resolved);
+            // If this component is a link, replace it with its target, and start again with the resulting path.
             if let Ok(target) = fs::read_link(through_thread) {
                 resolved.pop();
                 path = resolved.join(target).join(components.as_path());
