@@ -3,13 +3,17 @@
 //! This module tracks the mappings of processes. It uses them to find the bytes of a file that a page fault or an
 //! munmap(2) affected.
 //!
-//! The programs report a page fault by its address in two cases: on kernels without tracepoints in the page cache
-//! (before Linux 6.12), and for tmpfs, where these tracepoints miss some faults. An address does not show which
-//! neighbouring pages the kernel maps together with the accessed page. So this module assumes the usual case, in which
-//! the page is cached. For a read, the kernel then maps up to 64 KiB around the page (`do_fault_around`, mm/memory.c).
+//! Usually, a tracepoint in the kernel's page cache reports a page fault together with its file and range. In two cases
+//! the programs report the fault's address instead: before Linux 6.12, which added these tracepoints, and on tmpfs,
+//! where these tracepoints miss some faults.
 //!
-//! A tracepoint of the page cache may report the same fault again. That second report is kept only if it covers more
-//! bytes than the first, which happens if the kernel mapped a large folio (a group of pages) as a whole.
+//! An address does not show which neighbouring pages the kernel maps together with the accessed page. So this module
+//! assumes the usual case, in which the page is cached. For a read, the kernel then maps up to 64 KiB around the page
+//! (`do_fault_around`, mm/memory.c).
+//!
+//! A fault that was reported by address may be reported again by a tracepoint of the page cache. That second report is
+//! kept only if it covers more bytes than the first. This happens if the kernel mapped a large folio (a group of pages)
+//! as a whole.
 
 use std::collections::{HashMap, HashSet};
 
@@ -29,7 +33,7 @@ const FAULT_AROUND: u64 = 64 << 10;
 /// may be reported twice.
 const THREADS_MAX: usize = 1 << 16;
 
-/// The state of all processes that map watched files.
+/// Tracks the mappings of watched files in all processes, and translates the programs' records into events.
 #[derive(Debug)]
 pub(super) struct AddressResolver {
     mappings: MappingTable,
@@ -51,7 +55,8 @@ impl AddressResolver {
         }
     }
 
-    /// From now on, faults of this file are resolved by address.
+    /// Makes the resolver translate the addresses of this file's faults. For other files, it ignores the faults that
+    /// are reported by address.
     pub(super) fn resolve_by_address(&mut self, file: FileId) {
         self.by_address.insert(file);
     }
@@ -72,6 +77,8 @@ impl AddressResolver {
 
         let mut report =
             |file, range, kind| sink(ProbeEvent::Access(Access { file, range, kind, pid, tid, at_ns }));
+        // `round_up` rounds a number of bytes up to a page boundary. `whole_pages` returns a range whose end is rounded
+        // up in the same way, as the kernel does for munmap(2) and mremap(2).
         let round_up = |bytes: u64| bytes.checked_next_multiple_of(self.page_size).unwrap_or(u64::MAX);
         let whole_pages = |start: u64, length| ByteRange::new(start, round_up(start.saturating_add(length)));
 
@@ -156,10 +163,10 @@ impl AddressResolver {
 
     /// Returns the addresses that the kernel maps when a program reads the page at `address`.
     ///
-    /// The window is the aligned range of [`FAULT_AROUND`] bytes that contains the page. The result starts where the
-    /// window starts, or where the mapping starts if that is later. The result is as long as the window, but does not
-    /// extend beyond the page table or the mapping. (A page table covers more than a window, and is aligned to the
-    /// window's size.)
+    /// The kernel maps [`FAULT_AROUND`] bytes. They begin at `address`, rounded down to a multiple of that size, or at
+    /// the start of the mapping if that is later. They end early at the end of the mapping, or at the end of the
+    /// addresses that one page table covers. (The rounding never leads into the previous page table, because a page
+    /// table covers a multiple of [`FAULT_AROUND`] bytes.)
     fn fault_around(&self, address: u64, mapping: ByteRange) -> ByteRange {
         let window_start = address / FAULT_AROUND * FAULT_AROUND;
         let start = window_start.max(mapping.start());
@@ -170,8 +177,10 @@ impl AddressResolver {
         ByteRange::new(start, end)
     }
 
-    /// Whether this fault was already reported, because it lies within the thread's last fault that was resolved by
-    /// address. Forgets that last fault.
+    /// Whether this fault was already reported by its address. That is the case if `range` lies within the range of the
+    /// thread's last fault that was resolved by address.
+    ///
+    /// The entry of that last fault is removed, so that it suppresses at most one report.
     fn is_duplicate(&mut self, tid: u32, file: FileId, range: ByteRange) -> bool {
         if !self.by_address.contains(&file) {
             return false;

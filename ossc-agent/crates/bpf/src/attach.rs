@@ -6,10 +6,11 @@
 //!
 //! Two groups of probes are attached only when they are needed:
 //! - The probes of read calls add a quarter of a microsecond to each read of every process. They are not needed if the
-//!   kernel has a tracepoint for reads in its page cache. That tracepoint reports the same reads, although rounded to
-//!   pages.
-//! - The probes of page faults by address run constantly, because all processes cause page faults all the time. They
-//!   are not needed if the kernel reports page faults in its page cache.
+//!   kernel has a tracepoint for reads in its page cache. That tracepoint reports the same reads, although their ranges
+//!   are rounded to pages.
+//! - The address probes report the memory address of each page fault. They run constantly, because all processes cause
+//!   page faults all the time. They are not needed if the kernel's page cache has tracepoints for page faults, which
+//!   report the file and the range directly.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -32,6 +33,7 @@ pub(super) struct AttachedProbes {
     pub(super) summary: ProbeSummary,
     /// The attach points that have been tried, with or without success.
     tried: HashSet<AttachPoint>,
+    /// Whether all of [`CACHE_FAULT_PROBES`] are attached.
     has_cache_faults: bool,
 }
 
@@ -140,6 +142,7 @@ const READ_CALL_PROBES: [Probe; 5] = [
     call("sys_enter_preadv2", "preadv_enter", MISSES_READS),
 ];
 
+/// The probes that notice when a program asks where a sparse file has holes.
 const HOLE_PROBES: [Probe; 2] = [
     call("sys_enter_lseek", "lseek_enter", MISSES_HOLE_SEARCHES),
     call("sys_enter_ioctl", "ioctl_enter", MISSES_HOLE_SEARCHES),
@@ -148,8 +151,10 @@ const HOLE_PROBES: [Probe; 2] = [
 /// The probe of the old system call open(2), which arm64 does not have.
 const X86_ACCESS_PROBES: [Probe; 1] = [call("sys_exit_open", "open_exit", MISSES_OPENS)];
 
-/// The probes that show where a program spends its startup time. As in [`ACCESS_PROBES`], the probe for the end of a
-/// state or call comes before the probe for its beginning.
+/// The probes that show where a program spends its startup time.
+///
+/// For the reason given at [`ACCESS_PROBES`], the probe for the end of a state or call is attached before the probe for
+/// its beginning.
 const START_PROBES: [Probe; 13] = [
     raw("sched_wakeup", "thread_wakeup", MISSES_THREAD_STATES),
     raw("sched_switch", "thread_switch", MISSES_THREAD_STATES),
@@ -202,6 +207,7 @@ impl AttachedProbes {
         }
 
         let has_cache_reads = attached.attach(&CACHE_READ_PROBES);
+        // A stall is the time for which a call was blocked. Measuring it needs the probes of the read calls themselves.
         let needs_read_calls = !has_cache_reads || config.reads == ReadProbeMode::Always || config.stalls;
         if needs_read_calls {
             attached.attach_call_probes();
@@ -217,9 +223,9 @@ impl AttachedProbes {
         }
 
         if config.starts {
-            // When the startup of a program is traced, the eBPF programs add files to the watched ones on their own,
-            // whenever a target opens weights. These files can be on any file system, so their faults may have to be
-            // resolved by address.
+            // When a program's startup is traced, the eBPF programs begin to watch every file of weights that a target
+            // opens. Such a file can be on any file system, including tmpfs, where the page cache's tracepoints miss
+            // some faults. So the address probes are attached in advance.
             attached.attach_address_probes();
             attached.attach(&START_PROBES);
             if cfg!(target_arch = "x86_64") {
@@ -239,8 +245,8 @@ impl AttachedProbes {
         self.attach(&READ_CALL_PROBES);
     }
 
-    /// Attaches the probes of page faults by address, and the probes of mappings that are needed to resolve the
-    /// addresses. Does nothing if that was tried before.
+    /// Attaches the address probes, unless that was tried before. Also attaches the probes that track mappings, because
+    /// the mappings are needed to translate an address into an offset in a file.
     pub(super) fn attach_address_probes(&mut self) {
         self.attach_memory_probes();
         self.attach(&ADDRESS_PROBES);
@@ -251,7 +257,8 @@ impl AttachedProbes {
         self.attach(&HOLE_PROBES);
     }
 
-    /// Whether mappings are tracked. `MEMORY_PROBES` are always tried together, so the first stands for all.
+    /// Whether attaching [`MEMORY_PROBES`] has been tried, with or without success. These probes are always tried
+    /// together, so it is enough to check the first.
     pub(super) fn has_memory_probes(&self) -> bool {
         self.tried.contains(&MEMORY_PROBES[0].at)
     }
@@ -322,8 +329,8 @@ impl AttachedProbes {
         })
     }
 
-    /// Lists the missing feature in the summary. If the missing feature is a prerequisite of the probe, such as BTF,
-    /// the probe is also listed as untried.
+    /// Lists the missing feature in the summary. The feature is either the probe's own tracepoint, or a prerequisite
+    /// such as BTF (the kernel's description of its types). In the second case, the probe is also listed as untried.
     fn record_failure(&mut self, probe: &Probe, failure: AttachFailure) {
         let lacks_prerequisite = failure.feature != probe.at.name();
         if lacks_prerequisite {
@@ -353,6 +360,7 @@ impl Drop for AttachedProbes {
     }
 }
 
+/// Attaches the program called `name` at one attach point. The error is a line of text for the summary.
 fn attach_one(programs: &mut Ebpf, name: &str, at: AttachPoint) -> Result<Link, String> {
     let program = programs.program_mut(name).ok_or("the eBPF object has no such program")?;
     load_and_attach(program, at).map_err(|error| describe_load_error(&error))
@@ -366,7 +374,8 @@ fn describe_load_error(error: &ProgramError) -> String {
     format!("the kernel rejects the program ({io_error}): {}", verifier_error(&verifier_log.to_string()))
 }
 
-/// The last line of the verifier's log before its statistics (`bpf_check` in kernel/bpf/verifier.c).
+/// Returns the reason why the verifier rejected a program. The reason is the last line of the log, apart from the
+/// statistics at its end (`bpf_check` in kernel/bpf/verifier.c).
 pub(super) fn verifier_error(log: &str) -> &str {
     const STATISTICS: [&str; 3] = ["verification time", "stack depth", "processed"];
     let is_reason = |line: &&str| !line.is_empty() && !STATISTICS.iter().any(|start| line.starts_with(start));
@@ -396,7 +405,7 @@ fn load_and_attach(program: &mut Program, at: AttachPoint) -> Result<Link, Progr
     }
 }
 
-/// Whether tracefs is mounted where aya searches for it.
+/// Whether tracefs is mounted at one of the paths where aya, the eBPF library, searches for it.
 fn has_tracefs() -> bool {
     ["/sys/kernel/tracing/events", "/sys/kernel/debug/tracing/events"]
         .iter()

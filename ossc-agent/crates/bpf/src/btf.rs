@@ -47,11 +47,12 @@ const STRUCTURES: [&str; 19] = [
     "xarray",
 ];
 
-/// The kernel function that implements lseek(2). Its argument holds the registers of the calling program.
+/// The kernel function that implements lseek(2). Its only argument points to the saved registers of the calling
+/// program, which contain the arguments of the system call.
 pub(super) const SYS_LSEEK: &str =
     if cfg!(target_arch = "x86_64") { "__x64_sys_lseek" } else { "__arm64_sys_lseek" };
 
-/// The kernel functions to which `lock` attaches its programs.
+/// The kernel functions to which the module `lock` attaches its programs, which fail reads of incomplete files.
 const FUNCTIONS: [&str; 16] = [
     SYS_LSEEK,
     "bpf_lsm_file_ioctl",
@@ -130,14 +131,15 @@ fn read_vmlinux() -> Result<Btf, String> {
         .map_err(|error| format!("cannot read {VMLINUX}: {error}"))
 }
 
-/// Looks up the offsets of all members that the programs read. An optional member that the kernel lacks gets the offset
-/// 0.
+/// Looks up the offsets of all members that the programs read. If the kernel lacks an optional member, the offset of
+/// that member is 0.
 fn offsets(types: &KernelTypes) -> Result<Offsets, String> {
     let at = |structure: &str, member: &str| types.offset(structure, member);
     let optional = |structure, member| at(structure, member).unwrap_or(0);
     let folio_offsets = folios(&at).unwrap_or_default();
-    // On x86-64, each register is a member with its own name. On arm64, the registers are one array of 8-byte words. So
-    // `register` takes both the name on x86-64 and the index on arm64.
+    // Returns the offset of a saved register in `pt_regs`. On x86-64, each register is a member with its own name. On
+    // arm64, the registers are one array of 8-byte words. So `register` takes both the name on x86-64 and the index on
+    // arm64.
     let register = |name, number: u32| {
         at("pt_regs", name).or_else(|_| at("pt_regs", "regs").map(|registers| registers + 8 * number))
     };
@@ -153,7 +155,8 @@ fn offsets(types: &KernelTypes) -> Result<Offsets, String> {
         task_name: at("task_struct", "comm")?,
         inode_size: at("inode", "i_size")?,
         dentry_name: at("dentry", "d_name")? + at("qstr", "name")?,
-        // Only `lock` needs the following offsets, and it checks that they were found.
+        // Only the module `lock` needs the offsets from here to `dentry_sb`. They are optional here, and `lock` checks
+        // for those that it cannot do without.
         task_leader: optional("task_struct", "group_leader"),
         task_started: optional("task_struct", "start_time"),
         task_blocked: optional("task_struct", "blocked"),
@@ -202,8 +205,10 @@ fn sigbus_handler(types: &KernelTypes) -> Option<u32> {
     Some(actions + index * action_size)
 }
 
-/// Returns the offsets that lead to a file's folios (groups of pages in the page cache). Fails if any of these offsets
-/// is missing, so that the programs use either all of them or none.
+/// Returns the offsets that lead to a file's folios (groups of pages in the page cache). `at` looks up the offset of a
+/// structure's member.
+///
+/// Fails if any of these offsets is missing, so that the programs use either all of them or none.
 fn folios(at: &impl Fn(&str, &str) -> Result<u32, String>) -> Result<Offsets, String> {
     Ok(Offsets {
         cache_head: at("address_space", "i_pages")? + at("xarray", "xa_head")?,
@@ -221,6 +226,7 @@ impl KernelTypes {
         Self::search(read_vmlinux()?, &[&STRUCTURES[..], &FUNCTIONS].concat())
     }
 
+    /// Finds all types that have one of these names, in a single pass through `btf`.
     fn search(btf: Btf, names: &[&str]) -> Result<Self, String> {
         let unreadable = |error: &dyn std::fmt::Display| format!("cannot search {VMLINUX}: {error}");
         let names = names.join("|");
@@ -243,7 +249,8 @@ impl KernelTypes {
         self.found.iter().filter_map(|(name, types)| Some((name.clone(), function_id(types)?))).collect()
     }
 
-    /// Bytes from the start of `structure` to `member`, which may lie in an anonymous struct or union.
+    /// Returns the offset of `member` in `structure`, in bytes. The member may lie in a nested anonymous struct or
+    /// union.
     fn offset(&self, structure: &str, member: &str) -> Result<u32, String> {
         Ok(self.bits(structure, member)? / BITS_PER_BYTE)
     }

@@ -42,7 +42,7 @@ pub enum FaultProbeMode {
 pub struct Config {
     /// Processes whose accesses are reported.
     pub targets: Targets,
-    /// Number of further cgroups that [`Probes::set_cgroup`](super::Probes::set_cgroup) can make targets.
+    /// How many cgroups can be added to the targets later, with [`Probes::set_cgroup`](super::Probes::set_cgroup).
     pub late_cgroups: usize,
     /// How reads are traced.
     pub reads: ReadProbeMode,
@@ -58,7 +58,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// The settings that suffice to learn which bytes are accessed, and in which order.
+    /// Returns the minimal settings, which report only which bytes are accessed, and in which order.
     #[must_use]
     pub fn new(targets: Targets) -> Self {
         Self {

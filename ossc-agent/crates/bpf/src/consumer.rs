@@ -4,7 +4,7 @@
 //! lines to the `log` facade. When the [`Consumer`] is dropped, the thread drains the buffers and exits.
 //!
 //! The thread sleeps in poll(2). The programs wake it only for the first record after a pause, and not for every
-//! record. Once awake, the thread keeps polling until the buffers are empty.
+//! record. While records keep coming, the thread therefore wakes itself with a short timeout.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -29,8 +29,10 @@ pub(super) type Logger = EbpfLogger<&'static dyn log::Log>;
 /// records without waking the thread again. The timeout is twice as long, so that the thread finds all these records
 /// when it expires.
 const BUSY_TIMEOUT_MS: u16 = 2 * WAKE_INTERVAL_MS;
-/// Poll timeout while no records are coming, in milliseconds. It matters only in a rare race: a program decides not to
-/// wake the thread, and its CPU is then delayed, so that the record arrives after the thread has become idle.
+/// Poll timeout while no records are coming, in milliseconds.
+///
+/// This timeout matters only in a rare race. A program decides that it need not wake the thread, but is then delayed
+/// before it submits its record. If the thread has become idle by then, it finds the record only at this timeout.
 const IDLE_TIMEOUT_MS: u16 = 1000;
 
 /// Handle of the running thread.
@@ -103,7 +105,8 @@ impl Drop for Consumer {
     }
 }
 
-/// Sleeps until there is something to read. Returns `false` if the thread must exit after it has drained the buffers.
+/// Sleeps until there is something to read, or until the timeout. Returns whether the thread should keep running. If
+/// not, the thread drains the buffers one last time and exits.
 fn wait(records: &RingBuf<MapData>, logger: Option<&Logger>, stop: &EventFd, timeout_ms: u16) -> bool {
     let sources = [Some(stop.as_fd()), Some(records.as_fd()), logger.map(AsFd::as_fd)];
     match ossc_sys::wait::readable(sources, Some(Duration::from_millis(timeout_ms.into()))) {

@@ -1,6 +1,6 @@
 //! Decodes entries of the eBPF ring buffer.
 //!
-//! An entry is a fixed-size `Record`, which a path or a message may follow.
+//! An entry begins with a `Record` of fixed size. For some kinds of record, a path or a DNS message follows.
 
 use ossc_common::Record;
 
@@ -16,7 +16,10 @@ pub(super) fn handle_entry(
     let (record, path) = entry.split_at_checked(size_of::<Record>())?;
     let record = decode_record(record)?;
 
+    // Any record that is not a thread event concerns files or mappings, and goes to the resolver.
     let Some(event) = thread_event::decode(&record, path) else { return resolver.handle(&record, sink) };
+    // The programs have begun to watch this file on their own. It may be on any file system, so its page faults may be
+    // reported only by their address.
     if let Step::FoundWeights(file, _) = event.step {
         resolver.resolve_by_address(file);
     }
@@ -24,6 +27,7 @@ pub(super) fn handle_entry(
     Some(())
 }
 
+/// Reads a `Record` from its bytes. The numbers below are the byte offsets of its fields.
 pub(super) fn decode_record(bytes: &[u8]) -> Option<Record> {
     if bytes.len() != size_of::<Record>() {
         return None;

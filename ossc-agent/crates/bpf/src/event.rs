@@ -16,7 +16,7 @@ pub enum ProbeEvent {
     Thread(ThreadEvent),
 }
 
-/// A search for holes: lseek(2) with SEEK_DATA or SEEK_HOLE, or FIEMAP.
+/// A program asked where a sparse file has holes, by lseek(2) with SEEK_DATA or SEEK_HOLE, or by the FIEMAP ioctl.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct HoleSearch {
     /// The file.

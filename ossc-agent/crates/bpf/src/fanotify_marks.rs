@@ -1,7 +1,7 @@
-//! Finds the files whose readers any process on this machine can block.
+//! Finds the files whose readers may be blocked by some process through fanotify.
 //!
-//! Such a process has a fanotify group with a mark on the file's inode, and the mark requests permission events. A
-//! running agent has such marks on its incomplete files.
+//! To block readers, a process puts a fanotify mark on the file's inode, and requests permission events in that mark.
+//! For example, a running agent marks the files that it has not finished downloading.
 
 use std::collections::HashSet;
 use std::os::fd::AsFd;
@@ -14,8 +14,8 @@ use ossc_sys::procfs::{self, FanotifyMark, MarkedObject};
 /// `FAN_ACCESS_PERM` and `FAN_PRE_ACCESS` (include/uapi/linux/fanotify.h).
 const PERMISSION_EVENTS: u64 = 0x2_0000 | 0x10_0000;
 
-/// Inodes for which a fanotify group of any process requests permission events. Processes whose descriptors cannot be
-/// read are skipped.
+/// The inodes for which any process requests permission events. The set lacks the marks of processes whose descriptors
+/// cannot be read.
 #[derive(Debug, Default)]
 pub struct PermissionMarks(HashSet<Inode>);
 

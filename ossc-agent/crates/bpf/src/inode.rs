@@ -1,8 +1,9 @@
 //! Identifies a file by the inode and device numbers that eBPF programs see.
 //!
-//! The programs see the device number of the inode's super block, which may differ from the number that fstat(2)
-//! returns. For example, btrfs shows user space a separate device for each subvolume. So this module takes the number
-//! from the mount table, which prints the number of the super block (`show_mountinfo` in fs/proc_namespace.c).
+//! The programs see the device number of the inode's super block (the kernel's record of a mounted file system). That
+//! number may differ from the number that fstat(2) returns. For example, btrfs shows user space a separate device for
+//! each subvolume. So this module takes the number from the mount table, which prints the number of the super block
+//! (`show_mountinfo` in fs/proc_namespace.c).
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -17,7 +18,7 @@ use ossc_sys::procfs;
 /// Bits of the minor number in the kernel's `dev_t` (MINORBITS in include/linux/kdev_t.h).
 const MINOR_BITS: u32 = 20;
 
-/// The inode behind a descriptor.
+/// Returns the device and inode numbers of an open file, as the eBPF programs see them.
 pub(super) fn of(file: BorrowedFd<'_>) -> io::Result<Inode> {
     let stat = fstat(file)?;
     let stat_device = device_number(libc::major(stat.st_dev), libc::minor(stat.st_dev));
@@ -43,15 +44,18 @@ pub(super) fn of(file: BorrowedFd<'_>) -> io::Result<Inode> {
     Ok(Inode::new(device, stat.st_ino))
 }
 
-/// Whether reads of the file go through the generic page-cache functions that the probes trace. tmpfs has its own
-/// functions, and other file systems have not been tested.
+/// Whether reads of the file are known to go through the kernel's generic page cache functions, which the probes trace.
+///
+/// The result is false for tmpfs, which has its own functions, and for file systems that have not been tested.
 pub(super) fn is_read_through_page_cache(file: BorrowedFd<'_>) -> io::Result<bool> {
     const TESTED: [FsType; 3] = [EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC, BTRFS_SUPER_MAGIC];
     Ok(TESTED.contains(&fstatfs(file)?.filesystem_type()))
 }
 
-/// Whether the page-cache tracepoints report all faults on the file. tmpfs has its own functions, so for tmpfs the
-/// tracepoints report only the neighbouring pages that the kernel maps together with an accessed page.
+/// Whether the page cache's tracepoints report all page faults on the file.
+///
+/// That is not the case on tmpfs, which handles faults with its own functions. There, the tracepoints report only the
+/// neighbouring pages that the kernel maps together with an accessed page.
 pub(super) fn has_page_cache_faults(file: BorrowedFd<'_>) -> io::Result<bool> {
     Ok(fstatfs(file)?.filesystem_type() != TMPFS_MAGIC)
 }

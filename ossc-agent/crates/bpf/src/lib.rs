@@ -3,12 +3,14 @@
 //! This crate loads the programs that build.rs compiled, and tells them which processes and files to trace. It passes
 //! their events to a sink, which is a callback of the caller. Most events are [`Access`](ossc_base::Access)es.
 //!
-//! `agent` and `trace` start the probes, each with its own sink. The probes only help to load a model faster, and never
-//! change a byte. So if this kernel lacks a feature, the probes work without it, and [`Probes::summary`] lists the
-//! feature. Only a mistake in the configuration, or a kernel that refuses BPF altogether, causes an [`Error`].
+//! The agent and the command `trace` both start the probes, each with its own sink. The probes only observe, and a
+//! model also loads correctly without them. So if this kernel lacks a feature, the probes work without that feature,
+//! and [`Probes::summary`] lists it as missing. An [`Error`] is returned only for a mistake in the configuration, or if
+//! the kernel refuses BPF altogether.
 //!
-//! One thread reads the ring buffer and calls the sink. That thread exits when [`Probes`] is dropped. The programs' log
-//! lines (aya-log) go to the `log` facade, which tracing-subscriber's `init` forwards to tracing.
+//! The programs write their events to a ring buffer. One thread reads that buffer and calls the sink, until [`Probes`]
+//! is dropped. The programs' log lines (aya-log) are passed to the crate `log`, from which tracing-subscriber forwards
+//! them to the agent's log.
 
 mod address_resolver;
 mod attach;

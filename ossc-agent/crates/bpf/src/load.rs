@@ -21,22 +21,26 @@ use super::{Config, Error, ProbeSummary, Targets};
 use ossc_sys::pages::page_size;
 use ossc_sys::{procfs, seccomp};
 
-/// The object that build.rs compiled from `ossc-ebpf`. It is aligned, because aya reads ELF structures in place.
+/// The ELF object with the eBPF programs, which build.rs compiled from `ossc-ebpf`. Its bytes must be aligned, because
+/// the library aya reads the ELF structures in place.
 pub(super) static OBJECT: &[u8] = aya::include_bytes_aligned!(env!("OSSC_EBPF_OBJECT"));
 
-/// The function in which a thread waits for a fanotify permission (fs/notify/fanotify/fanotify.c).
+/// The kernel function in which a thread waits until a gate (a fanotify listener) permits its access
+/// (fs/notify/fanotify/fanotify.c).
 const GATE_FUNCTION: &str = "fanotify_handle_event";
 
 /// Log levels of the programs, as aya-log numbers them.
 static LOG_NOTHING: u8 = 0;
 static LOG_DEBUG: u8 = aya_log::Level::Debug as u8;
 
-/// Loads the object for this configuration.
+/// Creates the maps and sets the constants for this configuration. `offsets` locates the members of kernel structures,
+/// and is `None` if they are unknown. Features that this machine lacks are added to `summary`.
 pub(super) fn load(
     config: &Config,
     offsets: Option<&Offsets>,
     summary: &mut ProbeSummary,
 ) -> Result<Ebpf, Error> {
+    // `all_processes` is a boolean, which the programs receive as a number.
     let (all_processes, cgroups) = match &config.targets {
         Targets::AllProcesses => (1, &[][..]),
         Targets::Selected { cgroups, .. } => (0, &cgroups[..]),
@@ -50,7 +54,8 @@ pub(super) fn load(
     check_pid_namespace(summary);
     raise_memlock_limit();
 
-    // Only the trace of a program's startup needs this function's address and length. Otherwise pass zeros.
+    // The programs need the address and the length of `GATE_FUNCTION` to recognize threads that wait in it. Only a
+    // trace of a program's startup uses that. In other cases, pass zeros.
     let gate_location = if config.starts { kernel_function(GATE_FUNCTION) } else { Some((0, 0)) };
     if gate_location.is_none() {
         let why =
@@ -86,7 +91,8 @@ pub(super) fn load(
 
 /// Puts a cgroup into a slot of the programs' map. An empty slot matches no process.
 pub(super) fn set_cgroup(programs: &mut Ebpf, slot: u32, path: &Path) -> Result<(), Error> {
-    // The map stays in `programs`, because it must be open until the kernel has verified the programs.
+    // Borrow the map rather than take it out of `programs`. Its descriptor must stay open until the programs that refer
+    // to it have been loaded into the kernel.
     let map = programs.map_mut("CGROUPS").ok_or(Error::Map { name: "CGROUPS", source: None })?;
     let mut slots =
         CgroupArray::try_from(map).map_err(|error| Error::Map { name: "CGROUPS", source: Some(error) })?;
@@ -97,7 +103,8 @@ pub(super) fn set_cgroup(programs: &mut Ebpf, slot: u32, path: &Path) -> Result<
 
 /// Returns the lower 32 bits of a kernel function's address, and the function's length in bytes.
 ///
-/// The symbols are sorted by address (proc_kallsyms(5)), so the function ends where the next symbol begins.
+/// /proc/kallsyms lists the symbols in the order of their addresses (proc_kallsyms(5)), so the function ends where the
+/// next symbol begins. If the kernel hides the addresses, they are all 0, and the result is `None`.
 fn kernel_function(name: &str) -> Option<(u32, u32)> {
     let lines = BufReader::new(File::open("/proc/kallsyms").ok()?).lines().map_while(Result::ok);
     let mut from_function = lines.skip_while(|line| line.rsplit(' ').next() != Some(name));
@@ -116,8 +123,9 @@ pub(super) fn load_for_lock(offsets: Offsets) -> Result<Ebpf, EbpfError> {
     load_object(Settings { offsets, ..Settings::default() })
 }
 
-/// Creates the object's maps in the kernel. This function leaks the settings. That is harmless, because a process loads
-/// the object only a few times.
+/// Creates the object's maps in the kernel.
+///
+/// This function leaks the memory of `settings`. That is harmless, because a process loads the object only a few times.
 fn load_object(settings: Settings) -> Result<Ebpf, EbpfError> {
     // The programs log at level debug only.
     let level = if LevelFilter::current() >= LevelFilter::DEBUG { &LOG_DEBUG } else { &LOG_NOTHING };
@@ -125,9 +133,12 @@ fn load_object(settings: Settings) -> Result<Ebpf, EbpfError> {
     // The map of threads is used only for tracing a program's startup. Otherwise give it the smallest size.
     let max_threads = if settings.starts == 0 { 1 } else { THREADS_MAX };
 
-    // `EbpfLoader::new` would parse all types of the kernel, which takes 0.1 s and 20 MB. That is not needed, because
-    // the module `btf` reads the offsets for the programs. So call `new` without access to files: it then cannot open
-    // the kernel's BTF, and skips the parsing. aya 0.15 no longer parses the types, but needs Rust 1.98.
+    // `EbpfLoader::new` normally parses the kernel's description of all its types (BTF), which takes 0.1 s and 20 MB.
+    // That work is not needed, because the module `btf` reads the offsets for the programs. So call `new` under a
+    // seccomp filter that forbids opening files: `new` then cannot open the kernel's BTF, and skips the parsing. aya
+    // 0.15 would make this trick unnecessary, but it needs Rust 1.98.
+    //
+    // The last argument of `override_global` says whether the variable must exist in the object.
     seccomp::without_files(EbpfLoader::new)
         .unwrap_or_default()
         .btf(None)
@@ -146,7 +157,8 @@ where
     M::try_from(map).map_err(|error| Error::Map { name, source: Some(error) })
 }
 
-/// Returns a reader for the programs' log lines. After an error, lists the log as missing in `summary`.
+/// Returns a reader for the programs' log lines. If the reader cannot be created, returns `None` and lists the log as a
+/// missing feature in `summary`.
 pub(super) fn init_logger(programs: &mut Ebpf, summary: &mut ProbeSummary) -> Option<Logger> {
     match EbpfLogger::init(programs) {
         Ok(logger) => Some(logger),

@@ -1,16 +1,21 @@
-//! The kernel lock, which fails readers of incomplete files once nothing blocks them.
+//! The kernel lock, which makes reads of incomplete files fail if nothing blocks them.
 //!
-//! The lock is a set of eBPF programs. They are pinned in /sys/fs/bpf, so they keep working when the agent, its keeper
-//! (the process that keeps readers blocked while the agent restarts) and their container are gone.
+//! A file is incomplete while some of its bytes have not been downloaded, and a read of those bytes would return zeros.
+//! The lock is a set of eBPF programs that prevents such reads. The programs are pinned in /sys/fs/bpf. So they keep
+//! working when the agent, its keeper (the process that keeps readers blocked while the agent restarts) and their
+//! container are gone.
 //!
 //! `agent` creates a lock for its model directory before the first incomplete file is visible. It adds each incomplete
 //! file to the lock, and removes the lock when the last file is complete. The agent's fanotify group blocks ("holds")
 //! readers as long as any process keeps a descriptor of the group open. The programs notice when the last descriptor
 //! closes. `ossc-ebpf/src/lock.rs` says how readers fail from then on.
 //!
-//! An agent that finds the lock of an earlier agent calls `ossc_sys::kernel_lock::exempt` before it opens a file. It
-//! replaces that lock once its own fanotify group holds the readers. Several locks can share their programs (`shared`).
-//! `leftovers` removes the locks that no agent will replace.
+//! A new agent may find the lock of an earlier agent. Before it opens any file, it calls
+//! `ossc_sys::kernel_lock::exempt`, so that the old lock does not refuse it. Once its own fanotify group holds the
+//! readers, it replaces the old lock.
+//!
+//! The module `shared` lets several locks use the same programs. The module `leftovers` removes the locks that no agent
+//! will replace.
 
 mod error;
 mod leftovers;
@@ -43,8 +48,10 @@ pub struct KernelLock {
 }
 
 impl KernelLock {
-    /// Creates a lock without files. Once files are added, the lock refuses their readers as soon as the fanotify group
-    /// `group` is closed.
+    /// Creates a lock that contains no files yet.
+    ///
+    /// When the fanotify group `group` is closed, the lock begins to refuse the readers of the files that were added.
+    /// `held` says which calls that group blocks.
     ///
     /// # Errors
     /// The kernel refuses the programs, or they cannot be pinned in /sys/fs/bpf.
@@ -61,6 +68,8 @@ impl KernelLock {
         let create = |add_programs: &dyn Fn(&PinnedLock) -> Result<(), LockError>| {
             let id = random_id().map_err(LockError::Id)?;
             let lock = Self { pinned: PinnedLock::create(model_dir, id).map_err(LockError::Create)?, held };
+            // The last two steps exempt this process from the lock, and tell the programs which fanotify group to
+            // observe.
             let started = add_programs(&lock.pinned)
                 .and_then(|()| shared::register(&lock.pinned, variant, model_dir))
                 .and_then(|()| lock.request(directory.as_fd(), LOCK_EXEMPT))
@@ -74,9 +83,10 @@ impl KernelLock {
             Ok(lock)
         };
 
-        // Tries to create the lock with the programs of an existing lock. Also returns a guard, which makes other
-        // agents wait at this step until it is dropped. An agent that attaches new programs keeps the guard meanwhile.
-        // So if several agents start together, only the first attaches programs, and the others share them.
+        // Tries to create the lock with the programs of an existing lock. Returns the new lock if that worked, and in
+        // any case a guard. While the guard exists, other agents wait at this step. An agent that has to attach new
+        // programs keeps the guard until it has done so. So if several agents start together, only the first attaches
+        // programs, and the others share those programs.
         let try_sharing = || {
             let exclusion = kernel_lock::exclude_others();
             let lock =
@@ -97,8 +107,9 @@ impl KernelLock {
             }
         };
 
-        // If the BPF security module is not active, the programs for it can still be attached, but they answer no
-        // request. `attach` then fails, so fall back to the other kind of hooks.
+        // Programs for the BPF security module can be attached even if that module is not active, but then they never
+        // run. The requests in `create` go unanswered, and `attach` fails. In that case, fall back to the other kind of
+        // hooks.
         if Hooks::may_have_module()
             && let Ok(lock) = attach(Hooks::SecurityModule)
         {
@@ -113,12 +124,14 @@ impl KernelLock {
         shared::read_note(&self.pinned, shared::HOOKS).unwrap_or_default().display().to_string()
     }
 
-    /// Adds a file, whose readers the lock refuses once no process holds them. `file` can be any descriptor of the file
-    /// that was not opened with `O_PATH`.
+    /// Adds a file to the lock. The lock refuses the file's readers at the latest when the fanotify group is closed.
+    ///
+    /// `file` can be any descriptor of the file that was not opened with `O_PATH`.
     ///
     /// # Errors
     /// The lock is full, or was removed.
     pub fn add(&self, file: BorrowedFd<'_>) -> Result<(), LockError> {
+        // Unless the group holds every access, the lock refuses reads and mappings even while the group exists.
         let request = if self.held == HeldCalls::Accesses { LOCK_ADD } else { LOCK_ADD_CLOSED };
         self.request(file, request)
     }
@@ -127,9 +140,9 @@ impl KernelLock {
     ///
     /// Mappings of the file fail with EAGAIN, and reads that the fanotify group does not hold fail with EIO.
     ///
-    /// Returns `false` if the file cannot be locked in this way. That is the case unless the group holds opens and
-    /// reads (`HeldCalls::OpensAndReads`). It is also the case if the group would hold reads through `file`, the
-    /// agent's own descriptor.
+    /// Returns `false` if the file cannot be locked in this way. It can be locked only if both of these are true:
+    /// - The group holds opens and reads (`HeldCalls::OpensAndReads`).
+    /// - The group does not hold reads through `file`, which is the agent's own descriptor.
     ///
     /// # Errors
     /// As for [`Self::add`].
@@ -148,8 +161,8 @@ impl KernelLock {
 
     /// Teaches the lock to recognise the descriptors whose reads the fanotify group holds.
     ///
-    /// `held` is such a descriptor, and `silent` is a descriptor whose reads send no events. Call this method once
-    /// before [`Self::add_read_only`].
+    /// The lock learns the difference from two examples. Reads through `held` are blocked by the group, and reads
+    /// through `silent` cause no fanotify events. Call this method once before [`Self::add_read_only`].
     ///
     /// # Errors
     /// The lock cannot tell the two descriptors apart.
@@ -165,8 +178,8 @@ impl KernelLock {
         self.request(file, LOCK_WAS_MAPPED).is_ok()
     }
 
-    /// Like [`Self::add`], for a file that other processes may already have open. They may read the file as long as
-    /// some process holds its readers.
+    /// Like [`Self::add`], for a file that other processes may already have open. Those processes may keep reading the
+    /// file for as long as the fanotify group is open.
     ///
     /// # Errors
     /// As for [`Self::add`].
@@ -211,7 +224,7 @@ impl KernelLock {
     }
 }
 
-/// An unguessable number.
+/// Returns an id for a new lock that other processes cannot guess.
 fn random_id() -> io::Result<u64> {
     let mut bytes = [0; 8];
     File::open("/dev/urandom")?.read_exact(&mut bytes)?;

@@ -1,8 +1,8 @@
 //! Detects kernel lockdown, which can forbid eBPF programs to read kernel memory (kernel_lockdown(7)).
 //!
-//! All eBPF programs of the agent read kernel memory. The agent checks for lockdown before it loads anything, because
-//! the kernel would reject a program with a page of verifier log that does not mention the reason. `doctor` shows the
-//! lockdown mode.
+//! All eBPF programs of the agent read kernel memory. Under lockdown, the kernel would reject them with a long verifier
+//! log that does not mention the reason. So the agent checks for lockdown before it loads any program. The command
+//! `doctor` also shows the lockdown mode.
 
 use std::fs;
 
@@ -13,7 +13,7 @@ const PATH: &str = "/sys/kernel/security/lockdown";
 /// The lockdown modes, grouped by what they allow eBPF programs to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lockdown {
-    /// There is no lockdown, or its mode is not visible.
+    /// The mode cannot be read. Either the kernel does not support lockdown, or securityfs is not mounted.
     Unknown,
     /// Programs can read kernel memory: mode `none` or `integrity`.
     Readable,

@@ -1,8 +1,9 @@
 //! Table of the memory mappings of watched files, for each process.
 //!
-//! The records of the eBPF programs keep the table up to date, and /proc supplies the mappings that existed before the
-//! trace began. Some changes of mappings are not traced, such as shmat(2), or changes by a child that shares its
-//! parent's memory. Such a change may leave a stale mapping in the table. At worst, an access is then reported wrongly.
+//! A watched file is a file whose accesses the eBPF programs report. Their records keep the table up to date, and /proc
+//! supplies the mappings that existed before the trace began. Some changes of mappings are not traced, such as
+//! shmat(2), or changes by a child that shares its parent's memory. Such a change may leave a stale mapping in the
+//! table. At worst, a later page fault at that address is then attributed to the wrong file.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -51,7 +52,7 @@ impl MappingTable {
         }
     }
 
-    /// Removes a range of a process, and returns what was mapped there.
+    /// Unmaps a range of a process's addresses. Returns the parts of the mappings that lay within the range.
     pub(super) fn unmap(&mut self, process: u32, memory: ByteRange) -> Vec<Mapping> {
         let Some(mappings) = self.processes.get_mut(&process) else { return Vec::new() };
         let parts = overlapping(mappings, memory);
@@ -79,8 +80,8 @@ impl MappingTable {
 
     /// Moves, grows or shrinks the mappings at `from`, and returns the new mappings at `to`.
     ///
-    /// This mirrors mremap(2). An empty `from` has a special meaning there: the mappings at its address stay, and are
-    /// mapped a second time at `to`.
+    /// This mirrors mremap(2), including its special case for an old length of 0. If `from` is empty, the mappings at
+    /// its address stay in place, and are mapped a second time at `to`.
     pub(super) fn remap(&mut self, process: u32, from: ByteRange, to: ByteRange) -> Vec<Mapping> {
         let mut parts = if from.is_empty() {
             let duplicated = ByteRange::at(from.start(), to.len());
@@ -89,8 +90,8 @@ impl MappingTable {
             self.unmap(process, from)
         };
 
-        // If a mapping reaches the end of the old range, mremap(2) extends that mapping. Adjust its end to the new
-        // length, while it still has its old address.
+        // mremap(2) grows or shrinks the mapping that reaches the end of the old range. Apply that change first, at the
+        // old address: the mapping now ends `to.len()` bytes after `from.start()`.
         if let Some(last) = parts.last_mut()
             && last.memory.end() == from.end()
         {
@@ -119,7 +120,7 @@ impl MappingTable {
         self.processes.remove(&process);
     }
 
-    /// The mapping at an address.
+    /// Returns the mapping of a process that contains `address`.
     pub(super) fn lookup(&self, process: u32, address: u64) -> Option<&Mapping> {
         let (_, mapping) = self.processes.get(&process)?.range(..=address).next_back()?;
         (address < mapping.memory.end()).then_some(mapping)

@@ -25,12 +25,15 @@ use ossc_sys::procfs;
 /// Maximum number of files that the probes can watch, including the weights that they find themselves.
 pub const MAX_WATCHED_FILES: usize = WATCHED_MAX as usize;
 
-/// The attached programs. Dropping this value detaches the programs, and passes the remaining records to the sink.
+/// The attached programs. Dropping this value detaches the programs, and passes their remaining records to the callback
+/// that was given to [`Self::start`].
 pub struct Probes {
     /// The programs. This field comes before `_consumer`, so that it is dropped first. No new records can then arrive
     /// while the consumer reads the last records.
     attached: Mutex<AttachedProbes>,
+    /// The thread that reads the programs' records from the ring buffer.
     _consumer: Consumer,
+    /// The eBPF map of the processes that are traced by their pid.
     pub(super) targets: Mutex<TargetMap>,
     configured_targets: Targets,
     resolver: Arc<Mutex<AddressResolver>>,
@@ -38,13 +41,15 @@ pub struct Probes {
     mapped: Mutex<MappedRangeMap>,
     /// The eBPF map from the inode of each watched file to its file id.
     watched: Mutex<HashMap<MapData, Inode, u32>>,
-    /// The programs' counters of what they had to drop, for each CPU.
+    /// For each CPU, the counters of the records and processes that the programs had to drop.
     losses: PerCpuArray<MapData, u64>,
 }
 
 impl Probes {
-    /// Loads and attaches the programs. `sink` receives all events on the probes' own thread, in the order in which
-    /// they happened. It must not block, because records wait in the ring buffer meanwhile.
+    /// Loads and attaches the programs.
+    ///
+    /// `sink` is called with every event, in the order in which the events happened, on a thread that this function
+    /// starts. `sink` must not block, because the kernel's ring buffer would fill up meanwhile.
     ///
     /// # Errors
     /// The kernel refuses BPF altogether ([`Error::is_unsupported`]), or a target does not exist.
@@ -88,14 +93,17 @@ impl Probes {
         })
     }
 
-    /// Reports accesses of the file behind `file` from now on, with the file id `id`. Any descriptor suffices, even one
-    /// that was opened with `O_PATH`, and it may be closed afterwards.
+    /// Starts to report accesses to `file`, under the file id `id`.
+    ///
+    /// Any descriptor of the file suffices, even one that was opened with `O_PATH`. The descriptor may be closed
+    /// afterwards.
     ///
     /// # Errors
     /// The descriptor cannot be examined, or [`MAX_WATCHED_FILES`] files are watched already.
     pub fn watch(&self, file: impl AsFd, id: FileId) -> Result<(), Error> {
         let unidentified = |source| Error::Identify { file: id, source };
         let inode = inode::of(file.as_fd()).map_err(unidentified)?;
+        // The page cache's tracepoint cannot see the reads of such a file, so the read calls must be observed.
         if !inode::is_read_through_page_cache(file.as_fd()).map_err(unidentified)? {
             lock(&self.attached).attach_call_probes();
         }
@@ -103,8 +111,10 @@ impl Probes {
         let has_cache_faults = inode::has_page_cache_faults(file.as_fd()).map_err(unidentified)?;
         let mut attached = lock(&self.attached);
         let cache_reports_faults = has_cache_faults && attached.has_cache_faults();
-        // Faults must be resolved by address if the page cache does not report them. If it does, it still misses
-        // accesses to huge pages. So also resolve them by address if the necessary tracking of mappings is already on.
+        // A page fault is learned either from a tracepoint of the page cache, or from its memory address. The address
+        // must be used if the page cache does not report this file's faults. Even if the page cache does report them,
+        // it misses accesses to huge pages. So the address is also used if the mappings, which are needed to translate
+        // it, are being tracked anyway.
         if !cache_reports_faults || attached.has_memory_probes() {
             attached.attach_address_probes();
             lock(&self.resolver).resolve_by_address(id);
@@ -126,15 +136,15 @@ impl Probes {
         lock(&self.watched).keys().count() >= MAX_WATCHED_FILES
     }
 
-    /// Also reports searches for holes, of all processes.
+    /// Starts to report when any process, target or not, asks where a watched file has holes.
     pub fn report_hole_searches(&self) {
         lock(&self.attached).attach_hole_probes();
     }
 
     /// Finds the mappings that the targets had before the files were watched. Does nothing unless mappings are tracked.
     ///
-    /// Call it when all files are watched. [`Self::add_pid`] does the same for the processes that it adds. Processes
-    /// that cannot be examined are skipped.
+    /// Call this method after the last call of [`Self::watch`]. [`Self::add_pid`] finds the mappings of the processes
+    /// that it adds by itself. Processes that cannot be examined are skipped.
     pub fn find_mappings(&self) {
         let processes = match &self.configured_targets {
             Targets::AllProcesses => procfs::process_ids().unwrap_or_default().into_iter().collect(),
@@ -175,8 +185,10 @@ impl Probes {
         Ok(())
     }
 
-    /// Adds the processes in a cgroup and below it to the targets. The cgroup replaces the cgroup that occupied this
-    /// slot. `slot` must be less than [`Config::late_cgroups`].
+    /// Adds the processes in a cgroup and in its descendants to the targets.
+    ///
+    /// The programs have [`Config::late_cgroups`] numbered slots for cgroups that are added after they were loaded.
+    /// `slot` must be less than that number. The cgroup replaces any cgroup that was in the slot.
     ///
     /// # Errors
     /// The path is not a directory of the cgroup v2 tree.
@@ -195,8 +207,9 @@ impl Probes {
         lock(&self.targets).pids().into_iter().any(procfs::is_alive)
     }
 
-    /// Returns how many records, and how many child processes of targets, the probes have missed so far. Either they
-    /// did not fit into the programs' buffers, or the kernel did not call the programs.
+    /// Returns how many records and child processes of targets the probes have missed so far, as one total.
+    ///
+    /// The probes miss something if their buffers are full, or if the kernel skips a program.
     #[must_use]
     pub fn dropped(&self) -> u64 {
         (0..LOSSES)

@@ -1,8 +1,8 @@
 //! The eBPF maps that list the traced processes and their mappings of watched files.
 //!
-//! The traced processes are called targets. The eBPF programs themselves add the new children of targets and the
-//! processes that map a file, and they remove processes that exit. This module adds what existed before: whole process
-//! trees, and their mappings.
+//! The traced processes are called targets. The eBPF programs keep both maps up to date: they add each new child of a
+//! target, record each new mapping, and remove processes that exit. This module adds the processes and mappings that
+//! existed before the programs were attached.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -39,6 +39,7 @@ impl TargetMap {
         let mut found = BTreeSet::from([process]);
         while !found.is_empty() {
             for &pid in &found {
+                // Only the key matters. The zeros are a dummy value and the flags.
                 self.0.insert(pid, 0, 0).map_err(|source| Error::TargetsFull { pid, source })?;
             }
             added.append(&mut found);
@@ -95,10 +96,12 @@ fn parents() -> io::Result<Vec<(u32, u32)>> {
     Ok(processes.filter_map(|pid| Some((pid, procfs::parent_pid(pid).ok()?))).collect())
 }
 
-/// The descendants of `known` processes that are not known themselves.
+/// Returns the descendants of the `known` processes, except for those that are in `known` already. `parents` pairs each
+/// process with its parent.
 fn descendants(parents: &[(u32, u32)], known: &BTreeSet<u32>) -> BTreeSet<u32> {
     let mut found = BTreeSet::new();
     loop {
+        // A child may be listed before its parent, so repeat until a pass finds nothing new.
         let count_before = found.len();
         for (process, parent) in parents {
             let is_descendant = known.contains(parent) || found.contains(parent);

@@ -33,14 +33,15 @@ pub enum Step {
     OpensBytecode,
     /// The bytecode that the thread tried to open does not exist.
     LacksBytecode,
-    /// The thread opens this path. It names either weights, or the lock file that a hub's client uses for a blob.
+    /// The thread opens this path. The path names either a file of weights, or the lock file with which the client of a
+    /// model hub guards a download.
     OpensModel(PathBuf),
     /// The path that the thread opened leads to weights. The fields are the id with which the file is watched, and its
     /// size.
     FoundWeights(FileId, u64),
     /// The thread opens any other lock file by this path.
     OpensLock(PathBuf),
-    /// The thread cannot create the lock file, because the file exists.
+    /// The thread fails to create the lock file of the preceding [`Step::OpensLock`], because that file exists.
     LockExists,
     /// flock(2) finds that the lock file is locked.
     LockIsHeld,
@@ -52,15 +53,15 @@ pub enum Step {
     Dns(Vec<u8>),
     /// The thread opens any other file, creates a folder, or maps a watched file.
     OtherCall,
-    /// The thread listens on this TCP port; 0 if the kernel has yet to choose it.
+    /// The thread listens on this TCP port. The number is 0 if the kernel has yet to choose the port.
     Listens(u64),
 }
 
-/// What a thread does, in the order of the `STATE_` values of `ossc-common`.
+/// The state of a thread. The variants are in the same order as the `STATE_` constants of `ossc-common`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ThreadState {
-    /// The thread waits for the model. It is blocked by fanotify, waits in the preloaded library, or waits for a lock
-    /// of a hub's client.
+    /// The thread waits for bytes of the model. It is blocked by fanotify, waits in the library that ossc preloads, or
+    /// waits for a download lock of a model hub's client.
     Model,
     /// It waits for I/O.
     Disk,
@@ -76,7 +77,10 @@ pub enum ThreadState {
     Ended,
 }
 
-/// Decodes a record, and the path or message that follows it. Returns `None` if the record is not a thread event.
+/// Decodes a record. Returns `None` if the record is not a thread event.
+///
+/// `path` holds the bytes that follow the record in the ring buffer. They are a path or a DNS message, depending on the
+/// kind of record.
 pub(super) fn decode(record: &Record, path: &[u8]) -> Option<ThreadEvent> {
     use ThreadState::{Asleep, Blocked, Disk, Ended, Model, Runnable, Running};
 
@@ -86,7 +90,7 @@ pub(super) fn decode(record: &Record, path: &[u8]) -> Option<ThreadEvent> {
 
     let step = match (record.kind, code) {
         (common::KIND_STATE, state) => {
-            // The two fields together hold the 16 bytes of the process's name.
+            // In this kind of record, `offset` and `length` together hold the 16 bytes of the process's name.
             let name = [record.offset, record.length].map(u64::to_ne_bytes);
             let states = [Model, Disk, Runnable, Running, Blocked, Asleep, Ended];
             let state = *states.get(state as usize)?;

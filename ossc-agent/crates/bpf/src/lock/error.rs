@@ -16,11 +16,11 @@ pub enum LockError {
         "no bpf file system is mounted at /sys/fs/bpf; hint: run `mount -t bpf bpf /sys/fs/bpf`, or mount the node's /sys/fs/bpf into the container"
     )]
     NoFileSystem,
-    /// The kernel's BTF is missing or incomplete.
+    /// The kernel's description of its own types (BTF) is missing or incomplete.
     #[error("cannot read the kernel's type information: {0}; hint: use a kernel with CONFIG_DEBUG_INFO_BTF")]
     NoBtf(String),
-    /// The kernel's BTF does not describe btrfs. Without that description, the lock would also refuse files of other
-    /// subvolumes.
+    /// The kernel's BTF does not describe btrfs. Without that description, the lock cannot tell subvolumes apart, and
+    /// would also refuse unrelated files that have the same inode number.
     #[error(
         "the kernel lacks type information for btrfs, so the lock cannot tell subvolumes apart: {0}; hint: use a \
          kernel with CONFIG_DEBUG_INFO_BTF_MODULES (Linux 5.11), or another file system"
@@ -48,7 +48,7 @@ pub enum LockError {
     Program {
         /// Its name.
         program: &'static str,
-        /// The last line of the verifier.
+        /// The reason that the kernel's verifier gave, or an empty string.
         log: String,
         /// Error of the call.
         source: io::Error,
@@ -81,10 +81,11 @@ pub enum LockError {
         /// Cause.
         source: io::Error,
     },
-    /// The programs do not answer.
+    /// The lock's programs did not answer a request, or refused it.
     #[error("cannot add a file to the lock, which was removed or is full")]
     Request(#[source] io::Error),
-    /// Reads of some descriptors would send no permission event.
+    /// The lock cannot tell the descriptors whose reads fanotify blocks from the descriptors whose reads it does not
+    /// block.
     #[error("the kernel does not show which descriptors send events")]
     Indistinguishable,
     /// The lock cannot be removed.

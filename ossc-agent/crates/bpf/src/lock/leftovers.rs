@@ -1,8 +1,9 @@
-//! Removes the kernel locks that killed agents left, once these locks protect nothing.
+//! Removes the kernel locks that killed agents left behind, once they protect nothing.
 //!
-//! A kernel lock is a set of eBPF programs that fail reads of incomplete files. Normally the next agent replaces the
-//! lock. But no agent starts for a model directory that was removed, and the remaining lock slows down each read(2) on
-//! the machine. Every agent, `hide` and `doctor` call this module.
+//! A kernel lock is a set of eBPF programs that make reads of incompletely downloaded files fail. Normally the next
+//! agent for the same model directory replaces the lock. But if the directory was removed, no such agent ever starts,
+//! and the remaining lock slows down each read(2) on the machine. So every agent calls this module, and so do the
+//! commands `hide` and `doctor`.
 //!
 //! A missing path does not prove that a model directory is gone: the directory may have been renamed, or may be visible
 //! only in other containers. So a lock is removed in only two cases:
@@ -23,7 +24,7 @@ use super::{LockError, shared};
 /// Timeout for the search of the machine in [`Leftovers::remove_unneeded`].
 const SEARCH_LIMIT: Duration = Duration::from_secs(300);
 
-/// The locks on this machine whose fanotify group is gone.
+/// The locks on this machine whose fanotify group is gone, which means that no agent serves their files.
 #[derive(Debug, Default)]
 pub struct Leftovers {
     /// Paths of the locks that were removed.
@@ -54,8 +55,9 @@ impl Leftovers {
             return Ok(leftovers);
         }
 
-        // A lock that an agent is still creating has neither a group nor files, so it looks like a leftover. Remove
-        // locks only while other agents are excluded.
+        // A lock that an agent is still creating has neither a group nor files, so it looks like a leftover. An agent
+        // holds this same guard while it creates a lock. So list the locks again under the guard, and remove none if
+        // the guard could not be taken.
         let exclusion = kernel_lock::exclude_others();
         for lock in unguarded()? {
             let may_remove = exclusion.is_some() && matches!(shared::has_files(&lock), Ok(false));
@@ -69,7 +71,8 @@ impl Leftovers {
         Ok(leftovers)
     }
 
-    /// Whether [`Self::remove_orphans`] has something to search for.
+    /// Whether [`Self::remove_orphans`] would have to search the machine, because the model directory of a remaining
+    /// lock is not at its recorded path.
     #[must_use]
     pub fn needs_search(&self) -> bool {
         self.kept.iter().any(|lock| model_dir(lock).is_none())
@@ -77,8 +80,8 @@ impl Leftovers {
 
     /// Removes the locks whose model directories are nowhere on this machine.
     ///
-    /// `marker` is the name of an entry that each model directory contains. A lock stays if the search takes longer
-    /// than `limit`, or if this process cannot see the whole machine.
+    /// `marker` is the name of an entry that each model directory contains. A lock is kept if the search takes longer
+    /// than `limit`, or if this process cannot see all of the machine's file systems.
     ///
     /// # Errors
     /// The bpf file system is read-only.
@@ -107,13 +110,15 @@ impl Leftovers {
     }
 }
 
-/// The model directory of a lock, if it is still where its agent saw it.
+/// Returns the path that the lock's agent recorded for the model directory, if that path still leads to the same
+/// directory.
 fn model_dir(lock: &PinnedLock) -> Option<PathBuf> {
     let path = shared::read_note(lock, shared::MODEL_DIR);
     path.filter(|path| DirectoryId::of(path).is_ok_and(|found| found == lock.model_dir()))
 }
 
-/// Returns the locks without a fanotify group. Either the group was closed, or the lock was never finished.
+/// Returns this user's locks that have no fanotify group. Either the group was closed, or the lock's agent never
+/// finished creating the lock.
 fn unguarded() -> Result<Vec<PinnedLock>, LockError> {
     let mut locks = kernel_lock::all().map_err(LockError::List)?;
     locks.retain(|lock| {
@@ -142,7 +147,7 @@ fn disable_unpinned() -> Result<(), LockError> {
         let pinned: HashSet<_> =
             kernel_lock::all().map_err(LockError::List)?.iter().map(PinnedLock::id).collect();
         for id in ids.iter().filter(|id| !pinned.contains(id)) {
-            // This fails if the lock's agent removed the entry meanwhile.
+            // The error is harmless: the removal fails if the lock's agent has removed the entry meanwhile.
             registered.remove(id).ok();
         }
     }

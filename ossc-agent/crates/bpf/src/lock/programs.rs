@@ -1,7 +1,12 @@
 //! Loads and attaches the eBPF programs that fail reads of incomplete files.
 //!
-//! The crate aya creates the programs' maps, but cannot load most of these types of program. So the crate aya-obj
-//! inserts the maps' descriptors into the instructions (relocation), and `ossc_sys::bpf` loads the programs.
+//! A file is incomplete while some of its bytes have not been downloaded. Normally a fanotify group blocks ("holds")
+//! the readers of such a file. When that group is closed, the kernel lets the readers continue, and they would read
+//! zeros. These programs, together called the lock, make the reads fail instead.
+//!
+//! The crate aya creates the programs' maps, but it does not support most of the program types that are used here. So
+//! the programs are loaded in two steps. First the crate aya-obj inserts the maps' descriptors into the instructions
+//! (relocation). Then `ossc_sys::bpf` loads the instructions into the kernel.
 
 use std::collections::HashSet;
 use std::ffi::CStr;
@@ -28,6 +33,7 @@ struct Program {
     at: At,
 }
 
+/// The place in the kernel at which a program runs.
 enum At {
     /// The security hook of this name, at which a program can refuse an operation.
     Check(&'static str),
@@ -38,6 +44,7 @@ enum At {
 
 /// The program that notices when a fanotify group is closed.
 const RELEASE: &str = "lock_release";
+/// The programs that every lock needs.
 const PROGRAMS: [Program; 7] = [
     Program { name: RELEASE, at: At::Before("fanotify_release") },
     Program { name: "lock_freed", at: At::Before("security_inode_free") },
@@ -47,7 +54,7 @@ const PROGRAMS: [Program; 7] = [
     Program { name: "lock_request", at: At::Check("file_ioctl") },
     Program { name: "lock_seek", at: At::Before(btf::SYS_LSEEK) },
 ];
-/// Additional programs for a fanotify group that blocks ("holds") each read and each mapping.
+/// Additional programs for a fanotify group that holds each read and each mapping ([`HeldCalls::Accesses`]).
 const WAITING_PROGRAMS: [Program; 3] = [
     Program { name: "lock_pages", at: At::Tracepoint(c"mm_filemap_get_pages") },
     Program { name: "lock_direct", at: At::Tracepoint(c"iomap_dio_rw_begin") },
@@ -59,25 +66,25 @@ const READING_PROGRAMS: [Program; 2] = [
     Program { name: "lock_reading", at: At::Before("generic_file_read_iter") },
     Program { name: "lock_reading", at: At::Before("shmem_file_read_iter") },
 ];
-/// Like [`READING_PROGRAMS`], but for splice(2). These functions exist since Linux 6.5. Earlier kernels splice through
-/// the functions of [`READING_PROGRAMS`].
+/// Like [`READING_PROGRAMS`], but for splice(2). These kernel functions exist since Linux 6.5. In earlier kernels,
+/// splice(2) calls the functions to which [`READING_PROGRAMS`] are attached.
 const SPLICING_PROGRAMS: [Program; 2] = [
     Program { name: "lock_mapping", at: At::Before("filemap_splice_read") },
     Program { name: "lock_mapping", at: At::Before("shmem_file_splice_read") },
 ];
 /// The file that lists the active security modules.
 const SECURITY_MODULES: &str = "/sys/kernel/security/lsm";
-/// How many copies to attach of each program that keeps readers from seeing zeros.
+/// How many copies to attach of each program that refuses operations, and of the program [`RELEASE`].
 ///
-/// A preemptive kernel skips a program while another thread is preempted within that program on the same CPU
-/// (`__bpf_prog_enter_recur`, kernel/bpf/trampoline.c). With several copies, a reader passes unchecked only if a thread
-/// is preempted in every copy. The number must stay small, because a kernel function has room for only 38 programs
-/// (`BPF_MAX_TRAMP_LINKS`, include/linux/bpf.h).
+/// A preemptive kernel skips a program if another thread was preempted within that program on the same CPU
+/// (`__bpf_prog_enter_recur`, kernel/bpf/trampoline.c). A skipped check would let a reader see zeros. With several
+/// copies, that happens only if all copies are skipped at once. The number must stay small, because a kernel function
+/// has room for only 38 programs (`BPF_MAX_TRAMP_LINKS`, include/linux/bpf.h).
 const COPIES: usize = 4;
 /// How many copies to attach of the other programs. Fewer are enough, because these programs only stop the few readers
 /// that had already passed the security checks.
 const FEW_COPIES: usize = 2;
-/// `ENOTSUPP` (include/linux/errno.h), for which the C library has no text.
+/// The kernel's internal error number `ENOTSUPP` (include/linux/errno.h). The C library has no message for it.
 const NOT_SUPPORTED: i32 = 524;
 
 /// How the programs hook into the kernel's security checks.
@@ -111,6 +118,7 @@ pub(super) struct LoadedPrograms {
     /// The loaded object, which owns the programs' maps.
     object: Ebpf,
     hooks: Hooks,
+    /// One entry for each loaded copy of a program, with the place where it will be attached, and its descriptor.
     programs: Vec<(&'static Program, AttachPoint, OwnedFd)>,
 }
 
@@ -162,7 +170,8 @@ pub(super) fn load(variant: Variant, hooks: Hooks) -> Result<LoadedPrograms, Loc
     Ok(LoadedPrograms { object: maps, hooks, programs })
 }
 
-/// Whether the kernel's BTF provided the offsets that only the lock needs. A missing offset is 0.
+/// Whether the kernel's description of its types (BTF) provided the offsets that only the lock needs. The offset of a
+/// missing member is 0.
 fn has_needed_offsets(offsets: &Offsets) -> bool {
     let needed = [
         offsets.task_leader,
@@ -180,7 +189,7 @@ fn has_needed_offsets(offsets: &Offsets) -> bool {
     !needed.contains(&0)
 }
 
-/// Returns the programs that are needed besides [`PROGRAMS`] if the fanotify group holds these calls.
+/// Returns the programs that are needed besides [`PROGRAMS`]. `held` says which calls the fanotify group blocks.
 fn additional_programs(held: HeldCalls, layout: &btf::Layout) -> Vec<&'static Program> {
     match held {
         HeldCalls::Opens => Vec::new(),
@@ -215,7 +224,8 @@ impl Program {
 }
 
 impl LoadedPrograms {
-    /// Attaches the programs, and pins them and their maps in the directory of a lock.
+    /// Attaches the programs, and pins them and their maps in the directory of `lock`. Pinning gives each of them a
+    /// path in the BPF file system, so that they outlive this process.
     pub(super) fn attach(&self, lock: &PinnedLock) -> Result<(), LockError> {
         for (number, (program, at, fd)) in self.programs.iter().enumerate() {
             let link = bpf::attach(fd.as_fd(), *at)
@@ -235,6 +245,9 @@ impl LoadedPrograms {
 }
 
 /// Converts the kernel's refusal of a program into an error. `log` is the verifier's message, or empty.
+///
+/// `ENOTSUPP` without a message means that the kernel lacks trampolines, its mechanism for running a program at a
+/// kernel function.
 fn refusal(program: &'static str, log: String, source: io::Error) -> LockError {
     match source.raw_os_error() {
         Some(NOT_SUPPORTED) if log.is_empty() => LockError::NoTrampolines,
@@ -272,10 +285,11 @@ fn map_data(map: &Map) -> Option<&MapData> {
     }
 }
 
-/// `struct bpf_insn` as bytes.
+/// Encodes an instruction in the layout of the kernel's `struct bpf_insn`.
 fn encode(instruction: &bpf_insn) -> [u8; 8] {
     let [off0, off1] = instruction.off.to_ne_bytes();
     let [imm0, imm1, imm2, imm3] = instruction.imm.to_ne_bytes();
+    // The two register numbers share one byte, with four bits each.
     let registers = (instruction.src_reg() << 4) | instruction.dst_reg();
     [instruction.code, registers, off0, off1, imm0, imm1, imm2, imm3]
 }

@@ -7,8 +7,10 @@
 //! kernel counts the users of the programs, and detaches the programs when the last lock is removed. The directory also
 //! contains notes. A note is a symbolic link whose target is a short text.
 //!
-//! User space controls a lock by sending "requests" to its programs, which answer only for the locks that are
-//! registered. The last argument of the calls on maps in this file is always 0, which means no flags.
+//! User space controls a lock by sending "requests" (ioctl(2) calls) to its programs. The programs answer only for the
+//! locks that are registered in their map `LOCKS`.
+//!
+//! In this file, the last argument of `get`, `set` and `insert` on a map holds flags, and is always 0.
 
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
@@ -30,11 +32,11 @@ pub(super) const MAPS: [&str; 3] = [STATE, LOCKS, FILES];
 const STATE: &str = "LOCK_STATE";
 pub(super) const LOCKS: &str = "LOCKS";
 const FILES: &str = "LOCKED_FILES";
-/// The note that says how the programs are attached.
+/// The name of the note that says how the programs are attached.
 pub(super) const HOOKS: &str = "hooks";
-/// The note with the path of the model directory, as the lock's agent saw it.
+/// The name of the note that holds the path of the model directory, as the lock's agent saw that path.
 pub(super) const MODEL_DIR: &str = "model-dir";
-/// The note with the name of the [`Variant`].
+/// The name of the note that identifies the lock's [`Variant`].
 const VARIANT: &str = "variant";
 
 /// The properties that determine a lock's programs. Two locks can share programs if they have the same variant, and
@@ -51,6 +53,8 @@ impl Variant {
         Ok(Self { held, is_btrfs })
     }
 
+    /// Returns a text that is equal for two locks if they can share programs. It includes a checksum of the eBPF
+    /// object.
     fn name(self) -> String {
         format!(
             "{}-{:?}{}",
@@ -61,9 +65,10 @@ impl Variant {
     }
 }
 
-/// Returns the locks whose programs a new lock can share. These programs are of this variant, still answer requests,
-/// and have room for another lock.
+/// Returns the existing locks whose programs a new lock can share. Such a lock must belong to this process's user. Its
+/// programs must be of this variant, must still answer requests, and must have room for another lock.
 pub(super) fn offers(variant: Variant) -> impl Iterator<Item = PinnedLock> {
+    // There is room if another lock fits, and the map of files is less than half full.
     let has_room = |lock: &PinnedLock| -> Result<bool, MapError> {
         let state = state(lock)?;
         Ok(state.get(&LOCK_COUNT, 0)? < LOCKS_MAX.into()
@@ -82,6 +87,7 @@ pub(super) fn offers(variant: Variant) -> impl Iterator<Item = PinnedLock> {
 /// Links the programs and maps of the lock `other` into the directory of the new lock `lock`.
 pub(super) fn link(other: &PinnedLock, lock: &PinnedLock) -> Result<(), LockError> {
     let names = other.entry_names().map_err(LockError::List)?;
+    // These two notes are left out, because `register` writes them for the new lock.
     for name in names.iter().filter(|name| ![MODEL_DIR, VARIANT].contains(&name.as_str())) {
         let path = lock.entry(name);
         fs::hard_link(other.entry(name), &path).map_err(|source| LockError::Pin { path, source })?;
@@ -100,6 +106,8 @@ pub(super) fn register(lock: &PinnedLock, variant: Variant, model_dir: &Path) ->
     let mut state = state(lock)?;
     let count = state.get(&LOCK_COUNT, 0)?;
     let is_first_lock = count == 0;
+    // Unless the group holds every access, the programs must refuse some calls even while the group is open. Locks that
+    // share programs have the same variant, so only the first lock needs to set these flags.
     if is_first_lock && variant.held != HeldCalls::Accesses {
         state.set(LOCK_REFUSES, REFUSE_CLOSED | REFUSE_UNHELD, 0)?;
     }
@@ -108,11 +116,13 @@ pub(super) fn register(lock: &PinnedLock, variant: Variant, model_dir: &Path) ->
     Ok(locks(lock)?.insert(lock.id(), Lock::default(), 0)?)
 }
 
-/// Whether any file of a lock still exists. Fails for the locks of earlier releases, which pin no maps.
+/// Whether any of the files that were added to a lock still exists. Fails for a lock that an earlier release of ossc
+/// created, because such a lock pins no maps.
 pub(super) fn has_files(lock: &PinnedLock) -> Result<bool, MapError> {
     let files = HashMap::<_, LockedFile, Claims>::try_from(pinned(lock, FILES)?)?;
     for entry in &files {
         let (_file, claims) = entry?;
+        // Each claim names one lock to which the file was added.
         if claims.iter().any(|claim| claim.lock == lock.id()) {
             return Ok(true);
         }
@@ -135,6 +145,7 @@ fn pinned(lock: &PinnedLock, name: &str) -> Result<Map, MapError> {
 
 /// Whether the programs still answer the requests of this lock.
 fn answers(lock: &PinnedLock) -> bool {
+    // Ask an arbitrary question. Only the presence of an answer matters.
     lock.is_abandoned().is_ok_and(|answer| answer.is_some())
 }
 
@@ -151,11 +162,11 @@ pub(super) fn read_note(lock: &PinnedLock, name: &str) -> Option<PathBuf> {
 /// may have open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HeldCalls {
-    /// Only open(2) is held. So only the agent and its keeper have incomplete files open, and no other process may read
-    /// such a file.
+    /// Only open(2) is held. So only the agent and its keeper (the process that keeps readers blocked while the agent
+    /// restarts) have incomplete files open. No other process may read such a file.
     Opens,
-    /// For most files, only open(2) is held. Other processes may have the remaining files open. Reads of those files
-    /// are held, but their mappings are not.
+    /// For most files, only open(2) is held, as with [`Self::Opens`]. But other processes are allowed to open some
+    /// incomplete files. For those files, reads are held, while mappings are not.
     OpensAndReads,
     /// Other processes may have the files open. Each read and each mapping is held.
     Accesses,
