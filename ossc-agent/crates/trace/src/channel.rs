@@ -125,6 +125,7 @@ fn write_message(
     let json = serde_json::to_vec(message)?;
     let length = u32::try_from(json.len()).map_err(|_| ErrorKind::InvalidInput)?;
 
+    // `true` makes the call wait if the socket's buffer is full.
     unix_socket::send(socket.as_fd(), &length.to_ne_bytes(), descriptors, true)?;
     socket.write_all(&json)
 }

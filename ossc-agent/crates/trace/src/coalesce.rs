@@ -98,9 +98,9 @@ impl Coalescer {
             self.push_finished(line);
         }
 
-        let oldest = self.open.values().map(|line| line.first_ns).min().unwrap_or(u64::MAX);
+        let oldest_open_ns = self.open.values().map(|line| line.first_ns).min().unwrap_or(u64::MAX);
         // A finished line is also held back if it began at exactly the same time as the oldest open line.
-        let later = self.done.split_off(&(oldest, 0));
+        let later = self.done.split_off(&(oldest_open_ns, 0));
         let earlier = std::mem::replace(&mut self.done, later);
         earlier.into_values().collect()
     }

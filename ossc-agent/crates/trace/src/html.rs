@@ -24,7 +24,7 @@ use ossc_base::{AccessKind, with_palette};
 
 const PAGE: &str = include_str!("html/page.html");
 /// The text in the template that is replaced with the JSON data.
-const DATA: &str = "\"DATA\"";
+const DATA_PLACEHOLDER: &str = "\"DATA\"";
 /// The kinds of accesses. A mark stores its kind as an index into this list.
 ///
 /// The order matters: the page's script compares the indexes to tell reads and faults, which come last, from the kinds
@@ -75,7 +75,7 @@ impl FormatWriter for Html {
 
         // Insert the project's colours into the template.
         let page = with_palette(PAGE);
-        let (before, after) = page.split_once(DATA).unwrap_or((&page, ""));
+        let (before, after) = page.split_once(DATA_PLACEHOLDER).unwrap_or((&page, ""));
         out.write_all(before.as_bytes())?;
         out.write_all(data.as_bytes())?;
         out.write_all(after.as_bytes())
@@ -177,22 +177,22 @@ fn page_data(plot: &mut Plot, info: &TraceInfo, summary: &Summary) -> Value {
 /// - the number of accesses,
 /// - 1 if the range was accessed in order from its start to its end (a sweep), and otherwise 0.
 fn encode_mark(mark: &PlotMark, previous_us: &mut u64, thread: u64) -> [u64; 8] {
-    let PlotMark { access: line, is_sweep } = mark;
+    let PlotMark { access: accesses, is_sweep } = mark;
 
-    let first_us = line.first_ns / NS_PER_US;
+    let first_us = accesses.first_ns / NS_PER_US;
     let delay_us = first_us.saturating_sub(*previous_us);
-    let duration_us = (line.last_ns / NS_PER_US).saturating_sub(first_us);
+    let duration_us = (accesses.last_ns / NS_PER_US).saturating_sub(first_us);
     *previous_us = first_us;
 
-    let kind = KINDS.iter().position(|kind| *kind == line.kind).unwrap_or(0) as u64;
+    let kind = KINDS.iter().position(|kind| *kind == accesses.kind).unwrap_or(0) as u64;
     [
         delay_us,
         duration_us,
-        line.range.start(),
-        line.range.len(),
+        accesses.range.start(),
+        accesses.range.len(),
         thread,
         kind,
-        line.count,
+        accesses.count,
         u64::from(*is_sweep),
     ]
 }

@@ -69,13 +69,13 @@ impl Plot {
 
     /// Enlarges the bins and merges marks, until at most half of the limit is used.
     fn coarsen(&mut self) {
-        let span = self.marks.iter().map(|mark| mark.access.last_ns).max().unwrap_or(0);
-        self.bin_ns = self.bin_ns.max(span / TIME_BINS).max(1);
+        let latest_ns = self.marks.iter().map(|mark| mark.access.last_ns).max().unwrap_or(0);
+        self.bin_ns = self.bin_ns.max(latest_ns / TIME_BINS).max(1);
         self.merge();
 
         // Aim for half of the limit, so that the next few lines do not exceed the limit again.
         while self.marks.len() > self.limit / 2 {
-            let time_bins = span / self.bin_ns;
+            let time_bins = latest_ns / self.bin_ns;
             if time_bins == 0 && self.offset_bins == 0 {
                 // A single bin covers all times and all offsets. Only one mark is left for each combination of thread,
                 // kind and file, so nothing more can be merged. Raise the limit instead.
@@ -97,17 +97,17 @@ impl Plot {
 
     /// Merges all marks that can be merged with the current bins.
     fn merge(&mut self) {
-        let bin = self.bin_ns;
+        let bin_ns = self.bin_ns;
         // This order makes the marks that can be merged adjacent.
         self.marks.sort_by_key(|PlotMark { access: line, .. }| {
-            (line.file, line.tid, line.kind as u8, line.first_ns / bin, line.range.start())
+            (line.file, line.tid, line.kind as u8, line.first_ns / bin_ns, line.range.start())
         });
 
         // `dedup_by` removes each mark that the closure has merged into the mark before it.
         self.marks.dedup_by(|mark, before| {
             let size = self.sizes.get(mark.access.file.index()).copied().unwrap_or(0);
             let max_gap = size.checked_div(self.offset_bins).unwrap_or(size);
-            let can_merge = before.can_merge(mark, bin, max_gap);
+            let can_merge = before.can_merge(mark, bin_ns, max_gap);
             if can_merge {
                 before.merge_with(mark);
             }
@@ -121,10 +121,11 @@ impl PlotMark {
     ///
     /// Both marks must have the same thread, kind and file, and lie entirely within the same time bin. The gap between
     /// their ranges must not exceed `max_gap` bytes.
-    fn can_merge(&self, next: &Self, bin: u64, max_gap: u64) -> bool {
-        let key =
-            |mark: &Self| (mark.access.file, mark.access.tid, mark.access.kind, mark.access.first_ns / bin);
-        let in_one_bin = |mark: &Self| mark.access.first_ns / bin == mark.access.last_ns / bin;
+    fn can_merge(&self, next: &Self, bin_ns: u64, max_gap: u64) -> bool {
+        let key = |mark: &Self| {
+            (mark.access.file, mark.access.tid, mark.access.kind, mark.access.first_ns / bin_ns)
+        };
+        let in_one_bin = |mark: &Self| mark.access.first_ns / bin_ns == mark.access.last_ns / bin_ns;
 
         key(self) == key(next)
             && in_one_bin(self)
@@ -133,17 +134,17 @@ impl PlotMark {
     }
 
     fn merge_with(&mut self, next: &Self) {
-        let line = &mut self.access;
-        let next_line = &next.access;
+        let merged = &mut self.access;
+        let added = &next.access;
 
         // The result is a sweep only if `next` continues where this mark ends, and does so afterwards.
-        let continues = line.last_ns <= next_line.first_ns && line.range.end() == next_line.range.start();
+        let continues = merged.last_ns <= added.first_ns && merged.range.end() == added.range.start();
         self.is_sweep &= next.is_sweep && continues;
 
-        line.first_ns = line.first_ns.min(next_line.first_ns);
-        line.last_ns = line.last_ns.max(next_line.last_ns);
-        line.range = ByteRange::new(line.range.start(), line.range.end().max(next_line.range.end()));
-        line.count = line.count.saturating_add(next_line.count);
+        merged.first_ns = merged.first_ns.min(added.first_ns);
+        merged.last_ns = merged.last_ns.max(added.last_ns);
+        merged.range = ByteRange::new(merged.range.start(), merged.range.end().max(added.range.end()));
+        merged.count = merged.count.saturating_add(added.count);
     }
 }
 

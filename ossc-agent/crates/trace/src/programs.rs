@@ -62,10 +62,10 @@ fn computing_by_interval<'p>(
 
     // The timeline ends the intervals of all processes at the same moments. So each interval of a process lies within a
     // single element of `intervals`.
-    for part in processes.into_iter().flat_map(|process| &process.intervals) {
-        let index = intervals.partition_point(|interval| interval.end_ns() <= part.begin_ns);
+    for process_interval in processes.into_iter().flat_map(|process| &process.intervals) {
+        let index = intervals.partition_point(|interval| interval.end_ns() <= process_interval.begin_ns);
         if let Some(sum) = computing_ns.get_mut(index) {
-            *sum += part.times.computing();
+            *sum += process_interval.times.computing();
         }
     }
     computing_ns

@@ -37,7 +37,7 @@ const MAX_PENDING: usize = 1 << 20;
 const HEADER_BYTES: u64 = 32 << 20;
 /// The prefix of the path that the probes report for a model's file that is kept in anonymous memory. The file's name
 /// within the model follows the prefix. The prefix is [`PATH_IN_PROC`] without its leading slash.
-const IN_MEMORY: &str = PATH_IN_PROC.split_at("/".len()).1;
+const IN_MEMORY_PREFIX: &str = PATH_IN_PROC.split_at("/".len()).1;
 
 /// Counts accesses and merges them into lines.
 #[derive(Debug)]
@@ -135,8 +135,8 @@ impl Recorder {
             self.add_weights(access.pid, access.file, &name, size);
         }
 
-        let weights = self.weights.get(&access.file).copied();
-        let id = weights.unwrap_or(access.file);
+        let weights_id = self.weights.get(&access.file).copied();
+        let id = weights_id.unwrap_or(access.file);
         let Some((file, counts)) = self.files.get_mut(id.index()) else { return };
         let at_ns = access.at_ns.saturating_sub(start_ns);
         let access = Access { file: id, range: access.range.clip(file.size), at_ns, ..access };
@@ -144,7 +144,7 @@ impl Recorder {
         if !self.timeline.is_ossc(access.pid) {
             // In a small file, at most the first half counts as the header.
             let is_past_header = access.range.end() > HEADER_BYTES.min(file.size / 2);
-            let counts_as_weights = weights.is_some() || file.size >= HEADER_BYTES;
+            let counts_as_weights = weights_id.is_some() || file.size >= HEADER_BYTES;
             if is_past_header && counts_as_weights {
                 self.timeline.access_weights(at_ns);
             }
@@ -194,7 +194,7 @@ impl Recorder {
         {
             if !is_ossc {
                 self.add_weights(event.pid, id, &opened, size);
-            } else if opened.starts_with(IN_MEMORY) {
+            } else if opened.starts_with(IN_MEMORY_PREFIX) {
                 self.in_memory.insert(id, (opened, size));
             }
         }
@@ -221,7 +221,7 @@ impl Recorder {
             return Some(index);
         }
 
-        let path = opened.strip_prefix(IN_MEMORY).unwrap_or(opened);
+        let path = opened.strip_prefix(IN_MEMORY_PREFIX).unwrap_or(opened);
         if let Some(&known) = self.by_suffix.get(&(size, path.to_owned())) {
             return Some(known);
         }

@@ -133,11 +133,11 @@ impl FileCounts {
     }
 
     pub(super) fn summary(&self) -> FileSummary {
-        let mut steps = PatternDetector::default();
+        let mut thread_totals = PatternDetector::default();
         for thread in self.steps.values() {
-            steps.merge(thread);
+            thread_totals.merge(thread);
         }
-        let per_thread = steps.pattern(self.steps.len() as u64);
+        let per_thread = thread_totals.pattern(self.steps.len() as u64);
         let together = self.all_threads.pattern(1);
 
         // If threads take their pieces from a common queue, each thread seems to jump at random, although together they
@@ -150,7 +150,7 @@ impl FileCounts {
             mapped: self.mapped.total().min(self.counts.size),
             order: if across_threads { together } else { per_thread },
             across_threads,
-            runs: if across_threads { self.all_threads.runs() } else { steps.runs() },
+            runs: if across_threads { self.all_threads.runs() } else { thread_totals.runs() },
             processes: self.pids.len(),
             threads: self.tids.len(),
             ..self.counts.clone()

@@ -75,17 +75,17 @@ struct Lane {
 impl Lane {
     /// Returns the row to which the present moment belongs. `computing` is the row to return if a thread runs.
     fn row(&self, computing: Row) -> Row {
-        let any = |state: ThreadState| self.threads[state as usize] > 0;
+        let has_thread_in = |state: ThreadState| self.threads[state as usize] > 0;
 
-        if any(ThreadState::Model) {
+        if has_thread_in(ThreadState::Model) {
             Row::Model
-        } else if any(ThreadState::Disk) {
+        } else if has_thread_in(ThreadState::Disk) {
             Row::Disk
-        } else if any(ThreadState::Running) {
+        } else if has_thread_in(ThreadState::Running) {
             computing
-        } else if any(ThreadState::Runnable) {
+        } else if has_thread_in(ThreadState::Runnable) {
             Row::Processor
-        } else if any(ThreadState::Blocked) {
+        } else if has_thread_in(ThreadState::Blocked) {
             Row::Disk
         } else {
             Row::Idle
@@ -377,15 +377,15 @@ impl Timeline {
             self.awaits_ossc = false;
         }
 
-        let before = if state == ThreadState::Ended {
+        let previous_state = if state == ThreadState::Ended {
             self.compilers.remove(&event.tid);
             self.threads.remove(&event.tid)
         } else {
             self.threads.insert(event.tid, state)
         };
         // A new thread comes from `Ended`, the state that the lanes do not count.
-        let before = before.unwrap_or(ThreadState::Ended);
-        self.program.change(before, state);
+        let previous_state = previous_state.unwrap_or(ThreadState::Ended);
+        self.program.change(previous_state, state);
 
         let Some(index) = self.indexes.get(&event.pid) else { return };
         let (process, lane) = &mut self.processes[*index];
@@ -405,7 +405,7 @@ impl Timeline {
             process.is_ossc = is_ossc;
         }
 
-        lane.change(before, state);
+        lane.change(previous_state, state);
         let has_exited = lane.threads.iter().all(|count| *count == 0);
         if has_exited {
             lane.cut();
@@ -438,14 +438,14 @@ impl Timeline {
         let begin_ns = self.begin_ns?;
         let (end_ns, end) = self.end?;
         // Completes a process with the times of its lane, without the intervals that lie after the end of the start.
-        let close = |process: Process, mut lane: Lane| {
+        let add_times = |process: Process, mut lane: Lane| {
             lane.intervals.retain(|interval| interval.begin_ns < end_ns);
             let duration_ns = lane.counted_ns.min(end_ns).saturating_sub(process.begin_ns);
             let times = Times::sum(&lane.intervals, duration_ns);
             Process { duration_ns, times, intervals: lane.intervals, ..process }
         };
 
-        let program = close(Process { begin_ns, ..Process::default() }, self.program);
+        let program = add_times(Process { begin_ns, ..Process::default() }, self.program);
         let listed =
             self.processes.into_iter().filter(|(process, _)| !process.is_ossc && process.begin_ns < end_ns);
         Some(Start {
@@ -457,7 +457,7 @@ impl Timeline {
             times: program.times,
             python: self.python,
             intervals: program.intervals,
-            processes: listed.map(|(process, lane)| close(process, lane)).collect(),
+            processes: listed.map(|(process, lane)| add_times(process, lane)).collect(),
             waits: Vec::new(),
             causes: Vec::new(),
             programs: Vec::new(),

@@ -97,7 +97,7 @@ async fn trace(caller: &mut Channel<Reply, Request>) -> Result<Reply, Error> {
     let ended = tokio::select! {
         ended = session.record(caller, &probes) => ended,
         // The polling never finishes. It is cancelled when the recording ends.
-        never = poll_beside(&config, &recorder, &probes, start_ns, &mut arrivals) => match never {},
+        never = poll_in_background(&config, &recorder, &probes, start_ns, &mut arrivals) => match never {},
     };
 
     session.output.info.arrivals = arrivals;
@@ -143,7 +143,7 @@ fn watch_program(probes: &Probes, pid: u32) {
 
 /// Polls for two things that the probes do not report: the progress of the model's download, and files of weights whose
 /// names have no known extension. Never returns.
-async fn poll_beside(
+async fn poll_in_background(
     config: &Config,
     recorder: &Mutex<Recorder>,
     probes: &Probes,

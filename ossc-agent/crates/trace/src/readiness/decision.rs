@@ -193,10 +193,10 @@ fn guess(port: &Port, activity: &Activity) -> Option<Guess> {
     let required = if port.is_chosen() { IDLE_TIME } else { IDLE_TIME_ON_OTHER_PORT };
     let idle_since = (idle_time(activity) >= required).then_some(activity.idle.start);
     let had_weights = is_opened_after_weights(port, activity);
-    let is_unanswered = had_weights && activity.now >= port.since + ANSWER_TIME;
+    let has_waited_for_route = had_weights && activity.now >= port.since + ANSWER_TIME;
 
     let guess = Guess { port: port.number, listens_at: port.since, had_weights, idle_since };
-    (idle_since.is_some() || is_unanswered).then_some(guess)
+    (idle_since.is_some() || has_waited_for_route).then_some(guess)
 }
 
 /// Whether there is a first sign that the program is ready. The timeouts begin with that sign.

@@ -42,7 +42,7 @@ pub(super) enum Direction {
 /// Decodes a call from its number and arguments.
 pub(super) fn decode(number: i64, arguments: [u64; 6]) -> Call {
     let [first, second, third, fourth, fifth, _] = arguments;
-    let path_at = |direction| Call::Path { directory: int(first), address: second, direction };
+    let path_at = |direction| Call::Path { directory: as_c_int(first), address: second, direction };
 
     match number {
         NO_CALL => Call::Fault,
@@ -58,10 +58,10 @@ pub(super) fn decode(number: i64, arguments: [u64; 6]) -> Call {
         | libc::SYS_ioctl
         | libc::SYS_connect
         | libc::SYS_recvfrom
-        | libc::SYS_recvmsg => Call::Descriptor(int(first), Direction::Read),
+        | libc::SYS_recvmsg => Call::Descriptor(as_c_int(first), Direction::Read),
         // The fourth argument of mmap(2) holds the flags, and the fifth is the descriptor of the mapped file.
-        libc::SYS_mmap if int(fourth) & libc::MAP_ANONYMOUS == 0 => {
-            Call::Descriptor(int(fifth), Direction::Read)
+        libc::SYS_mmap if as_c_int(fourth) & libc::MAP_ANONYMOUS == 0 => {
+            Call::Descriptor(as_c_int(fifth), Direction::Read)
         }
 
         libc::SYS_write
@@ -75,16 +75,16 @@ pub(super) fn decode(number: i64, arguments: [u64; 6]) -> Call {
         | libc::SYS_fallocate
         | libc::SYS_ftruncate
         | libc::SYS_sendto
-        | libc::SYS_sendmsg => Call::Descriptor(int(first), Direction::Write),
+        | libc::SYS_sendmsg => Call::Descriptor(as_c_int(first), Direction::Write),
 
         // sendfile(2) takes its source as the second argument, and copy_file_range(2) as the first.
-        libc::SYS_sendfile => Call::Copy(int(second)),
-        libc::SYS_copy_file_range => Call::Copy(int(first)),
+        libc::SYS_sendfile => Call::Copy(as_c_int(second)),
+        libc::SYS_copy_file_range => Call::Copy(as_c_int(first)),
 
-        libc::SYS_flock => Call::Lock(int(first)),
+        libc::SYS_flock => Call::Lock(as_c_int(first)),
         // These two commands of fcntl(2) wait for a lock.
-        libc::SYS_fcntl if matches!(int(second), libc::F_SETLKW | libc::F_OFD_SETLKW) => {
-            Call::Lock(int(first))
+        libc::SYS_fcntl if matches!(as_c_int(second), libc::F_SETLKW | libc::F_OFD_SETLKW) => {
+            Call::Lock(as_c_int(first))
         }
 
         libc::SYS_openat => path_at(direction_of_open(third)),
@@ -98,7 +98,7 @@ pub(super) fn decode(number: i64, arguments: [u64; 6]) -> Call {
 
         libc::SYS_ppoll => poll(first, second),
         libc::SYS_pselect6 => select(arguments),
-        libc::SYS_epoll_pwait | libc::SYS_epoll_pwait2 => Call::Epoll(int(first)),
+        libc::SYS_epoll_pwait | libc::SYS_epoll_pwait2 => Call::Epoll(as_c_int(first)),
 
         libc::SYS_wait4 | libc::SYS_waitid | libc::SYS_rt_sigsuspend => Call::Child,
         libc::SYS_nanosleep | libc::SYS_clock_nanosleep => Call::Sleep,
@@ -121,7 +121,7 @@ fn decode_legacy(number: i64, arguments: [u64; 6]) -> Call {
         libc::SYS_mkdir | libc::SYS_unlink | libc::SYS_rename => path(first, Direction::Write),
         libc::SYS_poll => poll(first, second),
         libc::SYS_select => select(arguments),
-        libc::SYS_epoll_wait => Call::Epoll(int(first)),
+        libc::SYS_epoll_wait => Call::Epoll(as_c_int(first)),
         _ => Call::Other,
     }
 }
@@ -137,7 +137,7 @@ fn path(address: u64, direction: Direction) -> Call {
 }
 
 fn direction_of_open(flags: u64) -> Direction {
-    if int(flags) & (libc::O_CREAT | libc::O_TRUNC) == 0 { Direction::Read } else { Direction::Write }
+    if as_c_int(flags) & (libc::O_CREAT | libc::O_TRUNC) == 0 { Direction::Read } else { Direction::Write }
 }
 
 /// Decodes poll(2). Without any descriptors, the call only waits for its timeout.
@@ -153,6 +153,6 @@ fn select([count, read_set, write_set, ..]: [u64; 6]) -> Call {
 
 /// Converts the value of a register to an argument of the C type `int`.
 #[expect(clippy::cast_possible_truncation, reason = "the kernel ignores the upper half, too")]
-fn int(argument: u64) -> i32 {
+fn as_c_int(argument: u64) -> i32 {
     argument as i32
 }

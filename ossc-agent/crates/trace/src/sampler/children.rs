@@ -52,16 +52,16 @@ fn writes_to(pid: u32, pipes: &[PathBuf]) -> bool {
 /// Returns the first descendant of the process `ossc` that does not belong to ossc. `processes` must list parents
 /// before their children.
 fn program_below(ossc: u32, processes: &[Child<'_>]) -> Option<u32> {
-    let mut family = vec![ossc];
+    let mut ossc_pids = vec![ossc];
 
     for process in processes {
-        if !family.contains(&process.parent) {
+        if !ossc_pids.contains(&process.parent) {
             continue;
         }
         if !process.main.is_ossc {
             return Some(process.main.pid);
         }
-        family.push(process.main.pid);
+        ossc_pids.push(process.main.pid);
     }
     None
 }

@@ -73,10 +73,10 @@ pub(super) fn while_idle(
 
     // Put the newest process first, so that it wins among suspects of equal rank. Its ancestors are probably only
     // waiting for it.
-    let mut mains: Vec<_> = threads.iter().filter(|thread| thread.is_main()).collect();
-    mains.sort_by_key(|main| std::cmp::Reverse(main.thread.begin_ns));
+    let mut main_threads: Vec<_> = threads.iter().filter(|thread| thread.is_main()).collect();
+    main_threads.sort_by_key(|main| std::cmp::Reverse(main.thread.begin_ns));
 
-    for main in &mains {
+    for main in &main_threads {
         let pid = main.thread.pid;
         match main.wait {
             Wait::Named(_) => suspects.extend(main.suspect()),
@@ -90,13 +90,13 @@ pub(super) fn while_idle(
 
     // If a main thread waits for something unidentified, that is probably the real cause. Do not blame a timed sleep
     // then, because the sleep may belong to a poll, a heartbeat or a background job.
-    if mains.iter().any(|main| *main.wait == Wait::Unknown) {
+    if main_threads.iter().any(|main| *main.wait == Wait::Unknown) {
         suspects.retain(|suspect| suspect.blocker.kind != Kind::Sleep);
     }
 
     suspects.sort_by_key(|suspect| rank(&suspect.blocker));
-    if let Some(certain) = suspects.iter().position(|suspect| suspect.only_if.is_none()) {
-        suspects.truncate(certain + 1);
+    if let Some(first_unconditional) = suspects.iter().position(|suspect| suspect.only_if.is_none()) {
+        suspects.truncate(first_unconditional + 1);
     }
     suspects
 }

@@ -101,7 +101,7 @@ fn find_holder(waiter: u32, path: &Path, attempt: Attempt) -> Holder {
 
         for descriptor in descriptors.flatten() {
             let Ok(target) = fs::read_link(descriptor.path()) else { continue };
-            if !ends_alike(&target, path) {
+            if !have_same_name_and_folder(&target, path) {
                 continue;
             }
 
@@ -143,7 +143,7 @@ fn process_age(pid: u32) -> Option<Duration> {
 }
 
 /// Whether two paths have the same file name, in folders of the same name.
-fn ends_alike(first: &Path, second: &Path) -> bool {
+fn have_same_name_and_folder(first: &Path, second: &Path) -> bool {
     first.components().rev().take(2).eq(second.components().rev().take(2))
 }
 

@@ -79,9 +79,9 @@ impl Sockets {
 
     fn look_up(&mut self, tid: u32, inodes: &[u64]) -> Vec<Socket> {
         // Read the tables only if a socket is not cached, or was still connecting and may have changed since.
-        let is_settled = |inode| !matches!(self.0.get(inode), None | Some(Socket::Connecting(_)));
+        let is_cached_and_stable = |inode| !matches!(self.0.get(inode), None | Some(Socket::Connecting(_)));
 
-        if !inodes.iter().all(is_settled) {
+        if !inodes.iter().all(is_cached_and_stable) {
             if self.0.len() > CACHED_MAX {
                 self.0.clear();
             }

@@ -14,10 +14,10 @@ use ossc_sys::procfs::{self, Mount};
 
 /// The types of network file systems. FUSE file systems are not listed, because they are recognised by the prefix of
 /// their type.
-const SHARES: [&str; 11] =
+const NETWORK_FILE_SYSTEMS: [&str; 11] =
     ["nfs", "nfs4", "cifs", "smb3", "ceph", "lustre", "gpfs", "beegfs", "wekafs", "9p", "virtiofs"];
 /// Types of file systems on which reading a symbolic link is known not to wait for a server.
-const LOCAL: [&str; 5] = ["ext4", "xfs", "btrfs", "zfs", "tmpfs"];
+const LOCAL_FILE_SYSTEMS: [&str; 5] = ["ext4", "xfs", "btrfs", "zfs", "tmpfs"];
 /// Maximum number of symbolic links in one path, as in the kernel (path_resolution(7)).
 const LINKS_MAX: usize = 40;
 
@@ -65,12 +65,12 @@ pub(super) fn page_fault(tid: u32, address: u64) -> Option<Blocker> {
 
 /// Returns the text and the modification time of a small regular file, as the thread `tid` sees it.
 ///
-/// Returns `None` if the file is larger than `bytes_max`, or if its file system is not in [`LOCAL`].
+/// Returns `None` if the file is larger than `bytes_max`, or if its file system is not in [`LOCAL_FILE_SYSTEMS`].
 pub(super) fn read_local_file(tid: u32, path: &Path, bytes_max: u64) -> Option<(String, SystemTime)> {
     let table = procfs::mount_table_of(tid).ok()?;
     let mounts = mounts_by_path(&table);
     let path = follow_local_links(tid, path, &mounts)?;
-    if !LOCAL.contains(&mount_of(&path, &mounts)?.file_system) {
+    if !LOCAL_FILE_SYSTEMS.contains(&mount_of(&path, &mounts)?.file_system) {
         return None;
     }
 
@@ -107,7 +107,7 @@ fn blocker(mount: &Mount<'_>, path: &Path, direction: Direction) -> Option<Block
 
     let kind = match direction {
         Direction::Write => Kind::Write,
-        Direction::Read if is_fuse || SHARES.contains(&file_system) => Kind::Mount,
+        Direction::Read if is_fuse || NETWORK_FILE_SYSTEMS.contains(&file_system) => Kind::Mount,
         Direction::Read => Kind::Read,
     };
     let mount_point = mount.path();
@@ -132,7 +132,7 @@ fn mount_of<'m, 't>(path: &Path, mounts: &'m [(PathBuf, Mount<'t>)]) -> Option<&
 }
 
 /// Resolves the symbolic links in a path, as the thread `tid` sees them. Stops resolving at the first file system that
-/// is not in [`LOCAL`], because reading a link there could hang.
+/// is not in [`LOCAL_FILE_SYSTEMS`], because reading a link there could hang.
 ///
 /// The links matter because a model or a Python environment is often reached through a link into a network share.
 fn follow_local_links(tid: u32, path: &Path, mounts: &[(PathBuf, Mount<'_>)]) -> Option<PathBuf> {
@@ -149,7 +149,7 @@ fn follow_local_links(tid: u32, path: &Path, mounts: &[(PathBuf, Mount<'_>)]) ->
             }
             resolved.push(component);
 
-            if !LOCAL.contains(&mount_of(&resolved, mounts)?.file_system) {
+            if !LOCAL_FILE_SYSTEMS.contains(&mount_of(&resolved, mounts)?.file_system) {
                 resolved.extend(components);
                 return Some(resolved);
             }
