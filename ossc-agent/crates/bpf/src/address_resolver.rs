@@ -193,13 +193,13 @@ impl AddressResolver {
 
 /// Whether the page was already mapped, but without the permission for this access (`X86_PF_PROT`, asm/trap_pf.h). Such
 /// a fault is not the first access to the page.
-fn is_protection_fault(error: u64) -> bool {
-    error & 1 != 0
+fn is_protection_fault(error_code: u64) -> bool {
+    error_code & 1 != 0
 }
 
 /// Whether the access is a write (`X86_PF_WRITE`, asm/trap_pf.h).
-fn is_write(error: u64) -> bool {
-    error & 2 != 0
+fn is_write(error_code: u64) -> bool {
+    error_code & 2 != 0
 }
 
 #[cfg(test)]

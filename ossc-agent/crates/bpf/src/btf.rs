@@ -136,7 +136,7 @@ fn read_vmlinux() -> Result<Btf, String> {
 fn offsets(types: &KernelTypes) -> Result<Offsets, String> {
     let at = |structure: &str, member: &str| types.offset(structure, member);
     let optional = |structure, member| at(structure, member).unwrap_or(0);
-    let folio_offsets = folios(&at).unwrap_or_default();
+    let folio_offsets = find_folio_offsets(&at).unwrap_or_default();
     // Returns the offset of a saved register in `pt_regs`. On x86-64, each register is a member with its own name. On
     // arm64, the registers are one array of 8-byte words. So `register` takes both the name on x86-64 and the index on
     // arm64.
@@ -209,7 +209,7 @@ fn sigbus_handler(types: &KernelTypes) -> Option<u32> {
 /// structure's member.
 ///
 /// Fails if any of these offsets is missing, so that the programs use either all of them or none.
-fn folios(at: &impl Fn(&str, &str) -> Result<u32, String>) -> Result<Offsets, String> {
+fn find_folio_offsets(at: &impl Fn(&str, &str) -> Result<u32, String>) -> Result<Offsets, String> {
     Ok(Offsets {
         cache_head: at("address_space", "i_pages")? + at("xarray", "xa_head")?,
         node_shift: at("xa_node", "shift")?,

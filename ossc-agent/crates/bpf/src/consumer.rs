@@ -51,13 +51,13 @@ impl Consumer {
     ) -> io::Result<Self> {
         let flags = EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK;
         let stop = Arc::new(EventFd::from_flags(flags)?);
-        let stopped = Arc::clone(&stop);
+        let stop_in_thread = Arc::clone(&stop);
 
         let run = move || {
             let mut running = true;
             let mut timeout_ms = IDLE_TIMEOUT_MS;
             while running {
-                running = wait(&records, logger.as_ref(), &stopped, timeout_ms);
+                running = wait(&records, logger.as_ref(), &stop_in_thread, timeout_ms);
 
                 timeout_ms = IDLE_TIMEOUT_MS;
                 while let Some(entry) = records.next() {

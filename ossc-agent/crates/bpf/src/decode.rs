@@ -13,11 +13,11 @@ pub(super) fn handle_entry(
     resolver: &mut AddressResolver,
     sink: &mut impl FnMut(ProbeEvent),
 ) -> Option<()> {
-    let (record, path) = entry.split_at_checked(size_of::<Record>())?;
+    let (record, payload) = entry.split_at_checked(size_of::<Record>())?;
     let record = decode_record(record)?;
 
     // Any record that is not a thread event concerns files or mappings, and goes to the resolver.
-    let Some(event) = thread_event::decode(&record, path) else { return resolver.handle(&record, sink) };
+    let Some(event) = thread_event::decode(&record, payload) else { return resolver.handle(&record, sink) };
     // The programs have begun to watch this file on their own. It may be on any file system, so its page faults may be
     // reported only by their address.
     if let Step::FoundWeights(file, _) = event.step {

@@ -51,7 +51,7 @@ impl Leftovers {
         disable_unpinned()?;
 
         let mut leftovers = Self::default();
-        if unguarded()?.is_empty() {
+        if locks_without_group()?.is_empty() {
             return Ok(leftovers);
         }
 
@@ -59,7 +59,7 @@ impl Leftovers {
         // holds this same guard while it creates a lock. So list the locks again under the guard, and remove none if
         // the guard could not be taken.
         let exclusion = kernel_lock::exclude_others();
-        for lock in unguarded()? {
+        for lock in locks_without_group()? {
             let may_remove = exclusion.is_some() && matches!(shared::has_files(&lock), Ok(false));
             if may_remove {
                 remove(&lock)?;
@@ -119,7 +119,7 @@ fn model_dir(lock: &PinnedLock) -> Option<PathBuf> {
 
 /// Returns this user's locks that have no fanotify group. Either the group was closed, or the lock's agent never
 /// finished creating the lock.
-fn unguarded() -> Result<Vec<PinnedLock>, LockError> {
+fn locks_without_group() -> Result<Vec<PinnedLock>, LockError> {
     let mut locks = kernel_lock::all().map_err(LockError::List)?;
     locks.retain(|lock| {
         // `None` means that the programs do not answer for this lock.

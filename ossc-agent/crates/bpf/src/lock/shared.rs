@@ -80,7 +80,7 @@ pub(super) fn offers(variant: Variant) -> impl Iterator<Item = PinnedLock> {
         lock.is_own()
             && read_note(lock, VARIANT).is_some_and(|other| other == name)
             && has_room(lock).unwrap_or(false)
-            && answers(lock)
+            && answers_requests(lock)
     })
 }
 
@@ -95,7 +95,7 @@ pub(super) fn link(other: &PinnedLock, lock: &PinnedLock) -> Result<(), LockErro
 
     // Another process may be removing `other`, so `names` might lack some entries. But a lock stops answering before
     // the first entry of its directory is removed. So if `other` still answers, the list of names was complete.
-    if answers(other) { Ok(()) } else { Err(LockError::NotShared(other.path().to_owned())) }
+    if answers_requests(other) { Ok(()) } else { Err(LockError::NotShared(other.path().to_owned())) }
 }
 
 /// Makes a lock known to its programs, which answer its requests from then on.
@@ -119,7 +119,7 @@ pub(super) fn register(lock: &PinnedLock, variant: Variant, model_dir: &Path) ->
 /// Whether any of the files that were added to a lock still exists. Fails for a lock that an earlier release of ossc
 /// created, because such a lock pins no maps.
 pub(super) fn has_files(lock: &PinnedLock) -> Result<bool, MapError> {
-    let files = HashMap::<_, LockedFile, Claims>::try_from(pinned(lock, FILES)?)?;
+    let files = HashMap::<_, LockedFile, Claims>::try_from(open_pinned_map(lock, FILES)?)?;
     for entry in &files {
         let (_file, claims) = entry?;
         // Each claim names one lock to which the file was added.
@@ -132,19 +132,19 @@ pub(super) fn has_files(lock: &PinnedLock) -> Result<bool, MapError> {
 
 /// Returns the map of all locks that share their programs with this lock. The keys are the locks' ids.
 pub(super) fn locks(lock: &PinnedLock) -> Result<HashMap<MapData, u64, Lock>, MapError> {
-    HashMap::try_from(pinned(lock, LOCKS)?)
+    HashMap::try_from(open_pinned_map(lock, LOCKS)?)
 }
 
 fn state(lock: &PinnedLock) -> Result<Array<MapData, u64>, MapError> {
-    Array::try_from(pinned(lock, STATE)?)
+    Array::try_from(open_pinned_map(lock, STATE)?)
 }
 
-fn pinned(lock: &PinnedLock, name: &str) -> Result<Map, MapError> {
+fn open_pinned_map(lock: &PinnedLock, name: &str) -> Result<Map, MapError> {
     Map::from_map_data(MapData::from_pin(lock.entry(name))?)
 }
 
 /// Whether the programs still answer the requests of this lock.
-fn answers(lock: &PinnedLock) -> bool {
+fn answers_requests(lock: &PinnedLock) -> bool {
     // Ask an arbitrary question. Only the presence of an answer matters.
     lock.is_abandoned().is_ok_and(|answer| answer.is_some())
 }
