@@ -1,4 +1,4 @@
-//! Loads, attaches and pins eBPF programs of the kinds that the crate aya does not support (bpf(2)).
+//! Loads, attaches and pins the kinds of eBPF programs that aya does not support (bpf(2)).
 //!
 //! `ossc-bpf` uses this module for the kernel lock: the eBPF programs that refuse reads of incomplete files when no
 //! process is left to block their readers. All other work with eBPF is done with the crate aya.

@@ -1,6 +1,6 @@
 //! Finds the packages for which a Python program had no bytecode.
 //!
-//! /proc does not show which Python modules a process has imported, but it shows the extension modules, because they
+//! Linux does not show which Python modules a process has imported, but /proc shows the extension modules, because they
 //! are mapped. So this module examines the packages that contain those extension modules. Python had to compile a
 //! package if the bytecode of its `__init__.py` is missing, or was written during this start (PEP 3147).
 

@@ -1,4 +1,4 @@
-//! Identifies the disk and the mount of a file, to detect that unsynced bytes were lost.
+//! Identifies a file's disk and mount, to detect that unsynced bytes were lost.
 //!
 //! Bytes that were written but not synced survive only until the machine reboots or the device is detached. Even within
 //! one boot, they can be lost in two ways:

@@ -1,6 +1,6 @@
 //! Parses /proc/PID/syscall (proc_pid_syscall(5)), which shows the system call of a waiting thread.
 //!
-//! fanotify's `FAN_ACCESS_PERM` event does not say which bytes are read, so the range is taken from the arguments of
+//! The fanotify event `FAN_ACCESS_PERM` does not say which bytes are read, so the range is taken from the arguments of
 //! the reader's system call. These arguments cannot change while the thread waits.
 
 use std::os::unix::fs::MetadataExt;
