@@ -99,7 +99,7 @@ fn to_strict_json(text: &str) -> Zeroizing<String> {
         let (piece, after) = rest.split_at(length);
         rest = after;
 
-        let is_comment = matches!(c, '#' | '/') && length > 1;
+        let is_comment = c == '#' || (c == '/' && length > 1);
         if is_comment {
             // Keep the line breaks, so that line numbers in errors stay right.
             strict.extend(piece.chars().map(|c| if c == '\n' { c } else { ' ' }));
@@ -235,6 +235,13 @@ mod tests {
         let typed =
             "// head\n{\"a\": [\"x//y, ]\", 1, /* , */ ], # one\r\n \"b\": {\"c\\\"\": null ,\n},\n}\n//";
         assert!(Json::parse(typed).unwrap() == plain.unwrap());
+    }
+
+    #[test]
+    fn a_comment_may_be_empty() {
+        for text in ["{\n#\n\"a\": 1}", "{\r\n#\r\n\"a\": 1}", "{//\n\"a\": 1} #", "{/**/\"a\": 1}"] {
+            assert!(Json::parse(text).is_ok(), "{text}");
+        }
     }
 
     #[test]
