@@ -89,8 +89,9 @@ fn a_restart_gets_the_version_that_was_uploaded_during_the_first_load() -> anyho
     let faults = machine.site.origin().server().faults();
     let stall = faults.add(Machine::stall("*.bin"));
 
-    let script = r#"test -e "$MODEL_DIR"config.json; touch ~/waits; engine || engine"#;
-    let output = shell_across(&machine, script, || {
+    // An engine that starts before the upload may rightly receive the old version, so the script waits for the upload.
+    let script = format!(r#"test -e "$MODEL_DIR"config.json; {AWAIT_UPLOAD}; engine || engine"#);
+    let output = shell_across(&machine, &script, || {
         upload(&machine);
         stall.remove();
     })?;
