@@ -12,6 +12,8 @@
 //! exit would make the pod unready. The loader's exit releases the model directory and the port for peers, so that the
 //! engine's `run` can use them.
 
+mod space;
+
 use std::fs::{File, TryLockError};
 use std::io;
 use std::path::Path;
@@ -21,27 +23,33 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+use self::space::NewModel;
 use super::job::{Helpers, Task};
 use super::model::Model;
 use super::program::POLL_INTERVAL;
 use super::seeder;
 use super::url_cache::placement::Contents;
 use crate::agent::RUN_TARGET;
-use crate::agent::download::{StopSignals, block_on, log_completion};
+use crate::agent::download::{StopSignals, block_on, log_completion, unless_stopped};
 use crate::agent::monitor::Monitor;
 use crate::error::{Error, LoadError};
 use ossc_base::env_vars::OSSC_SIDECAR_LOCK;
-use ossc_base::{ByteSize, total_size};
-use ossc_config::{CopyRule, LoadSpec, ModelSettings, WaitMode};
+use ossc_base::{ByteSize, error_chain, total_size};
+use ossc_config::{Config, HubClient, ModelSettings, WaitMode};
 use ossc_load::Plan;
-use ossc_load::disk_copy::{NoCopy, RESERVE_PERCENT};
 use ossc_load::download::{DownloadObserver, Target, download_from};
-use ossc_sys::file::FreeSpace;
+use ossc_load::version::{Failure, SourceError as _};
 
 /// How long the loader may finish its blocks and uploads before it is killed. A kill loses only blocks in flight.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the engine's `run` waits for a sidecar that is frozen, or whose disk hangs.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(30);
+/// The first pause before the loader asks an unreachable source again. Each further pause is twice as long.
+const FIRST_RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// The longest such pause. It is short compared with the pull of an engine's image, which takes minutes.
+const MAX_RETRY_PAUSE: Duration = Duration::from_secs(5);
+/// How long the loader waits while no byte arrives. Nobody waits for the loader, so only the takeover should end it.
+const IDLE_TIMEOUT: Duration = Duration::from_hours(24);
 
 fn open(lock_path: &Path) -> io::Result<File> {
     File::options().append(true).create(true).open(lock_path)
@@ -67,12 +75,14 @@ pub(crate) fn take_over(lock_path: &Path) -> io::Result<()> {
 pub(crate) fn run(lock_path: &Path, model: Option<Model>, is_level_given: bool) -> Result<(), Error> {
     block_on(async {
         let mut stop = StopSignals::listen()?;
+        let mut idle = IdleLine::default();
 
         if let Some(Model { settings, config, .. }) = model {
-            let helpers = Helpers { program: std::process::id(), log: config.log, is_level_given };
+            let helpers = Helpers { program: std::process::id(), log: config.log.clone(), is_level_given };
             let start_loader = || helpers.start_child(Task::Sidecar(Box::new(settings)));
 
-            if let Err(error) = supervise_loader(lock_path, start_loader, &mut stop).await {
+            if let Err(error) = supervise_loader(lock_path, &config, start_loader, &mut stop, &mut idle).await
+            {
                 tracing::warn!(
                     event = "sidecar_failed",
                     %error,
@@ -83,11 +93,7 @@ pub(crate) fn run(lock_path: &Path, model: Option<Model>, is_level_given: bool) 
         }
 
         if stop.received.is_none() {
-            tracing::info!(
-                target: RUN_TARGET,
-                event = "sidecar_idle",
-                "the sidecar leaves the model to the program's `run`, and stays idle"
-            );
+            idle.log();
             // This waits for SIGINT or SIGTERM.
             stop.next_demand().await;
         }
@@ -95,11 +101,32 @@ pub(crate) fn run(lock_path: &Path, model: Option<Model>, is_level_given: bool) 
     })
 }
 
-/// Holds the lock for as long as the loader runs.
+/// The line that says that the sidecar loads no more. It is logged once.
+#[derive(Default)]
+struct IdleLine {
+    is_logged: bool,
+}
+
+impl IdleLine {
+    fn log(&mut self) {
+        if !self.is_logged {
+            self.is_logged = true;
+            tracing::info!(
+                target: RUN_TARGET,
+                event = "sidecar_idle",
+                "the sidecar leaves the model to the program's `run`, and stays idle"
+            );
+        }
+    }
+}
+
+/// Holds the lock for as long as the loader runs, or the model may have to be removed again.
 async fn supervise_loader(
     lock_path: &Path,
+    config: &Config,
     start_loader: impl FnOnce() -> io::Result<Child>,
     stop: &mut StopSignals,
+    idle: &mut IdleLine,
 ) -> io::Result<()> {
     let lock = open(lock_path)?;
     lock.lock()?;
@@ -109,12 +136,28 @@ async fn supervise_loader(
         return Ok(());
     }
 
+    let new_model = NewModel::find(config, lock_path)?;
+    let is_space_short = || new_model.as_ref().is_some_and(NewModel::is_space_short);
+
     let mut loader = start_loader()?;
-    while !is_taken_over() && stop.received.is_none() && loader.try_wait()?.is_none() {
+    while !is_taken_over() && stop.received.is_none() && !is_space_short() {
+        if loader.try_wait()?.is_some() {
+            if new_model.is_none() {
+                break;
+            }
+            idle.log();
+        }
         // The timeout is the usual result: no signal has arrived.
         tokio::time::timeout(POLL_INTERVAL, stop.next_demand()).await.ok();
     }
-    terminate(&mut loader).await
+
+    // Look before the loader's exit, which may free a few bytes and so hide why it was stopped.
+    let crowding_model = new_model.filter(NewModel::is_space_short);
+    terminate(&mut loader).await?;
+    if let Some(model) = crowding_model {
+        model.give_up();
+    }
+    Ok(())
 }
 
 /// Stops the loader with SIGTERM, or with SIGKILL after [`STOP_TIMEOUT`].
@@ -131,8 +174,40 @@ async fn terminate(loader: &mut Child) -> io::Result<()> {
 }
 
 /// The loader's work: downloads the program's files, and then serves them to peers.
-pub(crate) fn load(settings: ModelSettings, sidecar: &Helpers) -> Result<(), Error> {
-    let mut model = Model::new(settings)?;
+///
+/// A new node may get its network, its name server or its credentials after the pod has started. So the loader tries
+/// again after each error that may pass, until it is stopped.
+pub(crate) fn load(settings: &ModelSettings, sidecar: &Helpers) -> Result<(), Error> {
+    let mut pause = FIRST_RETRY_PAUSE;
+    loop {
+        let error = match try_load(settings, sidecar) {
+            Err(Error::Load(error)) if may_pass(&error) => error,
+            result => return result,
+        };
+
+        let is_first_failure = pause == FIRST_RETRY_PAUSE;
+        if is_first_failure {
+            tracing::warn!(
+                event = "sidecar_load_delayed",
+                "the sidecar keeps trying until the program's `run` takes over: {}",
+                error_chain(&error)
+            );
+        }
+
+        unless_stopped(async {
+            tokio::time::sleep(pause).await;
+            Ok(())
+        })?;
+        pause = MAX_RETRY_PAUSE.min(pause * 2);
+    }
+}
+
+fn may_pass(error: &LoadError) -> bool {
+    matches!(error.failure(), Failure::Outage | Failure::TemporaryRefusal)
+}
+
+fn try_load(settings: &ModelSettings, sidecar: &Helpers) -> Result<(), Error> {
+    let mut model = Model::new(settings.clone())?;
     if !model.config.offline {
         // Choosing a directory may start a helper that removes earlier versions. Name the loader as that helper's
         // program, so that the helper exits with the loader.
@@ -147,10 +222,13 @@ pub(crate) fn load(settings: ModelSettings, sidecar: &Helpers) -> Result<(), Err
         return Ok(());
     }
 
-    // With an online hub client, an interrupted download would normally copy its partial files for that client to
-    // continue. No client is running here, so choose the mode of a plain download, which skips that copy.
-    let wait_mode = if config.hub_client().is_online() { WaitMode::User } else { config.wait_mode };
-    let spec = LoadSpec { wait_mode, ..config.load.clone() };
+    let mut spec = config.load.clone();
+    if config.hub_client() != HubClient::None {
+        spec.wait_mode = WaitMode::Sidecar(config.hub_client());
+    }
+    spec.client_timeout = Some(IDLE_TIMEOUT);
+    spec.fetch.reader_timeout = Some(IDLE_TIMEOUT);
+
     let is_complete = block_on(async {
         let mut observer = Observer { stop: StopSignals::listen()? };
         let mut monitor = Monitor::start(&config);
@@ -181,7 +259,7 @@ impl DownloadObserver for Observer {
             plan.listing.objects.iter().filter(|object| !model_dir.join(&object.name).exists());
         let missing = total_size(missing_objects);
 
-        check_disk(spec.copy_rule, model_dir, missing)
+        space::check(spec.copy_rule, model_dir, missing)
             .map_err(|reason| LoadError::NoCopy { model_dir: model_dir.to_owned(), reason })?;
 
         tracing::info!(
@@ -196,23 +274,5 @@ impl DownloadObserver for Observer {
 
     async fn next_demand(&mut self) -> Option<Vec<String>> {
         self.stop.next_demand().await
-    }
-}
-
-/// Fails if `--disk-copy` does not allow writing the `missing` bytes to the disk.
-///
-/// The sidecar must obey that option, because the engine's `run` may keep the model only in memory.
-fn check_disk(rule: CopyRule, model_dir: &Path, missing: u64) -> Result<(), NoCopy> {
-    // The model directory may not exist yet, so measure the nearest folder above it that does.
-    let space = model_dir.ancestors().find_map(|path| File::open(path).and_then(FreeSpace::of).ok());
-    let room = space.and_then(|space| {
-        let reserve = space.total / 100 * RESERVE_PERCENT;
-        Some(space.bytes?.saturating_sub(reserve))
-    });
-
-    match rule {
-        CopyRule::Never => Err(NoCopy::Declined),
-        CopyRule::InPod if room.is_some_and(|room| missing > room) => Err(NoCopy::Reserve),
-        CopyRule::InPod | CopyRule::Always => Ok(()),
     }
 }

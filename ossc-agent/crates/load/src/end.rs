@@ -17,6 +17,8 @@ pub enum End {
     /// Like `Stopped`, but the container or machine is shutting down, so there is no time to copy the incomplete files
     /// for the client.
     Shutdown,
+    /// Like `Stopped`, but another load continues with the incomplete files, so the client needs no copy of them.
+    TakenOver,
     /// The load cannot fetch the remaining files, and leaves them to the client of a program that is running or about
     /// to start.
     Fallback,
@@ -54,10 +56,10 @@ impl End {
         let version = match self {
             Self::Complete => Version::Confirm,
             Self::Unneeded => Version::Keep,
-            Self::Stopped | Self::Shutdown | Self::Fallback => Version::RollBack,
+            Self::Stopped | Self::Shutdown | Self::TakenOver | Self::Fallback => Version::RollBack,
         };
         let rest = match (self, client) {
-            (Self::Complete | Self::Shutdown, _) | (_, HubClient::None) => Rest::Keep,
+            (Self::Complete | Self::Shutdown | Self::TakenOver, _) | (_, HubClient::None) => Rest::Keep,
             (_, HubClient::Offline) => Rest::Trim,
             (Self::Unneeded | Self::Stopped, HubClient::Online | HubClient::Locking) => Rest::Offer,
             (Self::Fallback, HubClient::Online | HubClient::Locking) => Rest::HandOver,
@@ -78,6 +80,7 @@ mod tests {
             (End::Unneeded, Version::Keep, [Keep, Trim, Offer, Offer]),
             (End::Stopped, Version::RollBack, [Keep, Trim, Offer, Offer]),
             (End::Shutdown, Version::RollBack, [Keep, Keep, Keep, Keep]),
+            (End::TakenOver, Version::RollBack, [Keep, Keep, Keep, Keep]),
             (End::Fallback, Version::RollBack, [Keep, Trim, HandOver, HandOver]),
         ] {
             assert_eq!(clients.map(|client| end.steps(client)), rests.map(|rest| (version, rest)), "{end:?}");

@@ -56,6 +56,8 @@ pub enum WaitMode {
     Preload(HubClient),
     /// `run` itself waits, and starts its program after the download.
     Launcher(HubClient),
+    /// Nobody waits yet. A pod's sidecar fills a hub's cache for this client, until the program's `run` takes over.
+    Sidecar(HubClient),
 }
 
 /// What a [`WaitMode`] means for a load.
@@ -109,6 +111,8 @@ impl WaitMode {
                 has_running_program: false,
                 ..Self::Kernel(client).policy()
             },
+            // The files are not sparse, so that the free space shows whether the whole model fits beside the image.
+            Self::Sidecar(client) => Policy { client, ..Self::User.policy() },
         }
     }
 }
@@ -133,6 +137,7 @@ mod tests {
             (W::Launcher(C::None), (C::None, false, false, None, false, false)),
             (W::Launcher(C::Offline), (C::Offline, false, true, Some(10), false, false)),
             (W::Launcher(C::Online), (C::Online, false, true, Some(10), false, false)),
+            (W::Sidecar(C::Locking), (C::Locking, false, false, None, true, false)),
         ] {
             let Policy {
                 client,

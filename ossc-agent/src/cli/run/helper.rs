@@ -74,7 +74,7 @@ fn carry_out(task: Task, helpers: &Helpers, log_on_stderr: bool) -> Result<(), E
         Task::Locks(LoadJob { settings, listing }) => {
             ways::locks::download(&settings.for_downloader()?, listing.map(SourceAnswer::Listed), program);
         }
-        Task::Sidecar(settings) => sidecar::load(*settings, helpers)?,
+        Task::Sidecar(settings) => sidecar::load(&settings, helpers)?,
         Task::Seed(settings) => seeder::seed(&settings.for_downloader()?, program),
         Task::Clean(settings) => cleaner::run(&settings.for_launcher()?, program),
         Task::ReadAhead { command } => read_ahead(&command, program),

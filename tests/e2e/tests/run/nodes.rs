@@ -24,8 +24,8 @@ use super::preload::wait_for_readers;
 use super::{VLLM, in_memory};
 use crate::MIB;
 
-const KEY: &str = "a key of more than 16 bytes";
-const ADDRESS: &str = "10.9.0.1";
+pub(super) const KEY: &str = "a key of more than 16 bytes";
+pub(super) const ADDRESS: &str = "10.9.0.1";
 pub(super) const SHARD_BYTES: u64 = 4 * MIB;
 /// Prints the checksum of its weights and whether it has the key, and stays.
 const ENGINE: &str = r#"#!/bin/sh
@@ -34,7 +34,7 @@ echo "read $(cat "$2"/*.bin | md5sum)"
 exec sleep 600
 "#;
 
-fn enter_network() -> anyhow::Result<()> {
+pub(super) fn enter_network() -> anyhow::Result<()> {
     unshare(CloneFlags::CLONE_NEWNET).context("create a network namespace, which needs root")?;
     let script = format!(
         "ip link set lo up; ip link add name one type veth peer name two; ip addr add {ADDRESS}/24 dev one; ip link set one up; ip link set two up"

@@ -1,12 +1,17 @@
 //! Tests of `run --sidecar`, and of the `run` that takes its load over.
 
+use std::fs;
+use std::process::Command;
+
 use anyhow::ensure;
 use e2e::agent::{Agent, AgentCommand, TIMEOUT, exit};
 use e2e::events::named;
 
 use super::lifetime::{BLOCK_BYTES, fill_disk, stall_last_byte, wait_for_partial_load};
 use super::machine::{Machine, SHARDS, expect_way, wait_for_line};
-use super::nodes::{SHARD_BYTES, end, machine, node, read_by, start_and_read, wait_for_seeder};
+use super::nodes::{
+    ADDRESS, KEY, SHARD_BYTES, end, enter_network, machine, node, read_by, start_and_read, wait_for_seeder,
+};
 use super::partial_files::idle_log;
 use super::{VLLM, expect_model};
 use crate::MIB;
@@ -60,13 +65,14 @@ fn a_sidecar_serves_its_complete_model_and_then_frees_the_port_of_peers() -> any
     wait_for_seeder(&sidecar, true)?;
     let (late, sent) = start_and_read(&machine, &node(&machine, 1))?;
     ensure!(sent <= SHARD_BYTES / 10, "the store has sent {sent} bytes to a peer");
-    wait_for_seeder(&late, true)?;
+    // The nodes of this test share one address, so the peer would take the port that the sidecar frees.
+    late.terminate()?;
     let (running, sent) = start_and_read(&machine, &engine)?;
     ensure!(sent == 0, "the store has sent {sent} bytes to the engine");
     let address =
         |agent: &Agent| anyhow::Ok(agent.wait_for("peer_exchange_started")?.str_field("address").to_owned());
     ensure!(address(&running)? == address(&sidecar)?, "the engine has another port");
-    end(&machine, [sidecar, late, running])
+    end(&machine, [sidecar, running])
 }
 
 #[test]
@@ -81,8 +87,13 @@ fn an_engine_continues_the_partial_file_of_a_hub_slow() -> anyhow::Result<()> {
     let running = engine.env("WAIT_FOR", &go).spawn()?;
     expect_way(&running, "locks")?;
     ensure!(machine.processes("sidecar-loader")?.is_empty(), "the sidecar still loads");
+    // SGLang takes the shards of a snapshot for all shards.
+    for snapshot in fs::read_dir(machine.model().join("snapshots"))? {
+        let shard = snapshot?.path().join(SHARDS[0]);
+        ensure!(!shard.exists(), "the snapshot has only {}", shard.display());
+    }
     stall.into_iter().for_each(|rule| rule.remove());
-    std::fs::write(go, "")?;
+    fs::write(go, "")?;
     let ended = running.wait()?;
     sidecar.terminate()?.expect_event("sidecar_idle", &[])?;
     let beginnings = idle_log(&machine)?.select(|entry| {
@@ -111,4 +122,97 @@ fn a_sidecar_that_cannot_or_must_not_load_says_why_and_stays() -> anyhow::Result
         ensure!(log.contains(reason), "{name}={value}: {log}");
     }
     end(&machine, [start_and_read(&machine, &engine)?.0])
+}
+
+#[test]
+fn a_sidecar_loads_when_its_network_comes_late() -> anyhow::Result<()> {
+    let machine = machine()?;
+    let engine = in_pod(&machine, node(&machine, 0)).env_remove("OSSC_PEERS_KEY");
+    machine.site.origin().server().set_refusing(true)?;
+    let sidecar = start_sidecar(&engine)?;
+    sidecar.wait_for("sidecar_load_delayed")?;
+
+    machine.site.origin().server().set_refusing(false)?;
+    sidecar.wait_for("download_completed")?;
+    let (running, sent) = start_and_read(&machine, &engine)?;
+    ensure!(sent == 0, "the store has sent {sent} bytes to the engine");
+    end(&machine, [sidecar, running])
+}
+
+/// The files of weights below the home, and the blobs of such files.
+fn stored_weights(machine: &Machine) -> anyhow::Result<String> {
+    let mut find = Command::new("find");
+    find.arg(machine.home()).arg(machine.site.model_dir());
+    find.args(["-type", "f", "(", "-name", "*.bin", "-o", "-path", "*/blobs/*", ")"]);
+    Ok(String::from_utf8(find.output()?.stdout)?)
+}
+
+#[test]
+fn a_sidecar_removes_its_model_when_the_image_needs_the_space() -> anyhow::Result<()> {
+    for place in ["url", "hub", "directory"] {
+        let machine = if place == "hub" { Machine::with_hub(&[])? } else { machine()? };
+        let model_dir = machine.site.model_dir().display().to_string();
+        let engine = match place {
+            "url" => node(&machine, 0),
+            "hub" => machine.run().command(VLLM),
+            _ => machine.run().command(["vllm", "serve", &model_dir]),
+        };
+        let engine = in_pod(&machine, engine).env("KUBERNETES_SERVICE_HOST", "127.0.0.1");
+
+        // The sidecar that removes the model need not be the one that has loaded it.
+        let first = start_sidecar(&engine)?;
+        first.wait_for("download_completed")?;
+        first.terminate()?;
+        ensure!(!stored_weights(&machine)?.is_empty(), "{place}: nothing is loaded");
+        let own_file = machine.site.model_dir().join("notes");
+        fs::write(&own_file, "")?;
+
+        let sidecar = start_sidecar(&engine)?;
+        fill_disk(&machine, 16 * MIB)?;
+        sidecar.wait_for("sidecar_model_removed")?;
+        let left = stored_weights(&machine)?;
+        ensure!(left.is_empty() && own_file.exists(), "{place}: {left}");
+        end(&machine, [sidecar])?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_sidecar_keeps_the_model_of_an_earlier_pod_on_a_full_disk() -> anyhow::Result<()> {
+    let machine = machine()?;
+    let engine = node(&machine, 0).env_remove("OSSC_PEERS_KEY").env("KUBERNETES_SERVICE_HOST", "127.0.0.1");
+    let (earlier, _) = start_and_read(&machine, &engine)?;
+    earlier.wait_for("load_completed")?;
+    end(&machine, [earlier])?;
+
+    let engine = in_pod(&machine, engine);
+    let sidecar = start_sidecar(&engine)?;
+    sidecar.wait_for("sidecar_idle")?;
+    fill_disk(&machine, 16 * MIB)?;
+    let (running, sent) = start_and_read(&machine, &engine)?;
+    ensure!(sent == 0, "the store has sent {sent} bytes to the engine");
+    end(&machine, [sidecar, running])
+}
+
+#[test]
+fn peers_get_the_complete_files_of_a_hub_after_the_takeover() -> anyhow::Result<()> {
+    enter_network()?;
+    let machine = Machine::with_hub(&[])?;
+    machine.install("vllm", "#!/bin/sh\nexec sleep 600\n")?;
+    let start = machine.run().arg("--log-level=debug").env("OSSC_PEERS_KEY", KEY).env("OSSC_PEERS", ADDRESS);
+    let engine = in_pod(&machine, start.clone().command(VLLM));
+    let faults = machine.site.origin().server().faults();
+    let _last_shard = faults.add(Machine::stall(SHARDS[1]));
+    let sidecar = start_sidecar(&engine)?;
+    machine.wait_for_blobs(3)?;
+    let running = engine.spawn()?;
+    running.wait_for("peer_exchange_started")?;
+
+    // From here on, only the first pod can provide the first shard.
+    let _first_shard = faults.add(Machine::stall(SHARDS[0]));
+    let second = start.env("HF_HUB_CACHE", machine.home().join("second")).command(VLLM).spawn()?;
+    second.log().wait_for("the first shard", TIMEOUT, |event| {
+        event.line().contains("file_completed") && event.line().contains(SHARDS[0])
+    })?;
+    end(&machine, [sidecar, running, second])
 }

@@ -23,7 +23,7 @@ use ossc_base::{ByteSize, error_chain, millis};
 use ossc_fetch::{Event, LoadProgress};
 use ossc_modeldir::File;
 use ossc_peer::Peers;
-use ossc_spec::LoadSpec;
+use ossc_spec::{LoadSpec, WaitMode};
 
 /// How long an interrupted download waits for the blocks in flight. The time is short, so that the download ends before
 /// a user presses Ctrl-C again.
@@ -140,6 +140,7 @@ impl RunningDownload {
 
         let end = match result {
             Ok(true) => End::Complete,
+            _ if matches!(spec.wait_mode, WaitMode::Sidecar(_)) => End::TakenOver,
             Ok(false) => End::Stopped,
             Err(_) => End::Fallback,
         };

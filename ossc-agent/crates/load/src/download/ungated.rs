@@ -55,10 +55,15 @@ impl Readers for Ungated {
         self.totals.set(Totals { whole, is_cached });
 
         let has_cold_files = !plan.cold_files.is_empty();
+        // A load serves only its own files to peers, and no seeder serves the others before the load has ended.
+        let serves_peers = spec.peers.is_some() && !is_cached;
         // Whether a file that is already at the destination must still be part of the load. It must if it has to be
-        // synced to the disk, or if the load puts cold files (complete files on a slow disk) into memory.
+        // synced to the disk or served to peers, or if the load puts cold files (complete files on a slow disk) into
+        // memory.
         let needs_load = |condition| match condition {
-            Condition::Complete { durable, .. } => has_cold_files || (spec.sync_at_exit && !durable),
+            Condition::Complete { durable, .. } => {
+                has_cold_files || serves_peers || (spec.sync_at_exit && !durable)
+            }
             condition => condition == Condition::Unsynced,
         };
         let shard_check = ShardCheck::of(spec, &plan.destination, &plan.listing);

@@ -1,0 +1,125 @@
+//! Keeps the sidecar's model from taking the disk space that the engine's image needs.
+//!
+//! The sidecar starts before the node has that image, and cannot know its size. So it checks the free space before its
+//! load, and again until the takeover. If the space runs short, the sidecar removes the model. The engine's `run` then
+//! chooses between the disk and memory as it would without a sidecar.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+
+use crate::run::url_cache::entries;
+use ossc_config::{Config, CopyRule};
+use ossc_load::disk_copy::{NoCopy, RESERVE_PERCENT};
+use ossc_modeldir::{STATE_DIR, UsageLock, VersionLock, recorded_objects};
+use ossc_sys::file::{FreeSpace, ignore_missing};
+
+/// The extension of a marker file beside the lock file. It tells a restarted sidecar that the model's folder was new.
+const MARKER_EXTENSION: &str = "new-folder";
+
+/// Fails if `--disk-copy` does not allow writing the `missing` bytes to the disk.
+///
+/// The sidecar must obey that option, because the engine's `run` may keep the model only in memory.
+pub(super) fn check(rule: CopyRule, model_dir: &Path, missing: u64) -> Result<(), NoCopy> {
+    match rule {
+        CopyRule::Never => Err(NoCopy::Declined),
+        CopyRule::InPod if missing > 0 && !keeps_reserve(model_dir, missing) => Err(NoCopy::Reserve),
+        CopyRule::InPod | CopyRule::Always => Ok(()),
+    }
+}
+
+/// Whether [`RESERVE_PERCENT`] of the disk stay free if `bytes` are added to `folder`. True if the space is unknown.
+fn keeps_reserve(folder: &Path, bytes: u64) -> bool {
+    // The folder may not exist yet, so measure the nearest folder above it that does.
+    let space = folder.ancestors().find_map(|path| File::open(path).and_then(FreeSpace::of).ok());
+    let Some(FreeSpace { bytes: Some(free), total, .. }) = space else { return true };
+
+    let reserve = total / 100 * RESERVE_PERCENT;
+    free >= reserve.saturating_add(bytes)
+}
+
+/// A model of which the volume had nothing before this pod, so that the sidecar may remove it again.
+pub(super) struct NewModel<'a> {
+    config: &'a Config,
+    /// The folder of the URL or of the hub's repository in its cache, or else the model directory.
+    folder: &'a Path,
+}
+
+impl<'a> NewModel<'a> {
+    /// Call this before the load. Returns `None` if the folder has earlier files, or if no reserve is to be kept.
+    pub(super) fn find(config: &'a Config, lock_path: &Path) -> io::Result<Option<Self>> {
+        if !matches!(config.copy_rule, CopyRule::InPod) {
+            return Ok(None);
+        }
+
+        let folder = config.run.url_cache.as_ref().map_or(config.folder(), |cache| &cache.folder);
+        let is_new = match fs::read_dir(folder) {
+            Ok(mut files) => files.next().is_none(),
+            Err(error) => error.kind() == io::ErrorKind::NotFound,
+        };
+
+        // On a disk that is already short of space, the loader refuses the model and says why.
+        let marker = lock_path.with_extension(MARKER_EXTENSION);
+        if is_new && keeps_reserve(folder, 0) {
+            File::create(&marker)?;
+        }
+        Ok(marker.exists().then_some(Self { config, folder }))
+    }
+
+    /// Whether the disk has less than its reserve left.
+    pub(super) fn is_space_short(&self) -> bool {
+        !keeps_reserve(self.folder, 0)
+    }
+
+    /// Removes the model, and logs the result. The loader must have exited.
+    pub(super) fn give_up(&self) {
+        let folder = self.folder.display();
+        match self.remove() {
+            Ok(()) => tracing::warn!(
+                event = "sidecar_model_removed",
+                "less than {RESERVE_PERCENT} % of the disk is free, so the sidecar keeps no model in {folder}; \
+                 hint: use a larger disk, or --disk-copy on to fill that space too"
+            ),
+            Err(error) => tracing::warn!(
+                event = "sidecar_model_not_removed",
+                "cannot remove {folder}, although less than {RESERVE_PERCENT} % of the disk is free: {error}"
+            ),
+        }
+    }
+
+    fn remove(&self) -> io::Result<()> {
+        if self.config.run.url_cache.is_some() {
+            return remove_versions(self.folder);
+        }
+
+        // Another pod may share the volume.
+        let model_dir = &self.config.files.model_dir;
+        if UsageLock::is_held(model_dir) || VersionLock::is_any_in_use(model_dir) {
+            return Err(io::Error::other("it is in use"));
+        }
+
+        if self.config.hub_cache.is_some() {
+            return ignore_missing(fs::remove_dir_all(self.folder));
+        }
+
+        // Another container may have put files of its own into a model directory, so remove only the loaded ones.
+        for object in recorded_objects(model_dir).unwrap_or_default() {
+            ignore_missing(fs::remove_file(model_dir.join(&object.name)))?;
+        }
+        ignore_missing(fs::remove_dir_all(model_dir.join(STATE_DIR)))
+    }
+}
+
+/// Removes the model directories in the folder of a URL, as `cache rm` does.
+fn remove_versions(folder: &Path) -> io::Result<()> {
+    let Ok(folder) = fs::canonicalize(folder) else { return Ok(()) };
+    let Some(root) = folder.parent() else { return Ok(()) };
+
+    for entry in entries::list(&[root.to_owned()]) {
+        if entry.model_dir.starts_with(&folder) {
+            let is_dry_run = false;
+            entry.remove(is_dry_run)?;
+        }
+    }
+    Ok(())
+}
