@@ -43,6 +43,12 @@ fn check_address(name: &str, address: &SocketAddr, outcome: &ProbeOutcome) -> Ch
             format!("{node} at {address} answers, but a block does not arrive: {error}"),
             "check that the MTU of both nodes fits the network between them; until then, blocks are read from the store",
         ),
+        ProbeOutcome::NoReply(error) => Check::warn(
+            name,
+            format!("{address} accepts connections, but its answer does not arrive: {error}"),
+            "check that the MTU of both nodes fits the network between them, and that the node is not frozen; \
+             until then, blocks are read from the store",
+        ),
         ProbeOutcome::Unreachable(error) => Check::warn(
             name,
             format!("no answer from {address}: {error}"),

@@ -244,6 +244,12 @@ impl ConnectionPool {
         Ok(PeerConnection { stream: Stream::new(stream), last_heard })
     }
 
+    /// Whether the address accepts a TCP connection. That takes only small packets.
+    pub(super) async fn is_listening(&self, address: SocketAddr) -> bool {
+        let Some(lease) = self.paths.choose(address, &[]) else { return false };
+        self.dialer.connect(&[lease.path.to], lease.nic(), CONNECT_TIMEOUT).await.is_ok()
+    }
+
     /// Whether data arrived from this address within the last `time`.
     pub(super) fn is_alive(&self, address: SocketAddr, time: Duration) -> bool {
         lock(&self.last_heard).get(&address).is_some_and(|last_heard| last_heard.is_within(time))

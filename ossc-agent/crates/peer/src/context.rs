@@ -40,6 +40,10 @@ pub(super) struct PeerContext {
     pub(super) instance: u64,
     /// Addresses at which other nodes answer under this node's name.
     pub(super) name_conflicts: Mutex<BTreeSet<SocketAddr>>,
+    /// The address that this node gave its peers when it started.
+    pub(super) address: SocketAddr,
+    /// A flag that is set once another node has given the same address as its own.
+    pub(super) address_conflict: OnceLock<()>,
     /// Addresses of the nodes that polled this node, or that a peer named, since the last round of polls.
     pub(super) callers: Mutex<BTreeSet<SocketAddr>>,
     /// The addresses of the cluster's members that this node passes on to its peers, as of the last round of polls.
@@ -146,6 +150,21 @@ impl PeerContext {
         }
     }
 
+    /// Warns once if another node gives this node's address as its own, as the containers of different hosts do.
+    pub(super) fn warn_if_own_address(&self, node: &Name, address: Option<SocketAddr>) {
+        let is_conflict = address == Some(self.address) && *node != self.me;
+        if is_conflict && self.address_conflict.set(()).is_ok() {
+            tracing::warn!(
+                event = "node_address_taken",
+                %node,
+                address = %self.address,
+                "another node has the same address as this one, so its peers cannot reach it; \
+                 hint: behind NAT, such as a container's published port, set OSSC_PEERS_ADVERTISE to the host's \
+                 address on each node"
+            );
+        }
+    }
+
     /// Explains why a load read from the origin, but received next to nothing from peers.
     ///
     /// Returns `None` if there is nothing to explain: sharing worked, no other node was expected, or a peer refused
@@ -157,10 +176,13 @@ impl PeerContext {
         // many bytes as the origin did. Fewer bytes prove nothing, because a small file such as config.json arrives
         // even over a network path that loses full-size packets.
         let min_received = BlockSize::MIN_ALLOWED.bytes().min(self.origin_bytes.load(Ordering::Relaxed));
+        let has_asked_in_vain = bytes.fallback > 0 || requests.failed > 0;
 
         if bytes.received >= min_received || self.refusals.was_refused() {
             None
-        } else if bytes.fallback > 0 || requests.failed > 0 {
+        } else if has_asked_in_vain && scheduler.nodes.have_all_left(Instant::now()) {
+            Some("the peers have stopped answering; hint: check whether they still run".to_owned())
+        } else if has_asked_in_vain {
             Some(
                 "peers answered, but no full block arrived in time; \
                  hint: check the MTU between the nodes, and their --peers-serve-rate"

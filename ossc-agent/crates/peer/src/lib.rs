@@ -184,7 +184,7 @@ impl Peers {
 
     fn serve(
         config: &Config,
-        Listeners { sockets, address, nic_addresses, alternate_ports }: Listeners,
+        Listeners { sockets, address, nic_addresses, alternate_ports, occupied }: Listeners,
         buckets: &[String],
         store: Store,
         peer_slots: u32,
@@ -223,6 +223,8 @@ impl Peers {
             me,
             instance: fastrand::u64(..),
             name_conflicts: Mutex::default(),
+            address,
+            address_conflict: OnceLock::new(),
             members: Mutex::default(),
             callers: Mutex::default(),
             discovery_failure: Mutex::default(),
@@ -271,6 +273,7 @@ impl Peers {
             config.seeds.clone(),
             alternate_ports,
             gossip_address,
+            occupied,
         ));
 
         tracing::info!(

@@ -12,7 +12,7 @@
 //!
 //! If another job occupies the port, a node without a configured address falls back to one of a few alternate ports.
 //! These ports are derived from the secret key that the job's nodes share. So the node's peers compute the same ports,
-//! and can look for the node there.
+//! and can look for the node there. A node may later return to the usual port (see `membership::usual_port`).
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs, UdpSocket};
@@ -48,6 +48,39 @@ pub(super) struct Listeners {
     /// Addresses of the configured NICs on which this node also listens, at the same port.
     pub(super) nic_addresses: Vec<IpAddr>,
     pub(super) alternate_ports: Vec<u16>,
+    /// The usual port, if it was occupied.
+    pub(super) occupied: Option<UsualPort>,
+}
+
+/// The port that the settings name, with the addresses that the node has chosen.
+pub(super) struct UsualPort {
+    config: Config,
+    addresses: Addresses,
+}
+
+impl UsualPort {
+    /// The address at which this machine reaches the process that occupies the port.
+    pub(super) fn local_address(&self) -> SocketAddr {
+        SocketAddr::new(self.addresses.reachable, self.addresses.listen.port())
+    }
+
+    /// Opens the sockets. Fails while the port is in use.
+    pub(super) fn open(&self) -> io::Result<Listeners> {
+        let main = TcpListener::bind(self.addresses.listen)?;
+        Listeners::around(main, &self.config, self.addresses.reachable)
+    }
+}
+
+impl Listeners {
+    /// Adds the sockets of the NICs to `main`. `reachable` is the node's own address.
+    fn around(main: TcpListener, config: &Config, reachable: IpAddr) -> io::Result<Self> {
+        main.set_nonblocking(true)?;
+        let address = config.advertised(SocketAddr::new(reachable, main.local_addr()?.port()));
+
+        let (mut sockets, nic_addresses) = open_on_nics(config, &main, address)?;
+        sockets.push(main);
+        Ok(Self { sockets, address, nic_addresses, alternate_ports: Vec::new(), occupied: None })
+    }
 }
 
 /// Returns the ports that this job's nodes fall back to if another process occupies their usual port. The list is empty
@@ -70,11 +103,15 @@ pub(super) fn alternate_ports(config: &Config) -> Result<Vec<u16>, Error> {
 /// Opens the sockets. Waits for at most `max_wait` while the port is in use.
 pub(super) fn open(config: &Config, max_wait: Duration) -> Result<Listeners, Error> {
     let alternate_ports = alternate_ports(config)?;
-    let Addresses { listen: address, reachable } = choose_addresses(config);
+    let addresses = choose_addresses(config);
+    let address = addresses.listen;
 
     let open = || {
+        let mut occupied = None;
         let listener = match bind(address, max_wait) {
             Err(error) if config.is_automatic && error.kind() == ErrorKind::AddrInUse => {
+                occupied = Some(UsualPort { config: config.clone(), addresses });
+
                 // `bind` tries these addresses in order. The last is port 0, for which the kernel picks a free port.
                 // Peers cannot guess such a port. They learn of it when this node contacts the nodes that listen on the
                 // known ports.
@@ -87,17 +124,17 @@ pub(super) fn open(config: &Config, max_wait: Duration) -> Result<Listeners, Err
             }
             result => result?,
         };
-        listener.set_nonblocking(true)?;
-
-        let own_address = SocketAddr::new(reachable, listener.local_addr()?.port());
-        let (mut sockets, nic_addresses) = open_on_nics(config, &listener, config.advertised(own_address))?;
-        sockets.push(listener);
-        Ok(Listeners { sockets, address: config.advertised(own_address), nic_addresses, alternate_ports })
+        Ok(Listeners {
+            alternate_ports,
+            occupied,
+            ..Listeners::around(listener, config, addresses.reachable)?
+        })
     };
     open().map_err(|error| Error::Listen(address, error))
 }
 
 /// The addresses that a node has chosen, before it opens its port.
+#[derive(Clone, Copy)]
 struct Addresses {
     /// The address to bind, which may be the wildcard address.
     listen: SocketAddr,

@@ -13,10 +13,12 @@
 //! rotating subset of a large cluster.
 
 pub(super) mod gossip;
+mod usual_port;
 
 use std::collections::{BTreeSet, HashMap};
 use std::io::ErrorKind;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -25,6 +27,7 @@ use tokio::task::JoinSet;
 
 use super::cluster_state::{NodeIndex, PeerAnnouncement};
 use super::connection_pool::{ConnectionPool, OutgoingRequest};
+use super::listener::UsualPort;
 use super::refusal::Refusal;
 use super::request::{MAX_POLLS_PER_ROUND, POLL_INTERVAL};
 use super::{PeerContext, protocol};
@@ -87,14 +90,18 @@ struct MemberState {
 /// Polls the members until the runtime shuts down.
 ///
 /// `gossip_address` is the address at which other nodes reach this node. If it is given, further members are
-/// discovered by gossip with the seeds. Otherwise the seeds are the only members.
+/// discovered by gossip with the seeds. Otherwise the seeds are the only members. `occupied` is the usual port, if this
+/// node had to take another.
 pub(super) async fn run(
     inner: Arc<PeerContext>,
     seeds: Vec<String>,
     alternate_ports: Vec<u16>,
     gossip_address: Option<SocketAddr>,
+    occupied: Option<UsualPort>,
 ) {
     let test_start = inner.test_hooks.start;
+    let mut reclaimed = pin!(usual_port::reclaim(Arc::clone(&inner), occupied));
+    let mut has_moved = false;
     let mut membership = Membership::start(inner, seeds, alternate_ports, gossip_address).await;
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -110,6 +117,11 @@ pub(super) async fn run(
             }
             Some(Ok((member, result))) = membership.polls.join_next() => {
                 membership.on_poll_result(member, result);
+            }
+            address = &mut reclaimed, if !has_moved => {
+                has_moved = true;
+                membership.move_to(address).await;
+                ticks.reset_immediately();
             }
             // A test can set a common start time, so that the load starts on all nodes at the same moment. Wake up at
             // that time, so that the check below can end discovery.
@@ -164,18 +176,7 @@ impl Membership {
         let next_lookup = Instant::now();
         let gossip = match gossip_address {
             None => None,
-            Some(address) => match gossip::start(&inner, seeds.clone(), address).await {
-                Ok(gossip) => Some(gossip),
-                Err(error) => {
-                    tracing::error!(
-                        event = "gossip_failed",
-                        error = error_chain(&*error),
-                        "cannot start gossip; only the seeds are used as peers; \
-                         hint: list all nodes in --peers"
-                    );
-                    None
-                }
-            },
+            Some(address) => start_gossip(&inner, &seeds, address).await,
         };
 
         let began = Instant::now();
@@ -192,6 +193,15 @@ impl Membership {
             next_greeting: began,
             inner,
         }
+    }
+
+    /// Tells the other nodes from now on that they reach this node at `address`.
+    async fn move_to(&mut self, address: SocketAddr) {
+        // The address is part of a node's identity in gossip, so gossip starts again.
+        let Some(earlier) = self.gossip.take() else { return };
+        earlier.abort();
+        self.gossip = start_gossip(&self.inner, &self.seeds, address).await;
+        self.gossip_address = Some(address);
     }
 
     /// Adds the members that the seeds and gossip name, and drops all other members.
@@ -333,12 +343,25 @@ impl Membership {
         if let Err(error) = &result
             && self.seed_addresses.contains(&member)
         {
+            // Only a timeout can come from packets that are too large.
+            let suspects =
+                if error.kind() == ErrorKind::TimedOut { "the firewall and the MTU" } else { "the firewall" };
             *lock(&self.inner.discovery_failure) = Some(format!(
-                "{member} does not answer: {error}; \
-                 hint: if a node runs there, check the firewall and the MTU"
+                "{member} does not answer: {error}; hint: if a node runs there, check {suspects}"
             ));
         }
+
+        // If another node answers at this address, the earlier one has left, unless it has a second address.
+        let is_replaced =
+            |name: &mut super::Name| result.as_ref().is_ok_and(|(answer, _)| answer.name != *name);
+        let replaced = state.name.take_if(is_replaced);
         on_reply(&self.inner, member, state, result);
+
+        if let Some(name) = replaced
+            && !self.states.values().any(|state| state.name.as_ref() == Some(&name))
+        {
+            self.inner.scheduler().on_peer_gone(&name);
+        }
     }
 
     /// Whether this node knows enough of the cluster to start its load, or waited long enough.
@@ -367,6 +390,25 @@ impl Membership {
         let is_settled = !expects_answers && (has_heard_whole_cluster || waited >= DISCOVERY_TIMEOUT);
         // A complete peer has all blocks, so the load can start without waiting for more members.
         is_settled || waited >= BUSY_DISCOVERY_TIMEOUT || self.inner.scheduler().nodes.has_complete_peer()
+    }
+}
+
+/// Starts to gossip. Logs a failure.
+async fn start_gossip(
+    inner: &Arc<PeerContext>,
+    seeds: &[String],
+    address: SocketAddr,
+) -> Option<ChitchatHandle> {
+    match gossip::start(inner, seeds.to_vec(), address).await {
+        Ok(gossip) => Some(gossip),
+        Err(error) => {
+            tracing::error!(
+                event = "gossip_failed",
+                error = error_chain(&*error),
+                "cannot start gossip; only the seeds are used as peers; hint: list all nodes in --peers"
+            );
+            None
+        }
     }
 }
 
@@ -489,7 +531,8 @@ fn on_own_name(
             node = %inner.me,
             address = %member,
             "another node has the same name as this one, so they share no blocks; \
-             hint: give each its own --peers-node"
+             hint: behind NAT, such as a container's published port, set OSSC_PEERS_ADVERTISE to the host's \
+             address; otherwise give each its own --peers-node"
         );
     }
 }

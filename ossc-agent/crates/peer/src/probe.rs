@@ -38,7 +38,9 @@ pub enum ProbeOutcome {
     Reachable(Name, Duration),
     /// A node of this cluster answered, but a block from it did not arrive.
     NoBlock(Name, io::Error),
-    /// The connection failed, or no reply arrived.
+    /// The address accepts connections, but the reply to a poll did not arrive.
+    NoReply(io::Error),
+    /// The connection failed.
     Unreachable(io::Error),
     /// The peer refuses this node, or its reply is not authentic.
     Refused(io::Error),
@@ -79,7 +81,7 @@ async fn probe_host(
     let outcome = probe_address(pool, seed).await;
     let is_vacant = match &outcome {
         ProbeOutcome::Unreachable(error) | ProbeOutcome::Refused(error) => membership::is_vacant(error),
-        ProbeOutcome::Reachable(..) | ProbeOutcome::NoBlock(..) => false,
+        ProbeOutcome::Reachable(..) | ProbeOutcome::NoBlock(..) | ProbeOutcome::NoReply(_) => false,
     };
 
     if is_vacant {
@@ -94,7 +96,8 @@ async fn probe_host(
 }
 
 /// Receives the beginning of a block from the peer. That detects a network that drops full-size packets. A poll alone
-/// would not, because a poll fits into one small packet. Succeeds at once if the peer has no block yet.
+/// would not, because the reply for a few files fits into one small packet. Succeeds at once if the peer has no block
+/// yet.
 ///
 /// The peer announces its blocks as bitmaps of 64-bit words. This function finds the word with the most bits set, and
 /// requests the first block that the peer has in that word.
@@ -130,10 +133,16 @@ async fn probe_address(pool: &Arc<ConnectionPool>, address: SocketAddr) -> Probe
             let round_trip = sent_at.elapsed();
             match receive_block(pool, address, &announcement).await {
                 Ok(()) => ProbeOutcome::Reachable(announcement.name, round_trip),
-                Err(error) => ProbeOutcome::NoBlock(announcement.name, error),
+                Err(error) if error.kind() == io::ErrorKind::TimedOut => {
+                    ProbeOutcome::NoBlock(announcement.name, error)
+                }
+                // The node has closed the connection, so it has probably exited.
+                Err(error) => ProbeOutcome::Unreachable(error),
             }
         }
         Err(error) => match error.kind() {
+            // A TLS handshake fills whole packets, and so does the reply for a model with many files.
+            io::ErrorKind::TimedOut if pool.is_listening(address).await => ProbeOutcome::NoReply(error),
             io::ErrorKind::ConnectionRefused
             | io::ErrorKind::TimedOut
             | io::ErrorKind::HostUnreachable

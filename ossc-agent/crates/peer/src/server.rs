@@ -112,6 +112,7 @@ async fn serve_connection(inner: &Arc<PeerContext>, stream: TcpStream, from: Soc
             RequestKind::Have(address) => {
                 // A peer that gives its address thereby becomes a member of the cluster for this node.
                 inner.add_members(address);
+                inner.warn_if_own_address(&request.from, address);
                 let (headers, body) = inner.availability_reply(&request.from);
                 responder.send_small(200, headers, &body).await?;
             }

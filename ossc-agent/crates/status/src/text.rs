@@ -214,7 +214,10 @@ fn write_peers(out: &mut String, peers: &PeerSharing) -> fmt::Result {
     let PeerSharing { members, quarantined, bytes, requests, same_name, .. } = peers;
     if !same_name.is_empty() {
         let addresses = printable(&same_name.join(", "));
-        writeln!(out, "THE NODE AT {addresses} HAS THE NAME OF THIS ONE: give each its own --peers-node")?;
+        writeln!(
+            out,
+            "THE NODE AT {addresses} HAS THE NAME OF THIS ONE: give each its own --peers-node, or behind NAT --peers-advertise"
+        )?;
     }
 
     // Each block has an owner, which is the node that reads the block from the store for all nodes. A peer is in

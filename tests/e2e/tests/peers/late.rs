@@ -1,11 +1,12 @@
 //! Tests of a node that starts beside a complete one.
 
 use anyhow::ensure;
-use e2e::agent::{ALL_COMPLETE, Agent, AgentCommand, AgentOutput, exit};
+use e2e::agent::{ALL_COMPLETE, Agent, AgentCommand, AgentOutput, TIMEOUT, exit};
 use e2e::cluster::Cluster;
 use e2e::events::named;
 use e2e::malicious_peer::{Attack, MaliciousPeer};
 use e2e::origin::shards;
+use e2e::process::kill_together;
 use oss_server::{Config, Fault, Operation, Rule};
 
 use super::PEER_STATS_REPORTED;
@@ -88,5 +89,32 @@ fn one_warning_says_why_the_peers_have_given_nothing() -> anyhow::Result<()> {
     }
     let first = first.terminate()?;
     ensure!(named(&first.log, GAVE_NOTHING).count() == 0, "the only node warns: {}", first.log_text());
+    Ok(())
+}
+
+#[test]
+fn a_killed_peer_is_not_taken_for_a_wrong_mtu() -> anyhow::Result<()> {
+    let cluster = Cluster::new(4, Config::default(), shards(1, 4 * MIB))?;
+    let beside = |node, seed| agent(&cluster, node).env("OSSC_PEERS", cluster.address(seed).to_string());
+    let mut first = load(&beside(0, 0))?;
+    // This peer sends no block, and answers polls for as long as the first node lives.
+    let _silent = MaliciousPeer::start(cluster.address(3), cluster.address(0), Attack::NoReply)?;
+
+    let stall = Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::Get);
+    let stall = cluster.origin().server().faults().add(stall);
+    let second = beside(1, 3).spawn()?;
+    second.wait_for("peer_discovered")?;
+    // The node tries the store only after it has waited for its peer.
+    ensure!(stall.wait(1, TIMEOUT), "the store was not asked");
+    kill_together(&[first.process().pid()?])?;
+    second.wait_for("peer_disconnected")?;
+    stall.remove();
+    second.wait_for(PEER_STATS_REPORTED)?;
+
+    let after_kill = load_and_end(&cluster, 2, &beside(2, 0))?;
+    for (ended, reason) in [(second.terminate()?, "stopped answering"), (after_kill, "does not answer")] {
+        ended.expect_event(GAVE_NOTHING, &[reason])?;
+        ensure!(!ended.log_text().contains("MTU"), "{}", ended.log_text());
+    }
     Ok(())
 }

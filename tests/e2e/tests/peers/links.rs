@@ -137,17 +137,41 @@ fn a_peer_with_an_unreachable_nic_sends_through_the_other() -> anyhow::Result<()
     })
 }
 
+/// Makes the link to the first node lose full packets. Returns the report of `doctor` on the second node.
+fn doctor_behind_wrong_mtu(links: &Links) -> anyhow::Result<String> {
+    // The second node still announces segments for 1,500 bytes, and its veth drops each single one.
+    run(Command::new("ip").args(["link", "set", &nic(0), "gso_max_segs", "1"]))?;
+    let script = format!("ip link set s0 mtu 1400; ip route add {} dev s0 advmss 1460", address(0));
+    links.on_server(move || run(Command::new("sh").args(["-ec", &script])))??;
+
+    let mut doctor = Command::new(Build::UnderTest.binary()?);
+    doctor.arg("doctor").env_clear().envs(variables());
+    Ok(String::from_utf8(links.on_server(move || doctor.output())??.stdout)?)
+}
+
+#[test]
+fn doctor_names_a_wrong_mtu_beside_a_model_of_many_files() -> anyhow::Result<()> {
+    run_in_own_thread(|| {
+        let links = Links::new(&[1000])?;
+        let site = site(&links, 1)?;
+        // The list of these files fills several packets.
+        for number in 0..163 {
+            site.origin().server().put(&format!("{PREFIX}{number}.json"), Object::bytes(b"{}".to_vec()));
+        }
+        let first = site.agent().envs(variables()).env("HTTP_SOURCE_IP", address(0)).spawn()?;
+        first.wait_for(ALL_COMPLETE)?;
+
+        let report = doctor_behind_wrong_mtu(&links)?;
+        ensure!(report.contains("its answer does not arrive") && report.contains("MTU"), "{report}");
+        first.terminate()?.expect_status(exit::OK)
+    })
+}
+
 #[test]
 fn doctor_and_a_load_name_a_wrong_mtu_slow() -> anyhow::Result<()> {
     run_in_own_thread(|| {
         let pair = Pair::new(|_| address(0))?;
-        // The second node still announces segments for 1,500 bytes, and its veth drops each single one.
-        run(Command::new("ip").args(["link", "set", &nic(0), "gso_max_segs", "1"]))?;
-        let script = format!("ip link set s0 mtu 1400; ip route add {} dev s0 advmss 1460", address(0));
-        pair.links.on_server(move || run(Command::new("sh").args(["-ec", &script])))??;
-        let mut doctor = Command::new(Build::UnderTest.binary()?);
-        doctor.arg("doctor").env_clear().envs(variables());
-        let report = String::from_utf8(pair.links.on_server(move || doctor.output())??.stdout)?;
+        let report = doctor_behind_wrong_mtu(&pair.links)?;
         ensure!(report.contains("a block does not arrive"), "{report}");
         let (second, _) = pair.load()?;
         second.expect_event("store_faster_than_peers", &[])?;

@@ -196,6 +196,39 @@ fn a_job_finds_its_first_node_while_another_job_has_the_port_and_after_that() ->
 }
 
 #[test]
+fn a_restarted_node_returns_to_the_usual_port_when_its_predecessor_has_ended() -> anyhow::Result<()> {
+    let machine = machine()?;
+    let usual = format!("{ADDRESS}:7600");
+    let (old, _) = start_and_read(&machine, &node(&machine, 0))?;
+    wait_for_seeder(&old, true)?;
+
+    // The new node loads another version, so it stays in its load.
+    let key = format!("{PREFIX}model-00002-of-00002.bin");
+    machine.site.origin().server().put(&key, Object::synthetic(7, SHARD_BYTES));
+    let stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
+    let new = node(&machine, 1).spawn()?;
+    let started = new.wait_for("peer_exchange_started")?;
+    ensure!(started.str_field("address") != usual, "{}", started.line());
+
+    // This node's only seed is the new node's alternate port, so it hears of the usual one only from the new node.
+    let seed = started.str_field("address");
+    let other = node(&machine, 2).env("OSSC_PEERS", seed).option("--peers-listen", format!("{ADDRESS}:7700"));
+    let other = other.spawn()?;
+    other.wait_for("peer_discovered")?;
+
+    old.terminate()?;
+    new.wait_for("peer_port_reclaimed")?;
+    other.log().wait_for("the new node at the usual port", TIMEOUT, |event| {
+        let line = event.line();
+        line.contains("peer_discovered") && line.contains(&usual) && line.contains(started.str_field("node"))
+    })?;
+
+    stall.remove();
+    ensure!(read_by(&new)? == read_by(&other)?, "the nodes have read different bytes");
+    end(&machine, [new, other])
+}
+
+#[test]
 fn a_node_with_one_new_shard_takes_the_other_from_three_old_nodes() -> anyhow::Result<()> {
     let machine = machine_with(16 * MIB)?;
     let mut nodes = Vec::new();

@@ -303,6 +303,15 @@ impl PeerTable {
         self.peers().any(|node| node.progress.has_shared_files)
     }
 
+    /// Whether all peers that listed one of this node's files have stopped answering polls.
+    pub(crate) fn have_all_left(&self, now: Instant) -> bool {
+        let has_left = |node: &Node| {
+            let is_presumed_busy = node.busy_until.is_some_and(|until| now < until);
+            !node.is_alive || (node.is_silent && !is_presumed_busy)
+        };
+        self.peers().filter(|node| node.progress.has_shared_files).all(has_left)
+    }
+
     /// Whether a node can be asked for a block now. This node always counts as usable.
     pub(crate) fn is_usable(&self, node: NodeIndex, now: Instant) -> bool {
         node == NodeIndex::ME || self[node].is_usable(now)
