@@ -42,6 +42,8 @@ spec:
             # Remove this for an image that has bytecode, which Python would ignore.
             - {name: PYTHONPYCACHEPREFIX, value: /cache/bytecode}
           envFrom: &keys [{secretRef: {name: my-keys}}]
+          # More CPUs load faster. With limits on the engine's CPUs and memory too, the pod is of the class Guaranteed.
+          resources: {limits: {cpu: 1, memory: 1Gi}}
           securityContext: &restricted
             allowPrivilegeEscalation: false
             capabilities: {drop: [ALL]}
@@ -52,6 +54,7 @@ spec:
         - name: ossc
           image: REGISTRY/ossc:0.6.0
           args: [install, /ossc]
+          resources: {limits: {cpu: 500m, memory: 256Mi}}
           securityContext: *restricted
           volumeMounts: [{name: ossc, mountPath: /ossc}]
       containers:

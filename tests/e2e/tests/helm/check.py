@@ -364,6 +364,9 @@ def check_example(path):
             assert spec["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}, path
             assert all(("emptyDir" if is_alone else "csi") in volume for volume in spec["volumes"]), path
             check_references(spec, set())
+            # One container without these limits would rule out the QoS class Guaranteed.
+            for container in spec.get("initContainers", []):
+                assert container["resources"]["limits"].keys() == {"cpu", "memory"}, (path, container["name"])
             for container in spec["containers"] + spec.get("initContainers", []):
                 rights = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
                 rights |= {"readOnlyRootFilesystem": True} if is_alone else {}
