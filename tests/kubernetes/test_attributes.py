@@ -54,7 +54,7 @@ class Attributes(ClusterTest):
     def test_a_mistyped_pattern_is_an_event(self) -> None:
         pod = reader.start(volume(f"hf://{self.name}", secret="", include="*.json,*.bim"))
         [event] = wait_for("the event", lambda: pod.events("PatternUnmatched"), 60)
-        self.assertIn("with *.bim:", event)
+        self.assertIn("with *.bim;", event)
 
     def test_each_source_gets_its_endpoint_and_its_keys(self) -> None:
         public, private, both = Model(), Model(), Model()
