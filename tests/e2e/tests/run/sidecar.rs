@@ -216,3 +216,24 @@ fn peers_get_the_complete_files_of_a_hub_after_the_takeover() -> anyhow::Result<
     })?;
     end(&machine, [sidecar, running, second])
 }
+
+#[test]
+fn an_engine_with_peers_reads_the_files_of_the_sidecar_and_its_own_slow() -> anyhow::Result<()> {
+    for option in ["--on-disk", "--in-memory"] {
+        enter_network()?;
+        let machine = Machine::with_hub(&[])?;
+        let start = machine.run().env("OSSC_PEERS_KEY", KEY).env("OSSC_PEERS", ADDRESS);
+        let engine = in_pod(&machine, start.command(VLLM));
+        let stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
+        let sidecar = start_sidecar(&engine)?;
+        machine.wait_for_blobs(3)?;
+
+        let running = engine.arg(option).spawn()?;
+        running.wait_for("peer_exchange_started")?;
+        stall.remove();
+        let ended = running.wait()?;
+        sidecar.terminate()?;
+        expect_model(&machine, &ended)?;
+    }
+    Ok(())
+}
