@@ -259,4 +259,19 @@ mod tests {
         assert!(matches!(found(hf, &[("HF_HUB_DISABLE_IMPLICIT_TOKEN", "1")]), CredentialSource::Anonymous));
         assert!(matches!(found(ms, &all), CredentialSource::Anonymous));
     }
+
+    #[test]
+    fn a_profile_applies_unless_the_program_uses_another_token() {
+        let env = Environment::from([("HOME", "/home/u"), ("HF_TOKEN", "t"), ("HF_PROFILE", "p")]);
+        for (command, source) in [
+            ("vllm serve a/b", "profile p in /home/u/.cache/huggingface/stored_tokens"),
+            ("hf download a/b --token u", "HF_TOKEN"),
+            ("llama-server -hf a/b", "HF_TOKEN"),
+        ] {
+            let flags =
+                Flags { command: command.split(' ').map(OsString::from).collect(), ..Flags::default() };
+            let config = resolve(&flags, &env).unwrap();
+            assert_eq!(config.load.sources[0].credentials.name(), source, "{command}");
+        }
+    }
 }

@@ -10,6 +10,7 @@ pub(crate) mod file;
 #[cfg(any(test, fuzzing))]
 #[path = "../../../../tests/fuzz/targets/credentials.rs"]
 pub(crate) mod fuzzing;
+pub(crate) mod ini;
 pub(crate) mod instance_role;
 pub(crate) mod oidc;
 pub(crate) mod source;

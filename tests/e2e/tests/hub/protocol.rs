@@ -29,6 +29,21 @@ fn a_gated_model_with_hidden_ids_gets_advice_and_keeps_its_files() -> anyhow::Re
 }
 
 #[test]
+fn a_profile_of_the_hubs_client_selects_its_token_and_no_other() -> anyhow::Result<()> {
+    let site = SmallDownload::new(Dialect::HuggingFace, Config::default())?;
+    let key = oss_server::ACCESS_KEY_SECRET;
+    let tokens = format!("[agent]\nhf_token = hf_other\n\n[oauth-agent]\nhf_token = {key}\nexpires_at = 1\n");
+    site.write("hf/stored_tokens", &tokens)?;
+    site.write("hf/token", "hf_other")?;
+    let download =
+        |profile| site.of(ON_HUGGING_FACE).env("HF_HOME", site.path("hf")).env("HF_PROFILE", profile);
+
+    site.expect_loaded(&download("agent").env("HF_TOKEN", "hf_other"))?;
+    // `HF_TOKEN` is valid here, but must not stand in for the profile.
+    expect_failure(&download("unknown"), exit::REFUSED, "hub_profile_missing").map(drop)
+}
+
+#[test]
 fn a_storage_that_refuses_its_own_address_has_an_outage() -> anyhow::Result<()> {
     let site = SmallDownload::new(Dialect::HuggingFace, Config::default())?;
     site.server.put("stored.bin", Object::synthetic(1, MIB));

@@ -74,7 +74,15 @@ impl<'a> Start<'a> {
                 && parse_bool(value).is_none()
             {
                 self.env = self.env.clone().with(variable, value);
+                // A token in the command takes precedence over a profile, although `HF_TOKEN` does not.
+                if variable == "HF_TOKEN" {
+                    self.env = self.env.without("HF_PROFILE");
+                }
             }
+        }
+        // Only huggingface_hub knows profiles.
+        if self.engine.has_own_client {
+            self.env = self.env.without("HF_PROFILE");
         }
 
         let is_on = |name: &&str| self.arguments.has(name) || self.env.get_bool(name) == Some(true);

@@ -4,7 +4,7 @@
 
 use std::fmt::Debug;
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -12,7 +12,7 @@ use async_trait::async_trait;
 use super::instance_role::InstanceRole;
 use super::oidc::Oidc;
 use super::token_client::TokenClient;
-use super::{Credentials, file};
+use super::{Credentials, file, ini};
 use crate::error::CredentialsError;
 use ossc_http::secret::Secret;
 
@@ -47,6 +47,14 @@ pub enum CredentialSource {
     Token(Secret, &'static str),
     /// A file with an access token for a model hub. If the file is empty or missing, requests are anonymous.
     TokenFile(PathBuf),
+    /// A profile of huggingface_hub, whose token is in the file `stored_tokens`. If the file lacks the profile,
+    /// requests are anonymous.
+    HubProfile {
+        /// The path of `stored_tokens`.
+        path: PathBuf,
+        /// The value of `HF_PROFILE`.
+        name: String,
+    },
     /// The role of this virtual machine in Alibaba Cloud (ECS) or AWS (EC2).
     InstanceRole(InstanceRole),
     /// A role that a Kubernetes pod assumes with its OpenID Connect (OIDC) token. Alibaba Cloud calls this feature
@@ -75,6 +83,10 @@ impl CredentialSource {
                     Err(_) if !path.exists() => return Ok(None),
                     token => Credentials::bearer(token?.trim()),
                 },
+                Self::HubProfile { path, name } => match profile_token(path, name).await? {
+                    Some(token) => token,
+                    None => return Ok(None),
+                },
                 Self::InstanceRole(role) => role.fetch(client).await?,
                 Self::Oidc(oidc) => oidc.fetch(client).await?,
                 Self::Provider(provider) => return provider.0.fetch(client).await,
@@ -99,6 +111,7 @@ impl CredentialSource {
             Self::Static(_, [id, secret]) => format!("{id} and {secret}"),
             Self::Token(_, variable) => (*variable).to_owned(),
             Self::File(path) | Self::TokenFile(path) => format!("file {}", path.display()),
+            Self::HubProfile { path, name } => format!("profile {name} in {}", path.display()),
             Self::InstanceRole(role) => role.name(),
             Self::Oidc(oidc) => format!("OIDC role {}", oidc.role_arn),
             Self::Provider(provider) => provider.0.name(),
@@ -109,4 +122,24 @@ impl CredentialSource {
     pub(crate) fn needs_tls(&self) -> bool {
         matches!(self, Self::Oidc(_) | Self::Provider(_))
     }
+}
+
+/// Reads the token of a profile, or warns if there is none (`_get_token_from_profile` of huggingface_hub 2.9).
+async fn profile_token(path: &Path, name: &str) -> Fetched {
+    let text = match file::read_text(path, ossc_sys::user_path::open).await {
+        Err(_) if !path.exists() => Default::default(),
+        text => text?,
+    };
+
+    let token = ini::find(&text, &[&format!("oauth-{name}")], "hf_token");
+    if token.is_none() {
+        tracing::warn!(
+            event = "hub_profile_missing",
+            profile = name,
+            path = %path.display(),
+            "HF_PROFILE names no stored token, so requests are anonymous; \
+             hint: correct HF_PROFILE, or run `hf auth login`"
+        );
+    }
+    Ok(token.map(|token| Credentials::bearer(&token)))
 }

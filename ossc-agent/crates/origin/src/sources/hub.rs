@@ -107,26 +107,22 @@ pub(crate) fn advice(error: &Error, source: &Config, token: &str, address: &str)
 /// Chooses the endpoint and the access token. `endpoint` is the default, which is used unless the settings specify an
 /// endpoint.
 ///
-/// The token comes from `--credentials-file`, or else from the first of the kind's `key_variables` that is set, or else
-/// from `token_file`. Public models need no token.
+/// The token comes from `--credentials-file`, or else it is `client_token`, which the hub's own client would use.
+/// Public models need no token.
 pub(crate) fn configure(
     config: &mut Config,
     settings: &mut Settings<'_>,
     endpoint: &str,
-    token_file: Option<PathBuf>,
+    client_token: Option<CredentialSource>,
 ) -> Result<(), SettingError> {
     if config.endpoint.is_empty() {
         endpoint.trim_end_matches('/').clone_into(&mut config.endpoint);
     }
     config.proxy_variables = settings.proxy_variables();
 
-    let from_variable =
-        |name: &&'static str| Some(CredentialSource::Token(Secret::new(settings.first_word(name)?), name));
     let credentials = match settings.credentials {
         "anonymous" => None,
-        "auto" | "env" | "file" => (settings.named_file()?.map(CredentialSource::TokenFile))
-            .or_else(|| config.kind.key_variables.iter().find_map(from_variable))
-            .or(token_file.map(CredentialSource::TokenFile)),
+        "auto" | "env" | "file" => settings.named_file()?.map(CredentialSource::TokenFile).or(client_token),
         other => {
             return Err(SettingError::invalid(
                 "credentials",
@@ -137,6 +133,13 @@ pub(crate) fn configure(
     };
     config.credentials = credentials.unwrap_or(CredentialSource::Anonymous);
     Ok(())
+}
+
+/// Returns the token in the first of the kind's `key_variables` that is set.
+pub(crate) fn token_in_variables(config: &Config, settings: &Settings<'_>) -> Option<CredentialSource> {
+    let from_variable =
+        |name: &&'static str| Some(CredentialSource::Token(Secret::new(settings.first_word(name)?), name));
+    config.kind.key_variables.iter().find_map(from_variable)
 }
 
 /// Expands `~` and environment variables in a path, as the hubs' clients do. A path may arrive unexpanded, because

@@ -65,6 +65,17 @@ pub static HUGGING_FACE: Kind = Kind {
 
 fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
     let env = settings.env;
+
+    config.region = None;
+    config.uses_xet = env.get_bool("HF_HUB_DISABLE_XET") != Some(true);
+    let endpoint = env.get("HF_ENDPOINT").unwrap_or("https://huggingface.co");
+    let token = client_token(config, settings);
+    hub::configure(config, settings, endpoint, token)
+}
+
+/// Returns the token that huggingface_hub would use (`get_token` in its `utils/_auth.py`).
+fn client_token(config: &Config, settings: &Settings<'_>) -> Option<CredentialSource> {
+    let env = settings.env;
     let home = settings.engine_home.as_deref();
 
     // The token file is `HF_TOKEN_PATH`, or else the file `token` in the home folder of huggingface_hub.
@@ -74,10 +85,12 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
         token_file = None;
     }
 
-    config.region = None;
-    config.uses_xet = env.get_bool("HF_HUB_DISABLE_XET") != Some(true);
-    let endpoint = env.get("HF_ENDPOINT").unwrap_or("https://huggingface.co");
-    hub::configure(config, settings, endpoint, token_file)
+    // A profile rules out all other tokens, which may belong to another account.
+    if let Some(name) = env.get("HF_PROFILE") {
+        let path = token_file?.with_file_name("stored_tokens");
+        return Some(CredentialSource::HubProfile { path, name: name.to_owned() });
+    }
+    hub::token_in_variables(config, settings).or(token_file.map(CredentialSource::TokenFile))
 }
 
 /// Returns the repository's folder in the cache of huggingface_hub.
@@ -177,8 +190,10 @@ impl HuggingFace {
         let target = self.first_target();
         let ask = || self.repository.get(&target, &[]);
         let credentials = &self.repository.session.credentials;
-        let has_token_file =
-            matches!(&credentials.source, CredentialSource::TokenFile(path) if path.exists());
+        let has_token_file = matches!(
+            &credentials.source,
+            CredentialSource::TokenFile(path) | CredentialSource::HubProfile { path, .. } if path.exists()
+        );
 
         let mut refusal = match ask().await {
             Err(Error::Service(refusal))

@@ -87,7 +87,8 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
 
     let endpoint =
         first_of(["MODELSCOPE_ENDPOINT", "MODELSCOPE_DOMAIN"]).unwrap_or("https://www.modelscope.cn");
-    hub::configure(config, settings, endpoint, None)
+    let token = hub::token_in_variables(config, settings);
+    hub::configure(config, settings, endpoint, token)
 }
 
 /// Returns the folder in which ModelScope's client caches a repository.

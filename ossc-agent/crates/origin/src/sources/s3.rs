@@ -6,7 +6,6 @@ mod checksums;
 pub(crate) mod container;
 pub(crate) mod endpoint;
 pub(crate) mod google;
-mod ini;
 mod parts;
 pub(crate) mod profile;
 mod settings;

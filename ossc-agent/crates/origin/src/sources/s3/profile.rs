@@ -12,9 +12,9 @@ use zeroize::Zeroizing;
 
 use super::assumed_role::AssumedRole;
 use super::endpoint::aws_host;
-use super::ini;
 use super::sso::SsoRole;
 use crate::credentials::Credentials;
+use crate::credentials::ini;
 use crate::credentials::oidc::Oidc;
 use crate::credentials::source::{CredentialProvider, CredentialSource, Fetched};
 use crate::credentials::token_client::TokenClient;

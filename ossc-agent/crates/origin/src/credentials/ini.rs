@@ -1,4 +1,6 @@
-//! Parses AWS's `config` and `credentials` files, as Python's configparser and botocore do.
+//! Parses ini files as Python's configparser and botocore do.
+//!
+//! These are AWS's `config` and `credentials`, and `stored_tokens` of huggingface_hub.
 //!
 //! Keys are case-insensitive, and are followed by `=` or `:`. A line that is indented further than the preceding key is
 //! nested in that key. For example, an indented `addressing_style = path` after `s3 =` is a setting within `s3`.
@@ -11,7 +13,7 @@ use crate::credentials::file::strip_comment;
 /// `work` for `[profile work]`.
 ///
 /// `key` must be in lower case. `a.b` means the key `b` that is nested in the key `a`.
-pub(super) fn find(text: &str, section: &[&str], key: &str) -> Option<Zeroizing<String>> {
+pub(crate) fn find(text: &str, section: &[&str], key: &str) -> Option<Zeroizing<String>> {
     let mut is_in_section = false;
     // The last key that was not nested, and its indentation.
     let mut parent_key: Option<(String, usize)> = None;
@@ -52,7 +54,7 @@ pub(super) fn find(text: &str, section: &[&str], key: &str) -> Option<Zeroizing<
 }
 
 /// Whether the text has the section.
-pub(super) fn has_section(text: &str, section: &[&str]) -> bool {
+pub(crate) fn has_section(text: &str, section: &[&str]) -> bool {
     text.lines().filter_map(section_name).any(|name| is_section(name, section))
 }
 
