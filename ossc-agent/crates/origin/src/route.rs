@@ -86,6 +86,11 @@ impl Route {
         Ok(Self { is_at_hub, is_from_redirect: true, until, ..Self::at_hub(server, &target) })
     }
 
+    /// The same address, on a server that counts as the hub (see [`Routes::hub_origins`]).
+    pub(crate) fn with_token(self) -> Self {
+        Self { is_at_hub: true, until: None, ..self }
+    }
+
     /// The same address, for requests that must not carry the hub's token.
     pub(crate) fn without_token(self) -> Self {
         Self { is_at_hub: false, ..self }
@@ -120,6 +125,9 @@ pub(crate) struct Routes {
     /// Whether a file may change during the download. This is the case if the server accepts only branches and tags, so
     /// that requests cannot name a commit.
     pub(crate) is_mutable: bool,
+    /// The servers that count as the hub in addition to the endpoint, as `SCHEME://HOST`. A mirror may redirect to
+    /// them, and the token follows.
+    pub(crate) hub_origins: &'static [&'static str],
     /// The route of each file, by the file's path.
     files: Mutex<HashMap<String, Arc<FileRoute>>>,
 }

@@ -240,6 +240,9 @@ impl Session {
         if self.proxy.is_none() && !route.is_at_hub {
             route.server = self.dialer.proxies.apply(route.server);
         }
+        if self.routes.hub_origins.contains(&route.server.origin().as_str()) {
+            route = route.with_token();
+        }
         Ok(route)
     }
 

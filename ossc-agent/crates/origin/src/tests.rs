@@ -1,9 +1,9 @@
-//! Tests of the client against small servers with canned responses. `conformance` has what each kind
-//! of source must do. `control` covers listings and metadata, `data`
-//! ranged GETs, `gateways` other forms of their responses, `hubs` model hubs, `locate` the discovery of region and addressing style, `tls`
-//! https, `proxy` clients behind a proxy, `s3`, `google` and `azure` what these do in another way, `stores` each store as the
-//! test server behaves like it, and `parser_properties` unexpected bytes. `server` is the mock server, which
-//! the tests of the credential sources use too.
+//! Tests of the client against small servers with canned responses. `conformance` has what each kind of source must do.
+//! `control` covers listings and metadata, `data` ranged GETs, `gateways` other forms of their responses, `hubs` and
+//! `mirrors` model hubs, `locate` the discovery of region and addressing style, `tls` https, `proxy` clients behind a
+//! proxy, `s3`, `google` and `azure` what these do in another way, `stores` each store as the test server behaves like
+//! it, and `parser_properties` unexpected bytes. `server` is the mock server, which the tests of the credential sources
+//! use too.
 
 mod azure;
 mod conformance;
@@ -13,6 +13,7 @@ mod gateways;
 mod google;
 mod hubs;
 mod locate;
+mod mirrors;
 mod parser_properties;
 mod proxy;
 mod s3;

@@ -28,7 +28,7 @@ use std::time::{Duration, Instant, SystemTime};
 use serde::Deserialize;
 
 use crate::error::{Error, Result};
-use crate::route::Route;
+use crate::route::{MAX_REDIRECTS, Route};
 use crate::session::{AuthRecovery, ControlRequest};
 use crate::sources::hub::repository::Repository;
 use ossc_base::{ByteRange, Object, error_chain, lock};
@@ -355,7 +355,7 @@ impl Xet {
             exp: u64,
         }
 
-        let response = self.ask(object, &self.repository.at_hub(&self.token_target), &[]).await?;
+        let response = self.ask_for_token(object).await?;
         let Issued { cas_url, access_token, exp } = serde_json::from_slice(&response.body)
             .map_err(|_| self.invalid(object, "the hub sent no token"))?;
         Ok(Token {
@@ -363,6 +363,22 @@ impl Xet {
             authorization: Secret::new(&format!("Bearer {access_token}")),
             expires: exp,
         })
+    }
+
+    /// Requests a token from the hub, and follows the redirects of a mirror.
+    async fn ask_for_token(&self, object: &Object) -> Result<Response> {
+        let mut route = self.repository.at_hub(&self.token_target);
+        for _ in 0..=MAX_REDIRECTS {
+            let response = self.ask(object, &route, &[]).await?;
+            if response.status < 300 {
+                return Ok(response);
+            }
+
+            let location = response.header("location").unwrap_or_default();
+            let next = self.repository.session.follow(location, &route.server);
+            route = next.map_err(|reason| self.invalid(object, &reason))?;
+        }
+        Err(self.invalid(object, "too many redirects"))
     }
 
     /// Sends a GET once, bypassing the session's retry loop. That loop would log a warning for each failure. It would

@@ -112,6 +112,10 @@ fn client_home(env: &dyn Variables, home: Option<&Path>) -> Option<PathBuf> {
     Some(caches.or_else(|| Some(home?.join(".cache")))?.join("huggingface"))
 }
 
+/// The servers to which huggingface_hub 2.9 passes its token after a redirect, apart from the endpoint (`_HUB_ORIGINS`
+/// in its `utils/_http.py`). Scheme and port must match too.
+const HUB_ORIGINS: &[&str] = &["https://huggingface.co", "https://hf.co", "https://hub-ci.huggingface.co"];
+
 /// Maximum number of pages in a listing. A page holds 1000 files.
 const MAX_PAGES: usize = 200;
 
@@ -159,7 +163,8 @@ struct LargeFile {
 }
 
 fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source> {
-    let repository = Repository::open(config, HubHeaders::default(), observer)?;
+    let mut repository = Repository::open(config, HubHeaders::default(), observer)?;
+    repository.session.routes.hub_origins = HUB_ORIGINS;
     let xet = config.uses_xet.then(OnceLock::new);
     Ok(Source::Http(Box::new(HuggingFace { repository: repository.into(), commit: OnceCell::new(), xet })))
 }

@@ -16,7 +16,9 @@ fn certificate() -> (Arc<ServerConfig>, String) {
     certificate_with(|_| ())
 }
 
-fn certificate_with(change: impl FnOnce(&mut rcgen::CertificateParams)) -> (Arc<ServerConfig>, String) {
+pub(super) fn certificate_with(
+    change: impl FnOnce(&mut rcgen::CertificateParams),
+) -> (Arc<ServerConfig>, String) {
     let mut params = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
     change(&mut params);
     let signing_key = rcgen::KeyPair::generate().unwrap();

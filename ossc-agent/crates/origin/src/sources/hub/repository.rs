@@ -70,24 +70,28 @@ impl Repository {
         Route::at_hub(self.session.endpoint.authority().clone(), target)
     }
 
-    /// Sends a GET and follows redirects, which occur for example after a repository was renamed. A registry may
-    /// redirect to another server, but for a hub such a redirect is an error.
+    /// Sends a GET and follows redirects, which come for example from a mirror, or after a repository was renamed. Only
+    /// the hub's own servers receive the token.
     pub(crate) async fn get(&self, target: &str, headers: &[(&'static str, &str)]) -> Result<Response> {
         let mut route = self.at_hub(target);
         for _ in 0..=MAX_REDIRECTS {
-            let response = self.ask(Method::GET, "", &route, headers).await?;
+            let response = match self.ask(Method::GET, "", &route, headers).await {
+                Err(Error::Service(mut refusal)) if self.is_hub && !route.is_at_hub => {
+                    let server = route.server.origin();
+                    let advice = format!(
+                        "the hub redirects to {server}, which gets no token: set that as the endpoint"
+                    );
+                    refusal.wrong_settings.push(advice);
+                    return Err(Error::Service(refusal));
+                }
+                response => response?,
+            };
             if response.status < 300 {
                 return Ok(response);
             }
 
             let next = self.session.follow(response.header("location").unwrap_or_default(), &route.server);
             route = next.map_err(|reason| self.bad_listing(&reason))?;
-            if !route.is_at_hub && self.is_hub {
-                let host = &route.server.host;
-                return Err(
-                    self.bad_listing(&format!("the hub redirects to {host}; hint: set that as its endpoint"))
-                );
-            }
         }
         Err(self.bad_listing("too many redirects"))
     }

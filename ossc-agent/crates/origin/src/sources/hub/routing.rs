@@ -63,8 +63,8 @@ impl Repository {
     /// Asks the hub where a file is stored. Small files are not looked up, because the hub usually serves them itself.
     ///
     /// Like huggingface_hub, this function follows redirects within the hub, and sends the token with those requests.
-    /// It stops at the first redirect to another server. That server is not contacted until the file's bytes are
-    /// requested.
+    /// That includes a redirect from a mirror to Hugging Face. It stops at the first redirect to another server. That
+    /// server is not contacted until the file's bytes are requested.
     async fn find_route(&self, object: &Object, mut route: Route) -> Result<Route> {
         let url = self.session.object_url(&object.key);
         if object.size < MIN_STORED_BYTES {
